@@ -1,5 +1,6 @@
-//! Admission control: the plugins that mutate and validate every write after authorization. `lists`
-//! gives the order of the built-in plugins, and `dynamic` runs webhooks and policies.
+//! Admission control: the plugins that mutate and validate every write after authorization. The
+//! module `lists` gives the order of the built-in plugins, and the module `dynamic` runs webhooks
+//! and policies.
 //!
 //! A plugin never commits anything. It reads a snapshot of the store, and adds its other writes and
 //! its preconditions to the transaction that stores the object. For example:
@@ -63,6 +64,7 @@ pub(crate) struct Admission<'a> {
     pub inputs: &'a PluginInputs,
     pub user: &'a UserInfo,
     pub snapshot: Snapshot,
+    /// Collects the request's audit annotations.
     pub annotations: Option<&'a Annotations>,
     pub target: &'a Target,
     pub operation: Operation,
@@ -95,14 +97,15 @@ impl Admission<'_> {
             .map_err(ApiError::internal)
     }
 
-    /// The objects of a cluster-scoped kind, without those that fail to decode. Use it only for
-    /// defaults: a plugin that enforces a limit must fail closed, with [`Self::all`].
+    /// The objects of a cluster-scoped kind, without those that fail to decode. Use this method
+    /// only to look up defaults: a plugin that enforces a limit must fail closed, with
+    /// [`Self::all`].
     fn decodable<K: Kind>(&self) -> Vec<Arc<K>> {
         self.snapshot.all(None).filter_map(Result::ok).collect()
     }
 
-    /// Writes another object in the same transaction, provided that it has not changed since the
-    /// snapshot.
+    /// Writes another object in the same transaction, provided that this object has not changed
+    /// since the snapshot.
     fn update_with<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
         let key = K::resource_type().key(&self.target.namespace, other.meta().name());
         self.changes

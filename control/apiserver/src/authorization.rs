@@ -32,8 +32,8 @@ pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Resul
     Err(error)
 }
 
-/// Requires that `verb` is also allowed on the request's object. It is for requests that do more
-/// than their method implies, such as an apply that creates.
+/// Checks that the user may also perform `verb` on the request's object. This is for requests that
+/// do more than their HTTP method implies, such as a server-side apply that creates the object.
 pub(crate) fn also(store: &Store, context: &RequestContext, verb: &str) -> Result<(), ApiError> {
     let attributes = Attributes {
         verb,

@@ -1,7 +1,8 @@
 //! Converts custom resources between versions through their CRD's webhook.
 //!
-//! Objects that are already in the requested version are never sent. Kinds without a conversion
-//! webhook are not handled here.
+//! Objects that are already in the requested version are never sent to the webhook. Kinds without a
+//! conversion webhook are not handled here.
+//!
 //! Follows `apiextensions-apiserver/pkg/apiserver/conversion`.
 
 mod review;
@@ -117,7 +118,8 @@ pub(crate) async fn read_all(
     while rest.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(mut json) = rest.next_if(|_| bytes < BATCH_BYTES) {
-            // The webhook sees the defaults of the version that it converts from.
+            // The webhook must see the defaults of the version that it converts from, so
+            // `shape::versioned` first prunes and defaults the object by that version's schema.
             if let Some(stored_as) = stored_type(converter, resource_type, &json)
                 .filter(|stored_as| stored_as.version != resource_type.version)
             {
@@ -134,6 +136,7 @@ pub(crate) async fn read_all(
         ))
         .await?
         {
+            // `shown` prunes and defaults the object by the requested version's schema.
             converted.push(
                 rules
                     .shown(object.to_string().as_bytes())
@@ -164,6 +167,7 @@ pub(crate) async fn for_storage(
         .await?
         .pop()
         .unwrap_or_default();
+    // `decode_verbatim` changes nothing. The pruning is done by `encode_stored`.
     let converted = rules
         .decode_verbatim(converted.to_string().as_bytes())
         .map_err(ApiError::internal)?;
@@ -232,10 +236,15 @@ async fn call(
         "request": {"uid": uid, "desiredAPIVersion": api_version, "objects": objects},
     })
     .to_string();
-    // Some webhooks echo the request beside their response.
-    let limit = (4 << 20) + 4 * body.len();
+    // The size limit is generous, because some webhooks include the request in their response.
+    let max_response_bytes = (4 << 20) + 4 * body.len();
     let response = client
-        .post(&converter.outbound, body.into(), TIMEOUT_SECONDS, limit)
+        .post(
+            &converter.outbound,
+            body.into(),
+            TIMEOUT_SECONDS,
+            max_response_bytes,
+        )
         .await?;
     let converted = review::objects(&response, version, &uid)?;
     if converted.len() != objects.len() {
@@ -246,6 +255,7 @@ async fn call(
         ));
     }
     for (index, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
+        // This validates the result, and restores all metadata except labels and annotations.
         let checked = review::checked(object, converted, api_version);
         **object =
             checked.map_err(|why| format!("returned invalid object at index {index}: {why}"))?;

@@ -31,7 +31,7 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn new(store: Store, registry: &Registry) -> Result<Self, MetricsError> {
         let mut families = Families::default();
-        let request = [
+        let request_labels = [
             "group",
             "resource",
             "scope",
@@ -46,12 +46,12 @@ impl Metrics {
             terminations: families.counter(
                 "apiserver_request_terminations_total",
                 "Requests that were throttled, timed out, or found no extension server.",
-                &[&request[..], &["code"]].concat(),
+                &[&request_labels[..], &["code"]].concat(),
             ),
             response_sizes: families.histogram(
                 "apiserver_response_sizes",
                 "Bytes in the responses to gets and lists.",
-                &request,
+                &request_labels,
                 SIZE_BUCKETS,
             ),
             deprecated_apis: families.gauge(
@@ -99,8 +99,8 @@ pub(crate) fn record(
     })
 }
 
-/// Counts a request that a filter or the aggregator ended with 429, 503 or 504. Other errors are
-/// the request's own fault, and are not counted.
+/// Counts a request that a filter or the aggregator rejected with 429, 503 or 504. Other errors are
+/// not counted.
 pub(crate) fn terminated(
     metrics: &Metrics,
     context: &RequestContext,
@@ -135,6 +135,7 @@ fn observation<'a>(
 ) -> Observation<'a> {
     let info = &context.info;
     let catalog;
+    // `place` is the result of routing. If routing found no kind, look the resource up by name.
     let resource_type = match &info.place {
         Route::Kind(resource_type, _) => Some(resource_type),
         _ if info.is_resource => {
@@ -180,7 +181,7 @@ fn observation<'a>(
     }
 }
 
-/// A streamed body, which records the bytes that it has yielded when it is dropped.
+/// A streamed body that counts its bytes, and records the total when it is dropped.
 struct MeasuredBody {
     body: Body,
     bytes: usize,

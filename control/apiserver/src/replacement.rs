@@ -1,5 +1,5 @@
 //! Builds a change that admission makes to a second object, such as the usage in a ResourceQuota.
-//! It is committed in the same transaction as the admitted write.
+//! The change is committed in the same transaction as the admitted write.
 
 use caravel_api::{ApiError, Encoded, Key};
 use caravel_codec::splice;
@@ -17,7 +17,7 @@ pub(crate) fn replacement(
         .as_ref()
         .map_or(Expect::Absent, |entry| Expect::At(entry.revision));
     // `object` may come from the store's cache, which omits managedFields, and nothing else
-    // restores them in this write. So they are copied from the stored JSON.
+    // restores managedFields in this write. So they are copied from the stored JSON.
     let mut value = object.to_value();
     let stored = entry
         .as_ref()

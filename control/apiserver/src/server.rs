@@ -1,7 +1,7 @@
 //! The API server as other crates see it: its entry points and its background loops. `assembly` builds it.
 //!
-//! The modules that handle requests do not refer to [`ApiServer`]. Each has a struct of its own
-//! dependencies.
+//! The modules that handle requests do not refer to [`ApiServer`]. Each module has its own struct
+//! that holds its dependencies.
 
 pub mod assembly;
 pub mod config;
@@ -29,12 +29,16 @@ use tokio_util::sync::CancellationToken;
 
 /// The API server.
 pub struct ApiServer {
+    /// The chain of request filters, and the router behind them.
     pub(crate) stack: Arc<Stack>,
     pub(crate) grpc: Grpc,
+    /// The parts of the server that in-process clients use.
     pub(crate) loopback: Arc<Loopback>,
     pub(crate) housekeeping: Housekeeping,
     pub(crate) availability: Arc<Checker>,
+    /// The cluster's CAs and signing keys.
     pub(crate) authority: Arc<Authority>,
+    /// Cancelled at shutdown, which ends the watches.
     pub(crate) ending: CancellationToken,
     pub datastore_quota: Arc<DatastoreQuota>,
 }
@@ -42,8 +46,9 @@ pub struct ApiServer {
 impl ApiServer {
     /// Serves until `shutdown`. Watches then end at once, and other requests get a short grace period.
     ///
-    /// # Errors The thread for Leases cannot be started, or the task that paces responses or the
-    /// audit log's writer has ended.
+    /// # Errors
+    /// Fails if the dedicated thread for Lease renewals cannot be started. Also fails if the task
+    /// that paces responses, or the audit log's writer, has ended.
     pub async fn serve(
         self: &Arc<Self>,
         listener: TcpListener,
@@ -71,7 +76,8 @@ impl ApiServer {
         Box::pin(async move { availability::follow(&self.availability).await })
     }
 
-    /// Refreshes the OIDC providers' keys and the authentication config. It returns if there are neither.
+    /// Keeps reloading the OIDC providers' keys and the authentication config. Returns if neither
+    /// is configured.
     pub fn refresh_oidc(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let sign_in = &self.stack.sign_in;
@@ -89,9 +95,10 @@ impl ApiServer {
         if !grpc::is_grpc(&request) {
             return self.stack.handle(request);
         }
-        // The services of `Config::grpc` are built before the server, so they get the server from
-        // the request's extensions.
+        // The gRPC services in `Config::grpc` are built before the server and cannot hold it, so
+        // they get it from the request's extensions.
         request.extensions_mut().insert(self.clone());
+        // Within `offload::scope`, a large request can move its work off the async workers.
         Box::pin(offload::scope(grpc::call(&self.grpc, request)))
     }
 

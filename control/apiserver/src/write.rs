@@ -1,8 +1,8 @@
 //! Writes objects of every kind, for the HTTP verbs and for callers in this process. Start reading at [`stages`].
 //!
-//! A write decides on one snapshot, and commits with a precondition on every object that it relied
-//! on. After a conflict, it runs again on a newer snapshot, a bounded number of times. A write that
-//! may have been committed gets status 504, and is never retried.
+//! A write is computed from one snapshot, and is committed with a precondition on every object that
+//! it read. After a conflict, the write runs again on a newer snapshot, a bounded number of times.
+//! If it is unknown whether a write was committed, the write gets status 504 and is never retried.
 
 pub(crate) mod autoscaled;
 mod delete;
@@ -46,13 +46,18 @@ pub use delete::{DeleteOptions, Propagation};
 pub(crate) struct Pipeline {
     pub store: Store,
     pub converter: Arc<Converter>,
+    /// The inputs of the built-in admission plugins.
     pub plugins: PluginInputs,
+    /// The dependencies of admission webhooks and policies.
     pub dynamic: Arc<Dynamic>,
+    /// Limits the memory for decoding objects.
     pub decoding: Arc<DecodingBudgets>,
     pub datastore_quota: Arc<DatastoreQuota>,
+    /// Commits the writes that charge a namespace's ResourceQuotas in batches.
     pub quota_batches: QuotaBatches,
+    /// Limits how many large writes are sent to the store at once.
     pub write_queue: WriteQueue,
-    /// A lock for each namespace. Writers take it after a conflict, such as on a
+    /// A lock for each namespace. Writers take the lock after a conflict, for example over a
     /// PodDisruptionBudget, so that they retry one at a time.
     pub turns: Keyed<String, tokio::sync::Mutex<()>>,
 }
@@ -105,6 +110,8 @@ impl Writer<'_> {
         charges: Vec<Charge>,
     ) -> Result<Proposed, ApiError> {
         let store = &self.pipeline.store;
+        // The author (a controller, a node, a client or this server) determines the write's
+        // priority in the datastore's quota.
         let author = Author::of(self.user, self.epoch.is_some(), self.annotations.is_some());
         let quota = &self.pipeline.datastore_quota;
         if self.options.dry_run {
@@ -124,13 +131,15 @@ impl Writer<'_> {
         let holder = || Holder::of(self.user, None);
         let size = write_queue::size(&txn);
         let charged = charges.first().map(|charge| &charge.key);
+        // Only large writes need these two permits. The first limits the writes of one namespace
+        // with ResourceQuotas. For the second, all writes queue fairly by their *holder*, which is
+        // a user or a namespace.
         let _batch_permit = self.pipeline.quota_batches.enter(size, charged).await;
-        // Only larger writes need a permit. They queue fairly by user or namespace (their
-        // *holder*).
         let queue_permit = self.pipeline.write_queue.enter(size, holder).await;
         let reservation = match quota.reserve(&txn, author, || store.snapshot()) {
             Ok(reservation) => reservation,
-            // A client that creates an existing object must still get AlreadyExists.
+            // A conflict takes precedence over the quota's refusal, so that a client that creates
+            // an existing object still gets AlreadyExists.
             Err(refusal) => {
                 let conflict = store.check(&txn).err().ok_or(refusal)?;
                 return Ok(Proposed::Conflict(conflict.key, conflict.revision));
@@ -142,11 +151,12 @@ impl Writer<'_> {
             .commit(store, self.epoch, txn, charges)
             .await?;
         if let Ok(committed) = &outcome {
+            // The space stays reserved until this server has applied the write.
             reservation.keep_until(committed.revision);
         }
-        // The leader acknowledges a write before a follower has applied it. Under a flood of large
-        // writes, this follower would fall ever further behind, and every consistent read here
-        // would wait for it. So a write keeps its permit until it is applied here.
+        // The leader acknowledges a write before a follower has applied it. If this server is a
+        // follower, a flood of large writes would make it fall ever further behind, and delay all
+        // its consistent reads. So a write keeps its queue permit until this server has applied it.
         if let (Some(_), Ok(committed)) = (&queue_permit, &outcome) {
             _ = freshness::at_least(store, committed.revision).await;
         }
@@ -165,8 +175,8 @@ impl Writer<'_> {
         }
     }
 
-    /// A snapshot that includes the conflicting write at the revision `found`. If that is 0, as
-    /// after a deletion, it returns a current snapshot.
+    /// A snapshot that includes the conflicting write at the revision `found`. If `found` is 0, as
+    /// after a deletion, the result is a current snapshot.
     pub(crate) async fn newer(&self, found: Revision) -> Result<Snapshot, ApiError> {
         let store = &self.pipeline.store;
         if found == Revision(0) {

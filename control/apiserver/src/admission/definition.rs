@@ -1,7 +1,8 @@
 //! Admits the write of a custom resource only if its CRD has not changed since the request began,
 //! and refuses creation while the CRD is terminating.
 //!
-//! Upstream: apiextensions-apiserver/pkg/apiserver/customresource_handler.go (`forbidCreateAdmission`).
+//! Upstream: apiextensions-apiserver/pkg/apiserver/customresource_handler.go
+//! (`forbidCreateAdmission`).
 
 use super::{Admission, Operation};
 use caravel_api::{ApiError, Kind};
@@ -40,6 +41,7 @@ pub(super) fn require_unchanged_crd(
         let why = "create not allowed while custom resource definition is terminating";
         return Err(write.forbidden(why));
     }
+    // Make the transaction fail if the CRD changes before the write is committed.
     write.changes.push(Change::Check {
         key,
         expect: Expect::At(entry.revision),

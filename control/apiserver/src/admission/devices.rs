@@ -37,7 +37,7 @@ pub(super) fn admit(
             &old.status.clone().unwrap_or_default(),
         ),
         (Some(new), None) => check_requests(write, new.spec.as_ref()),
-        // A template's spec is immutable.
+        // A template is checked only when it is created, because its spec is immutable.
         (None, _) => check_requests(
             write,
             template
@@ -120,6 +120,8 @@ fn check_status(
     {
         return Err(("status.allocation", r#"changing status.allocation or status.reservedFor requires resource="resourceclaims/binding" permission"#.to_owned()));
     }
+    // Changing a driver's entries needs the verb `arbitrary-node:update` (or `patch`). For a
+    // service account on the claim's own node, `associated-node:update` is enough.
     let node = write
         .user
         .extra
@@ -150,8 +152,8 @@ fn check_status(
     Ok(())
 }
 
-/// The drivers of allocated devices whose entries in `status.devices` changed. Validation refuses
-/// entries for devices that are not allocated.
+/// The drivers whose entries in `status.devices` changed. Only the drivers of allocated devices are
+/// considered, because validation refuses entries for other devices.
 fn changed_drivers<'a>(
     new: &'a ResourceClaimStatus,
     old: &ResourceClaimStatus,
@@ -179,8 +181,8 @@ fn changed_drivers<'a>(
     drivers.filter(differs).collect()
 }
 
-/// The node that the claim is allocated to, if its selector names exactly one. It is returned as a
-/// list, for comparison with the user's `node-name` extra.
+/// The node that the claim is allocated to, if the node selector only matches on the node's name.
+/// The name is returned as a list, for comparison with `node-name` in the user's `extra`.
 fn allocated_node(status: &ResourceClaimStatus) -> Option<&Vec<String>> {
     let [term] = &status
         .allocation

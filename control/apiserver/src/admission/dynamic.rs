@@ -1,15 +1,16 @@
 //! Dynamic admission: the webhooks and CEL policies that are configured through the API.
 //!
 //! A *rule* selects requests by resource and operation. A [`Review`] holds the state of one request
-//! that some rule matches; other requests have none, and skip this module. It has two *phases*:
+//! that some rule matches; other requests have no review, and skip this module. A review has two
+//! *phases*:
 //!
 //! ```text
 //! mutating     policies, then webhooks, one at a time; a second round reinvokes some
 //! validating   policies, then all webhooks in parallel
 //! ```
 //!
-//! No lock is held during a call. Webhooks are never called for the kinds that configure admission,
-//! so a broken webhook can always be removed.
+//! No lock is held during a call to a webhook. Webhooks are never called for the kinds that
+//! configure admission, so a broken webhook can always be removed.
 
 mod cel;
 pub(crate) mod configuration;
@@ -37,6 +38,7 @@ use request::{Identity, Objects, Request};
 use serde_json::Value;
 use std::sync::Arc;
 
+/// The API group of the kinds that configure admission.
 const CONFIGURATION: &str = "admissionregistration.k8s.io";
 
 /// The dependencies that webhooks and policies share across requests.
@@ -76,12 +78,15 @@ impl<'a> Review<'a> {
             return Ok(None);
         };
         // The server's own writes are exempt: it must be able to start, and to publish its address,
-        // while the pods of a webhook are down.
+        // while the pods of a webhook are down. `annotations` is `None` only for a write from
+        // inside this process.
         if caller.annotations.is_none() && *caller.user == UserInfo::apiserver() {
             return Ok(None);
         }
         let request = Request::new(caller, &snapshot, target, operation, options());
         let phases = [&configuration.mutating, &configuration.validating];
+        // A matcher has the rules of one webhook or policy. `version` returns the API version in
+        // which they match the request, if they do.
         let matches = phases
             .iter()
             .flat_map(|phase| phase.matchers())
@@ -100,11 +105,13 @@ impl<'a> Review<'a> {
         self.selects(&self.configuration.mutating, new, old)
     }
 
+    /// Whether the rules and selectors of any webhook or policy in `phase` match. An error counts
+    /// as a match.
     fn selects(&self, phase: &Phase, new: Option<&dyn Object>, old: Option<&dyn Object>) -> bool {
-        let identity = Identity::of(&self.request, new, old);
+        let name_and_labels = Identity::of(&self.request, new, old);
         phase
             .matchers()
-            .any(|matcher| !matches!(self.request.matched(matcher, &identity), Ok(None)))
+            .any(|matcher| !matches!(self.request.matched(matcher, &name_and_labels), Ok(None)))
     }
 
     /// Runs one round of the mutating phase. Returns the object if it was changed.
@@ -114,6 +121,8 @@ impl<'a> Review<'a> {
         old: Option<&dyn Object>,
         rounds: &mut Rounds,
     ) -> Result<Option<Box<dyn Object>>, ApiError> {
+        // `present` encodes the objects as the JSON that webhooks and policies see, and `absorb`
+        // decodes the mutated JSON.
         let objects = self.request.present(new, old).await?;
         let changed = Box::pin(mutating::round(
             &self.request,

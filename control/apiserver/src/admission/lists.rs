@@ -1,6 +1,9 @@
 //! The built-in admission plugins, in their order. There are four lists, which run in the order
 //! `MUTATE`, `ALLOCATE`, `VALIDATE`, `RESERVE`. Mutating policies and webhooks run after `MUTATE`,
 //! and validating ones after `VALIDATE`.
+//!
+//! A plugin receives an [`Admission`], which describes the write (upstream's
+//! `admission.Attributes`), and the new and the old object.
 
 use super::identity::{
     legacy_token, mountable_secrets, policy_params, rbac_escalation, service_account,
@@ -60,14 +63,18 @@ const MUTATE: &[(&str, Plugin)] = &[
 /// Plugins that fill in values that only the server knows, such as cluster IPs. They run again for
 /// each attempt to commit.
 const ALLOCATE: &[Rule] = &[
+    // Sets a PersistentVolume's `lastPhaseTransitionTime`.
     storage::phase_time,
     super::identity::certificates::admit,
     super::identity::bootstrap_token::enable,
     legacy_token::create_secret,
     allocate::admit,
+    // These three record when an Ingress, a Service or a Node first claimed its hosts, external IPs
+    // or pod ranges.
     ingress_claims::record,
     external_ips::record,
     pod_ranges::record,
+    // Keeps a node's own IPs in its status when a cloud controller replaces the addresses.
     node_addresses::keep_own,
 ];
 
@@ -92,13 +99,14 @@ const VALIDATE: &[(&str, Plugin)] = &[
     ("ReservedExternalIPs", Immediate(external_ips::warn)),
 ];
 
-/// Plugins that add preconditions to the transaction, or charge it to a ResourceQuota or a
+/// Plugins that add preconditions to the transaction, or charge the write to a ResourceQuota or a
 /// PodDisruptionBudget. They run again for each attempt to commit.
 const RESERVE: &[Rule] = &[
     namespace::lifecycle,
     definition::require_unchanged_crd,
     service_account::require_unchanged_account,
     node::not_revoked,
+    // Refuses a Node that has the WireGuard key of another Node.
     wireguard_keys::refuse_copy,
     disruption_budget::charge_eviction,
     quota::charge,
@@ -157,7 +165,8 @@ async fn run(
     let started = Instant::now();
     let mut previous = started;
     let mut result = Ok(());
-    // Each plugin's histogram is cached, to save a lookup by labels on every write.
+    // Each plugin's histogram for accepted writes is cached, to save a lookup by labels on every
+    // write. The cache is indexed by step, operation and plugin.
     let cached = series.accepting_plugins[usize::from(step == "validate")]
         [write.operation as usize]
         .get_or_init(|| vec![OnceLock::new(); plugins.len()]);

@@ -10,7 +10,7 @@ pub(crate) struct Metrics {
     pub admission_plugins: HistogramVec,
     /// Caches the series of `admission_plugins` for accepted writes. It is indexed by step
     /// (mutating or validating), by operation (create, update or delete), and by plugin. Without
-    /// it, each write would look up one series for every plugin.
+    /// the cache, each write would look up one series for every plugin.
     pub accepting_plugins: [[OnceLock<Vec<OnceLock<Histogram>>>; 3]; 2],
     pub admission_steps: HistogramVec,
 }

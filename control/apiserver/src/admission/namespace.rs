@@ -1,6 +1,6 @@
 //! NamespaceLifecycle: refuses to create objects in a namespace that is missing or terminating, and
-//! to delete `default`, `kube-system` or `kube-public`.
-//! Upstream: plugin/pkg/admission/namespace/lifecycle.
+//! refuses to delete the namespace `default`, `kube-system` or `kube-public`. Upstream:
+//! plugin/pkg/admission/namespace/lifecycle.
 
 use super::{Admission, Operation};
 use caravel_api::{ApiError, Kind};
@@ -49,6 +49,8 @@ pub(super) fn lifecycle(
             .push(cause);
         return Err(error);
     }
+    // Commit the new object only if the Namespace is unchanged, so that the Namespace cannot start
+    // terminating between this check and the commit.
     write.changes.push(Change::Check {
         key,
         expect: Expect::At(entry.revision),

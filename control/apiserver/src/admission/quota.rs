@@ -3,8 +3,8 @@
 //!
 //! A quota's `status.used` is raised in the same transaction that stores the object, so concurrent
 //! writers cannot exceed a limit together. This plugin computes the increase, which is called a
-//! *charge*. The module `resource_quota` commits it, and the quota controller lowers the usage
-//! again later.
+//! *charge*. The module `resource_quota` commits the charge. Admission never lowers the usage: the
+//! quota controller does that later.
 
 use super::{Admission, New, Old};
 use crate::quota::resource_quota::ledger::Charge;
@@ -15,6 +15,8 @@ use caravel_registry::policy::{extended_usage, usage};
 use k8s_openapi::api::core::v1::{Pod, PodSpec, ResourceQuota, ResourceRequirements};
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
+/// Adds a charge to `write` for each quota whose usage the write raises. `old` is the stored
+/// object, which is `None` in a creation.
 pub(super) fn charge(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -72,8 +74,11 @@ pub(super) fn charge(
 }
 
 /// A ResourceClaim's usage in terms of extended resources. The scheduler may create a claim for a
-/// pod's extended resources. What that pod was already charged for is not counted again.
+/// pod's extended resources. The pod was already charged for those resources, so they are not
+/// counted again.
 fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
+    // `made_for` returns the UID of the pod whose extended resources the claim provides. Only the
+    // scheduler is trusted to say so.
     let uid =
         extended_usage::made_for(claim).filter(|_| write.user.name == "system:kube-scheduler");
     let pod = uid.and_then(|uid| {
@@ -94,14 +99,15 @@ fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
     extended_usage::of_claim(claim, class, pod.as_deref(), time::now())
 }
 
-/// Lists the requests and limits that the quota requires and containers omit, as in `limits.cpu
-/// for: a,b; limits.memory for: a`.
+/// Lists the requests and limits that the quota requires and containers omit, as in
+/// `limits.cpu for: a,b; limits.memory for: a`.
 fn missing_requirements(pod: &PodSpec, hard: &ResourceList) -> Option<String> {
     let specifies = |resources: &Option<ResourceRequirements>, name: &str| {
         usage::by_quota_names(requested(resources.as_ref()), limited(resources.as_ref()))
             .contains_key(name)
     };
     let mut missing = Vec::new();
+    // `COMPUTE` lists the CPU and memory resources. A pod-level value is enough for all containers.
     for name in usage::COMPUTE
         .iter()
         .filter(|name| hard.contains_key(**name) && !specifies(&pod.resources, name))

@@ -1,6 +1,9 @@
-//! The storage plugins: the default StorageClass, the in-use protection finalizers, the rules for
-//! expanding a claim, and a volume's phase transition time.
-//! Upstream: plugin/pkg/admission/storage.
+//! The admission plugins for storage: the default StorageClass, the in-use protection finalizers,
+//! the rules for expanding a claim, and a volume's phase transition time. Upstream:
+//! plugin/pkg/admission/storage.
+//!
+//! Each plugin receives the write, the new object and the old object. `write.is(group, resource)`
+//! tests whether the write is to that resource itself, and not to a subresource.
 
 use super::{Admission, Operation};
 use caravel_api::storage::{
@@ -26,6 +29,7 @@ pub(super) fn class(
     let Some(claim) = claim.filter(|claim| !has_class(claim)) else {
         return Ok(());
     };
+    // List the StorageClasses, skipping any that cannot be decoded.
     let classes = write.decodable::<StorageClass>();
     if let Some(class) = default_class(classes.iter().map(|class| &**class)) {
         let spec = claim.spec.get_or_insert_default();
@@ -34,8 +38,8 @@ pub(super) fn class(
     Ok(())
 }
 
-/// Adds the protection finalizer to a new claim or volume, so that it is not removed while it is in
-/// use.
+/// Adds the protection finalizer to a new claim or volume, so that the object is not removed while
+/// it is in use.
 pub(super) fn protection(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,

@@ -132,7 +132,8 @@ impl Configuration {
 
 impl From<OidcFlags> for Configuration {
     fn from(flags: OidcFlags) -> Self {
-        // As upstream, the default prefix is the issuer's URL, and `-` means no prefix.
+        // As in upstream, the default prefix is the issuer's URL, except for the `email` claim. `-`
+        // means no prefix.
         let prefix = match flags.username_prefix.as_str() {
             "" if flags.username_claim != "email" => format!("{}#", flags.issuer_url),
             "-" => String::new(),

@@ -22,6 +22,8 @@ impl Variable {
         }
     }
 
+    /// The variable's CEL type. The number in a list or map type is its maximum size, for cost
+    /// estimates.
     fn declared(self) -> Type {
         let text = Type::named("string");
         let texts = Type::List(Rc::new(text.clone()), 1);
@@ -84,8 +86,9 @@ impl Expression {
     }
 }
 
-/// Converts JSON to a CEL value. Every number becomes a double, as in Go. With `escaped`,
-/// `a__dot__b` selects the member `a.b`.
+/// Converts JSON to a CEL value. Every number becomes a double, as in Go. With `escaped`, JSON
+/// objects become CEL objects instead of maps, so that an escaped name such as `a__dot__b` selects
+/// the member `a.b`.
 fn value(json: &Json, escaped: bool) -> Value {
     match json {
         Json::Number(number) => Value::Double(number.as_f64().unwrap_or_default()),

@@ -1,4 +1,5 @@
-//! HTTPS requests to an OIDC provider, verified against its CA and limited in time and size.
+//! Sends HTTPS requests to an OIDC provider. The provider's certificate is verified against the
+//! configured CA, and each request has a timeout and a limit on the response's size.
 
 use super::config::Issuer;
 use crate::connection::body::full;
@@ -59,6 +60,7 @@ pub(crate) async fn send(
             server_name: host.trim_matches(['[', ']']).to_owned(),
             ca_bundle: (!ca.is_empty()).then(|| ca.clone().into()),
             skip_verify: false,
+            // Do not present the API server's front-proxy client certificate.
             front_proxy: false,
         },
     };
@@ -74,6 +76,7 @@ pub(crate) async fn send(
         .map_err(|error| format!("{url}: {error}"))?;
     let method = request.method().clone();
     let exchange = Box::pin(async {
+        // A GET may be retried if a pooled connection breaks. `replay` is the body for that retry.
         let replay = (method == Method::GET).then(Bytes::new);
         let response = backend.send(outbound, request, replay).await;
         let (head, body) = response.map_err(|(_, why)| why)?.into_parts();

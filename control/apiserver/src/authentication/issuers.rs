@@ -68,6 +68,7 @@ impl Authentication {
     /// Replaces the providers. An issuer keeps its cached keys, so that its users can still
     /// authenticate if the file is reloaded while the issuer is down.
     fn apply(&self, config: &Configuration) -> Result<(), String> {
+        // Validate the configuration, and compile each provider's mapping from claims to a user.
         let mappings = validation::compile(config, &self.service_account_issuers)?;
         let providers = config.jwt.iter().zip(mappings).map(|(jwt, mapping)| {
             let old = self.provider(&jwt.issuer.url);
@@ -79,8 +80,8 @@ impl Authentication {
         Ok(())
     }
 
-    /// Returns the user of an ID token. Returns `None` if no provider is configured, or if the
-    /// token is not a JWT or is a service account's.
+    /// Returns the user of an ID token. Returns `None` if no provider is configured, if the token
+    /// is not a JWT, or if it is a service account token.
     pub(crate) async fn authenticate(&self, token: &str) -> Option<Result<UserInfo, String>> {
         if self.providers.read().is_empty() {
             return None;
@@ -102,7 +103,8 @@ impl Authentication {
     }
 
     /// Like [`Self::authenticate`], but also returns the audiences for a TokenReview's status. An
-    /// ID token is valid only for the API server's audiences.
+    /// ID token is valid only for the API server's own audiences, which are the service account
+    /// `issuers` and the default issuer.
     pub(crate) async fn review(
         &self,
         token: &str,

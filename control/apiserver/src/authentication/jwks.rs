@@ -1,4 +1,5 @@
-//! A provider's public keys (RFC 7517) and the signature algorithms of RFC 7518 that upstream accepts. Pure.
+//! Parses an OIDC provider's public keys (RFC 7517), and verifies tokens with them. It supports the
+//! signature algorithms of RFC 7518 that upstream accepts. Pure.
 //!
 //! A key's type and curve must fit the token's algorithm. Symmetric keys, and keys in a token's own
 //! header, are never used. The crate `jsonwebtoken` is not used, because it lacks ES512 and would
@@ -112,7 +113,7 @@ impl Key {
     }
 
     fn verifies(&self, token: &Token<'_>) -> bool {
-        let (message, signed) = (token.message.as_bytes(), token.signature.as_slice());
+        let (message, signature_bytes) = (token.message.as_bytes(), token.signature.as_slice());
         match self {
             Self::Rsa(key) => {
                 let algorithm = match &*token.header.alg {
@@ -124,23 +125,32 @@ impl Key {
                     "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
                     _ => return false,
                 };
-                key.verify(algorithm, message, signed).is_ok()
+                key.verify(algorithm, message, signature_bytes).is_ok()
             }
             Self::Ec(curve, point) => {
                 let algorithm = match (&*token.header.alg, curve.as_str()) {
                     ("ES256", "P-256") => &signature::ECDSA_P256_SHA256_FIXED,
                     ("ES384", "P-384") => &signature::ECDSA_P384_SHA384_FIXED,
-                    ("ES512", "P-521") => return verify_p521(point, message, signed).is_ok(),
+                    ("ES512", "P-521") => {
+                        return verify_p521(point, message, signature_bytes).is_ok();
+                    }
                     _ => return false,
                 };
                 let key = UnparsedPublicKey::new(algorithm, point);
-                key.verify(message, signed).is_ok()
+                key.verify(message, signature_bytes).is_ok()
             }
         }
     }
 }
 
-fn verify_p521(point: &[u8], message: &[u8], signed: &[u8]) -> Result<(), p521::ecdsa::Error> {
+fn verify_p521(
+    point: &[u8],
+    message: &[u8],
+    signature_bytes: &[u8],
+) -> Result<(), p521::ecdsa::Error> {
     let key = p521::ecdsa::VerifyingKey::from_sec1_bytes(point)?;
-    key.verify(message, &p521::ecdsa::Signature::from_slice(signed)?)
+    key.verify(
+        message,
+        &p521::ecdsa::Signature::from_slice(signature_bytes)?,
+    )
 }

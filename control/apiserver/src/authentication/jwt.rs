@@ -1,4 +1,5 @@
-//! A compact JWT that is not yet verified, and the checks of its header and registered claims. Pure.
+//! Parses a JWT in compact form, and checks its header and registered claims. The signature is
+//! verified elsewhere.
 //!
 //! Follows RFC 7515, RFC 7519 and the ID token verifier that upstream uses. Errors never contain
 //! the token. The crate `jsonwebtoken` is not used, because it lacks ES512, and refuses an `exp`
@@ -13,7 +14,7 @@ use serde_json::Value;
 
 /// The maximum size of a token in bytes, which is enough for a thousand groups.
 const MAX_TOKEN: usize = 64 * 1024;
-/// Seconds by which the provider's clock may be ahead.
+/// Seconds by which the OIDC provider's clock may be ahead.
 const LEEWAY: f64 = 60.0;
 
 #[derive(Debug, Deserialize)]
@@ -63,8 +64,8 @@ impl<'a> Token<'a> {
         }
     }
 
-    /// Checks everything except the signature. It runs first, so that an invalid token causes no
-    /// request to the provider. `now` is in Unix seconds.
+    /// Checks everything except the signature. Call this before verifying the signature, so that an
+    /// invalid token causes no request to the OIDC provider. `now` is in Unix seconds.
     pub fn check(
         &self,
         algorithms: &[&str],

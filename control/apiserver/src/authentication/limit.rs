@@ -49,8 +49,9 @@ fn too_many() -> ApiError {
 }
 
 impl Limits {
+    /// Applies the rate limit to one request. `cost` is `LIST` or `RELAY`.
     pub(super) fn charge(&self, client: Option<IpAddr>, cost: Duration) -> Result<(), ApiError> {
-        // IPv6 clients count by their /64, because one host may use all of it.
+        // IPv6 clients count by their /64, because one host may use that whole range.
         let client = client.map(|address| match address.to_canonical() {
             IpAddr::V4(address) => u128::from(address.to_bits()),
             IpAddr::V6(address) => address.to_bits() >> 64,

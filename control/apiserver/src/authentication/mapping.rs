@@ -1,4 +1,5 @@
-//! Maps the claims of a verified token to a user, and applies the claim and user validation rules. Pure.
+//! Maps the claims of a verified OIDC token to a user, and applies the validation rules for claims
+//! and users. It does no I/O.
 //!
 //! Upstream: apiserver/plugin/pkg/authenticator/token/oidc (`AuthenticateToken`).
 
@@ -8,8 +9,8 @@ use caravel_auth::user::{AUTHENTICATED, UNAUTHENTICATED};
 use caravel_cel::{Budget, Value};
 use serde_json::{Value as Json, json};
 
-const CREDENTIAL: &str = "authentication.kubernetes.io/credential-id";
-const NO_STRINGS: &str = "expression must return a string or a list of strings";
+const CREDENTIAL_ID: &str = "authentication.kubernetes.io/credential-id";
+const NOT_STRINGS_ERROR: &str = "expression must return a string or a list of strings";
 
 /// Where one attribute of the user comes from.
 #[derive(Debug, Default)]
@@ -23,7 +24,7 @@ pub(crate) enum Source {
     Expression(Expression),
 }
 
-/// An expression that must be true, and the message if it is not.
+/// A CEL expression that must be true, and the error message for when it is false.
 pub(crate) type Rule = (Expression, String);
 
 #[derive(Debug, Default)]
@@ -40,16 +41,17 @@ pub(crate) struct Mapping {
 
 impl Mapping {
     pub(crate) fn user(&self, claims: &Json) -> Result<UserInfo, String> {
+        // All CEL expressions for one token share this cost limit.
         let budget = &mut Budget::default();
         let mut user = UserInfo {
             name: self.username(claims, budget)?,
             groups: self.groups(claims, budget)?,
-            uid: text(&self.uid, "uid", claims, budget)?,
+            uid: string_attribute(&self.uid, "uid", claims, budget)?,
             ..UserInfo::default()
         };
         if let Some(id) = claims["jti"].as_str().filter(|id| !id.is_empty()) {
             user.extra
-                .insert(CREDENTIAL.to_owned(), vec![format!("JTI={id}")]);
+                .insert(CREDENTIAL_ID.to_owned(), vec![format!("JTI={id}")]);
         }
         for (key, expression) in &self.extra {
             let values = expression.evaluate(claims, budget).and_then(strings);
@@ -83,7 +85,7 @@ impl Mapping {
     }
 
     fn username(&self, claims: &Json, budget: &mut Budget) -> Result<String, String> {
-        let name = text(&self.username, "username", claims, budget)?;
+        let name = string_attribute(&self.username, "username", claims, budget)?;
         let Source::Claim {
             name: claim,
             prefix,
@@ -133,7 +135,13 @@ impl Mapping {
     }
 }
 
-fn text(source: &Source, what: &str, claims: &Json, budget: &mut Budget) -> Result<String, String> {
+/// Reads one string attribute of the user from `source`. `what` names the attribute in errors.
+fn string_attribute(
+    source: &Source,
+    what: &str,
+    claims: &Json,
+    budget: &mut Budget,
+) -> Result<String, String> {
     match source {
         Source::Unset => Ok(String::new()),
         Source::Claim { name, .. } => match claims.get(name) {
@@ -153,7 +161,8 @@ fn text(source: &Source, what: &str, claims: &Json, budget: &mut Budget) -> Resu
     }
 }
 
-/// The strings of a string, a list or null, without the empty ones.
+/// Converts an expression's result (a string, a list of strings or null) to a list, and drops empty
+/// strings.
 fn strings(value: Value) -> Result<Vec<String>, String> {
     let items = match &value {
         Value::Null => &[],
@@ -163,7 +172,7 @@ fn strings(value: Value) -> Result<Vec<String>, String> {
     let texts = items.iter().filter_map(|item| match item {
         Value::Text(text) if text.is_empty() => None,
         Value::Text(text) => Some(Ok(text.to_string())),
-        _ => Some(Err(NO_STRINGS.to_owned())),
+        _ => Some(Err(NOT_STRINGS_ERROR.to_owned())),
     });
     texts.collect()
 }

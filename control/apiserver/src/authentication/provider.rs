@@ -1,5 +1,6 @@
-//! One configured OIDC issuer, with its cached discovery document and keys. A background loop in
-//! `refresh` fills the cache. A request never fetches keys itself.
+//! One configured OIDC provider (an `Issuer` in the configuration), with its cached discovery
+//! document and keys. A background loop in `refresh` fills the cache. A request never fetches keys
+//! itself.
 //!
 //! A request waits for that loop only if no cached key verifies its token and the provider was
 //! reachable at the last attempt.
@@ -45,6 +46,7 @@ pub(crate) struct Cache {
 
 pub(crate) struct Provider {
     pub issuer: Issuer,
+    /// Maps a token's claims to a user.
     mapping: Mapping,
     pub cache: watch::Sender<Cache>,
     /// Notifies the refresh loop to fetch the keys again.
@@ -69,6 +71,8 @@ impl Provider {
         algorithms: &[&str],
     ) -> Result<UserInfo, String> {
         let now = caravel_api::time::now().as_second();
+        // `check` validates the algorithm, the audience and the times. `verify` checks the
+        // signature.
         token
             .check(algorithms, &self.issuer.audiences, now)
             .map_err(|why| format!("verify token: {why}"))?;
@@ -87,8 +91,8 @@ impl Provider {
         {
             self.stale.notify_one();
             let mut changes = self.cache.subscribe();
-            // Wait for an attempt that began after this request arrived: an earlier one may have
-            // missed the key.
+            // Wait for an attempt that began after this request arrived: an earlier attempt may
+            // have missed a new key.
             let fetched =
                 changes.wait_for(|cache| cache.attempt >= arrived || cache.error.is_some());
             let _ = tokio::time::timeout(WAIT, fetched).await;

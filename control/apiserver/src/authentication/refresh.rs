@@ -1,6 +1,8 @@
-//! The background loops of authentication: one keeps each provider's keys current, one reloads the configuration file.
+//! The background loops of OIDC authentication. One loop for each provider keeps its signing keys
+//! current, and another loop reloads the configuration file.
 //!
-//! Only these loops fetch keys, one request at a time for each provider, whatever tokens arrive.
+//! Only these loops fetch keys. However many tokens arrive, each provider therefore gets only one
+//! request at a time.
 
 use super::https;
 use super::jwks::KeySet;
@@ -40,6 +42,8 @@ pub(crate) async fn run(authentication: &Authentication, outbound: &Outbound) {
             refreshing.await;
             return;
         };
+        // `refreshing` completes only if there are no providers. After a reload, the loop starts
+        // over with the new providers.
         if let Either::Left((_, reloaded)) =
             future::select(refreshing, pin!(reload(authentication, file))).await
         {
@@ -51,7 +55,7 @@ pub(crate) async fn run(authentication: &Authentication, outbound: &Outbound) {
 /// Polls the configuration file, and returns once a change has been applied.
 async fn reload(authentication: &Authentication, file: &mut ConfigFile) {
     let mut unreadable = false;
-    // The server reports a warning for as long as the value exists.
+    // The server shows a `Warning` to administrators until the `Warning` is dropped.
     let mut warning = None;
     loop {
         sleep(FILE_POLL).await;
@@ -130,10 +134,13 @@ async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
         }
         backoff.reset();
         sleep(MIN_INTERVAL).await;
+        // `stale` is notified when the keys must be fetched again early.
         let _ = timeout(MAX_INTERVAL - MIN_INTERVAL, provider.stale.notified()).await;
     }
 }
 
+/// Fetches the provider's keys. The discovery document is fetched first if `discover` is set, or if
+/// none is cached.
 async fn fetch(
     outbound: &Outbound,
     provider: &Provider,

@@ -1,8 +1,8 @@
 //! Refuses the credentials of revoked machines, and aborts their open requests (ADR 74).
 //!
 //! A *machine* is a node name together with the UID in its credentials. Revoking a node name stores
-//! a new random UID for it. From then on, credentials for that name are refused unless they carry
-//! the new UID, which a machine gets only by joining the cluster again.
+//! a new random UID for that name. From then on, credentials for that name are refused unless they
+//! carry the new UID, which a machine gets only by joining the cluster again.
 
 use crate::connection::streams::Revocable;
 use caravel_auth::UserInfo;
@@ -49,7 +49,7 @@ impl OpenRequests {
         request
     }
 
-    /// Aborts the requests of revoked machines, and forgets those that have finished.
+    /// Aborts the requests of revoked machines, and forgets all requests that have finished.
     pub(crate) fn sweep(&self, snapshot: &Snapshot) {
         self.0.lock().retain(|machine, requests| {
             if check_machine(snapshot, machine).is_err() {

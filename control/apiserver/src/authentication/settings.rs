@@ -1,4 +1,5 @@
-//! The authentication settings that a server starts with, validated before it opens its store.
+//! The authentication settings that a server starts with. They are validated before the server
+//! opens its store.
 
 use super::config::Configuration;
 use super::jwks::ALGORITHMS;
@@ -10,7 +11,8 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use tokio::io::AsyncReadExt as _;
 
-/// The maximum size of the file in bytes, which fits 64 issuers with large CA bundles.
+/// The maximum size of the `--authentication-config` file in bytes, which fits 64 issuers with
+/// large CA bundles.
 const MAX_FILE: u64 = 8 << 20;
 
 /// The path of `--authentication-config`, and what was last read from it.
@@ -32,8 +34,9 @@ pub struct AuthenticationSettings {
     /// The scopes that the web UI requests. If empty, it requests the usual ones that the provider
     /// supports.
     pub scopes: Vec<String>,
-    /// Whether the web UI sends `prompt=consent`. OIDC Core, section 11, asks for it with `offline_access`, but it locks users out
-    /// of Entra ID tenants where only administrators may consent.
+    /// Whether the web UI sends `prompt=consent`. OIDC Core, section 11, requires this parameter
+    /// with the scope `offline_access`. But the parameter locks users out of Entra ID tenants where
+    /// only administrators may consent.
     pub prompt_consent: bool,
 }
 
@@ -66,7 +69,7 @@ impl AuthenticationSettings {
         Self::new(flags.into(), algorithms?, None)
     }
 
-    /// Reads an AuthenticationConfiguration file. The server reloads it when it changes.
+    /// Reads an AuthenticationConfiguration file. The server reloads the file when it changes.
     pub fn from_file(path: &Path) -> Result<Self, AuthenticationError> {
         let failed = |why: String| AuthenticationError::Load(path.to_owned(), why);
         let mut bytes = Vec::new();
@@ -82,6 +85,7 @@ impl AuthenticationSettings {
         algorithms: Vec<&'static str>,
         file: Option<ConfigFile>,
     ) -> Result<Self, AuthenticationError> {
+        // No OIDC provider may use the issuer of service account tokens.
         validation::compile(&config, &[DEFAULT_ISSUER.to_owned()])
             .map_err(AuthenticationError::Invalid)?;
         Ok(Self {

@@ -1,8 +1,9 @@
 //! The web UI's OIDC sign-in. One endpoint lists the providers, and the other relays token requests
-//! to a provider. The relay is needed because the UI's page may connect only to this server.
+//! to a provider. The relay is needed because the browser lets the UI connect only to this server.
 //!
-//! Both endpoints are unauthenticated and grant nothing themselves. A request goes only to the token endpoint that a configured
-//! issuer's discovery document names, and the caller gets tokens only for a code or refresh token that it already holds.
+//! Both endpoints are unauthenticated and grant nothing themselves. A request is relayed only to
+//! the token endpoint in a configured issuer's discovery document. The caller gets tokens only in
+//! exchange for a code or refresh token that the caller already holds.
 
 use super::provider::{Discovery, Provider};
 use super::{https, limit};
@@ -37,6 +38,7 @@ const USUAL_SCOPES: [&str; 4] = ["email", "profile", "groups", "offline_access"]
 pub(crate) struct SignIn {
     pub authentication: Arc<Authentication>,
     pub outbound: Arc<Outbound>,
+    /// The limits on the rate of requests, and on the number of concurrent relays.
     pub limits: limit::Limits,
 }
 
@@ -86,6 +88,7 @@ fn sign_in_parameters(sign_in: &SignIn, provider: &Provider) -> Option<Value> {
     if scopes.is_empty() {
         let supported = discovery.scopes_supported.as_ref();
         scopes = USUAL_SCOPES.map(str::to_owned).into();
+        // If the provider does not list its scopes, only `email` is requested.
         scopes.retain(|scope| supported.map_or(scope == "email", |all| all.contains(scope)));
     }
     scopes.retain(|scope| scope != "openid");
@@ -174,7 +177,7 @@ async fn relay(sign_in: &SignIn, grant: &Grant) -> Result<Value, ApiError> {
         )));
     };
     let fields = grant.fields().map_err(ApiError::bad_request)?;
-    let _relaying = sign_in.limits.enter()?;
+    let _relay_permit = sign_in.limits.enter()?;
     let issuer = &grant.issuer;
     let unavailable = |error: String| {
         tracing::warn!(%issuer, %error, "oidc: a token request of the web UI failed");
@@ -222,8 +225,9 @@ async fn post(
     let (issuer, discovery) = (&provider.issuer, provider.cache.borrow().discovery.clone());
     let discovery = discovery.ok_or("discovery has not succeeded")?;
     let endpoint = https::parse(discovery.token_endpoint.as_deref().unwrap_or_default())?;
-    let client = issuer.audiences.first().ok_or("no audience")?;
-    let mut fields = [fields, &[("client_id", client)]].concat();
+    // The first audience is the OAuth client ID.
+    let client_id = issuer.audiences.first().ok_or("no audience")?;
+    let mut fields = [fields, &[("client_id", client_id)]].concat();
     let mut request = Request::builder()
         .method(Method::POST)
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
@@ -236,7 +240,7 @@ async fn post(
         Some(secret) if wants_secret_in_form(&discovery) => fields.push(("client_secret", secret)),
         Some(secret) => {
             let escaped = |text: &str| byte_serialize(text.as_bytes()).collect::<String>();
-            let pair = STANDARD.encode(format!("{}:{}", escaped(client), escaped(secret)));
+            let pair = STANDARD.encode(format!("{}:{}", escaped(client_id), escaped(secret)));
             request = request.header(header::AUTHORIZATION, format!("Basic {pair}"));
         }
         None => {}

@@ -15,11 +15,13 @@ use serde_json::{Value, json};
 const ISSUER: &str = "issuer: {url: 'https://idp', audiences: [k]}";
 const BY_SUB: &str = "username: {claim: sub, prefix: 'p:'}";
 
+/// Parses a configuration that consists of the usual header and `rest`.
 fn config(rest: &str) -> Result<Configuration, String> {
     let head = "apiVersion: apiserver.config.k8s.io/v1beta1\nkind: AuthenticationConfiguration";
     Configuration::parse(&format!("{head}\n{rest}"))
 }
 
+/// The YAML of one JWT authenticator, with these `claimMappings` and the further fields in `rest`.
 fn jwt(mappings: &str, rest: &str) -> String {
     format!("jwt: [{{{ISSUER}, claimMappings: {{{mappings}}}, {rest}}}]")
 }
@@ -49,7 +51,7 @@ fn mapped_user(config: &Configuration, changes: Value) -> String {
 }
 
 #[test]
-fn invalid_configurations() {
+fn invalid_configurations_are_rejected() {
     let issuer =
         |fields: &str| format!("jwt: [{{issuer: {{{fields}}}, claimMappings: {{{BY_SUB}}}}}]");
     let url = |url: &str| issuer(&format!("url: '{url}', audiences: [k]"));
@@ -92,6 +94,7 @@ fn invalid_configurations() {
         (users("{expression: user.name == ''}"), "compilation failed"),
     ];
     for (text, expected) in cases {
+        // `https://own` is the issuer of the cluster's own service account tokens.
         let error = config(&text).and_then(|parsed| compile(&parsed, &["https://own".to_owned()]));
         let error = error.unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
@@ -173,7 +176,7 @@ fn signing_input(header: &Value, claims: &Value) -> String {
 }
 
 #[test]
-fn headers_and_registered_claims() {
+fn a_tokens_header_audience_and_times_are_checked() {
     // Each case has changes to the header, changes to the claims, and a part of the expected error,
     // which is empty for a valid token. The current time is 1000.
     #[rustfmt::skip]
@@ -203,6 +206,7 @@ fn headers_and_registered_claims() {
         assert_eq!(error.is_empty(), expected.is_empty(), "{error}");
     }
     let long = signing_input(&json!({}), &json!({"a": "a".repeat(50_000)})) + ".";
+    // Malformed or oversized tokens. `e30` is `{}` in base64, and `W10` is `[]`.
     for text in ["", "a.b", "e30.e30.e30.e30", "e30.W10.", &long] {
         assert!(Token::parse(text).is_none());
     }
@@ -224,6 +228,8 @@ fn a_signature_needs_the_key_with_its_id_and_curve() {
     for (alg, curve, (point, sign)) in [("ES256", "P-256", p256), ("ES384", "P-384", p384)] {
         let (x, y) = point[1..].split_at(point.len() / 2);
         let jwk = json!({"kty": "EC", "crv": curve, "kid": "1", "x": BASE64.encode(x), "y": BASE64.encode(y)});
+        // Columns: changes to the header, changes to the key, whether the claims are changed after
+        // signing, and whether the signature is accepted.
         for (header, key, tampered, valid) in [
             (json!({}), json!({}), false, true),
             (json!({"kid": null}), json!({}), false, true),
@@ -232,6 +238,7 @@ fn a_signature_needs_the_key_with_its_id_and_curve() {
             (json!({"alg": "RS256"}), json!({}), false, false),
             (json!({}), json!({"use": "enc"}), false, false),
         ] {
+            // The first two entries are not usable keys, and must be skipped.
             let keys = json!({"keys": [{"kty": "oct", "k": "AA"}, 7, merged(jwk.clone(), key)]});
             let keys = KeySet::parse(keys.to_string().as_bytes()).unwrap();
             let header = merged(json!({"alg": alg, "kid": "1"}), header);
@@ -249,7 +256,7 @@ fn a_signature_needs_the_key_with_its_id_and_curve() {
 
 /// The key and the signature in this test were generated with OpenSSL.
 #[test]
-fn es512() {
+fn es512_signatures_are_verified() {
     let x =
         "AH9e95VlYqPEKVpzm5Dr66KQn2mdhzYsdtyvwSvGV2sEaVDmvVFokaioGQRltawPTZ70S-uh7kWGtYZlTcuQUdef";
     let y =

@@ -1,6 +1,8 @@
-//! Validates an AuthenticationConfiguration and compiles its claim mappings and rules. Pure.
+//! Validates an AuthenticationConfiguration and compiles its claim mappings and rules. This module
+//! does no I/O.
 //!
-//! Upstream: apiserver/pkg/apis/apiserver/validation/validation.go, whose messages these are.
+//! Upstream: apiserver/pkg/apis/apiserver/validation/validation.go. The error messages are
+//! upstream's.
 
 use super::config::{ClaimRule, Configuration, Extra, Issuer, Jwt, Prefixed, UserRule};
 use super::expression::{Expression, Variable};
@@ -15,8 +17,9 @@ const NEITHER: &str = "claim or expression is required";
 const ONLY_WITH_CLAIM: &str = "may not be specified when expression is set";
 const UNVERIFIED_EMAIL: &str = "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression";
 
-/// Returns the mapping of each issuer, in order. `disallowed` lists the issuers of service account
-/// tokens, which no provider may use.
+/// Returns a [`Mapping`] for each issuer, in order. It holds the issuer's compiled claim mappings
+/// and validation rules. `disallowed` lists the issuers of service account tokens, which no JWT
+/// authenticator may use.
 pub(crate) fn compile(
     config: &Configuration,
     disallowed: &[String],
@@ -58,6 +61,8 @@ pub(crate) fn compile(
     }
 }
 
+/// Collects errors. Its methods each validate, and if needed compile, one part of the
+/// configuration.
 struct ErrorList(FieldErrors);
 
 impl ErrorList {
@@ -78,6 +83,8 @@ impl ErrorList {
         new
     }
 
+    /// Compiles the CEL expression `source`, which may read `variable` and must have the type
+    /// `result`.
     fn expression(
         &mut self,
         source: &str,
@@ -172,6 +179,7 @@ impl ErrorList {
         }
         mapping.username = self.source(&given.username, &at.child("username"));
         mapping.groups = self.source(&given.groups, &at.child("groups"));
+        // A UID has no `prefix` field, so a claim gets the empty prefix.
         let uid = Prefixed {
             claim: given.uid.claim.clone(),
             prefix: given.uid.expression.is_empty().then(String::new),
@@ -194,6 +202,8 @@ impl ErrorList {
         mapping
     }
 
+    /// Compiles the source of a user attribute, which is either a claim with a prefix or an
+    /// expression.
     fn source(&mut self, given: &Prefixed, at: &Path) -> Source {
         match (&*given.claim, &*given.expression, &given.prefix) {
             ("", "", _) => {}

@@ -16,6 +16,7 @@ use k8s_openapi::api::core::v1::{
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 use std::sync::Arc;
 
+// Both indexes list the bindings by *term*: a key that names one subject, such as `group dev`.
 static CLUSTER_BINDINGS: Index<ClusterRoleBinding> =
     Index::new(|binding| subject_terms(binding.subjects.as_deref().unwrap_or_default(), ""));
 
@@ -106,6 +107,7 @@ impl NodeView for View<'_> {
         self.service_account_uid(namespace, name)
     }
 
+    /// The `spec.nodeName` of the object that the request names.
     fn node_of(&self, request: &caravel_auth::Attributes<'_>) -> Option<String> {
         let resource_type = caravel_api::kinds::by_resource(request.group, "v1", request.resource)?;
         self.0
@@ -115,8 +117,8 @@ impl NodeView for View<'_> {
             .clone()
     }
 
-    /// The CSI source of a PersistentVolumeClaim's volume. It is returned only if the volume's
-    /// `claimRef` points back to the claim, because a user can name any volume in a claim.
+    /// The CSI source of a PersistentVolumeClaim's volume. It is returned only if `volume_of_claim`
+    /// accepts the volume.
     fn csi_source(
         &self,
         namespace: &str,
@@ -135,6 +137,8 @@ impl NodeView for View<'_> {
         requests.map(|request| request.audience.clone()).collect()
     }
 
+    /// The name of a PersistentVolumeClaim's volume. It is returned only if the volume's `claimRef`
+    /// points back to the claim, because a user can name any volume in a claim.
     fn volume_of_claim(&self, namespace: &str, name: &str) -> Option<String> {
         let claim = self.get::<PersistentVolumeClaim>(namespace, name)?;
         let volume =

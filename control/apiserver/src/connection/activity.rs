@@ -1,7 +1,8 @@
-//! Detects idle connections, by counting each connection's open requests and noting when the last one finished.
+//! Detects idle connections, by counting each connection's open requests and noting when the last
+//! request finished.
 //!
-//! A request is open until the last byte of its response has been sent, so a watch keeps its connection alive. Upstream:
-//! `http.Server`'s `IdleTimeout` of 90 s.
+//! A request is open until the last byte of its response has been sent, so a watch keeps its
+//! connection alive. This corresponds to upstream's `http.Server.IdleTimeout` of 90 s.
 
 use crate::connection::body::{self, Body};
 use std::sync::Arc;
@@ -46,9 +47,11 @@ impl Activity {
         self.had_request.load(Ordering::SeqCst)
     }
 
-    /// Completes if no request arrives within `first`, or else once no request has been open for `idle`.
-    pub(crate) async fn idle(&self, first: Duration, idle: Duration) {
-        sleep(first).await;
+    /// Completes when the connection should be closed. That is after `first_request_timeout` if no
+    /// request has arrived by then. Otherwise it is once no request has been open for
+    /// `idle_timeout`.
+    pub(crate) async fn idle(&self, first_request_timeout: Duration, idle_timeout: Duration) {
+        sleep(first_request_timeout).await;
         while self.had_request() {
             let idle_for = if self.open.load(Ordering::SeqCst) > 0 {
                 Duration::ZERO
@@ -57,7 +60,7 @@ impl Activity {
                     Duration::from_millis(self.last_finished.load(Ordering::SeqCst));
                 self.since.elapsed().saturating_sub(last_finished)
             };
-            match idle.checked_sub(idle_for) {
+            match idle_timeout.checked_sub(idle_for) {
                 Some(rest) if !rest.is_zero() => sleep(rest).await,
                 _ => return,
             }

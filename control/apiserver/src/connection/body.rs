@@ -4,8 +4,8 @@
 //! [`Charge`], which is the request's part of a memory pool that all clients share. If the pool is
 //! full, the charges of the client that uses the most are refused or revoked.
 //!
-//! A list response refers to the stored objects, and copies them into one small buffer at a time.
-//! Nothing here parses a body.
+//! A list response holds references to the stored objects, and copies only one small piece of the
+//! list at a time. This module never parses a body.
 
 use crate::connection::inbox::Charge;
 use crate::connection::retry_after::too_many_requests;
@@ -26,7 +26,8 @@ pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>;
 
 /// The maximum size of a request body in bytes, as upstream.
 pub const MAX_BODY: usize = 3 * 1024 * 1024;
-/// The most non-empty JSON objects in one body. Each takes about 600 bytes once parsed, however short its text is.
+/// The most non-empty JSON objects in one body. Each object takes about 600 bytes once parsed,
+/// however short its text is.
 pub(crate) const MAX_OBJECTS: usize = 100_000;
 /// The time within which a whole request body must arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
@@ -42,6 +43,7 @@ pub enum ReadError {
     /// The body is larger than this limit.
     #[error("limit is {0}")]
     TooLarge(usize),
+    /// The memory pool is full, and this client uses the most of it.
     #[error("the client's request bodies use too much memory")]
     OverShare,
     /// The body did not arrive in time.
@@ -56,25 +58,30 @@ impl From<ReadError> for ApiError {
     fn from(error: ReadError) -> Self {
         match error {
             ReadError::TooLarge(_) => Self::too_large(error),
-            ReadError::OverShare => too_many_requests(1),
+            ReadError::OverShare => {
+                let retry_after_seconds = 1;
+                too_many_requests(retry_after_seconds)
+            }
             ReadError::Slow => Self::new(408, "Timeout", error.to_string()),
             ReadError::Cut(_) => Self::bad_request(error.to_string()),
         }
     }
 }
 
-/// A response extension that describes the memory which the response's body holds, apart from the
-/// frames that it has already yielded. The limits on unread responses use it.
+/// A response extension that says how much memory the response's body holds, not counting the
+/// frames that the body has already yielded. The server uses it to limit the memory of responses
+/// that clients are slow to read.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Footprint {
     /// The bytes that only this response keeps in memory.
     pub retained: usize,
-    /// The bytes of the stored objects that the response refers to. They cost nothing while they
-    /// are current. Once the store has newer revisions, the response keeps the old ones in memory.
+    /// The bytes of the stored objects that the response refers to. These objects take no extra
+    /// memory while the store has them too. Once the store has newer revisions, the response alone
+    /// keeps the old revisions in memory.
     pub pinned: usize,
     /// Whether the frames are slices of a buffer that belongs to this response. A frame whose
     /// buffer has several references is normally taken to be shared with other responses, and is
-    /// not counted. With this flag, it is counted.
+    /// not counted towards the limit. With this flag, such a frame is counted.
     pub owns_frames: bool,
 }
 
@@ -217,7 +224,9 @@ async fn collect(
 /// joined into frames of up to [`PIECE`] bytes as the body is polled.
 pub struct Listing {
     parts: VecDeque<Bytes>,
+    /// The number of bytes that remain to be sent.
     left: u64,
+    /// The number of bytes of the first part that were already sent.
     offset: usize,
 }
 

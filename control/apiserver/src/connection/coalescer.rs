@@ -5,9 +5,9 @@
 //! writes, a watch that has just written waits for the end of the current tick, and then sends all
 //! its new events at once. A watch that was quiet never waits.
 //!
-//! A tick normally lasts as long as the writes of the previous tick took. It lasts the full 10 ms
-//! if the previous tick had many writes and also a *joint commit*. That is a datastore commit with
-//! the changes of several clients, which is a sign of high load.
+//! A tick normally lasts as long as the estimated CPU time of the previous tick's writes. It lasts
+//! the full 10 ms if the previous tick had many writes and also a *joint commit*. A joint commit is
+//! a datastore commit with the changes of several clients, and is a sign of high load.
 //!
 //! ```text
 //! 10 watches, one event each millisecond: no event waits
@@ -26,7 +26,8 @@ const LONGEST_TICK: Duration = Duration::from_millis(10);
 const SHORTEST_TICK: Duration = Duration::from_millis(1);
 /// The approximate CPU time of a write. Without joint commits, a tick lasts this long for each write of the previous tick.
 const WRITE_TIME: Duration = Duration::from_micros(20);
-/// A tick that has a joint commit and more writes than this, over all watches, makes the next tick the longest.
+/// A tick that has a joint commit and more writes than this, over all watches, makes the next tick
+/// last `LONGEST_TICK`.
 const BUSY_WRITES: u32 = 32;
 
 /// Each watch has its own clone, and all clones of a server share the current tick.
@@ -41,7 +42,7 @@ pub(crate) struct Coalescer {
 #[derive(Default)]
 struct Tick {
     end: Option<Instant>,
-    /// Whether watches wait for the end of this tick. Otherwise it only counts their writes.
+    /// Whether watches wait for the end of this tick. Otherwise the tick only counts their writes.
     delays_writes: bool,
     writes: u32,
     saw_joint_commit: bool,

@@ -14,7 +14,8 @@ pub enum Holder {
     Server,
     /// Anonymous clients, and connections that have not authenticated yet.
     Address(IpAddr),
-    /// All service accounts of a namespace, since a tenant can create any number of them.
+    /// All service accounts of a namespace, since a tenant can create any number of them. The
+    /// service accounts of `kube-system` count as separate users instead.
     Namespace(Arc<str>),
     User(Arc<str>),
 }
@@ -31,7 +32,7 @@ impl Holder {
     }
 
     /// The holder for a client address. IPv6 addresses are grouped by their /64, because one host
-    /// may use all of it.
+    /// may use a whole /64.
     pub(crate) fn address(address: IpAddr) -> Self {
         Self::Address(match address.to_canonical() {
             IpAddr::V6(address) => IpAddr::V6((address.to_bits() >> 64 << 64).into()),
@@ -45,10 +46,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_accounts_or_addresses_give_no_larger_share() {
+    fn accounts_are_grouped_by_namespace_and_ipv6_addresses_by_prefix() {
         let account = |namespace, name| UserInfo::service_account(namespace, name, "uid");
         let anonymous = UserInfo::anonymous;
         let from = |user: UserInfo, address: &str| Holder::of(&user, address.parse().ok());
+        // Each case has the holders of two requests, and whether they are the same holder.
         #[rustfmt::skip]
         let cases = [
             (from(account("a", "x"), "::1"), from(account("a", "y"), "10.0.0.1"), true),

@@ -1,12 +1,13 @@
 //! Limits the memory of request bodies, over HTTP and gRPC.
 //!
 //! The memory is a pool that is shared among *holders*. A holder is a user, the namespace of a
-//! service account, or the address of an anonymous client. When the pool is full, the holder that
-//! uses the most is refused, or its charges are revoked.
+//! service account, or the address of an anonymous client. A *charge* is the memory that one
+//! request has taken from the pool. When the pool is full, the holder that uses the most has its
+//! new requests refused, or its existing charges revoked.
 //!
 //! A body is charged as its bytes arrive, so a client that only announces a large body takes
 //! nothing from others. A body that grows beyond [`SMALL`] also needs a *turn*: it reserves its
-//! announced size in a semaphore that belongs to its holder, and waits if that is exhausted.
+//! announced size in its holder's semaphore, and waits if the semaphore is exhausted.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -76,7 +77,8 @@ impl Inbox {
         })
     }
 
-    /// Opens the charge of a request whose body outlives its handler. `abort` is cancelled if a smaller holder needs the memory.
+    /// Charges a request whose body outlives its handler. `abort` is cancelled if a holder that
+    /// uses less memory needs some.
     pub(crate) fn open_stream(
         &self,
         holder: Holder,
@@ -123,7 +125,7 @@ impl Charge<'_> {
         Ok(())
     }
 
-    /// Completes when the pool is full and a smaller holder needs the memory.
+    /// Completes when the pool is full and a holder that uses less memory needs some.
     pub(crate) fn revoked(&self) -> WaitForCancellationFutureOwned {
         self.permit.revoked()
     }
@@ -149,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn unfinished_bodies_hold_up_only_their_sender() {
+    fn unfinished_bodies_block_only_their_own_sender() {
         for received in [0, SMALL, SMALL + 1, BODY - 1] {
             let inbox = Inbox::default();
             let greedy = ["greedy", "accomplice"]

@@ -2,14 +2,15 @@
 //! holder and in total. A *holder* is a user, the namespace of a service account, or the address of
 //! an anonymous client.
 //!
-//! A response's bytes are counted until hyper has dropped its last reference to them. A list also
-//! *pins* the stored objects that it refers to. If the store replaces one of them, the old revision
-//! is *superseded*, and counts too.
+//! A response's bytes are counted until hyper has dropped its last reference to them. A list
+//! response also *pins* the stored objects that it refers to. If the store replaces one of them,
+//! the old revision is *superseded*, and its bytes count too. A response's [`Footprint`] gives the
+//! size of these objects, and of any other memory that the response retains.
 //!
 //! Once a second, a *sweep* aborts the responses that have made no progress for [`STALL_TIMEOUT`].
-//! The outbox is *full* while more than [`total`] bytes are in use. A holder is then *over its
-//! share* if it has at least half as many bytes as the largest holder. Its stalled responses are
-//! aborted sooner, and its requests get 429.
+//! The outbox is *full* while more than [`total_limit`] bytes are in use. A holder is then *over
+//! its share* if it has at least half as many unread bytes as the largest holder. Such a holder's
+//! stalled responses are aborted sooner, and its requests get 429.
 //!
 //! ```text
 //! namespace a has 280 MiB unread: it gets 429, and its stalled responses are aborted after 5 s
@@ -38,7 +39,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// The limit for all clients together, in bytes. Current objects and the watch history do not count.
+/// The limit for all clients together, in bytes. Objects that are still in the store or in the
+/// watch history do not count.
 const MAX_TOTAL_BYTES: u64 = 256 << 20;
 /// The limit for one connection. With more unread bytes, its requests get 429.
 const MAX_CONNECTION_BYTES: u64 = 64 << 20;
@@ -46,12 +48,13 @@ const MAX_CONNECTION_BYTES: u64 = 64 << 20;
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// The stall timeout for a holder that is over its share.
 const STALL_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
-/// The stall timeout for such a holder while the outbox exceeds its limit by half.
+/// The stall timeout for such a holder while the outbox has over 150% of its limit.
 const STALL_TIMEOUT_WHEN_OVERFULL: Duration = Duration::from_secs(1);
 /// The time in which a holder that is over its share must read a whole response. It does not apply
 /// to watches and proxied responses, which are marked with a [`Pace`].
 const RESPONSE_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(60);
-/// The most bytes that are handed to hyper at once. Small pieces buffer less for a stalled client, and show progress sooner.
+/// The most bytes that are handed to hyper at once. With small pieces, hyper buffers less for a
+/// stalled client, and a slow client's progress is noticed sooner.
 const PIECE: usize = 64 * 1024;
 /// After this long, a list that waits for its client gives up its seat of API Priority and
 /// Fairness, so that slow readers cannot occupy a priority level.
@@ -60,7 +63,7 @@ const SEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// rarely waits for another request or for a sweep.
 const SHARDS: usize = 32;
 
-fn total() -> u64 {
+fn total_limit() -> u64 {
     MAX_TOTAL_BYTES.min(memory::RESPONSES.bytes() as u64)
 }
 
@@ -105,6 +108,7 @@ pub(crate) struct Outbox {
     full: AtomicBool,
     /// The holders that were over their share at the last sweep.
     over_share: Mutex<HashSet<Holder>>,
+    /// Builds the 429 errors, whose `Retry-After` grows while requests keep being rejected.
     retry_after: Mutex<RetryAfter>,
 }
 
@@ -122,7 +126,8 @@ struct ResponseState {
     seat: Mutex<Option<Arc<dyn Send + Sync>>>,
     /// The number of live [`PendingData`] guards. It is not zero while the response waits for its client.
     pending: AtomicUsize,
-    /// When the client last read a piece, or the response began to wait for it, in milliseconds after `Outbox::begun`.
+    /// When the client last read a piece, or when the response began to wait for the client, in
+    /// milliseconds after `Outbox::begun`.
     last_progress: AtomicU64,
 }
 
@@ -214,7 +219,7 @@ impl Outbox {
 
     /// Whether the limit is exceeded. `superseded` is the size of the old revisions of objects that readers keep in memory.
     pub(crate) fn is_over(&self, superseded: u64) -> bool {
-        self.bytes.load(Relaxed) + superseded > total()
+        self.bytes.load(Relaxed) + superseded > total_limit()
     }
 
     /// Aborts the stalled responses, and returns their number. Call it once a second.
@@ -236,7 +241,7 @@ impl Outbox {
         } else {
             HashSet::new()
         };
-        let is_overfull = self.bytes.load(Relaxed) > total() + total() / 2;
+        let is_overfull = self.bytes.load(Relaxed) > total_limit() + total_limit() / 2;
         let short_timeout = if is_overfull {
             STALL_TIMEOUT_WHEN_OVERFULL
         } else {
@@ -255,7 +260,8 @@ impl Outbox {
     }
 }
 
-/// The holders with at least half as much as the largest. `superseded` is the size of the old revisions that responses still pin.
+/// The holders with at least half as many bytes as the largest holder. `superseded` is the size of
+/// the old revisions that responses still pin.
 fn largest_holders(responses: &[Arc<ResponseState>], superseded: u64) -> HashSet<Holder> {
     let mut usage = HashMap::<&Holder, (u64, u64)>::new();
     for state in responses {
@@ -340,7 +346,8 @@ struct PendingData(Arc<ResponseState>);
 
 impl PendingData {
     fn new(state: &Arc<ResponseState>) -> Self {
-        // The time is stored first. A sweep that saw the count with an older time would abort a response that has only begun to wait.
+        // Store the time before raising the count. Otherwise a sweep could see the new count with
+        // an old time, and abort a response that has only begun to wait.
         if state.pending.load(Relaxed) == 0 {
             state.last_progress.store(state.outbox.now(), Relaxed);
         }
@@ -379,6 +386,7 @@ struct TrackedBody {
     /// poll. The piece's own guard is not enough: hyper may copy a piece and drop it before the
     /// client has read it.
     pending: Option<PendingData>,
+    /// Counts the memory that the response keeps besides its frames, until the body is dropped.
     _retained: Arc<FrameMemory>,
     state: Arc<ResponseState>,
 }

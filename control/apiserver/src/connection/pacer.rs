@@ -1,4 +1,5 @@
-//! Limits how many lists and watches are runnable at once, so that short requests do not queue behind thousands of them.
+//! Limits how many lists and watches are runnable at once, so that short requests do not queue
+//! behind thousands of them.
 //!
 //! The Tokio runtime runs its ready tasks in order. When every node lists at once, or one event is
 //! sent to every node, thousands of tasks are ready. A short request, such as a Lease renewal,
@@ -7,13 +8,13 @@
 //! ready tasks. When the budget is spent, streams wait here in order for a later round.
 //!
 //! A stream is charged after it has produced a frame, and reserves nothing in advance. A client
-//! that stops reading therefore delays no other. A watch that had to wait sends its pending events
-//! in one batch.
+//! that stops reading therefore delays no other client. A watch that had to wait sends its pending
+//! events in one batch.
 //!
 //! Each [`Class`] of streams has its own queue, and the queues are served round-robin. A list has
-//! many frames, and with a single queue each of them would wait behind every watch. Within a queue,
-//! the *holders* are served round-robin too. A holder is the user, or the service account's
-//! namespace, that sent the request.
+//! many frames, and with a single queue each frame would wait behind every watch. Within a queue,
+//! the *holders* are served round-robin too. A holder is the user that sent the request or, for a
+//! service account, its namespace.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -31,17 +32,18 @@ use tokio::time::Instant;
 use crate::connection::body::{Body, BoxError};
 use crate::connection::holder::Holder;
 
-/// The budget of one round in bytes, for each core. Sending it takes a few milliseconds.
+/// The budget of one round in bytes, for each core. Sending this much takes a few milliseconds.
 const BUDGET: usize = 512 << 10;
-/// The fixed cost of a write, which is added to its size. A write of any size costs about as much
-/// as encrypting this many bytes.
-const WRITE: usize = 8 << 10;
+/// The fixed cost of a write, which is added to the write's size. A write of any size costs about
+/// as much as encrypting this many bytes.
+const WRITE_COST: usize = 8 << 10;
 
 /// The next round is postponed while the runtime's global queue has this many tasks. Tasks are
 /// moved to that queue when a worker's own queue overflows.
 const BACKLOG: usize = 64;
 /// The longest postponement, so that streams advance however many short requests there are.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
+/// The interval at which the global queue is checked during a postponement.
 const PAUSE: Duration = Duration::from_millis(1);
 /// A small write is not charged if its stream was idle for this long. Otherwise the bookmarks and
 /// heartbeats of idle streams would fill the queue.
@@ -50,17 +52,19 @@ const IDLE: Duration = Duration::from_secs(3);
 pub(crate) struct Pacer {
     budget: usize,
     state: Mutex<State>,
+    /// Notified when the budget is spent and the first stream starts to wait.
     spent: Notify,
 }
 
 #[derive(Default)]
 struct State {
+    /// The bytes charged in the current round.
     used: usize,
     /// One queue for each [`Class`].
     waiting: [Waiting; 3],
 }
 
-/// The cost of a stream's last write, and the signal that resumes it.
+/// The cost of a stream's last write, and the signal that resumes the stream.
 type Waiter = (usize, oneshot::Sender<()>);
 
 #[derive(Default)]
@@ -100,8 +104,8 @@ impl Waiting {
 #[derive(Clone, Copy)]
 pub(crate) enum Class {
     Watch,
-    /// Any other response to a node. Thousands of nodes may list at once, and in the same queue a
-    /// user's list would wait behind all of them.
+    /// A response to a node, other than a watch. Thousands of nodes may list at once. If they
+    /// shared a queue with users, a user's list would wait behind all of them.
     Node,
     Other,
 }
@@ -129,18 +133,19 @@ impl Pacer {
         paced.boxed_unsync()
     }
 
-    /// Counts a write. If this returns a receiver, the stream waits for it before it produces more.
+    /// Counts a write. If this returns a receiver, the stream must await the receiver before it
+    /// produces another frame.
     fn charge(&self, bytes: usize, class: Class, holder: &Holder) -> Option<oneshot::Receiver<()>> {
         let mut state = self.state.lock();
         if state.used < self.budget {
-            state.used += bytes + WRITE;
+            state.used += bytes + WRITE_COST;
             return None;
         }
         let (sender, receiver) = oneshot::channel();
         if state.waiting.iter().all(Waiting::is_empty) {
             self.spent.notify_one();
         }
-        state.waiting[class as usize].push(holder, (bytes + WRITE, sender));
+        state.waiting[class as usize].push(holder, (bytes + WRITE_COST, sender));
         Some(receiver)
     }
 
@@ -220,7 +225,7 @@ impl http_body::Body for Paced {
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
             && !self.body.is_end_stream()
-            && (!was_idle || data.len() > WRITE)
+            && (!was_idle || data.len() > WRITE_COST)
         {
             self.turn = self.pacer.charge(data.len(), self.class, &self.holder);
         }
@@ -248,7 +253,8 @@ mod tests {
 
     const PIECE: usize = 64 << 10;
 
-    /// How many pieces `streams` endless responses write while another task takes ten steps.
+    /// Starts `streams` endless responses, and returns how many frames they write while another
+    /// task yields ten times. That task stands for a short request.
     async fn written_during_a_request(streams: usize) -> usize {
         let pacer = Arc::new(Pacer::new(1));
         let written = Arc::new(AtomicUsize::new(0));
@@ -315,7 +321,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn one_overlong_sleep_ends_the_pause() {
+    async fn the_pause_is_limited_by_elapsed_time_and_not_by_the_number_of_sleeps() {
         let mut pause = Box::pin(pause_while(|| true));
         assert!(pause.as_mut().now_or_never().is_none());
         tokio::time::sleep(MAX_PAUSE).await;

@@ -17,11 +17,14 @@ pub struct Peer {
     pub address: Option<SocketAddr>,
     /// The certificate chain that it presented, which is not verified yet.
     pub certificates: Arc<[CertificateDer<'static>]>,
-    /// The password-authenticated key exchange (PAKE) by which a joining machine proves that it
-    /// knows a join secret that an administrator chose. It is `None` below TLS 1.3.
+    /// The password-authenticated key exchange (PAKE) of this connection. A joining machine uses it
+    /// to prove that it knows a join secret chosen by an administrator. It is `None` for TLS
+    /// versions before 1.3.
     pub pake: Option<Arc<Session>>,
-    /// When the chain was last verified, and its user. This is cached because verification costs more than most requests.
+    /// The time of the chain's last verification, and the user that the certificate names. This is
+    /// cached because verification costs more than most requests.
     known: Arc<Mutex<Option<(Instant, UserInfo)>>>,
+    /// The client certificate's expiry, which is parsed on first use.
     not_after: Arc<OnceLock<Option<SystemTime>>>,
 }
 

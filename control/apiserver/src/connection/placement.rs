@@ -23,7 +23,7 @@ use tokio::time::Instant;
 pub(crate) use socket::Socket;
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases/";
-/// A connection that renews more often is served by the workers.
+/// A connection whose requests come at shorter intervals than this is served by the workers.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Decides whether one connection runs on the workers or on the dedicated thread.
@@ -34,7 +34,7 @@ pub(crate) struct Placement {
     latest: Mutex<Option<Arrival>>,
 }
 
-/// A request's number on its connection, and its time.
+/// A request's sequence number on its connection, and its time of arrival.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Arrival(u64, Instant);
 
@@ -73,9 +73,9 @@ impl Placement {
         self.is_dedicated.load(SeqCst)
     }
 
-    /// Waits until the connection runs on the thread that it should. Call it from a request that
-    /// runs in the connection's own task, as with HTTP/1. It registers no waker, because
-    /// [`Self::run`] polls the connection again after moving it.
+    /// Waits until the connection has moved to the thread where it belongs. Call this method only
+    /// from a request that runs in the connection's own task, as with HTTP/1. No waker is
+    /// registered, because [`Self::run`] polls that task's future again after moving it.
     pub(crate) async fn settled(&self) {
         poll_fn(|_| {
             if self.is_dedicated() == self.wants_dedicated() {
@@ -112,8 +112,8 @@ impl Placement {
         }
     }
 
-    /// Polls `work` until it finishes, or until the connection must move. In that case the
-    /// unfinished future is returned as the error.
+    /// Polls `work` until it finishes, or until the connection must move. If the connection must
+    /// move, the unfinished future is returned as the error.
     async fn until_moved<F: Future>(
         self: Arc<Self>,
         mut work: Pin<Box<F>>,
@@ -136,7 +136,7 @@ mod tests {
         let lease = &*format!("{LEASES}node-1");
         // Each case has the milliseconds since the previous request, the method and the path,
         // whether the request is alone, whether it succeeds, and whether the dedicated thread is
-        // wanted during and after it.
+        // wanted during and after the request.
         for (pause, method, path, is_alone, succeeds, expected) in [
             (0, "PATCH", lease, true, false, (false, false)),
             (1000, "PATCH", lease, false, true, (false, false)),
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_overtakes_a_renewal_keeps_the_connection_on_the_workers() {
+    async fn a_request_that_arrives_during_a_renewal_keeps_the_connection_on_the_workers() {
         let placement = Placement::default();
         let renewal = Request::patch(format!("{LEASES}node-1")).body(()).unwrap();
         let arrival = placement.arrive(&renewal, true).unwrap();

@@ -1,9 +1,10 @@
-//! Limits the number of connections, and the memory of their unfinished *heads*: TLS handshakes and request headers.
+//! Limits the number of connections, and the memory of their unfinished *heads*: TLS handshakes and
+//! request headers.
 //!
-//! Both are pools that are shared among *holders*. When a pool is full, a connection of the holder
-//! that uses the most is closed. A connection's holder is its address until a request has
-//! authenticated. From then on it is that request's user, because all pods of a node share one
-//! address and must not close each other's connections.
+//! Each of the two limits is a pool. A connection is charged to a *holder*, and when a pool is
+//! full, a connection of the holder that uses the most is closed. The holder is the client's
+//! address until a request has authenticated. From then on, the holder is that request's user,
+//! because all pods of a node share one address and must not close each other's connections.
 //!
 //! A connection with a large read buffer counts as several connections. That number is its
 //! *weight*.
@@ -16,11 +17,11 @@ use std::net::IpAddr;
 use tokio_util::sync::CancellationToken;
 
 /// The memory of an idle connection, in bytes.
-const CONNECTION: usize = 40 << 10;
+const CONNECTION_BYTES: usize = 40 << 10;
 /// The most open connections for each core. A machine with one core counts as having two.
 const CONNECTIONS_PER_CORE: usize = 8_192;
 /// The most bytes of unfinished handshakes and headers, on all connections together.
-const HEADS: usize = 32 << 20;
+const MAX_HEAD_BYTES: usize = 32 << 20;
 /// The limit of HTTP/1's read buffer.
 pub(crate) const READ_BUFFER: usize = 256 << 10;
 /// A head of up to this size is not charged, which covers an ordinary handshake and request.
@@ -32,7 +33,8 @@ pub(crate) struct Connections {
     heads: Pool<Holder>,
 }
 
-/// One connection's part of the pools. Its socket owns it, so an upgraded connection keeps it.
+/// One connection's part of the pools. The connection's socket owns the slot, so the slot outlives
+/// an upgrade, such as to WebSocket.
 pub(crate) struct Slot {
     pools: Connections,
     /// Closes the connection.
@@ -42,11 +44,13 @@ pub(crate) struct Slot {
 
 struct State {
     holder: Holder,
+    /// The connection's share of the pool `open`.
     permit: Option<Permit<Holder>>,
-    /// The number of connections that it is charged as.
+    /// The number of connections that this connection counts as.
     weight: usize,
-    /// Bytes read since the last request arrived, while none was open.
+    /// Bytes read since the last request arrived, at times when no request was open.
     head_bytes: usize,
+    /// The connection's share of the pool `heads`.
     head: Option<Permit<Holder>>,
     is_upgraded: bool,
 }
@@ -55,11 +59,15 @@ impl Connections {
     pub(crate) fn new(cores: usize) -> Self {
         let max_open = CONNECTIONS_PER_CORE * cores.max(2);
         Self {
-            open: Pool::sized_by(move || max_open.min(memory::CONNECTIONS.bytes() / CONNECTION)),
-            heads: Pool::sized_by(|| HEADS.min(memory::UNFINISHED_HEADERS.bytes())),
+            open: Pool::sized_by(move || {
+                max_open.min(memory::CONNECTIONS.bytes() / CONNECTION_BYTES)
+            }),
+            heads: Pool::sized_by(|| MAX_HEAD_BYTES.min(memory::UNFINISHED_HEADERS.bytes())),
         }
     }
 
+    /// Admits a new connection, which `end` closes. If the address is over its share of a full
+    /// pool, `take_replacing` closes the oldest connections from that address.
     pub(crate) fn admit(&self, address: IpAddr, end: CancellationToken) -> Result<Slot, OverShare> {
         let holder = Holder::address(address);
         let permit = self.open.take_replacing(holder.clone(), 1, end.clone())?;
@@ -106,7 +114,7 @@ impl Slot {
         let mut state = self.state.lock();
         let buffer = std::mem::take(&mut state.head_bytes).max(body);
         state.head = None;
-        let weight = 1 + buffer.min(READ_BUFFER).next_power_of_two() / CONNECTION;
+        let weight = 1 + buffer.min(READ_BUFFER).next_power_of_two() / CONNECTION_BYTES;
         if weight > state.weight {
             state.weight = weight;
             self.charge(&mut state);
@@ -176,6 +184,8 @@ mod tests {
         }
     }
 
+    /// When unfinished headers fill their pool, the oldest connections of the same address are
+    /// closed.
     #[test]
     fn unfinished_headers_are_bounded_and_close_the_oldest_of_their_address() {
         let pools = Connections::new(1);
@@ -186,7 +196,7 @@ mod tests {
         };
         let ordinary = send(FREE_HEAD);
         let flood = Vec::from_iter((0..1000).map(|_| send(256 << 10)));
-        assert_eq!(still_open(&flood), HEADS / (256 << 10));
+        assert_eq!(still_open(&flood), MAX_HEAD_BYTES / (256 << 10));
         assert_eq!(still_open(&[ordinary, send(64 << 10)]), 2);
         for slot in &flood {
             slot.request_arrived(0);
@@ -196,6 +206,7 @@ mod tests {
 
     #[test]
     fn a_connection_counts_for_the_buffer_of_its_largest_request() {
+        // Each case has the bytes of the first request's head and body, and the expected weight.
         for (head, body, weight) in [(3000, 20_000, 1), (200_000, 0, 7), (3000, usize::MAX, 7)] {
             let pools = Connections::new(1);
             let slot = connect(&pools, None);

@@ -12,14 +12,15 @@ use std::time::Duration;
 pub(crate) const HANDSHAKE: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
-    /// The cluster's CAs and the client of the HTTP/1 connection that the current task serves. A
-    /// tunnel outlives that task, and uses them to close itself if a CA rotation stops trusting the
-    /// client's certificate.
+    /// The cluster's CAs, and the client of the HTTP/1 connection that the current task serves. A
+    /// tunnel outlives that task. The tunnel uses these two values to close itself if the client's
+    /// certificate is no longer trusted after a CA rotation.
     pub(crate) static CLIENT: (Arc<Authority>, Peer);
 }
 
 /// Copies bytes both ways between a client's upgraded connection and a node's, until either is
-/// closed. `slot` counts the tunnel against the server's limit on streams, which may abort it.
+/// closed. `slot` counts the tunnel against the server's limit on streams. The server can abort the
+/// tunnel through the slot.
 pub(crate) fn tunnel(
     client: hyper::upgrade::OnUpgrade,
     node: hyper::upgrade::OnUpgrade,

@@ -1,9 +1,10 @@
 //! Limits the number of long-running requests, such as watches and exec sessions. API Priority and
-//! Fairness does not limit them.
+//! Fairness does not limit such requests.
 //!
 //! Each such request takes a *slot* in a pool that is shared among *holders*. A holder is a user,
 //! the namespace of a service account, or the address of an anonymous client. When a pool is full,
-//! the holder with the most slots is refused, or loses one to a smaller holder.
+//! the holder with the most slots gets no more. If a holder with fewer slots needs one, a request
+//! of the largest holder is aborted to free a slot.
 
 use crate::connection::holder::Holder;
 use crate::connection::retry_after::too_many_requests;
@@ -21,13 +22,14 @@ pub(crate) type Revocable = Arc<CancellationToken>;
 const WATCHES_PER_CORE: usize = 32_768;
 const SESSIONS_PER_CORE: usize = 2_048;
 /// The memory of an idle watch in bytes, without the client's connection.
-const WATCH: usize = 12 << 10;
+const WATCH_BYTES: usize = 12 << 10;
 /// The memory of an idle session in bytes, without the client's connection.
-const SESSION: usize = 64 << 10;
+const SESSION_BYTES: usize = 64 << 10;
 /// The memory of a parsed selector, for each byte of its text.
-const SELECTOR: usize = 32;
+const SELECTOR_BYTES_PER_QUERY_BYTE: usize = 32;
 
-/// A request extension that aborts its HTTP/2 stream, or its HTTP/1 connection. Requests from this process have none.
+/// A request extension whose token aborts the request's HTTP/2 stream or HTTP/1 connection.
+/// Requests that the server makes to itself lack this extension, and are not limited.
 #[derive(Clone)]
 pub(crate) struct Abort(pub CancellationToken);
 
@@ -37,7 +39,7 @@ pub(crate) enum Kind {
     /// because its parsed selectors stay in memory.
     Watch(usize),
     /// A log, exec, attach, port-forward or proxy request, which holds a second connection to a
-    /// node. gRPC calls also count as sessions, except for those that read or write objects.
+    /// node. gRPC calls also count as sessions, except for the calls that read or write objects.
     Session,
 }
 
@@ -46,8 +48,8 @@ pub(crate) struct Streams {
     sessions: Pool<Holder>,
 }
 
-/// A slot in a pool, which is held until the last clone is dropped. It is also stored as a request
-/// extension, so that an upgraded connection can keep it after the response.
+/// A slot in a pool, which is held until the last clone is dropped. The slot is also stored as a
+/// request extension, so that an upgraded connection can keep the slot after the response.
 #[derive(Clone)]
 pub(crate) struct StreamSlot {
     pub holder: Holder,
@@ -59,12 +61,12 @@ pub(crate) struct StreamSlot {
 
 impl Streams {
     pub(crate) fn new(cores: usize) -> Self {
-        let pool = |per_core: usize, budget: memory::Budget, each: usize| {
-            Pool::sized_by(move || (per_core * cores.max(2)).min(budget.bytes() / each))
+        let pool = |per_core: usize, budget: memory::Budget, bytes_per_slot: usize| {
+            Pool::sized_by(move || (per_core * cores.max(2)).min(budget.bytes() / bytes_per_slot))
         };
         Self {
-            watches: pool(WATCHES_PER_CORE, memory::WATCHES, WATCH),
-            sessions: pool(SESSIONS_PER_CORE, memory::SESSIONS, SESSION),
+            watches: pool(WATCHES_PER_CORE, memory::WATCHES, WATCH_BYTES),
+            sessions: pool(SESSIONS_PER_CORE, memory::SESSIONS, SESSION_BYTES),
         }
     }
 
@@ -78,9 +80,14 @@ impl Streams {
             return Ok(None);
         };
         let (pool, weight) = match kind {
-            Kind::Watch(query) => (&self.watches, 1 + query * SELECTOR / WATCH),
+            Kind::Watch(query_length) => (
+                &self.watches,
+                1 + query_length * SELECTOR_BYTES_PER_QUERY_BYTE / WATCH_BYTES,
+            ),
             Kind::Session => (&self.sessions, 1),
         };
+        // Many clients may share an address. Instead of refusing a new request from that address,
+        // the pool therefore aborts the oldest ones.
         let permit = if matches!(holder, Holder::Address(_)) {
             pool.take_replacing(holder.clone(), weight, abort.clone())
         } else {
@@ -99,8 +106,11 @@ impl Streams {
 mod tests {
     use super::*;
 
+    /// If one namespace has filled a pool, a request from another namespace takes one of its slots.
     #[test]
     fn a_namespace_that_holds_all_streams_loses_one_to_another() {
+        // Each case has a kind of request, and how many of them fill the pool. A watch with a query
+        // of 6000 bytes counts as 16.
         for (kind, total) in [
             (Kind::Watch(300), 2 * WATCHES_PER_CORE),
             (Kind::Watch(6000), 2 * WATCHES_PER_CORE / 16),

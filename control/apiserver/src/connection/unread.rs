@@ -5,8 +5,9 @@
 //! closed cleanly". So the rest of the body is read first.
 //!
 //! Over HTTP/1.1, the connection can be reused only after the whole body has been read. So the rest
-//! is read too, or else the response says `Connection: close`. If the client sent
-//! `Expect: 100-continue`, nothing is read, because that would ask it to send an unwanted body.
+//! is read there too. If that fails, the response says `Connection: close`. If the client sent
+//! `Expect: 100-continue`, nothing is read, because reading would tell the client to send a body
+//! that is not wanted.
 
 use crate::connection::body::{self, BoxError};
 use bytes::Bytes;
@@ -19,14 +20,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// The longest wait for the rest. It is short because the client may not even be authorized.
+/// The longest wait for the rest of the body. It is short because the client may not even be
+/// authorized.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 struct Rest {
     /// `None` once the body has been read to its end, or has failed.
     body: Option<body::Body>,
-    /// Whether the handler began to read the body. If it then stopped, the body was too large or
-    /// too slow, and an HTTP/1.1 connection is closed instead of being drained.
+    /// Whether the handler began to read the body. If the handler then stopped, the body was too
+    /// large or too slow, and an HTTP/1.1 connection is closed instead of being drained.
     begun: bool,
 }
 
@@ -61,8 +63,9 @@ impl UnreadBody {
         (Request::from_parts(head, body), unread)
     }
 
-    /// Reads and discards the rest, within limits. A body that is still being read, for example by a proxy to a node, is left
-    /// alone.
+    /// Reads and discards the rest, within limits. A body that is still being read, for example by
+    /// a proxy to a node, is left alone. If an HTTP/1.1 body is not drained, `response` gets
+    /// `Connection: close`.
     pub(crate) async fn take(self, response: &mut Response<body::Body>) {
         let rest = self.rest.and_then(Arc::into_inner);
         let Some(Rest {

@@ -1,5 +1,5 @@
-//! Warns of clients that reject this server's certificate as expired. A node whose clock is far
-//! ahead cannot connect, so its TLS alert is the only sign of the problem.
+//! Warns the administrator about clients that reject this server's certificate as expired. A node
+//! whose clock is far ahead cannot connect, so its TLS alert is the only sign of the problem.
 //!
 //! Any client can send that alert. So the warning has the lowest severity, a notice, and is raised
 //! for only a few addresses.
@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_expiry_is_listed_for_a_few_clients_and_for_a_while() {
+    fn only_expiry_alerts_cause_warnings_which_are_capped_and_expire() {
         let clocks = WrongClocks::default();
         let alert = |alert| std::io::Error::other(rustls::Error::AlertReceived(alert));
         clocks.note([192, 0, 2, 1].into(), &alert(AlertDescription::UnknownCA));

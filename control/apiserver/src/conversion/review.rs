@@ -5,8 +5,8 @@ use caravel_api::field::abbreviated;
 use caravel_api::names;
 use serde_json::Value;
 
-/// Checks the response and returns its converted objects. In `v1beta1` it need not repeat the uid
-/// or the version.
+/// Checks the webhook's response and returns its converted objects. `version` and `uid` are those
+/// of the ConversionReview that was sent. A `v1beta1` response need not repeat them.
 pub(super) fn objects(body: &[u8], version: &str, uid: &str) -> Result<Vec<Value>, String> {
     let mut review: Value =
         serde_json::from_slice(body).map_err(|error| format!("not a ConversionReview: {error}"))?;

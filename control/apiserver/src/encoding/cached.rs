@@ -9,8 +9,8 @@ use caravel_store::{Entry, Serialization};
 
 use crate::encoding::shape;
 
-/// A stored object of a built-in kind that is requested in its storage version. Its serializations depend on nothing else, so
-/// they can be cached.
+/// A stored object of a built-in kind that is requested in its storage version. Its serializations
+/// depend only on the stored bytes, so they can be cached.
 pub(crate) struct Cacheable(Arc<Entry>);
 
 impl Cacheable {
@@ -19,8 +19,9 @@ impl Cacheable {
         applies.then(|| Self(entry.clone()))
     }
 
-    /// Returns the serialization if that takes no work: it is cached, or it equals the stored
-    /// bytes.
+    /// Returns the serialization if no work is needed for it, because it is cached or equals the
+    /// stored bytes. Stored JSON can be used as it is if it is *complete*, which means that it has
+    /// all the keys that [`Self::json`] describes.
     pub(crate) fn ready(&self, serialization: Serialization) -> Option<Bytes> {
         if serialization == Serialization::Json && caravel_protobuf::is_complete(&self.0.json) {
             return Some(self.0.json.clone());

@@ -23,8 +23,8 @@ pub(crate) fn of(encoding: Encoding, event: &str, object: &[u8]) -> Result<Bytes
     frame.map(Bytes::from).map_err(ApiError::internal)
 }
 
-/// The frame of a store event. It is cached in the event, so that all watchers share it. `object`
-/// returns the object's JSON as clients see it.
+/// Returns the frame of a store event. The frame is cached in the event, so that all watchers share
+/// one copy. `object` returns the object's JSON as clients see it.
 pub(crate) fn shared(
     encoding: Encoding,
     event: &Event,
@@ -34,6 +34,7 @@ pub(crate) fn shared(
         return Ok(event.frame(object));
     }
     let encode = || of(encoding, event.kind.as_str(), &object());
+    // The cache holds no errors, so after a failure `encode` runs again to get the error.
     event
         .protobuf_frame(|| encode().ok())
         .map_or_else(encode, Ok)

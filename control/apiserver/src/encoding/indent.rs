@@ -1,6 +1,7 @@
 //! Pretty-prints JSON without reordering its keys, like Go's `json.Indent` with two spaces.
 
-/// Deeper levels are not indented further, so that nesting cannot multiply the size.
+/// Deeper levels are not indented further, so that deep nesting cannot make the output many times
+/// larger than the input.
 const MAX_INDENT: usize = 32;
 
 /// Indents a JSON document. Malformed input gives badly indented output, but never a panic.

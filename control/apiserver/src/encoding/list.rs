@@ -40,7 +40,8 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// `built_in` is the kind of the items, if that is a built-in one. Such items omit `apiVersion` and `kind`, as upstream's do.
+    /// A list of whole objects. `kind` is the list's kind. `built_in` is the items' kind, and is
+    /// `None` for custom resources. As in upstream, built-in items omit `apiVersion` and `kind`.
     pub(crate) fn objects(
         api_version: &str,
         kind: &str,
@@ -87,9 +88,9 @@ impl List {
     }
 
     pub(crate) fn respond(self, context: &RequestContext) -> Result<Response<Body>, ApiError> {
-        // The audit log cannot read a gRPC message. So if it records this response, a small list is
-        // built as JSON, which the gRPC layer converts later. A large list is always encoded for
-        // gRPC here, because only then can it be streamed.
+        // The audit log cannot read a gRPC message. So if the response is audited, a small list is
+        // built as JSON, which the gRPC layer converts later. A large list is encoded for gRPC even
+        // if it is audited, because it could not be streamed otherwise.
         let is_grpc = context.wants_list_message
             && (!context.is_response_audited || self.size() >= STREAM_FROM);
         self.encode(context.accepted, is_grpc, context.holder())
@@ -114,6 +115,7 @@ impl List {
         let size = self.size();
         // The footprint is the memory that an unread response holds: its own copies of objects
         // (`retained`), and the store's objects that it refers to (`pinned`).
+        // An item is a copy if no other `Bytes` shares its buffer.
         let copies = self.items.iter().filter(|item| item.json.is_unique());
         let footprint = Footprint {
             retained: copies.map(|item| item.json.len()).sum::<usize>()
@@ -131,6 +133,7 @@ impl List {
             Encoding::Json if accepted.pretty => Format::Pretty,
             Encoding::Json | Encoding::Protobuf => Format::Json,
         };
+        // Whether no item needs a conversion to another shape or API version.
         let is_as_stored = matches!(self.shape, ItemShape::Whole | ItemShape::WithoutType(_))
             && self.items.iter().all(Item::is_as_stored);
         let body = if format == Format::Json && is_as_stored {
@@ -178,9 +181,10 @@ impl List {
         let mut parts = Vec::with_capacity(self.items.len() * 2 + 2);
         parts.push(Bytes::from(format!(r#"{head},"items":["#)));
         for (index, Item { mut json, .. }) in self.items.into_iter().enumerate() {
-            // The first item has no comma before it.
+            // The first item has no comma before it, so the separator's first byte is skipped.
             let skipped = usize::from(index == 0);
             match &self.shape {
+                // `prefix` is the start of an item's JSON, with its `kind` and `apiVersion`.
                 ItemShape::WithoutType(prefix) if json.starts_with(prefix.as_bytes()) => {
                     json.advance(prefix.len());
                     parts.extend([Bytes::from_static(&b",{"[skipped..]), json]);

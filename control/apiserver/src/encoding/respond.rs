@@ -18,7 +18,7 @@ use std::task::{Context, Poll, ready};
 
 /// Responses larger than this are compressed if the client accepts gzip. The threshold is upstream's.
 const GZIP_FROM: u64 = 128 * 1024;
-/// The bytes that are compressed before the task yields to other tasks.
+/// The number of bytes that are compressed before the task yields to other tasks.
 const GZIP_SLICE: usize = 64 * 1024;
 /// The memory of one compressor.
 const GZIP_STATE: usize = 320 * 1024;
@@ -136,7 +136,8 @@ pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
     }
 }
 
-/// Returns the texts of a response's warnings. [`warn`] quotes them as JSON does.
+/// Returns the texts of a response's warnings. They are parsed as JSON strings, because [`warn`]
+/// quotes them in the same way.
 pub(crate) fn warnings(headers: &HeaderMap) -> Vec<String> {
     let values = headers.get_all(header::WARNING).iter();
     values
@@ -146,6 +147,8 @@ pub(crate) fn warnings(headers: &HeaderMap) -> Vec<String> {
 
 /// Compresses a response if it is large.
 pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
+    // The footprint describes the memory that the body holds: `retained` is the response's own, and
+    // `pinned` is the size of the stored objects that it refers to.
     let mut footprint: Footprint = response.extensions().get().copied().unwrap_or_default();
     let size = response.body().size_hint().exact();
     // A streamed list has no known length, so the size of the stored objects in it is used.
@@ -179,7 +182,7 @@ pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
 struct Gzip {
     inner: Body,
     encoder: Option<GzEncoder<Vec<u8>>>,
-    /// The rest of the last frame of `inner`.
+    /// The part of the latest frame from `inner` that is not compressed yet.
     input: Bytes,
     /// The bytes compressed since the task last yielded.
     since_yield: usize,
@@ -244,7 +247,7 @@ pub(crate) fn text(status: StatusCode, text: impl Into<bytes::Bytes>) -> Respons
     response
 }
 
-/// The message of a `Status` object.
+/// The message of a `Status` object, or the whole body if it is not a Status.
 pub(crate) fn status_message(body: &[u8]) -> String {
     #[derive(serde::Deserialize)]
     struct StatusBody {

@@ -7,12 +7,14 @@ use serde_json::{Value, json};
 /// Builds the `Scale` of an object. Its `spec.replicas` is null for a custom resource that does not set its desired replicas.
 pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, String> {
     let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
-    // A CRD names the paths of these fields. Built-in workloads all have the same paths.
+    // For a custom resource, `caravel_registry::replicas` returns the paths of these fields, which
+    // its CRD names. Built-in workloads all have the same paths.
     let (desired, observed, selector) = match caravel_registry::replicas(resource_type) {
-        Some(replicas) => {
-            let (observed, selector) = replicas.found(value).map_err(|error| error.to_string())?;
+        Some(paths) => {
+            // `found` reads the status, and `wanted` reads the spec.
+            let (observed, selector) = paths.found(value).map_err(|error| error.to_string())?;
             (
-                replicas.wanted(value).map_err(|error| error.to_string())?,
+                paths.wanted(value).map_err(|error| error.to_string())?,
                 observed,
                 selector,
             )

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
-/// The part of its object that a Table row includes.
+/// How much of the object a Table row includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Include {
     None,
@@ -144,8 +144,9 @@ pub(crate) fn one(
 /// Whether an object that was stored at the revision `written` can be served byte for byte in the
 /// version of `resource_type`.
 ///
-/// `shows_as_it_lies` checks that this is the storage version, and that the kind's CRD, if any, has
-/// not changed since. A built-in object must also have all keys that [`completed`] would add.
+/// `shows_as_it_lies` checks that the requested version is the storage version, and that the kind's
+/// CRD, if any, has not changed since `written`. A built-in object must also have all keys that
+/// [`completed`] would add.
 pub(crate) fn is_served_as_stored(
     resource_type: &ResourceType,
     json: &[u8],
@@ -174,13 +175,15 @@ pub(crate) fn versioned(
         return Ok(completed(json));
     }
     if let Some(rules) = caravel_registry::extension::custom::rules(resource_type) {
+        // A custom resource is pruned and defaulted by the requested version's schema.
         return rules
             .shown(&json)
             .map(Bytes::from)
             .map_err(ApiError::internal);
     }
     let mut value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
-    // A conversion would carry the stored version's nulls into fields where Go omits them.
+    // Remove the nulls first. The conversion would copy them into fields that upstream omits when
+    // they are unset.
     remove_nulls(&mut value);
     caravel_api::versions::from_storage(resource_type, &mut value);
     let json = serde_json::to_vec(&value).map_err(ApiError::internal)?;

@@ -1,8 +1,8 @@
 //! Converts between the API version that a client uses and the kind's *typed* version, which is the
-//! one version that has a Rust type.
+//! one version that has a Rust type. It is also the storage version.
 //!
-//! Validation, field management and the store use only typed versions. The JSON of any other
-//! version is converted here, in requests and in responses.
+//! Validation, field management and the store use only typed versions. Any other version has a
+//! `conversion`, with which this module converts the JSON of requests and responses.
 
 use caravel_api::{ResourceType, versions};
 use caravel_registry::{DecodeError, Object};
@@ -80,8 +80,9 @@ pub(crate) fn shown(version: &ResourceType, object: &dyn Object) -> Value {
     value
 }
 
-/// A built-in object as clients see it: with the keys that Kubernetes' Go types write even when
-/// they are unset, such as `"creationTimestamp":null`.
+/// Returns a built-in object as clients see it, or `None` for any other object. The result has the
+/// keys that Kubernetes' Go types write even when they are unset, such as
+/// `"creationTimestamp":null`.
 pub(crate) fn completed(object: &Value) -> Option<Value> {
     serde_json::from_slice(&caravel_protobuf::complete(object.to_string().as_bytes())?).ok()
 }

@@ -1,4 +1,5 @@
-//! ComponentStatuses: the health of the store, the scheduler and the controllers, under the names that upstream gives them.
+//! Serves ComponentStatuses, which report the health of the store, the scheduler and the
+//! controllers, under the names that upstream gives them.
 
 use crate::connection::body::Body;
 use crate::encoding::list::List;
@@ -35,10 +36,12 @@ pub(crate) fn serve(
     }
     items.retain(|item| {
         let name = &item["metadata"]["name"];
+        // `fields` is the field selector, and `equal` tells `=` from `!=`.
         let selected = info
             .fields
             .iter()
             .all(|field| (*name == field.value) == field.equal);
+        // ComponentStatuses have no labels.
         selected
             && labels.matches(&Default::default())
             && (info.name.is_empty() || *name == info.name)
@@ -57,7 +60,7 @@ pub(crate) fn serve(
             &Vec::from_iter(items.iter().map(encoded)),
             json!({}),
             include,
-            true,
+            true, // Include the column definitions.
         )?,
         (_, Shape::Metadata | Shape::MetadataList) => {
             let items = items.iter().map(|item| encoded(item).into()).collect();
@@ -83,7 +86,7 @@ pub(crate) fn serve(
 }
 
 /// Builds the ComponentStatuses. The scheduler and the controllers run on the leader, so they count
-/// as healthy if there is one.
+/// as healthy if the cluster has a leader.
 fn components(store: &Store, leader: &Leader) -> Vec<Value> {
     let leader_error =
         matches!((leader.who)(), LeaderLocation::Nobody).then_some("no server is the leader");

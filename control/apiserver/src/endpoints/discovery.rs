@@ -3,6 +3,9 @@
 //! `caravel_api::discovery` and `caravel_schema::openapi` derive the documents from the catalog of
 //! kinds. This module adds the aggregated API groups, and the *computed* ones: built-in groups such
 //! as `metrics.k8s.io`, whose objects are computed for each request instead of being stored.
+//!
+//! Two things are called aggregated. The `aggregator` proxies the API groups of extension servers.
+//! *Aggregated discovery* is the format that describes all groups in one response.
 
 use crate::connection::body::Body;
 use crate::encoding::respond;
@@ -23,7 +26,8 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// The CPU cost of discovery for each kind, as the equivalent bytes of JSON to decode. [`offload`]
-/// moves a costly request off the async workers. The built-in kinds alone are too few for that.
+/// moves a costly request off the async workers. With only the built-in kinds, discovery is not
+/// costly enough to be moved.
 const COST_PER_KIND: usize = 128;
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const AGGREGATED_BETA: &str =
@@ -33,6 +37,7 @@ const AGGREGATED_BETA: &str =
 pub(crate) struct Discovery {
     pub store: Store,
     pub aggregator: Arc<Aggregator>,
+    /// The cache of serialized OpenAPI documents.
     pub documents: Documents,
     /// The `host:port` at which clients reach this server.
     pub advertise: String,
@@ -52,7 +57,7 @@ pub(crate) async fn page(
     offload::reserve(catalog.resource_types().count() * COST_PER_KIND).await;
     let document = match parts.as_slice() {
         [] => paths(endpoint, catalog),
-        ["api"] | ["apis"] if aggregated(context).is_some() => {
+        ["api"] | ["apis"] if aggregated_format(context).is_some() => {
             return Ok(aggregated_page(endpoint, catalog, context, parts[0] == "api").await);
         }
         ["api"] => discovery::core_versions(&endpoint.advertise),
@@ -83,14 +88,14 @@ pub(crate) async fn page(
         },
         ["openapi", "v2"] => return openapi_v2(endpoint, catalog, context).await,
         ["openapi", "v3"] => {
-            let more = documents(endpoint);
+            let more = other_openapi_documents(endpoint);
             let index = openapi::v3_index(catalog, &more);
             return respond_with_etag(endpoint, context, &index, "application/json").await;
         }
         ["openapi", "v3", rest @ ..] => {
             let path = rest.join("/");
             let found = openapi::v3_document(catalog, &path)
-                .or_else(|| documents(endpoint).get(&path).cloned())
+                .or_else(|| other_openapi_documents(endpoint).get(&path).cloned())
                 .ok_or_else(ApiError::no_such_resource)?;
             return respond_with_etag(endpoint, context, &found, "application/json").await;
         }
@@ -114,7 +119,9 @@ fn groups(endpoint: &Discovery, catalog: &Catalog) -> Value {
 }
 
 /// OpenAPI v3 of the groups that are not in the catalog.
-fn documents(endpoint: &Discovery) -> std::collections::BTreeMap<String, openapi::Document> {
+fn other_openapi_documents(
+    endpoint: &Discovery,
+) -> std::collections::BTreeMap<String, openapi::Document> {
     aggregation::discovery::openapi(
         &endpoint.aggregator,
         computed::openapi::documents(&endpoint.aggregator.computed).clone(),
@@ -122,7 +129,7 @@ fn documents(endpoint: &Discovery) -> std::collections::BTreeMap<String, openapi
 }
 
 /// The version and the media type of aggregated discovery, if the client has requested that format.
-fn aggregated(context: &RequestContext) -> Option<(&'static str, &'static str)> {
+fn aggregated_format(context: &RequestContext) -> Option<(&'static str, &'static str)> {
     match context.accepted.shape {
         Shape::Discovery => Some(("v2", AGGREGATED)),
         Shape::DiscoveryBeta => Some(("v2beta1", AGGREGATED_BETA)),
@@ -143,7 +150,7 @@ async fn aggregated_page(
     context: &RequestContext,
     core: bool,
 ) -> Response<Body> {
-    let (version, media) = aggregated(context).unwrap_or(("v2", AGGREGATED));
+    let (version, media) = aggregated_format(context).unwrap_or(("v2", AGGREGATED));
     let mut document = discovery::aggregated(catalog, core, version);
     if !core {
         let more = computed::discovery::aggregated(&endpoint.aggregator.computed).await;

@@ -1,5 +1,6 @@
-//! Caches the serialized OpenAPI documents that depend on CRDs. With operators installed, serializing one takes a large part of a
-//! second, and every `helm install` requests it.
+//! Caches the serialized OpenAPI documents that depend on CRDs. With the CRDs of several operators
+//! installed, serializing a document takes a large part of a second, and every `helm install`
+//! requests one.
 
 mod spawn;
 
@@ -12,13 +13,14 @@ use tokio::sync::Mutex;
 /// The size of the cache. The oldest documents are evicted first. A single document that is larger is still cached.
 const MAX_BYTES: usize = 32 << 20;
 
-/// The documents by etag, oldest first. The lock is held while one is serialized, so that at most one thread does that.
+/// The documents by etag, oldest first. The lock is held while a document is serialized, so that at
+/// most one thread is busy with serializing.
 #[derive(Default)]
 pub(crate) struct Documents(Mutex<VecDeque<(String, Bytes)>>);
 
 impl Documents {
     pub(crate) async fn body(&self, document: &Document) -> Result<Bytes, ApiError> {
-        // Such a document already holds its serialized form.
+        // A "written" document already holds its serialized form, and needs no cache.
         if document.is_written() {
             return Ok(document.body());
         }

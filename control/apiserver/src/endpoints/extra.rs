@@ -1,7 +1,8 @@
-//! Extra routes: endpoints that another crate adds to the server, through [`Config::extra_routes`](crate::Config::extra_routes).
+//! Extra routes: endpoints that another crate adds to the server, through
+//! [`Config::extra_routes`](crate::Config::extra_routes).
 //!
-//! Their requests pass through the same filters as any other. This module is the whole interface between their handlers and the
-//! server.
+//! Their requests pass through the same filters as any other. This module is the whole interface
+//! between their handlers and the server.
 
 use crate::authorization;
 use crate::connection::body::{Body, BoxError};
@@ -29,16 +30,15 @@ pub use crate::connection::retry_after::too_many_requests;
 pub use crate::outbound::kubelet::send as send_to_node;
 pub use crate::request::offload;
 
-/// The requests that an extra route serves.
+/// Selects the requests that an extra route serves.
 #[derive(Clone, Copy)]
 pub enum Mount {
     /// Reads of this path, which are authorized as a non-resource URL.
     Path(&'static str),
-    /// Requests for this path, whose response is a stream that clients read instead of watching
-    /// these resources. The requests are limited like watches, and need the permissions to list and
-    /// watch each resource.
+    /// Requests for this path. The response is a stream that replaces watches of the `Resources`.
+    /// The limits on watches apply, and the user must be allowed to list and watch each resource.
     Watch(&'static str, Resources),
-    /// `pods/NAME/log` with this value of the parameter `report`.
+    /// Requests for `pods/NAME/log` whose query parameter `report` has this value.
     PodLogReport(&'static str),
 }
 
@@ -50,11 +50,13 @@ pub trait Handler: Send + Sync {
     async fn serve(&self, request: Request<'_>) -> Result<Response<Body>, ApiError>;
 }
 
-/// The extra routes of a server, and the inputs of their requests.
+/// The extra routes of a server, and the server state that their requests use.
 pub(crate) struct Routes {
     handlers: Vec<(Mount, Arc<dyn Handler>)>,
     store: Store,
+    /// Accounts for the memory of responses that clients have not read yet.
     outbox: Arc<Outbox>,
+    /// Cancelled when the server shuts down.
     ending: CancellationToken,
 }
 
@@ -148,13 +150,15 @@ impl Request<'_> {
         self.context.query.text(name)
     }
 
-    /// Takes the token that aborts the response of a [`Mount::Watch`].
+    /// Takes the token whose cancellation aborts the response of a [`Mount::Watch`].
     pub fn take_abort(&mut self) -> CancellationToken {
         self.abort.take().map(|abort| abort.0).unwrap_or_default()
     }
 
+    /// Authorizes the request again, without its object name.
+    ///
     /// # Errors
-    /// 403 unless the user may send this request for any object name.
+    /// 403 unless the user may send this request for every object name.
     pub fn authorize_for_all_names(&self) -> Result<(), ApiError> {
         let attributes = Attributes {
             name: "",

@@ -20,15 +20,16 @@ pub(crate) struct HealthChecks {
     store: Store,
     /// The status of the daemon's *components*: its supervised loops, such as the scheduler.
     components: Statuses,
-    /// It is cancelled when the server shuts down.
+    /// This token is cancelled when the server shuts down.
     pub ending: CancellationToken,
-    results: IntCounterVec,
+    /// Counts the successes and errors of each check.
+    result_counts: IntCounterVec,
 }
 
 impl HealthChecks {
     pub(crate) fn new(store: Store, components: Statuses, ending: CancellationToken) -> Self {
         // This counter belongs to `/metrics/slis`, so it is not in the registry of `/metrics`.
-        let results = Families::default().counter(
+        let result_counts = Families::default().counter(
             "kubernetes_healthchecks_total",
             "Results of health checks.",
             &["name", "type", "status"],
@@ -37,7 +38,7 @@ impl HealthChecks {
             store,
             components,
             ending,
-            results,
+            result_counts,
         }
     }
 }
@@ -73,9 +74,10 @@ fn version_json(platform: &str) -> bytes::Bytes {
     document.to_string().into()
 }
 
-/// One named check of `/readyz?verbose`.
+/// The name of a check, as `?verbose` prints it, and the function that runs the check.
 type Check = (&'static str, fn(&HealthChecks) -> Result<(), &'static str>);
 
+/// The checks that all three health endpoints run.
 const CHECKS: &[Check] = &[
     ("ping", |_| Ok(())),
     ("log", |_| Ok(())),
@@ -117,7 +119,8 @@ pub(crate) fn is_ready(health: &HealthChecks) -> bool {
 /// Runs the checks of the endpoint `kind`, such as `readyz`. Returns the name of each check, with
 /// its problem if it fails.
 ///
-/// Only `/healthz` checks the components: a failing controller must neither take a server out of a load balancer nor have it killed.
+/// Only `/healthz` checks the components: a failing controller must neither take a server out of a
+/// load balancer nor cause the server to be killed.
 fn results(health: &HealthChecks, kind: &str) -> Vec<(String, Option<String>)> {
     let mut results: Vec<_> = CHECKS
         .iter()
@@ -143,7 +146,7 @@ pub(crate) fn components(health: &HealthChecks) -> Result<Response<Body>, ApiErr
     ))
 }
 
-/// Serves `/livez`, `/readyz`, `/healthz` and the single checks below them.
+/// Serves `/livez`, `/readyz`, `/healthz` and single checks such as `/readyz/leader`.
 pub(crate) fn check(
     health: &HealthChecks,
     context: &RequestContext,
@@ -154,7 +157,8 @@ pub(crate) fn check(
     let kind = parts.next().unwrap_or_default();
     let only = parts.next();
     // A component's error is shown only to an authenticated user who requests that single check.
-    // Everybody may read the whole list, and a panic's message may quote any object.
+    // The error is left out of the list of all checks, which everybody may read, because a panic's
+    // message may quote any object.
     let shows_reasons = only.is_some() && !context.user.is_anonymous();
     let checks = results(health, kind).into_iter();
     let excluded: Vec<&str> = context.query.all("exclude").collect();
@@ -171,7 +175,7 @@ pub(crate) fn check(
             "error"
         };
         health
-            .results
+            .result_counts
             .with_label_values(&[name.as_str(), kind, status])
             .inc();
         match problem {
@@ -202,9 +206,9 @@ pub(crate) fn check(
     } else {
         text(StatusCode::OK, "ok")
     };
-    // The `Date` of `/readyz` is the cluster's corrected time, which nodes use to decide when to
-    // renew their certificates. The other endpoints give this machine's own time, so that `caravel
-    // doctor` can detect a wrong clock.
+    // The `Date` of `/readyz` is the cluster's time, which is corrected if this machine's clock is
+    // wrong. Nodes use it to decide when to renew their certificates. The other endpoints give this
+    // machine's own time, so that `caravel doctor` can detect a wrong clock.
     let date = if kind == "readyz" {
         caravel_api::time::now()
     } else {
@@ -215,7 +219,8 @@ pub(crate) fn check(
         response.headers_mut().insert(http::header::DATE, date);
     }
     if kind == "readyz" {
-        // These headers tell a node which cluster this is, and whether it connects through NAT.
+        // These headers tell a node which cluster this is, and the source address that the server
+        // sees. From that address, the node learns whether it is behind NAT.
         let id = health.store.identity().cluster;
         if let Ok(cluster) = format!("{id:032x}/{}", health.store.generation()).parse() {
             response.headers_mut().insert(caravel_rpc::CLUSTER, cluster);
@@ -251,7 +256,7 @@ pub(crate) fn slis(health: &HealthChecks) -> Response<Body> {
                 &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {passes}\n");
             for status in ["success", "error"] {
                 let count = health
-                    .results
+                    .result_counts
                     .with_label_values(&[name.as_str(), kind, status])
                     .get();
                 counts += &format!(

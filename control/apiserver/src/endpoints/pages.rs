@@ -1,9 +1,10 @@
-//! Keeps the snapshots of paginated lists, so that all pages of a list show the same revision. A continue token works for five
-//! minutes, and then gets 410.
+//! Keeps the snapshots of paginated lists, so that all pages of a list show the same revision. A
+//! continue token works for five minutes. After that, a request with it gets 410 Gone.
 //!
-//! A snapshot shares all unchanged objects with the live state, so keeping a few is cheap. Their
-//! number is still limited. Each is charged to a *holder* (the user, namespace or client address
-//! that listed), and at the limit the holder with the most snapshots loses its oldest.
+//! A snapshot shares all unchanged objects with the live state, so keeping a few is cheap. The
+//! number of snapshots is still limited. Each snapshot is charged to a *holder*: the user,
+//! namespace or client address that made the list request. At the limit, the holder with the most
+//! snapshots loses its oldest one.
 
 use crate::connection::holder::Holder;
 use caravel_api::{ResourceType, ResourceTypeRef, Revision};
@@ -16,20 +17,20 @@ use tokio::time::Instant;
 const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
 const MAX_SNAPSHOTS: usize = 128;
 
-/// Recently paged snapshots, oldest first.
+/// The snapshots of recent paginated lists, oldest first.
 #[derive(Default)]
-pub(crate) struct Pages(Mutex<VecDeque<Page>>);
+pub(crate) struct Pages(Mutex<VecDeque<KeptSnapshot>>);
 
-struct Page {
+struct KeptSnapshot {
     last_used: Instant,
     holder: Holder,
-    /// The kind that was listed. The snapshot is valid only for this kind, because
-    /// [`caravel_store::Store::past`] rolls back one kind and leaves the others as they are now.
+    /// The kind that was listed. The snapshot is valid only for this kind, because it may come from
+    /// [`caravel_store::Store::past`], which rolls back only one kind to an earlier revision.
     resource_type: ResourceTypeRef,
     snapshot: Snapshot,
 }
 
-impl Page {
+impl KeptSnapshot {
     fn matches(&self, resource_type: &ResourceType, revision: Revision) -> bool {
         *self.resource_type == *resource_type && self.snapshot.revision() == revision
     }
@@ -45,16 +46,18 @@ impl Pages {
     ) {
         let mut kept = self.0.lock();
         let last_used = Instant::now();
-        let is_same =
-            |page: &Page| page.holder == holder && page.matches(resource_type, snapshot.revision());
-        kept.retain(|page| !is_same(page));
+        let is_same = |entry: &KeptSnapshot| {
+            entry.holder == holder && entry.matches(resource_type, snapshot.revision())
+        };
+        kept.retain(|entry| !is_same(entry));
         let evicted = (kept.len() >= MAX_SNAPSHOTS).then(|| evict(&mut kept));
-        kept.push_back(Page {
+        kept.push_back(KeptSnapshot {
             last_used,
             holder,
             resource_type: resource_type.clone(),
             snapshot: snapshot.clone(),
         });
+        // Release the lock first, because freeing a snapshot's objects can be slow.
         drop(kept);
         drop(evicted);
     }
@@ -62,7 +65,7 @@ impl Pages {
     /// Drops the snapshots whose tokens have expired, and with them the old objects that they pin.
     pub(crate) fn expire(&self) {
         let mut kept = self.0.lock();
-        let count = kept.partition_point(|page| page.last_used.elapsed() >= TOKEN_LIFETIME);
+        let count = kept.partition_point(|entry| entry.last_used.elapsed() >= TOKEN_LIFETIME);
         let expired = Vec::from_iter(kept.drain(..count));
         drop(kept);
         drop(expired);
@@ -78,22 +81,22 @@ impl Pages {
     /// The snapshot at exactly this revision, if it is still kept.
     pub(crate) fn at(&self, resource_type: &ResourceType, revision: Revision) -> Option<Snapshot> {
         let kept = self.0.lock();
-        let page = kept
+        let entry = kept
             .iter()
-            .rfind(|page| page.matches(resource_type, revision))?;
-        (page.last_used.elapsed() < TOKEN_LIFETIME).then(|| page.snapshot.clone())
+            .rfind(|entry| entry.matches(resource_type, revision))?;
+        (entry.last_used.elapsed() < TOKEN_LIFETIME).then(|| entry.snapshot.clone())
     }
 }
 
-fn evict(kept: &mut VecDeque<Page>) -> Option<Page> {
+fn evict(kept: &mut VecDeque<KeptSnapshot>) -> Option<KeptSnapshot> {
     let mut counts = HashMap::<&Holder, usize>::new();
-    for page in kept.iter() {
-        *counts.entry(&page.holder).or_default() += 1;
+    for entry in kept.iter() {
+        *counts.entry(&entry.holder).or_default() += 1;
     }
     let most = counts.values().max()?;
     let oldest = kept
         .iter()
-        .position(|page| counts.get(&page.holder) == Some(most))?;
+        .position(|entry| counts.get(&entry.holder) == Some(most))?;
     kept.remove(oldest)
 }
 

@@ -54,15 +54,16 @@ fn render(snapshot: &Snapshot) -> String {
             ),
             ("priority", priority.as_deref().unwrap_or_default()),
         ]);
+        // `labels` puts a comma before every label, including the first.
         let pod_labels = pod_labels.trim_start_matches(',');
-        for (page, name, amounts) in [
+        for (output, name, amounts) in [
             (&mut requests, REQUEST, resources::requests(&spec)),
             (&mut limits, LIMIT, resources::limits(&spec)),
         ] {
             for (resource, amount) in amounts.iter().filter(|(_, amount)| amount.milli() != 0) {
                 let resource_labels = labels(&[("resource", resource), ("unit", unit(resource))]);
                 let value = amount.milli() as f64 / 1e3;
-                let _ = writeln!(page, "{name}{{{pod_labels}{resource_labels}}} {value}");
+                let _ = writeln!(output, "{name}{{{pod_labels}{resource_labels}}} {value}");
             }
         }
     }

@@ -20,10 +20,12 @@ use std::sync::Arc;
 pub(crate) struct Reporter {
     pub store: Store,
     pub leader: Leader,
+    /// The function that computes reports, if this server has one.
     pub reports: Option<Reports>,
 }
 
-/// The report that a `get` or `list` requests. Other values of the parameter are ignored, like any unknown parameter.
+/// The report that a `get` or `list` requests. An unknown value of `report` is ignored, like any
+/// unknown parameter.
 pub(crate) fn requested(
     reporter: &Reporter,
     context: &RequestContext,
@@ -32,7 +34,8 @@ pub(crate) fn requested(
     let info = &context.info;
     let object = || ObjectName::new(&*info.namespace, &*info.name);
     let namespace = || (!info.namespace.is_empty()).then(|| info.namespace.clone());
-    // A list with the field selector `metadata.name` was authorized for that name only.
+    // A list with the field selector `metadata.name` was authorized for that name only, so it gets
+    // no report on the whole collection.
     if info.verb == "list" && !info.name.is_empty() {
         return None;
     }
@@ -52,6 +55,7 @@ pub(crate) fn requested(
             namespace(),
             may_list(reporter.store.clone(), context),
         )),
+        // This report predicts the effect of a machine's failure.
         ("failure", "list", "", "nodes") => Some(Report::Failure(
             context.query.text("machine").map(str::to_owned),
             may_list(reporter.store.clone(), context),
@@ -60,8 +64,9 @@ pub(crate) fn requested(
     }
 }
 
-/// Returns a check of whether the user may list a kind. It ignores the request's selectors: a permission that depends on them,
-/// such as a node's, does not cover a report.
+/// Returns a check of whether the user may list a kind. The check ignores the request's selectors.
+/// A permission that requires a selector, such as a node's permission to list its own pods, is
+/// therefore not enough for a report.
 fn may_list(store: Store, context: &RequestContext) -> MayList {
     let user = context.user.clone();
     let namespace = context.info.namespace.clone();
@@ -85,7 +90,8 @@ pub(crate) async fn of_resource(
     report: Report,
 ) -> Result<Response<Body>, ApiError> {
     if matches!(report, Report::Scheduling(_) | Report::Failure(..)) {
-        // These reports describe all nodes, and the resources that pods of other namespaces use on them.
+        // These reports describe all nodes, and the resources that pods of other namespaces use on
+        // them. The user must therefore be allowed to list both across the cluster.
         for resource in ["nodes", "pods"] {
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
             authorization::allowed(

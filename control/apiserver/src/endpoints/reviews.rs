@@ -1,5 +1,5 @@
-//! The review kinds, which are evaluated and never stored: TokenReview, SelfSubjectReview, and the access and rules reviews.
-//! Upstream: pkg/registry/{authentication,authorization}.
+//! Serves the review kinds, which are evaluated and never stored: TokenReview, SelfSubjectReview,
+//! and the access and rules reviews. Upstream: pkg/registry/{authentication,authorization}.
 
 use crate::authentication::issuers::Authentication;
 use crate::authentication::revocation;
@@ -25,8 +25,11 @@ use std::sync::Arc;
 /// The inputs of token and access reviews.
 pub(crate) struct Reviews {
     pub store: Store,
+    /// The cluster's CAs and token signing keys.
     pub authority: Arc<Authority>,
+    /// Verifies the tokens that the cluster issued.
     pub authenticator: Arc<Authenticator>,
+    /// Verifies the tokens of OIDC providers.
     pub authentication: Arc<Authentication>,
 }
 
@@ -93,6 +96,7 @@ pub(crate) async fn answer(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let snapshot = reviews.store.snapshot();
+    // RBAC objects, pods and service accounts are looked up in this view.
     let view = View(&snapshot);
     match resource_type.kind.as_str() {
         "SelfSubjectReview" => {
@@ -185,7 +189,8 @@ pub(crate) async fn answer(
     }
 }
 
-/// Authenticates a token as one of the cluster's own, or else with the configured issuers.
+/// Authenticates a token as one of the cluster's own, or else as an ID token of a configured OIDC
+/// provider.
 async fn review_token(
     reviews: &Reviews,
     token: &str,
@@ -202,10 +207,10 @@ async fn review_token(
             .map_err(|revoked| revoked.to_string()),
         // The cluster did not issue this token, so try the OIDC providers.
         Err(error @ caravel_auth::AuthnError::Token(_)) => {
-            let issuers = reviews.authority.tokens().default_audiences().to_vec();
+            let api_audiences = reviews.authority.tokens().default_audiences().to_vec();
             let found = reviews
                 .authentication
-                .review(token, audiences, &issuers)
+                .review(token, audiences, &api_audiences)
                 .await;
             found.unwrap_or_else(|| Err(error.to_string()))
         }

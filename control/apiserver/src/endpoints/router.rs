@@ -1,8 +1,10 @@
 //! Routes a request to a non-resource endpoint, an aggregated API, or a verb of a resource.
 //!
 //! Routing uses only the request attributes that were authorized. It never parses the path again or
-//! reads the body. The future of every handler except that of `get` is boxed. Otherwise the future
-//! of each request would be as large as that of the largest handler.
+//! reads the body.
+//!
+//! Most handlers' futures are boxed, though not that of `get`. Otherwise every request's future
+//! would be as large as the largest handler's.
 
 use crate::admission::dynamic::Dynamic;
 use crate::admission::dynamic::connect;
@@ -79,6 +81,8 @@ pub(crate) async fn route(
     context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
+    // `place` says which kind of handler serves the path. If that is not a built-in or custom
+    // resource, an aggregated API server may serve the path's group and version.
     if !matches!(context.info.place, Route::Kind(..))
         && let Some((group, version)) = context.info.extension()
         && let Some(remote) = aggregation::remote(&router.store.snapshot(), group, version)
@@ -91,6 +95,8 @@ pub(crate) async fn route(
         ))
         .await
         .inspect_err(|error| metrics::terminated(&router.metrics, context, "aggregator", error))?;
+        // If the backend has not been checked yet, check it now, so that the client finds it in
+        // discovery.
         Box::pin(aggregation::availability::discover(
             &router.availability,
             &remote,
@@ -101,6 +107,8 @@ pub(crate) async fn route(
     if let Some(path) = (context.info.path).strip_prefix(caravel_upgrade::protocol::PATH) {
         return Box::pin(upgrade::serve(&router.upgrades, context, path, request)).await;
     }
+    // Extra routes are endpoints that other crates add. This looks for one that streams like a
+    // watch.
     if let Some((_, handler)) = router.extra_routes.watch(&context.info.path) {
         let abort = request.extensions().get().cloned();
         return handler
@@ -111,8 +119,8 @@ pub(crate) async fn route(
         return futures::FutureExt::boxed(tunnel::serve(&router.tunnels, context, request)).await;
     }
     match &context.info.place {
-        Route::Kind(resource_type, part) => {
-            resource(router, context, resource_type, *part, request).await
+        Route::Kind(resource_type, sub) => {
+            resource(router, context, resource_type, *sub, request).await
         }
         // The resource is not in the catalog of kinds. It may be in a built-in group whose objects
         // are computed for each request, such as `metrics.k8s.io`.
@@ -128,7 +136,9 @@ pub(crate) async fn route(
             }
             None => Box::pin(unknown_resource(router, context, request)).await,
         },
+        // No handler serves the path.
         Route::Nowhere => Err(ApiError::no_such_resource()),
+        // The path is a non-resource URL, such as `/version`.
         Route::Page if matches!(context.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
             Box::pin(serve_non_resource_url(
                 router,
@@ -141,17 +151,17 @@ pub(crate) async fn route(
     }
 }
 
-/// Routes a request for a resource that is not in the catalog. Its CRD may be new, so it gets 404 only after a check of a current
-/// snapshot.
+/// Routes a request for a resource that is not in the catalog. The resource's CRD may be new, so
+/// the request is routed again with an up-to-date catalog before it gets 404.
 async fn unknown_resource(
     router: &Router,
     context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    let now = freshness::current(&router.store).await?;
-    match context.info.placed(&now.catalog()) {
-        Route::Kind(resource_type, part) => {
-            resource(router, context, &resource_type, part, request).await
+    let snapshot = freshness::current(&router.store).await?;
+    match context.info.placed(&snapshot.catalog()) {
+        Route::Kind(resource_type, sub) => {
+            resource(router, context, &resource_type, sub, request).await
         }
         Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
         _ => Err(ApiError::no_such_resource()),
@@ -179,6 +189,7 @@ async fn serve_non_resource_url(
             health::check(&router.health, context, path, peer.as_ref())
         }
         "metrics" if path == "/metrics" => {
+            // Rendering the metrics is CPU-heavy, so it is offloaded like other expensive requests.
             offload::reserve(offload::MEDIUM).await;
             endpoints::metrics::serve(&router.metric_sources)
         }
@@ -233,14 +244,15 @@ const DEPRECATED: &[(&str, &str, &str)] = &[
     ),
 ];
 
+/// Serves a resource or its subresource `sub`, and adds a warning if its API is deprecated.
 async fn resource(
     router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
-    part: Option<&'static Subresource>,
+    sub: Option<&'static Subresource>,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    let mut result = match part {
+    let mut result = match sub {
         _ if !resource_type.is_stored() => {
             Box::pin(unstored_kind(router, context, resource_type, request)).await
         }
@@ -248,7 +260,7 @@ async fn resource(
             Box::pin(api_service(router, context, resource_type, request)).await
         }
         None => object_or_collection(router, context, resource_type, request).await,
-        Some(part) => serve_subresource(router, context, resource_type, part, request).await,
+        Some(sub) => serve_subresource(router, context, resource_type, sub, request).await,
     };
     let deprecated = DEPRECATED.iter().find(|(group, plural, _)| {
         resource_type.group == *group && resource_type.plural == *plural
@@ -263,7 +275,7 @@ async fn resource(
             resource_type.group.as_str(),
             resource_type.version.as_str(),
             resource_type.plural.as_str(),
-            part.map_or("", |part| part.name),
+            sub.map_or("", |sub| sub.name),
             ended.map_or("", |(_, removed)| removed),
         ];
         router
@@ -280,8 +292,9 @@ async fn resource(
 }
 
 /// Like [`object_or_collection`], but lets an add-on such as metrics-server replace the APIService
-/// of a built-in metrics API. A create that conflicts with the built-in APIService deletes it and
-/// is retried. Helm gets 404 for it, because Helm refuses to install over an existing object.
+/// of a built-in metrics API. If a create conflicts with the built-in APIService, that APIService
+/// is deleted and the create is retried. When Helm reads the built-in APIService, it gets 404,
+/// because Helm refuses to install over an existing object.
 async fn api_service(
     router: &Router,
     context: &RequestContext,
@@ -358,6 +371,7 @@ async fn object_or_collection(
     }
     let (head, body) = request.into_parts();
     match info.verb.as_str() {
+        // With the query parameter `report`, a get or list returns a report instead of the objects.
         "get" => match reports::requested(&router.reporter, context, resource_type) {
             Some(report) => {
                 Box::pin(reports::of_resource(

@@ -24,8 +24,8 @@ use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
 use serde_json::{Value, json};
 
-/// Decodes a body of the core group or of a group under `k8s.io`, without defaulting or validating
-/// it.
+/// Decodes a request body, without defaulting or validating it. `T` must be in the core group or in
+/// a group under `k8s.io`.
 pub(crate) async fn decoded<T: Codec + k8s_openapi::Resource>(
     context: &RequestContext,
     body: Body,
@@ -36,7 +36,8 @@ pub(crate) async fn decoded<T: Codec + k8s_openapi::Resource>(
     caravel_codec::from_value(&value).map_err(|error| unrecognized(T::KIND, &error))
 }
 
-/// Decodes a body as a JSON value, for kinds whose versions share one handler.
+/// Decodes a body as a JSON value, for kinds whose versions share one handler. `definition` is the
+/// name of the kind's OpenAPI schema.
 pub(crate) async fn decode_body_as_value(
     context: &RequestContext,
     body: Body,
@@ -48,6 +49,7 @@ pub(crate) async fn decode_body_as_value(
     check_depth(&bytes)?;
     let members = serde_json::from_slice(&bytes).map_err(|error| unrecognized(kind, &error))?;
     let mut value = Value::Object(members);
+    // Replace nulls in maps and lists by zero values, and make base64 canonical.
     caravel_registry::decoding::lenient::fill(&mut value, ty);
     Ok(value)
 }
@@ -58,14 +60,15 @@ fn unrecognized(kind: &str, error: &serde_json::Error) -> ApiError {
     ))
 }
 
-/// Responds with an object that is not stored. It has no Table columns, so a client that accepts only a Table gets 406.
+/// Responds with an object that is not stored. Such an object has no Table columns, so a client
+/// that accepts only a Table gets 406.
 pub(crate) fn shown(
     context: &RequestContext,
     status: StatusCode,
     object: &impl serde::Serialize,
 ) -> Result<Response<Body>, ApiError> {
-    // A client that asks for metadata only can be sent the whole object in JSON, where it ignores
-    // the other fields. That does not work in protobuf.
+    // A client that asks for metadata only can be sent the whole object in JSON, because the client
+    // ignores the other fields. That does not work in protobuf.
     let is_offered = |encoding, shape| match encoding {
         negotiate::Encoding::Protobuf => shape == Shape::Object,
         _ => shape != Shape::Table,
@@ -73,6 +76,7 @@ pub(crate) fn shown(
     let accepted = negotiate::accept_if(&context.headers, context.accepted.pretty, is_offered)
         .ok_or_else(|| ApiError::not_acceptable(respond::OFFERED))?;
     let json = serde_json::to_vec(object).map_err(ApiError::internal)?;
+    // Add the keys that Go writes even when they are unset, such as `"creationTimestamp":null`.
     let json = crate::encoding::shape::completed(json.into());
     Ok(respond::document(status, json, accepted))
 }
@@ -162,14 +166,18 @@ pub(crate) async fn binding(
     }
     let mut binding = binding;
     if let Route::Kind(resource_type, None) = &context.info.place {
-        // Admission rules may name the older resource `bindings` as well as `pods/binding`.
-        let old = Target::new(
+        // The path has no subresource, so the request is for `bindings`. Run the webhooks and
+        // policies for that resource first. `bind` then runs those for `pods/binding`.
+        let bindings_target = Target::new(
             resource_type,
             target.namespace.clone(),
             target.name.clone(),
             "",
         );
-        binding = writer.admit_typed(&old, &binding).await?.unwrap_or(binding);
+        binding = writer
+            .admit_typed(&bindings_target, &binding)
+            .await?
+            .unwrap_or(binding);
     }
     bind(&writer, &target, &binding).await?;
     Ok(success(context, StatusCode::CREATED))
@@ -181,6 +189,7 @@ pub(crate) async fn bind(
     target: &Target,
     binding: &Binding,
 ) -> Result<Written, ApiError> {
+    // `admit_typed` returns the Binding after mutations, or `None` if no webhook or policy applies.
     let admitted = writer.admit_typed(target, binding).await?;
     let binding = admitted.as_ref().unwrap_or(binding);
     let node = binding.target.name.clone().unwrap_or_default();
@@ -258,7 +267,7 @@ pub(crate) async fn bind(
 }
 
 /// Kubernetes treats a Binding's resourceVersion as a precondition. Earlier releases of Caravel
-/// ignored it, so a mismatch only gives a warning.
+/// ignored that field, so a mismatch only gives a warning.
 fn warn_if_stale(writer: &Writer<'_>, binding: &Binding, pod: &Pod) {
     let version = binding.metadata.resource_version.as_deref();
     if let Some(annotations) = writer.annotations
@@ -303,6 +312,7 @@ pub(crate) async fn finalize(
     crate::endpoints::verbs::written(context, target, done, Vec::new())
 }
 
+/// Sets the namespace's `spec.finalizers` to those of `wanted`.
 pub(crate) async fn finalize_to(
     writer: &Writer<'_>,
     target: &Target,
@@ -351,6 +361,7 @@ pub(crate) async fn evict(
         let options = options.map_or_else(|| "{}".to_owned(), Value::to_string);
         DeleteOptions::parse(options.as_bytes(), &context.query)
     };
+    // The options are parsed twice: admission must know of a dry run, and may then mutate them.
     writer.options.dry_run |= parse(&eviction)?.dry_run;
     let admitted = writer.admit_body(target, &|| eviction.clone()).await?;
     let options = parse(admitted.as_ref().unwrap_or(&eviction))?;

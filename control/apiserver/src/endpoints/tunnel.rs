@@ -1,9 +1,10 @@
 //! Serves `/caravel/v1/tunnel`. A *tunnel* is a connection that a node opens, and through which
 //! this server reaches a node that it cannot dial, such as one behind NAT (ADR 64). Each node
-//! periodically *offers* a tunnel. The server accepts with 101, or responds with 204 if it needs
-//! none.
+//! periodically *offers* a tunnel. The server accepts with 101, or responds with 204 if it needs no
+//! new tunnel.
 //!
-//! Only the connection's client certificate identifies the node. Its tunnel closes when the Node is deleted.
+//! Only the connection's client certificate identifies the node. A node's tunnel closes when the
+//! Node is deleted.
 
 use crate::connection::body::{Body, empty};
 use crate::connection::peer::Peer;
@@ -27,11 +28,11 @@ use tokio_util::sync::CancellationToken;
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The interval between checks that the Node still exists.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The label of the servers' Nodes. It can be trusted, because a node cannot give itself this
-/// label.
+/// The label of the Nodes that run a control plane server. It can be trusted, because a node cannot
+/// give itself this label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
-/// The inputs of a tunnel.
+/// The dependencies of this endpoint.
 pub(crate) struct Tunnels {
     pub store: Store,
     pub nodes: Nodes,
@@ -52,11 +53,13 @@ pub(crate) async fn serve(
     let offer = Offer::parse(request.headers()).ok_or_else(|| {
         ApiError::bad_request(format!("an upgrade to {} is required", protocol::PROTOCOL))
     })?;
-    // Not 404, which would tell the node that this server does not support tunnels.
+    // The error is not 404, because that would tell the node that this server does not support
+    // tunnels.
     let uid = uid(&tunnels.store, name)
         .ok_or_else(|| ApiError::unavailable(format!("node {name:?} is not registered")))?;
     let node = tunnels.nodes.address(name)?;
     let advice = advice(&tunnels.store.snapshot(), &node.host, source);
+    // The dialer reserves room for the tunnel, or returns `None` if no new tunnel is needed.
     let considered = tunnels
         .nodes
         .dialer
@@ -71,10 +74,11 @@ pub(crate) async fn serve(
         return Ok(response);
     };
     let upgrade = hyper::upgrade::on(&mut request);
+    // This future completes when a CA rotation stops trusting the node's certificate.
     let distrusted = tunnels.authority.revoked(peer.certificates);
     let (store, ending) = (tunnels.store.clone(), tunnels.ending.clone());
     spawn::drive(async move {
-        let revoked = async {
+        let must_close = async {
             tokio::select! {
                 () = deleted(&store, &node.name, &uid) => {}
                 () = distrusted => {}
@@ -82,7 +86,7 @@ pub(crate) async fn serve(
             }
         };
         if let Ok(Ok(io)) = tokio::time::timeout(UPGRADE_TIMEOUT, upgrade).await {
-            Box::pin(reservation.run(TokioIo::new(io), revoked)).await;
+            Box::pin(reservation.run(TokioIo::new(io), must_close)).await;
         }
     });
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -98,7 +102,8 @@ fn caller<'a>(
 ) -> Option<(&'a str, IpAddr, Peer)> {
     let (name, peer) = (context.user.as_node()?, request.extensions().get::<Peer>()?);
     let source = peer.address?.ip().to_canonical();
-    (peer.known()?.as_node() == Some(name)).then(|| (name, source, peer.clone()))
+    let certificate_user = peer.known()?;
+    (certificate_user.as_node() == Some(name)).then(|| (name, source, peer.clone()))
 }
 
 fn uid(store: &Store, node: &str) -> Option<String> {
@@ -128,8 +133,9 @@ fn advice(snapshot: &Snapshot, host: &str, source: IpAddr) -> Advice {
     }
 }
 
-/// Whether a node with the address `host` connects from outside the servers' private network. Only such nodes are sent public
-/// addresses.
+/// Whether a node with the address `host` connects from outside the servers' private network. It
+/// does if the connection's `source` is public, or differs from `host` because of NAT. Only such
+/// nodes are sent public addresses.
 fn is_outside(host: &str, source: IpAddr) -> bool {
     let is_private = match source {
         IpAddr::V4(source) => source.is_private(),
@@ -140,6 +146,7 @@ fn is_outside(host: &str, source: IpAddr) -> bool {
 
 /// The API's URLs at the external IPs of the servers' Nodes.
 fn public_urls(snapshot: &Snapshot) -> Vec<String> {
+    // The index lists every server's Node under the empty key.
     static SERVERS: Index<Node> = Index::of_meta(|meta| {
         Vec::from_iter(meta.labels.get(CONTROL_PLANE).map(|_| String::new()))
     });
@@ -152,9 +159,9 @@ fn public_urls(snapshot: &Snapshot) -> Vec<String> {
     nodes.flat_map(|node| urls_of(&node, &endpoints)).collect()
 }
 
-/// The API's URLs at a Node's external IPs, if those come from the machine's own configuration. An
-/// external IP that a cloud controller has set may be missing from the API's certificate, or may
-/// not route to its port.
+/// The API's URLs at a Node's external IPs, if those IPs come from the machine's own configuration.
+/// An external IP that a cloud controller has set may be missing from the API's certificate, or may
+/// not route to the API's port.
 fn urls_of(node: &Node, endpoints: &[SocketAddr]) -> Vec<String> {
     let annotations = node.metadata.annotations.as_ref();
     let is_configured = annotations.is_some_and(|all| all.contains_key(protocol::SETS_EXTERNAL_IP));

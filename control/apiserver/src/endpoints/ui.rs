@@ -1,4 +1,5 @@
-//! Serves the web UI's static files without authentication, and isolates its origin from proxied pages (ADR 28).
+//! Serves the web UI's static files without authentication. Pages that the API server proxies from
+//! pods have the same browser origin as the UI, so they are sandboxed (ADR 28).
 
 use crate::connection::body::{Body, empty, full};
 use crate::request::context::RequestContext;
@@ -10,6 +11,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use std::io::Read as _;
 use std::sync::{Arc, OnceLock};
 
+/// The content security policy of the UI's own files.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 /// The content security policy of proxied pages. Without `allow-same-origin`, a page gets a unique
@@ -43,13 +45,14 @@ pub enum Report {
     Traffic(String),
     /// The problems of the objects in one namespace, or in all.
     Problems(Option<String>, MayList),
-    /// The effect that the failure of one machine, or of each, would have.
+    /// What would be affected if the named machine failed. `None` reports on every machine in turn.
     Failure(Option<String>, MayList),
 }
 
 /// Whether the user may list a kind in the request's scope.
 pub type MayList = Arc<dyn Fn(&ResourceType) -> bool + Send + Sync>;
 
+/// A callback that computes a report.
 pub type Reports =
     Arc<dyn Fn(Report) -> BoxFuture<'static, Result<serde_json::Value, ApiError>> + Send + Sync>;
 
@@ -116,20 +119,21 @@ pub(crate) fn isolate(context: &RequestContext, response: &mut Response<Body>) {
         || context
             .user_agent()
             .is_some_and(|agent| agent.starts_with("Mozilla/"));
-    // `kubectl proxy` sets this header, and a browser's navigation cannot. Pages that are opened
-    // through it are not sandboxed: they need their local storage, and the UI keeps no credentials
-    // in the proxy's origin.
-    let has_own_origin =
+    // `kubectl proxy` sets `X-Forwarded-For`, which a browser cannot do when it navigates to a
+    // page. Pages that are opened through `kubectl proxy` are not sandboxed, because they need
+    // their local storage. That is safe, because the UI keeps no credentials in the origin of that
+    // proxy.
+    let is_via_kubectl_proxy =
         context.headers.contains_key("x-forwarded-for") && !context.user.is_anonymous();
     if !is_browser && context.info.subresource != "proxy" {
         return;
     }
     let headers = response.headers_mut();
-    if has_own_origin {
+    if is_via_kubectl_proxy {
         // A cache must not serve this unsandboxed response to a direct navigation.
         headers.append(header::VARY, HeaderValue::from_static("X-Forwarded-For"));
     } else {
-        // A browser enforces every policy, so the page's own cannot loosen this one.
+        // A browser enforces every policy, so the page's own policy cannot loosen the sandbox.
         headers.append(
             header::CONTENT_SECURITY_POLICY,
             HeaderValue::from_static(SANDBOX),

@@ -1,4 +1,5 @@
-//! `/caravel/upgrade/`: passes the calls of `caravel upgrade apply` to this server, another one or a node (ADR 57).
+//! `/caravel/upgrade/`: passes the calls of `caravel upgrade apply` to this server, another server
+//! or a node (ADR 57).
 //!
 //! These calls run a program as root, so the caller needs every permission, not only access to this path.
 
@@ -19,10 +20,11 @@ use caravel_upgrade::protocol::{Call, CallError, MAX_RESPONSE, ON_BEHALF_OF, PAT
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 
-/// The inputs of an upgrade call.
+/// The dependencies of this endpoint.
 pub(crate) struct Upgrades {
     pub store: Store,
     pub nodes: Nodes,
+    /// Looks up the address of any server, not only the leader's, and has the TLS settings for it.
     pub leader: Leader,
 }
 
@@ -53,6 +55,7 @@ pub(crate) async fn serve(
             served.await.map_err(refused)?.into()
         }
         ("servers", Ok(id)) => {
+            // A request that another server has already forwarded is not forwarded again.
             let address = (upgrades.leader.address)(id).filter(|_| !forward::is_forwarded(context));
             let unknown = || ApiError::unavailable(format!("server {id} has no known address"));
             let address = address.ok_or_else(unknown)?;
@@ -72,7 +75,8 @@ pub(crate) async fn serve(
             headers.insert(ON_BEHALF_OF, user.map_err(ApiError::internal)?);
             let relay = Relay {
                 machine: Machine::Node(upgrades.nodes.address(machine)?),
-                // The name is in the path, so that a node that has taken over another's address rejects calls meant for that one.
+                // The path has the node's name. If a different node has taken over the address, it
+                // rejects the call.
                 prefix: format!("/upgrade/{machine}/"),
                 headers,
             };
@@ -92,6 +96,7 @@ enum Machine {
     Node(caravel_tunnel::Node),
 }
 
+/// Forwards a call to another machine, below the path `prefix` and with additional `headers`.
 struct Relay {
     machine: Machine,
     prefix: String,
@@ -127,7 +132,8 @@ impl Relay {
                 "its release is too old for this command: upgrade it by hand",
             )),
             code => {
-                // Any other code becomes 503, so that the client does not mistake it for this server's.
+                // Every code but 409 becomes 503, so that the client does not mistake the other
+                // machine's error for an error of this server.
                 let code = if code == 409 { code } else { 503 };
                 let message = respond::status_message(&body);
                 Err(ApiError::new(code, "UpgradeRefused", message))

@@ -27,7 +27,8 @@ use http::{Response, StatusCode};
 /// The deepest JSON nesting that a body may have.
 const MAX_DEPTH: usize = 120;
 
-/// The writer for a request, with its user and options. `options` is their kind, such as `CreateOptions`.
+/// The writer for a request, with its user and options. The argument `options` names the kind of
+/// the options, such as `CreateOptions`.
 pub(crate) fn writer<'a>(
     pipeline: &'a Pipeline,
     context: &'a RequestContext,
@@ -43,7 +44,8 @@ pub(crate) fn writer<'a>(
     })
 }
 
-/// Reads a body in any supported encoding, and converts it to JSON.
+/// Reads a body in any supported encoding, and converts it to JSON. `ty` is the body's schema,
+/// which tells which YAML values are strings.
 pub(crate) async fn json_body(
     context: &RequestContext,
     body: Body,
@@ -72,15 +74,15 @@ pub fn protobuf_to_json(bytes: &[u8]) -> Result<Bytes, ApiError> {
     Ok(json.into())
 }
 
-/// Reads a body's bytes.
+/// Reads a body's bytes. If the body is large, the rest of the request runs off the async workers.
 pub(crate) async fn read(body: Body) -> Result<Bytes, ApiError> {
     let bytes = body::read(body).await?;
     offload::reserve(bytes.len()).await;
     Ok(bytes)
 }
 
-/// Moves the request off the async workers if its YAML may have aliases, which can expand a short
-/// document to the size of the largest body.
+/// Moves the request off the async workers if its YAML may have aliases. Aliases can expand a short
+/// document up to the size limit of a body.
 pub(crate) async fn reserve_for_aliases(yaml: &[u8]) {
     if yaml.contains(&b'&') && yaml.contains(&b'*') {
         offload::reserve(offload::MEDIUM).await;
@@ -101,8 +103,8 @@ pub(crate) fn yaml_to_json(bytes: &[u8], ty: TypeRef<'_>) -> Result<Bytes, ApiEr
 pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
     let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
     // `containers` estimates the memory of the decoded value: an object counts 4 and a list 1.
-    // Empty ones allocate nothing, so `opened` holds the weight of the latest one until the next
-    // byte shows whether it is empty.
+    // An empty object or list allocates nothing and counts 0. So `opened` holds the weight of the
+    // container that was just opened, until the next byte shows whether that container is empty.
     let (mut containers, mut opened) = (0, 0);
     for byte in json {
         if opened > 0 && !byte.is_ascii_whitespace() {
@@ -202,6 +204,8 @@ pub(crate) fn written(
     let mut warnings = earlier_warnings;
     warnings.extend(done.warnings);
     let include = Include::parse(context.query.get("includeObject"))?;
+    // Convert the object to the requested API version, and then to the requested form, such as a
+    // Table.
     let json = shape::versioned(&target.version, done.json, done.revision)?;
     let json = shape::one(&target.version, json, context.accepted.shape, include)?;
     let mut response = respond::document(status, json, context.accepted);

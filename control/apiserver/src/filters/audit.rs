@@ -1,9 +1,12 @@
-//! The audit log. Each line is an `audit.k8s.io/v1` Event, at the level that the [`policy`] gives its request. Without a policy
-//! the level is Metadata, which records no bodies and therefore no secrets.
+//! The audit log. Each line is an `audit.k8s.io/v1` Event, at the level that the [`policy`] selects
+//! for the request. Without a policy the level is Metadata, which records no bodies and therefore
+//! no secrets.
 //!
-//! Follows `apiserver/pkg/audit` and its log backend. An [`AuditContext`] accompanies each request, and writes a record however
-//! the request ends, even if the client disconnects or the handler panics. Records wait in a bounded queue for the thread that
-//! writes them ([`file`]). If the queue is full, a request waits briefly; after that its record is dropped and counted.
+//! Follows `apiserver/pkg/audit` and its log backend. An [`AuditContext`] accompanies each request,
+//! and writes a *record*, which is one line of the log. It does so even if the client disconnects
+//! or the handler panics. Records wait in a bounded queue for the thread that writes them
+//! ([`file`]). If the queue is full, a request waits briefly; after that its record is dropped and
+//! counted.
 
 mod bodies;
 mod event;
@@ -64,7 +67,8 @@ impl AuditLog {
 pub(crate) enum Job {
     /// A serialized record, and the permits that account for its request and response bodies.
     Line(Vec<u8>, Vec<Permit<Holder>>),
-    /// A request for a signal once all earlier records have been written to the kernel.
+    /// Asks the thread to signal on this channel once it has written all earlier records to the
+    /// kernel.
     Flush(oneshot::Sender<()>),
 }
 
@@ -74,9 +78,10 @@ pub(crate) struct Log {
     jobs: mpsc::Sender<Job>,
     policy: Option<Arc<AuditPolicy>>,
     /// Limits the bytes of bodies in queued records, fairly among *holders*: the users or
-    /// namespaces that sent the requests. When the pool is full, the largest holder's new records
-    /// are written without bodies. The pool may revoke a permit to make room for a smaller holder,
-    /// but a record that is already queued keeps its bodies.
+    /// namespaces that sent the requests. When the pool is full, the holder with the most queued
+    /// bytes has its new records written without bodies. The pool may revoke that holder's permits
+    /// to make room for another holder. Revocation only changes the accounting: a record that is
+    /// already queued keeps its bodies.
     permits: Pool<Holder>,
     events: IntCounter,
     errors: IntCounter,
@@ -157,29 +162,33 @@ impl Log {
     }
 }
 
-/// The audit event of one request. If it is dropped early, it records that the request did not complete.
+/// The audit event of one request. It holds `None` if auditing is disabled. If the context is
+/// dropped before the response is ready, it records that the request did not complete.
 pub(crate) struct AuditContext(Option<Box<PendingEvent>>);
 
 struct PendingEvent {
     log: Log,
     event: Event,
+    /// The policy's decision for this request: the level, and the stages and fields to omit.
     verdict: Verdict,
     holder: Holder,
+    /// The copies of the request's and the response's body, if the level records them.
     request: Option<Captured>,
     response: Option<Captured>,
 }
 
 impl PendingEvent {
-    fn decide(&mut self, user: Option<&UserInfo>, context: &RequestContext) {
+    /// Applies the policy's rule for this user and request.
+    fn apply_policy(&mut self, user: Option<&UserInfo>, context: &RequestContext) {
         if let Some(policy) = &self.log.policy {
             self.verdict = policy.verdict(user, &context.info);
             self.event.level = self.verdict.level;
         }
     }
 
-    /// Whether this request's body (`Level::Request`) or its response's body
-    /// (`Level::RequestResponse`) is recorded. The bodies of long-running requests and of
-    /// non-resource URLs never are.
+    /// Whether a body is recorded. `level` is `Request` to ask about the request's body, and
+    /// `RequestResponse` to ask about the response's. Bodies are never recorded for long-running
+    /// requests or non-resource URLs.
     fn records_body(&self, level: Level, context: &RequestContext) -> bool {
         self.verdict.level >= level && context.info.is_resource && !context.is_long_running()
     }
@@ -211,7 +220,8 @@ impl PendingEvent {
     }
 
     /// Writes the final record of an upgraded connection or a gRPC call, at the stage
-    /// ResponseStarted. If the policy omits that stage, it uses ResponseComplete instead.
+    /// ResponseStarted. If the policy omits that stage, the record has the stage ResponseComplete
+    /// instead.
     async fn write_started(&mut self) {
         let stage = match self.verdict.records(Stage::ResponseStarted) {
             true => Stage::ResponseStarted,
@@ -230,8 +240,9 @@ impl AuditContext {
         Self(log.map(|log| {
             let peer = request.extensions().get::<Peer>();
             let address = peer.and_then(|peer| peer.address);
-            let id = context.audit.to_str().unwrap_or_default();
-            let mut event = Event::begin(id, request.uri(), request.headers(), address);
+            let audit_id = context.audit.to_str().unwrap_or_default();
+            let mut event = Event::begin(audit_id, request.uri(), request.headers(), address);
+            // Record the request's verb and the object that it refers to.
             event.about(&context.info);
             let mut pending = Box::new(PendingEvent {
                 log: log.clone(),
@@ -241,7 +252,7 @@ impl AuditContext {
                 request: None,
                 response: None,
             });
-            pending.decide(None, context);
+            pending.apply_policy(None, context);
             pending
         }))
     }
@@ -258,11 +269,12 @@ impl AuditContext {
         if let Some(pending) = &mut self.0 {
             pending.event.user(&context.user);
             pending.holder = context.holder();
-            pending.decide(Some(&context.user), context);
+            pending.apply_policy(Some(&context.user), context);
             pending.write(Stage::RequestReceived).await;
         }
     }
 
+    /// Starts to capture the request's body, if the policy records it.
     pub(crate) fn copy_request(&mut self, context: &RequestContext, request: &mut Request<Body>) {
         if let Some(pending) = self
             .0
@@ -313,7 +325,8 @@ impl AuditContext {
         }
     }
 
-    /// Records the response. A long-running request gets a second record when its body ends.
+    /// Records the response. A long-running request, such as a watch, gets a second record when the
+    /// response's body ends.
     pub(crate) async fn answered(
         mut self,
         response: Response<Body>,
@@ -346,8 +359,8 @@ impl AuditContext {
 }
 
 impl AuditContext {
-    /// Records that a node's tunnel or a gRPC call was admitted. There is no later record, because
-    /// the end of the call cannot be observed here.
+    /// Records that the server accepted a gRPC call, or a node's request to open a tunnel. There is
+    /// no later record, because the end of the call cannot be observed here.
     pub(crate) async fn began(mut self) {
         if let Some(mut pending) = self.0.take() {
             pending.event.outcome(200, &Outcome::Answered);
@@ -366,7 +379,8 @@ impl Drop for AuditContext {
     }
 }
 
-/// Opens the log file. Returns the queue for requests, and the writer that must be run to drain it.
+/// Opens the log file. Returns the [`Log`] in which requests queue their records, and the
+/// [`Writer`] that must be run to drain that queue.
 pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
     log: &AuditLog,
     registry: &Registry,
@@ -390,6 +404,7 @@ pub(crate) struct Writer {
     queue: mpsc::Receiver<Job>,
     file: file::Rotating,
     errors: IntCounter,
+    /// The warning to the operator that the log cannot be written. Dropping it withdraws it.
     warning: Option<Warning>,
 }
 
@@ -406,6 +421,7 @@ impl Writer {
                 }
             }
             self.flush();
+            // Withdraw the warning if the whole batch was written without an error.
             self.warning.take_if(|_| self.errors.get() == failures);
             for done in flushed {
                 let _ = done.send(());
@@ -445,6 +461,7 @@ impl Writer {
 mod tests {
     use super::*;
 
+    /// After one user has filled the pool for bodies, another user's record still has its body.
     #[tokio::test]
     async fn a_users_queued_audit_bodies_do_not_truncate_anothers() {
         let store = caravel_store::Store::memory().await.unwrap();
@@ -469,6 +486,7 @@ mod tests {
         while let Some(record) = record("greedy").await {
             queued.push(record);
         }
+        // Each body has 250,011 bytes, including the JSON around the text.
         assert_eq!(queued.len(), QUEUED_BODIES / 250_011);
         assert!(record("other").await.is_some());
     }

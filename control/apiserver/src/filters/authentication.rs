@@ -25,7 +25,7 @@ pub(crate) struct Authenticators {
     /// Verifies client certificates and the tokens that the cluster itself issues.
     pub authenticator: Arc<Authenticator>,
     pub oidc: Arc<Authentication>,
-    /// The open requests of each node's machine, which are aborted if it is revoked.
+    /// The open requests of each node's machine. They are aborted if the machine is revoked.
     pub machine_requests: Arc<OpenRequests>,
     pub certificate_expiration: Histogram,
 }
@@ -61,6 +61,7 @@ pub(crate) async fn authenticate(
             tracing::debug!(%revoked, "unauthenticated");
             ApiError::unauthorized()
         })?;
+    // If the user is a node's machine, register the request so that a later revocation aborts it.
     if let Some((machine, Abort(abort))) = machine.zip(extensions.get::<Abort>()) {
         context.revocable = Some(filter.machine_requests.add(machine, abort.clone()));
     }
@@ -77,6 +78,7 @@ async fn identify(
     // A caller in this process passes its identity as an extension, which a request from a socket cannot have.
     if let Some(user) = extensions.get::<UserInfo>() {
         context.user = user.clone();
+        // A controller also passes its leader's term, so that its writes fail under a new leader.
         context.epoch = extensions.get::<Epoch>().copied();
         return Ok(());
     }
@@ -114,6 +116,7 @@ async fn identify(
         }
         Ok(None) if filter.oidc.allows_anonymous(&context.info.path) => {}
         Ok(None) => return Err(refused("anonymous requests to this path are disabled")),
+        // The cluster did not accept the token as one of its own, so try the OIDC providers.
         Err(error @ AuthnError::Token(_)) => {
             let token = authn::bearer(&context.headers).ok().flatten();
             let token = token.unwrap_or_default();

@@ -20,9 +20,10 @@ pub(super) fn authorize(
     let Some(resources) = context.replaced_watches else {
         return check(context.info.attributes(&context.user));
     };
-    // Some endpoints combine the watches of several resources into one stream, such as the one from
-    // which nodes read Services, EndpointSlices and Nodes. Such a request needs the permission to
-    // list and watch each of those resources.
+    // Some endpoints combine the watches of several resources into one stream, such as the endpoint
+    // from which nodes read Services, EndpointSlices and Nodes. `replaced_watches` lists the
+    // resources of such a request, which needs the permission to list and watch each of those
+    // resources.
     for (group, resource) in resources {
         for verb in ["list", "watch"] {
             check(Attributes::resource(

@@ -1,7 +1,8 @@
 //! API Priority and Fairness (APF): limits how many requests run at once, and queues the others fairly.
 //!
-//! A FlowSchema assigns each request a priority level and a *flow*, such as its user. The request needs a *seat* of that level to
-//! run. If none is free, it waits for a limited time in a bounded queue of its flow, and otherwise gets 429 with Retry-After.
+//! A FlowSchema assigns each request a priority level and a *flow*, such as its user. The request
+//! needs a *seat* of that level to run. If none is free, the request waits in a bounded queue of
+//! its flow. It gets 429 with Retry-After if that queue is full or the wait times out.
 //!
 //! Follows `apiserver/pkg/util/flowcontrol`. [`config`] reads the cluster's FlowSchemas and
 //! priority levels, and [`fair`] decides which request runs next. Long-running requests (watches,
@@ -42,11 +43,12 @@ const SEATS: usize = 600;
 /// The longest wait in a queue: a quarter of a request's deadline, as upstream.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The APF state of a server: its configuration, seats, queues and metrics.
+/// The flow control of a whole server (not a single flow): its configuration, seats, queues and
+/// metrics.
 pub(crate) struct Flow {
     capacity: Arc<Capacity>,
-    /// The configuration, with the store revision at which it was read, and a [`Version`] that
-    /// changes whenever a FlowSchema or a priority level does.
+    /// The store revision at which the configuration was read, a [`Version`] that changes whenever
+    /// a FlowSchema or a priority level changes, and the configuration itself.
     config: RwLock<(Revision, Version, Config)>,
     /// The newest revision at which `config` is known to be current.
     checked: AtomicU64,
@@ -54,7 +56,8 @@ pub(crate) struct Flow {
     hasher: RandomState,
     /// Limits how many service accounts of one namespace get separate flows.
     accounts: AccountFlows,
-    /// A queue in which the list requests of nodes wait before they request a seat.
+    /// A queue in which the list requests of nodes wait before they request a seat. It absorbs the
+    /// burst when many nodes list again at once.
     relists: Relists,
     /// The `Retry-After` of each priority level.
     retry_after: Mutex<HashMap<String, RetryAfter>>,
@@ -66,6 +69,7 @@ struct Capacity {
 
 /// A queued request, with the channel on which it receives its seat.
 struct Waiter {
+    /// Identifies the request within its queue.
     number: u64,
     sender: oneshot::Sender<Seat>,
 }
@@ -73,6 +77,7 @@ struct Waiter {
 /// An occupied seat. Dropping it dispatches the next queued request.
 struct Seat {
     capacity: Arc<Capacity>,
+    /// The indexes of the request's priority level and queue.
     ticket: Ticket,
     /// False if the seat was already freed, so that dropping it must do nothing.
     taken: bool,
@@ -81,6 +86,7 @@ struct Seat {
 /// The permission to run a request, until it is dropped.
 pub(crate) struct Permit {
     _seat: Option<Seat>,
+    /// Counts the service account among those of its namespace that have a flow of their own.
     _own_flow: Option<OwnFlow>,
     _running: metrics::GaugeGuard,
 }
@@ -172,6 +178,7 @@ impl Flow {
         let seat = if schema.exempt {
             None
         } else {
+            // The second part is empty, except in the shared flow of a namespace.
             let mut flow = (schema.flow(user, info), "");
             if let Some((namespace, account)) = user.as_service_account()
                 && flow.0 == user.name
@@ -355,8 +362,8 @@ mod tests {
         UserInfo::new(name, &["system:authenticated"])
     }
 
-    /// Builds APF with 24 seats. The level `global-default` then has two nominal seats, of which
-    /// one is reserved for it, and it may borrow the seats that other levels lend.
+    /// Builds APF with 24 seats. The level `global-default` then has two nominal seats, and
+    /// lends at most one of them. It may also borrow the seats that other levels lend.
     fn flow() -> (Flow, Registry) {
         let registry = Registry::new();
         (Flow::with(&registry, 24).unwrap(), registry)
@@ -373,7 +380,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_is_refused_and_others_run() {
+    async fn one_users_flood_is_refused_while_other_users_are_served() {
         let (flow, registry) = flow();
         let (joe, ann, info) = (user("joe"), user("ann"), pods("a"));
         let mut running = Vec::new();

@@ -1,13 +1,14 @@
 //! Runs a request's handler within the server's limits (`docs/project/pools.md`).
 //!
-//! Resources are charged to the request's *holder*: its user, the namespace of a service account,
-//! or the address of an anonymous client.
+//! Resources are charged to the request's *holder*. That is normally its user. For a service
+//! account it is the namespace, and for an anonymous client the address.
 //!
 //! A long-running request, such as a watch or an exec session, holds one of a limited number of
 //! *stream slots* until its response is complete. Any other request has a deadline, and acquires
 //! these things in order:
 //!
-//! 1. Memory for its body. The server revokes this *charge* if a smaller holder needs the memory.
+//! 1. Memory for its body. The server revokes this *charge* if a holder that uses less memory needs
+//!    the space.
 //! 2. Memory for decoding its object.
 //! 3. A seat of API Priority and Fairness.
 //! 4. If its object takes megabytes once decoded, a *turn*: one of the few permits to work on such
@@ -42,6 +43,7 @@ pub(crate) struct Limits {
     /// Limits the memory of request bodies.
     pub inbox: Arc<Inbox>,
     pub decoding: Arc<DecodingBudgets>,
+    /// API Priority and Fairness.
     pub flow: Flow,
     pub metrics: Arc<Metrics>,
 }
@@ -62,11 +64,13 @@ where
     offload::charge_to(holder.clone());
     let count_termination =
         |error: &ApiError| metrics::terminated(&limits.metrics, context, "apiserver", error);
+    // Reject the request if its holder has too many unread responses.
     pools::admit_response(limits, context, &holder).inspect_err(count_termination)?;
     let slot = pools::open_stream(limits, context, &holder, &mut request)
         .inspect_err(count_termination)?;
     if context.is_long_running() {
         let response = handler(request).await?;
+        // The body keeps the slot until it has been sent.
         return Ok(response.map(|stream| body::keeping(stream, slot)));
     }
     let deadline = timeout::deadline(context)?;
@@ -99,16 +103,14 @@ where
     let _turn = pools::unless_revoked(charge.as_ref(), reserved.turn(context, deadline))
         .await
         .inspect_err(count_termination)?;
-    let _counted = limits.metrics.requests.in_flight(!matches!(
-        context.method,
-        http::Method::GET | http::Method::HEAD
-    ));
+    let is_mutating = !matches!(context.method, http::Method::GET | http::Method::HEAD);
+    let _counted = limits.metrics.requests.in_flight(is_mutating);
     let mut response = tokio::time::timeout(deadline, handler(request))
         .await
         .map_err(timed_out)
         .inspect_err(count_termination)??;
     if context.info.verb == "list" {
-        // A list keeps its seat while its body is sent, because that is most of its cost.
+        // A list keeps its seat while its body is sent, because sending is most of a list's cost.
         response.extensions_mut().insert(Seat(Arc::new(permit)));
     }
     Ok(response)

@@ -15,6 +15,7 @@ pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
         .query
         .get("pretty")
         .map_or(is_interactive, |_| context.query.flag("pretty"));
+    // `place` is the kind of handler that serves the request's path.
     let has_protobuf = || match &context.info.place {
         Route::Kind(resource_type, _) => {
             resource_type.custom.is_none()
@@ -39,7 +40,8 @@ pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
                 .headers
                 .get(header::ACCEPT)
                 .and_then(|accept| accept.to_str().ok());
-            // If the client asked for protobuf, this resource lacks it, so the error omits it.
+            // A client that asked for protobuf is refused only if the resource has no protobuf
+            // form. The error must then not list protobuf as an option.
             let mut offered = respond::OFFERED.to_vec();
             offered.retain(|media| {
                 *media != protobuf || !accept_header.is_some_and(|accept| accept.contains(protobuf))

@@ -46,7 +46,8 @@ impl Stack {
     }
 }
 
-/// Runs the filters in order, and then the router. Each filter may refuse the request.
+/// Runs the filters in order, and then the router. Each filter may refuse the request. `flow`
+/// receives the request's FlowSchema (API Priority and Fairness).
 async fn run(
     stack: &Stack,
     context: &mut RequestContext,
@@ -54,6 +55,7 @@ async fn run(
     flow: &mut Option<Arc<Schema>>,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
+    // The sign-in endpoints are for users who have no credentials yet, so they skip the filters.
     if sign_in::serves(&context.info.path) {
         audit_context.authenticated(context).await;
         return Box::pin(sign_in::serve(&stack.sign_in, context, request)).await;
@@ -61,6 +63,7 @@ async fn run(
     admit(stack, context, audit_context, &mut request).await?;
     audit_context.copy_request(context, &mut request);
     context.is_response_audited = audit_context.copies_response(context);
+    // Fails with 503 if this server has no quorum.
     quorum::require(&stack.store, context)?;
     negotiation::negotiate(context)?;
     let route = |request| router::route(&stack.router, context, request);
@@ -126,8 +129,10 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
         .headers_mut()
         .insert("audit-id", context.audit.clone());
     if let Some(schema) = flow {
+        // Adds the headers that name the FlowSchema and its priority level.
         schema.identify(response.headers_mut());
     }
+    // The holder is the user, namespace or address that the response's memory is charged to.
     response.extensions_mut().insert(context.holder());
     response = metrics::record(&stack.metrics, &context, response, started.elapsed());
     if let Some(name) = context.created.get() {

@@ -2,11 +2,12 @@
 //! k8s.io/kube-aggregator.
 //!
 //! A *backend* is the extension API server behind an APIService, and such an APIService is
-//! *remote*. A *computed* API is built in, but stores no objects and computes them for each
-//! request. The metrics APIs are computed.
+//! *remote*. A *computed* API is built in, but its objects are computed for each request instead
+//! of being stored. The metrics APIs are computed.
 //!
-//! `proxy` forwards requests to a backend, and `backend` builds its address and TLS settings.
-//! `availability` checks each backend and caches its discovery, which `discovery` merges with ours.
+//! `proxy` forwards requests to a backend, and `backend` builds the backend's address and TLS
+//! settings. `availability` checks each backend and caches its discovery document. `discovery`
+//! merges those documents with the API server's own.
 
 pub(crate) mod availability;
 mod backend;

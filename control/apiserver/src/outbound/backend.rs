@@ -1,4 +1,5 @@
-//! Sends a request to a host, or to a ready endpoint of a Service.
+//! Sends a request to a host, or to a ready endpoint of a Service. [`Outbound`] has what all such
+//! requests of the API server share, including the connection pool.
 
 use super::tls::Tls;
 use crate::connection::body::{Body, BoxError, full};
@@ -19,7 +20,8 @@ use std::time::Duration;
 
 /// How many endpoints one request tries.
 const MAX_ENDPOINTS_TRIED: usize = 3;
-/// The connect timeout for one endpoint of a Service. A host outside the cluster gets a longer one.
+/// The connect timeout for one endpoint of a Service. A host outside the cluster gets a longer
+/// timeout.
 const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Why a backend is unavailable: a reason for an APIService's condition `Available`, and a message.
@@ -60,8 +62,9 @@ impl Backend {
     /// Sends a request, on a pooled connection if there is one.
     ///
     /// The backend may close a pooled connection just as it is used. The request is then retried on
-    /// a new connection if none of it was written yet. It is also retried if the caller passes a
-    /// copy of its body as `replay`, which declares that the request is safe to repeat.
+    /// a new connection if no part of the request was written yet. The request is also retried if
+    /// the caller passes a copy of the body as `replay`, which declares that the request is safe to
+    /// repeat.
     pub(crate) async fn send(
         &self,
         outbound: &Outbound,
@@ -122,6 +125,7 @@ impl Backend {
                 handshake.map_err(|error| std::io::Error::other(format!("tls: {error}")))
             };
             let stream = match (&to.node, &self.location) {
+                // The address belongs to a pod that runs on `node`.
                 (Some(node), _) => {
                     secure(pod_network::connect(&outbound.nodes, node, &to.host_port).await?).await
                 }
@@ -184,9 +188,9 @@ impl Backend {
     }
 }
 
-/// A part of the pool's key for connections that present the front-proxy client certificate. It
-/// changes when the front-proxy CA does, and every 30 days. That forces new connections, so that no
-/// pooled connection outlives its client certificate.
+/// A part of the pool's key for connections that present the front-proxy client certificate. The
+/// value changes when the front-proxy CA changes, and also every 30 days. A change forces new
+/// connections, so that no pooled connection outlives its client certificate.
 fn front_proxy_epoch(outbound: &Outbound) -> String {
     let month = caravel_api::time::now().as_second() / (30 * 86_400);
     format!("{month} {}", outbound.authority.cas().front_proxy.bundle())

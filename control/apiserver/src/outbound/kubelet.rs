@@ -1,8 +1,8 @@
 //! Requests to a node's kubelet API: logs, exec, attach, port-forward and the node proxy.
 //!
-//! Each request opens its own TLS connection with the API server's client certificate. The server
-//! connects directly, or through a tunnel that the node has opened to it. An upgraded connection is
-//! copied as bytes, so this code parses neither SPDY nor WebSocket. Upstream:
+//! Each request opens its own TLS connection with the API server's client certificate. The API
+//! server connects directly, or through a tunnel that the node has opened. An upgraded connection
+//! is copied as bytes, so this code parses neither SPDY nor WebSocket. Upstream:
 //! pkg/registry/core/pod/rest, .../node/strategy.go.
 
 use crate::connection::body::{Body, BoxError, empty};
@@ -194,16 +194,16 @@ pub(crate) fn wants_upgrade(headers: &HeaderMap) -> bool {
         })
 }
 
-/// Forwards a request to `target`, a path and query on the node, and returns the response. After a
-/// protocol upgrade, it copies bytes in both directions.
+/// Forwards a request to `path_and_query` on the node, and returns the response. After a protocol
+/// upgrade, bytes are copied in both directions.
 pub(crate) async fn forward(
     dialer: &Dialer,
     node: &Target,
-    target: &str,
+    path_and_query: &str,
     original: Request<Body>,
 ) -> Result<Response<Body>, KubeletError> {
     let stream = connect(dialer, node).await?.stream;
-    forward_over(stream, &node.into(), target, original).await
+    forward_over(stream, &node.into(), path_and_query, original).await
 }
 
 /// A request extension: the `Host` to send instead of the endpoint's address.
@@ -219,13 +219,14 @@ pub(crate) struct OwnWebSocket;
 pub(crate) async fn forward_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     node: &Endpoint,
-    target: &str,
+    path_and_query: &str,
     mut original: Request<Body>,
 ) -> Result<Response<Body>, KubeletError> {
     let bad = |error: http::Error| KubeletError::Request(node.host.clone(), error.into());
     let upgrade = wants_upgrade(original.headers());
-    let client = upgrade.then(|| hyper::upgrade::on(&mut original));
-    let slot = original.extensions_mut().remove();
+    let client_upgrade = upgrade.then(|| hyper::upgrade::on(&mut original));
+    // The `StreamSlot` counts an upgraded connection against the server's limit on streams.
+    let stream_slot = original.extensions_mut().remove();
     let mut headers = passed_on(original.headers(), upgrade);
     let host = host_port(&node.host, node.port);
     let client_host = original.extensions().get::<ClientHost>();
@@ -242,7 +243,7 @@ pub(crate) async fn forward_over(
     };
     let mut request = Request::builder()
         .method(method)
-        .uri(target)
+        .uri(path_and_query)
         .body(())
         .map_err(bad)?;
     *request.headers_mut() = headers;
@@ -253,14 +254,14 @@ pub(crate) async fn forward_over(
     };
     let mut response = send_over(stream, node, request.map(|()| body)).await?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        let Some(client) = client else {
+        let Some(client) = client_upgrade else {
             return Err(KubeletError::Request(
                 node.host.clone(),
                 "the node switched protocols without an upgrade request".into(),
             ));
         };
         if !is_own_websocket {
-            spawn::tunnel(client, hyper::upgrade::on(&mut response), slot);
+            spawn::tunnel(client, hyper::upgrade::on(&mut response), stream_slot);
         }
         let (parts, _) = response.into_parts();
         return Ok(Response::from_parts(parts, empty()));
@@ -279,10 +280,10 @@ pub(crate) async fn forward_over(
 pub(crate) async fn get(
     dialer: &Dialer,
     node: &Target,
-    target: &str,
+    path_and_query: &str,
 ) -> Result<Response<hyper::body::Incoming>, KubeletError> {
     let bad = |error: BoxError| KubeletError::Request(node.host.clone(), error);
-    let uri: Uri = target
+    let uri: Uri = path_and_query
         .parse()
         .map_err(|error: http::uri::InvalidUri| bad(error.into()))?;
     let request = Request::builder()

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::Node;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Finds and dials nodes.
+/// Finds the addresses of nodes, and connects to their kubelet API.
 #[derive(Clone)]
 pub(crate) struct Nodes {
     pub store: Store,
@@ -28,9 +28,9 @@ impl Nodes {
     }
 
     /// The dialer for `insecureSkipTLSVerifyBackend`, which accepts any certificate. A node reports
-    /// its own address, and could point it at the server itself or at a cloud's metadata service.
-    /// So the certificate is still verified if the address is a host name, or is loopback,
-    /// unspecified or link-local.
+    /// its own address, and could give the address of the API server itself or of a cloud's
+    /// metadata service. So the certificate is still verified if the address is a host name, or is
+    /// loopback, unspecified or link-local.
     pub(crate) fn unverified_dialer(&self, node: &caravel_tunnel::Node) -> Dialer {
         if !node.host.parse::<IpAddr>().is_ok_and(is_routable) {
             return self.dialer.clone();
@@ -77,7 +77,7 @@ fn is_routable(address: IpAddr) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn local_addresses_are_always_verified() {
+    fn loopback_unspecified_and_link_local_addresses_are_not_routable() {
         let local = "127.0.0.1 ::1 ::ffff:127.0.0.2 0.0.0.0 169.254.0.1 fe80::1";
         for (addresses, expected) in [("192.0.2.1 fd00::1", true), (local, false)] {
             for address in addresses.split(' ') {

@@ -110,9 +110,9 @@ async fn connect_through_node(
     Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
 }
 
-/// Dials a pod of a stock kubelet. A node reports the addresses of its pods and its own, so a
-/// malicious node could make the server connect to any host. To prevent that, the address must meet
-/// one of two conditions:
+/// Dials a pod of a stock kubelet. A node itself reports its own address and the addresses of its
+/// pods, so a malicious node could make the server connect to any host. To prevent that, the
+/// address must meet one of two conditions:
 ///
 /// - It is in the cluster's pod CIDR, and no pod of another node has it.
 /// - It is the node's own address, as for a `hostNetwork` pod. The server checks this by connecting
@@ -120,7 +120,7 @@ async fn connect_through_node(
 async fn connect_directly(nodes: &Nodes, node: &str, to: SocketAddr) -> Result<Stream, BoxError> {
     let ip = to.ip();
     if nodes.cluster_cidr.is_some_and(|range| range.contains(ip)) {
-        // The lookup runs as blocking work, because the first one builds the index of all pods.
+        // The lookup runs as blocking work, because the first lookup builds the index of all pods.
         let is_taken = caravel_host::blocking(|| {
             let snapshot = nodes.store.snapshot();
             let mut pods = snapshot.lookup(&PODS_BY_IP, None, &ip.to_canonical().to_string());
@@ -136,6 +136,8 @@ async fn connect_directly(nodes: &Nodes, node: &str, to: SocketAddr) -> Result<S
         let is_node_address = node_address.host.parse() == Ok(ip) && {
             let connection = kubelet::connect(&nodes.dialer, &node_address).await;
             let connection = connection.map_err(|error| nodes.unreachable(node, &error))?;
+            // The certificate must name the node. A connection through the node's tunnel would
+            // prove nothing about the address.
             connection.names_node && !connection.is_tunnelled
         };
         if !is_node_address {

@@ -1,4 +1,5 @@
-//! The TLS settings for one backend: which certificate it must present, and which one the API server presents.
+//! The TLS settings for calling a webhook or an aggregated API server: how its certificate is
+//! verified, and whether this API server presents a client certificate.
 
 use crate::connection::body::BoxError;
 use caravel_http::Roots;
@@ -18,6 +19,8 @@ pub(crate) struct Tls {
 }
 
 impl Tls {
+    /// Builds the client configuration. The argument `front_proxy` is a configuration that trusts
+    /// the cluster's CA and has the front-proxy client certificate.
     pub(super) fn config(&self, front_proxy: &ClientConfig) -> Result<Arc<ClientConfig>, BoxError> {
         let settings = caravel_http::Tls {
             roots: self.ca_bundle.clone().map_or(Roots::System, Roots::Only),

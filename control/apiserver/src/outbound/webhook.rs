@@ -1,4 +1,5 @@
-//! Posts a review to an admission or conversion webhook, with a deadline and a limit on the response.
+//! Posts a review to an admission or conversion webhook, with a deadline and a limit on the
+//! response's size.
 
 use super::backend::{Backend, Location, Unavailable};
 use super::tls::Tls;
@@ -23,7 +24,7 @@ pub(crate) struct Client {
     path: String,
 }
 
-/// The first of a webhook's accepted review versions that this server supports.
+/// Returns the first review version in a webhook's `accepted` list that this server supports.
 pub(crate) fn review_version(accepted: &[String]) -> &str {
     let mut accepted = accepted.iter().map(String::as_str);
     accepted
@@ -92,19 +93,19 @@ impl Client {
         &self,
         outbound: &Outbound,
         review: Bytes,
-        seconds: u64,
+        timeout_seconds: u64,
         limit: usize,
     ) -> Result<Bytes, String> {
-        let target = format!("{}?timeout={seconds}s", self.path);
+        let target = format!("{}?timeout={timeout_seconds}s", self.path);
         let exchange = Box::pin(self.exchange(outbound, &target, review, limit));
-        let result = tokio::time::timeout(Duration::from_secs(seconds), exchange).await;
+        let result = tokio::time::timeout(Duration::from_secs(timeout_seconds), exchange).await;
         result
             .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
             .map_err(|why| format!("Post \"https://{}{target}\": {why}", self.authority))
     }
 
-    /// Formats a backend's error with upstream's message for webhooks, which differs from the one
-    /// for APIServices.
+    /// Returns the message for an unavailable backend. The backend words its errors for
+    /// APIServices, but upstream reports missing endpoints differently for webhooks.
     pub(crate) fn explain(&self, (reason, why): Unavailable) -> String {
         match &self.backend.location {
             Location::Service(service, _) if reason == "MissingEndpoints" => {
@@ -128,6 +129,7 @@ impl Client {
             .header(header::USER_AGENT, "kube-apiserver-admission")
             .body(full(review.clone()))
             .map_err(|error| error.to_string())?;
+        // The copy of the body lets the backend retry if a pooled connection was closed.
         let response = self.backend.send(outbound, request, Some(review)).await;
         let (head, body) = response.map_err(|error| self.explain(error))?.into_parts();
         let too_large = || format!("the response is larger than {limit} bytes");

@@ -1,8 +1,8 @@
 //! Refuses writes that would make the stored objects outgrow the servers' memory (ADR 73).
 //!
-//! The server that receives a write decides before it proposes the write to Raft. The decision is
-//! thus not part of applying the Raft log, so it may change between releases without making
-//! replicas diverge.
+//! The server that receives a write checks the quota before it proposes the write to Raft. The
+//! check is thus not part of applying the Raft log, so its rules may change between releases
+//! without making replicas diverge.
 //!
 //! A write's *growth* is the number of bytes that it adds. An admitted write holds a *reservation*
 //! for its growth. This server's *ledger* counts the reservation until the server's own snapshot
@@ -10,8 +10,8 @@
 //!
 //! ```text
 //! reserve      ledger += growth     507 if the stored objects leave no room
-//! commit       the reservation is kept until its revision is applied here
-//! applied      ledger -= growth     the snapshot's usage now counts it
+//! commit       the reservation is kept until this server has applied the write
+//! applied      ledger -= growth     the snapshot's usage now includes the write
 //! ```
 
 mod growth;
@@ -43,8 +43,8 @@ struct Ledger {
     total: u64,
     /// The reserved bytes of each namespace.
     namespaces: HashMap<String, u64>,
-    /// The writes that are committed, but not applied on this server yet. They exist because the
-    /// leader acknowledges a write before a follower has applied it.
+    /// The writes that are committed, but not applied on this server yet. There can be such writes,
+    /// because the leader acknowledges a write before a follower has applied it.
     committed: VecDeque<(Revision, Growth)>,
 }
 
@@ -98,8 +98,8 @@ impl DatastoreQuota {
     }
 
     /// Reserves space for a transaction. Fails with 507 if it does not fit, and with 429 if it
-    /// would not fit once the writes in flight have committed. `current` returns this server's
-    /// latest snapshot.
+    /// would not fit once the writes in flight have committed. `author`, the write's origin,
+    /// affects its priority. `current` returns this server's latest snapshot.
     pub(crate) fn reserve(
         &self,
         txn: &Txn,
@@ -109,7 +109,7 @@ impl DatastoreQuota {
         let growth = Growth::of(txn, author, &current());
         if let Some(growth) = &growth {
             let mut ledger = self.0.lock();
-            // The snapshot is taken under the lock: an earlier one could lack writes whose
+            // The snapshot is taken under the lock. An earlier snapshot could lack writes whose
             // reservations another thread has released since.
             let snapshot = current();
             ledger.release_applied(snapshot.revision());
@@ -133,6 +133,7 @@ fn check(ledger: &Ledger, growth: &Growth, snapshot: &Snapshot) -> Result<(), Ap
     };
     let in_namespace = snapshot.usage().of(&growth.namespace);
     let total = snapshot.usage().total();
+    // The size of the largest namespace, which matters only when the quota is nearly used up.
     let largest = || snapshot.usage().largest().map_or(0, |(_, bytes)| bytes);
     let fits = |in_namespace, total| {
         limit.allows(
@@ -151,8 +152,8 @@ fn check(ledger: &Ledger, growth: &Growth, snapshot: &Snapshot) -> Result<(), Ap
             limit.percent(total),
         )));
     }
-    // This server cannot see the reservations of other servers, so it assumes that each of them has
-    // reserved as much as it has itself.
+    // This server cannot see the reservations of other servers, so it assumes that all servers have
+    // the same reservations as its own.
     let pending_in_namespace = ledger.namespaces.get(&growth.namespace).unwrap_or(&0);
     if !fits(
         in_namespace + pending_in_namespace * limit.servers,

@@ -1,10 +1,10 @@
-//! Commits the writes that charge a namespace's ResourceQuotas in batches. Each of them updates the
-//! quota's `status.used`, so separate transactions would conflict with each other.
+//! Batches the writes that count against a namespace's ResourceQuotas. Each such write raises a
+//! quota's `status.used` by its *charge*, so separate transactions would conflict with each other.
 //!
 //! A *batch* is one transaction, with one update of each quota. A namespace has only one batch in
-//! Raft at a time, and the writes that arrive meanwhile form the next one. The time in which a
-//! batch is committed is its *turn*. A write that no longer fits is *deferred*: it gets a conflict,
-//! and passes through admission again.
+//! Raft at a time, and the writes that arrive meanwhile form the next one. A batch's *turn* begins
+//! when the previous batch is done. If a write no longer fits into the quota when its turn comes,
+//! it is *deferred*: it gets a conflict, and passes through admission again.
 //!
 //! ```text
 //! batch 1   pod a,        used.pods = 1     b, c and d arrive meanwhile
@@ -29,29 +29,30 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// The limits of one batch. A write that exceeds either gets a batch of its own.
+/// The limits of one batch. A write that alone exceeds either limit gets a batch of its own.
 const MAX_CHANGES: usize = 256;
 const MAX_BYTES: usize = 256 << 10;
 /// A batch can still conflict with the quota controller or another server. After this many
-/// attempts, its writes are deferred.
+/// attempts, the batch's writes are deferred.
 const ATTEMPTS: usize = 4;
-/// How long a follower waits until it has applied the previous batch.
+/// How long a server that is a Raft follower waits for its store to apply the previous batch.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
 type Outcome = Result<Committed, CommitError>;
 
-/// The batches of all namespaces on this server.
+/// The batches of all namespaces on this server. A `Keyed` is a map that creates a shared value on
+/// demand, and keeps it only while it is in use.
 #[derive(Default)]
 pub(crate) struct QuotaBatches {
-    /// For each namespace, the lock that its batch in flight holds. Its value is the latest
-    /// revision that a batch has committed or conflicted with. The next batch starts from at least
-    /// that revision.
+    /// For each namespace, the lock that a batch holds during its turn. The lock protects the
+    /// latest revision that a batch has committed or conflicted with. The next batch starts from at
+    /// least that revision.
     turns: Keyed<String, tokio::sync::Mutex<Revision>>,
-    /// The newest batch of each namespace and *epoch*, which is the leader's term that a
-    /// controller's write is tied to. A client's write has none. The two use separate batches,
-    /// because a transaction has only one epoch.
+    /// The newest batch for each namespace and *epoch*. A controller's write carries the Raft term
+    /// of its leader as its epoch, and an ordinary client's write has no epoch. Writes with
+    /// different epochs need separate batches, because a transaction has only one epoch.
     newest: Keyed<(String, Option<Epoch>), Mutex<Weak<Batch>>>,
-    /// For each namespace, limits the bytes of large writes that are in batches.
+    /// For each namespace, a semaphore that limits the total bytes of its large writes in progress.
     windows: Keyed<String, Semaphore>,
 }
 
@@ -73,14 +74,15 @@ struct Waiting {
 struct Write {
     txn: Txn,
     charges: Vec<Charge>,
-    /// Stays empty if the write is deferred.
+    /// The result of the write. It stays empty if the write is deferred.
     outcome: OnceLock<Outcome>,
 }
 
 impl QuotaBatches {
     /// Waits until a large write may join a batch. A namespace may have two batches' worth of large
-    /// writes in progress. Further ones wait here, so that they do not occupy the write queue that
-    /// all namespaces share. `quota` is the key of a quota that the write charges, if there is one.
+    /// writes in progress. Further writes wait in this method, so that they do not occupy the write
+    /// queue that all namespaces share. `quota` is the key of a quota that the write charges, if
+    /// there is one.
     pub(crate) async fn enter(
         &self,
         size: usize,
@@ -143,10 +145,10 @@ impl QuotaBatches {
 impl Batch {
     fn new(store: Store, epoch: Option<Epoch>, turn: Arc<tokio::sync::Mutex<Revision>>) -> Self {
         let waiting = Arc::new(Mutex::new(Some(Waiting::default())));
-        let own = waiting.clone();
+        let joined = waiting.clone();
         let done = async move {
             let mut latest = turn.lock().await;
-            let writes = own.lock().take().unwrap_or_default().writes;
+            let writes = joined.lock().take().unwrap_or_default().writes;
             for _ in 0..ATTEMPTS {
                 let snapshot = store.at_least(*latest, Instant::now() + CATCH_UP).await;
                 let snapshot =
@@ -157,8 +159,9 @@ impl Batch {
                     break;
                 }
                 match propose(&store, epoch, txn).await {
-                    // A conflict with a deletion gives no revision, but the deletion is later than
-                    // the snapshot.
+                    // Retry at the revision of the conflicting write. A conflicting deletion
+                    // reports no revision, but it must be at least one revision later than the
+                    // snapshot.
                     Err(CommitError::Conflict(_, found)) => {
                         *latest = found.max(Revision(latest.0 + 1))
                     }
@@ -196,8 +199,8 @@ impl Batch {
     }
 }
 
-/// Merges the writes that can be committed together into one transaction. Returns it and those
-/// writes.
+/// Merges the writes that can be committed together into one transaction. Returns the transaction
+/// and the writes in it.
 fn merge(snapshot: &Snapshot, writes: &[Weak<Write>]) -> Result<(Txn, Vec<Arc<Write>>), ApiError> {
     let undecided = writes
         .iter()
@@ -209,7 +212,9 @@ fn merge(snapshot: &Snapshot, writes: &[Weak<Write>]) -> Result<(Txn, Vec<Arc<Wr
         .flat_map(|write| &write.charges)
         .filter_map(|charge| snapshot.entry(&charge.key));
     let cost = quotas.map(|quota| quota.json.len()).sum();
+    // Decoding large quotas is slow, so `run_now` runs it as blocking work if `cost` is high.
     let updates = offload::run_now(cost, || {
+        // The ledger sums the charges of the accepted writes, and produces the quotas' updates.
         let mut ledger = Ledger::new(snapshot);
         writes.retain(
             |write| match ledger.add(&write.txn.changes, &write.charges) {
@@ -261,6 +266,7 @@ async fn propose(store: &Store, epoch: Option<Epoch>, txn: Txn) -> Outcome {
 mod tests {
     use super::*;
 
+    /// A large write waits only for other large writes of the same namespace.
     #[test]
     fn large_writes_wait_in_their_own_namespace() {
         let batches = QuotaBatches::default();

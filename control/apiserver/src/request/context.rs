@@ -21,7 +21,8 @@ const MAX_ANNOTATION_CHARS: usize = 10 * 1024;
 const MAX_WARNINGS: usize = 32;
 const MAX_WARNING_CHARS: usize = 1024;
 
-/// What admission adds to a request's audit record and to its response, also when the request is denied.
+/// What admission adds to a request's audit record and to its response, even if the request is
+/// denied.
 #[derive(Default)]
 pub(crate) struct Annotations {
     pub audit: Mutex<BTreeMap<String, String>>,
@@ -48,20 +49,20 @@ impl Annotations {
     }
 }
 
-/// A request extension that marks a request which was built from a gRPC call. The memory of its
-/// body has already been accounted for.
+/// An `http` extension that marks a request as translated from a gRPC call. The memory of such a
+/// request's body has already been accounted for.
 #[derive(Clone, Copy)]
 pub(crate) struct FromGrpc;
 
-/// A request extension by which a gRPC call asks for a list to be encoded directly as its
-/// `ListObjectsResponse` message.
+/// An `http` extension that asks for a list response to be encoded directly as the gRPC message
+/// `ListObjectsResponse`.
 #[derive(Clone, Copy)]
 pub(crate) struct AsListMessage;
 
 /// Resources, each as its API group and its plural name.
 pub type Resources = &'static [(&'static str, &'static str)];
 
-/// The state of one request, which the filters complete and the handlers read.
+/// The state of one request, which the filters fill in and the handlers read.
 pub(crate) struct RequestContext {
     pub method: http::Method,
     pub info: RequestInfo,
@@ -69,23 +70,25 @@ pub(crate) struct RequestContext {
     pub headers: HeaderMap,
     pub user: UserInfo,
     /// Set if the request has a node's credentials. While this handle exists, revoking those
-    /// credentials aborts the request, so a response body or a tunnel must keep a clone of it.
+    /// credentials aborts the request, so a response body or a tunnel must keep a clone of the
+    /// handle.
     pub revocable: Option<Revocable>,
     pub address: Option<IpAddr>,
     pub is_from_grpc: bool,
     pub wants_list_message: bool,
     /// Whether the audit log keeps the response's body.
     pub is_response_audited: bool,
-    /// Set if the endpoint combines the watches of several resources into one stream. It lists
-    /// those resources, which the user must be allowed to list and watch.
+    /// Set if the endpoint replaces separate watches of several resources with one stream. The
+    /// user must be allowed to list and watch each of these resources.
     pub replaced_watches: Option<Resources>,
     /// The leader's term, if the request comes from one of its controllers or its scheduler. The
     /// request's writes are refused once another server has become the leader.
     pub epoch: Option<Epoch>,
+    /// The response format that was chosen from the `Accept` header.
     pub accepted: Accepted,
     /// The value of the `Audit-Id` header.
     pub audit: HeaderValue,
-    /// The name of the object that this request created, which may have been generated.
+    /// The name of the object that this request created. The server may have generated the name.
     pub created: OnceLock<String>,
     /// Set if this request is the dry run of creating an APIService, and a real create would
     /// replace the built-in APIService of that name.

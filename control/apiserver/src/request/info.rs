@@ -2,7 +2,8 @@
 //! one value, so the action that is authorized is the one that is performed. Upstream:
 //! apiserver/pkg/endpoints/request/requestinfo.go.
 //!
-//! A path that is not served is authorized before it gets 404, so an unauthorized client cannot learn which paths exist.
+//! A path that is not served is still checked by authorization before the response is 404, so an
+//! unauthorized client cannot learn which paths exist.
 
 use crate::request::query::Query;
 use caravel_api::kinds::Subresource;
@@ -46,7 +47,7 @@ pub struct RequestInfo {
     form: PathForm,
 }
 
-/// The structure of a resource path, which routing needs beside the names in it.
+/// The structure of a resource path, which routing needs in addition to the names in the path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct PathForm {
     /// The path is below `namespaces/NAME/`, and is not a subresource of that Namespace.
@@ -56,6 +57,7 @@ struct PathForm {
     /// The path has the deprecated `/watch/` prefix.
     has_watch_prefix: bool,
     has_subresource: bool,
+    /// The method is GET or HEAD.
     is_read: bool,
     /// Some segment, such as `..` or one with an escaped slash, could be read differently by a proxy or a backend.
     is_ambiguous: bool,
@@ -122,6 +124,7 @@ impl RequestInfo {
         let text = |at: usize| rest.get(at).cloned().unwrap_or_default().into_owned();
         (info.resource, info.name, info.subresource) = (text(0), text(1), text(2));
         let resource_index = parts.len() - rest.len();
+        // The parsed part ends after at most three segments: resource, name and subresource.
         let parsed_count = parts.len().min(resource_index + 3);
         info.rest = raw[parsed_count..].join("/");
         if !info.rest.is_empty() && untrimmed.len() > path.len() {
@@ -130,8 +133,9 @@ impl RequestInfo {
         let named = rest.len() > 1;
         info.verb = verb(method, named, has_watch_prefix, query).to_owned();
         if !named {
-            info.select(query);
+            info.parse_field_selector(query);
         }
+        // The segment after the resource is the object's name.
         let is_unambiguous = |(at, part): (usize, &Cow<'_, str>)| {
             if at == resource_index + 1 {
                 is_name(part)
@@ -165,9 +169,9 @@ impl RequestInfo {
         }
     }
 
-    /// Parses a collection's field selector. Selecting `metadata.name` sets the name, so that a rule with `resourceNames` allows
-    /// a list or watch of that object.
-    fn select(&mut self, query: &Query) {
+    /// Parses a collection's field selector. Selecting `metadata.name` sets the name, so that an
+    /// RBAC rule with `resourceNames` allows a list or watch of that object.
+    fn parse_field_selector(&mut self, query: &Query) {
         match parse_fields(query.text("fieldSelector").unwrap_or_default()) {
             Ok(fields) => self.fields = fields,
             Err(bad) => self.unclear = Some(bad),
@@ -205,6 +209,7 @@ impl RequestInfo {
             },
         };
         let takes_path = subresource.is_some_and(|subresource| subresource.name == "proxy");
+        // Kinds that are not stored, such as Bindings, have nothing to list.
         let is_stored = resource_type.is_stored();
         if !self.rest.is_empty() && !takes_path || named && !resource_type.has_verb("get") {
             return Route::Nowhere;
@@ -278,7 +283,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests() {
+    fn attributes_are_parsed_from_the_method_path_and_query() {
         // The expected text is `VERB|API VERSION|RESOURCE|SUBRESOURCE|NAMESPACE|NAME`.
         for (method, target, want) in [
             ("GET", "/api/v1/namespaces", "list|v1|namespaces|||"),
@@ -366,7 +371,8 @@ mod tests {
             ("DELETE", "/api/v1/pods", "other method"),
             ("POST", "/api/v1/watch/namespaces/a/pods", "other method"),
             ("GET", "/version", "page"),
-            // Cluster-scoped objects are not served in a namespace, and namespaced objects only in one.
+            // Cluster-scoped objects are not served in a namespace, and namespaced objects are
+            // served only in a namespace.
             ("GET", "/api/v1/namespaces/a/namespaces", "nowhere"),
             ("DELETE", "/api/v1/namespaces/a/namespaces/b", "nowhere"),
             ("GET", "/api/v1/namespaces/a/nodes/n", "nowhere"),
@@ -379,7 +385,7 @@ mod tests {
             ("GET", "/apis/apps/v1/namespaces/a", "elsewhere"),
             ("GET", "/apis/a.example/v1/namespaces/a/b/*/c", "elsewhere"),
             ("GET", "/apis/a.example/v1/namespaces/a/b/c/d/e", "nowhere"),
-            // These have a segment that another server could read as two, or as none.
+            // These have a segment that another server could read as two segments, or drop.
             ("DELETE", "/api/v1/namespaces//pods", "nowhere"),
             ("GET", "/api/v1//pods", "nowhere"),
             ("GET", "/api/v1/namespaces/a%2Fpods", "nowhere"),
@@ -409,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_field_selector_sets_the_name_only_if_it_requires_one() {
+    fn a_field_selector_sets_the_name_only_if_it_selects_exactly_one_name() {
         for (selector, name) in [
             ("metadata.name=x", "x"),
             ("metadata.name==x,spec.nodeName=n", "x"),

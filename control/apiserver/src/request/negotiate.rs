@@ -1,5 +1,5 @@
-//! Content negotiation: the format of a response from `Accept`, and that of a request body from `Content-Type`.
-//! Upstream: apiserver/pkg/endpoints/handlers/negotiation.
+//! Content negotiation: chooses the format of a response from `Accept`, and the format of a request
+//! body from `Content-Type`. Upstream: apiserver/pkg/endpoints/handlers/negotiation.
 
 use http::HeaderMap;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE};
@@ -49,6 +49,7 @@ struct Clause<'a> {
     r#as: &'a str,
     version: &'a str,
     group: &'a str,
+    /// The parameter `q`, in thousandths.
     quality: u16,
 }
 
@@ -201,6 +202,7 @@ mod tests {
 
     #[test]
     fn accepts() {
+        // The objects in this test have no protobuf encoding, but their metadata always has one.
         for (header, want) in [
             ("", Some((Encoding::Json, Shape::Object))),
             ("*/*", Some((Encoding::Json, Shape::Object))),

@@ -1,13 +1,14 @@
-//! Moves work whose size a client chooses off the async workers: large bodies, objects and lists.
+//! Keeps the work on large bodies, objects and lists from blocking the async workers. Clients
+//! decide how large that work is.
 //!
 //! A request runs in a [`scope`], and calls [`reserve`] once it knows the *cost* of its work,
 //! measured in bytes of JSON to decode. A small request simply continues on its Tokio worker. A
-//! larger one is *offloaded*: from then on it is polled as blocking work, while another thread
-//! takes over the worker's other tasks.
+//! larger one is *offloaded*: from then on it is polled inside [`blocking`], which hands the
+//! worker's other tasks to another thread.
 //!
-//! Permits bound how many offloaded requests decode and encode at once, and so their threads and
-//! memory. The permits are given out round-robin among *holders*. A holder is the user, or the
-//! service account's namespace, that sent the request.
+//! Permits bound how many offloaded requests decode and encode at once, which also bounds their
+//! threads and memory. The permits are given out round-robin among *holders*. A request's holder is
+//! its user. For a service account, it is the account's namespace.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -53,7 +54,7 @@ struct Permits {
     medium: FairSemaphore<Holder>,
     large: FairSemaphore<Holder>,
     /// The permits for encoding lists and watches. If all are in use, a holder with few permits
-    /// takes one from the holder with the most, so it does not wait. The work that has lost its
+    /// does not wait, but takes a permit from the holder with the most. The work that has lost its
     /// permit still runs to its end.
     streams: Pool<Holder>,
 }
@@ -68,8 +69,8 @@ static PERMITS: PerHost<Permits> = PerHost::new(|| {
 });
 
 /// Takes a permit for a list or a watch, by retrying with a back-off. A semaphore's queue would not
-/// work here. A stream is not polled while its client does not read, so the semaphore could hand it
-/// a permit that it would then keep without using it.
+/// work here. A stream is not polled while its client does not read, so a semaphore could hand the
+/// stream a permit that then stays unused.
 async fn stream_permit(pool: &Pool<Holder>, holder: Holder) -> Permit<Holder> {
     let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(64));
     loop {
@@ -144,8 +145,9 @@ pub async fn reserve(cost: usize) {
     STATE.with(|state| state.permit.replace(permit));
 }
 
-/// Takes a permit again before the request retries its work, for the largest cost that it has
-/// reserved. This is needed because a request releases its permit whenever it waits.
+/// Takes a permit again before the request retries its work. The permit is for the largest cost
+/// that the request has reserved. This is needed because a request releases its permit whenever it
+/// waits.
 pub(crate) async fn reserve_again() {
     let cost = STATE.try_with(|state| state.largest_cost.get());
     reserve(cost.unwrap_or(0)).await;
@@ -210,6 +212,8 @@ mod tests {
                 meter.add(1).await;
             }
             tokio::task::yield_now().await;
+            // Block this thread until another task has run, which needs the request to be
+            // offloaded.
             let (sender, receiver) = std::sync::mpsc::channel();
             caravel_host::spawn(async move { sender.send(()) });
             receiver.recv_timeout(Duration::from_secs(60))
@@ -236,6 +240,8 @@ mod tests {
     #[tokio::test]
     async fn a_small_request_does_not_wait_and_a_waiting_one_keeps_no_permit() {
         assert_eq!(scope(reserve(MEDIUM - 1)).now_or_never(), Some(()));
+        // There are fewer permits than requests. All reach the barrier only if waiting releases the
+        // permit.
         let barrier = tokio::sync::Barrier::new(1000);
         let request = |_| {
             scope(async {

@@ -24,8 +24,9 @@ pub(crate) struct WriteOptions {
     pub manager_given: bool,
     /// Whether a server-side apply takes conflicting fields from other managers.
     pub force: Option<bool>,
-    /// Set for the dry run of a create that would replace a built-in APIService. A real create
-    /// deletes that object first, so the dry run must not fail with AlreadyExists.
+    /// Whether a create succeeds although the object exists. This is set for the dry run of a
+    /// create that would replace a built-in APIService. A real create deletes the built-in object
+    /// first, so the dry run must not fail with AlreadyExists.
     pub ignores_existing: bool,
 }
 
@@ -115,7 +116,7 @@ pub(crate) fn refuse(kind: &str, errors: Vec<FieldError>) -> Result<(), ApiError
     }
 }
 
-/// The default field manager, which is the user agent up to its first slash, as upstream.
+/// The default field manager, which is the user agent up to its first slash, as in Kubernetes.
 fn manager_of(user_agent: Option<&str>) -> String {
     let name = user_agent
         .unwrap_or_default()

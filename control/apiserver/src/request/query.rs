@@ -11,7 +11,7 @@ use caravel_api::percent;
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads `a=1&b=%20`; `None` is the empty query.
+    /// Parses a query string such as `a=1&b=%20`. `None` gives an empty query.
     #[must_use]
     pub fn parse(raw: Option<&str>) -> Self {
         let pairs = raw
@@ -62,7 +62,7 @@ impl Query {
     /// The value of `key` as an integer, `None` when it is absent or empty.
     ///
     /// # Errors
-    /// The value itself, if it is not an integer.
+    /// The value is not an integer. The error holds the value's text.
     pub fn number(&self, key: &str) -> Result<Option<i64>, String> {
         match self.text(key) {
             None => Ok(None),
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn decodes() {
+    fn parameters_are_decoded_as_text_flags_and_numbers() {
         let query = Query::parse(Some(
             "command=sh&command=-c&labelSelector=a%3Db%2Cc+in+%28d%29&watch&x=%zz&n=12&m=1x",
         ));

@@ -1,8 +1,12 @@
-//! The label and field selectors of a list or a watch: how they match, which index finds their objects, and which events concern them.
+//! The label and field selectors of a list or a watch: tests objects against them, chooses an index
+//! to find the selected objects, and builds the filter for a watch's events.
 //!
 //! The store knows an object's labels, name, namespace and `spec.nodeName` without decoding it. Any
 //! other field needs the decoded object. A hash of its value, the *digest*, is cached with the
 //! stored object, so the object is decoded only once for that field.
+//!
+//! [`offload`] moves expensive work off the async worker threads, and limits how much of it runs at
+//! once.
 
 use crate::request::context::RequestContext;
 use crate::request::offload::{self, Meter};
@@ -32,6 +36,7 @@ pub(crate) struct Selection {
     fields: Vec<Condition>,
 }
 
+/// One requirement of the field selector.
 struct Condition {
     requirement: FieldRequirement,
     source: Source,
@@ -50,11 +55,15 @@ enum Source {
 }
 
 impl Condition {
-    fn new(resource_type: &ResourceTypeRef, converts: bool, requirement: FieldRequirement) -> Self {
+    fn new(
+        resource_type: &ResourceTypeRef,
+        has_conversion_webhook: bool,
+        requirement: FieldRequirement,
+    ) -> Self {
         let source = match requirement.path.as_str() {
             NAME => Source::Name,
             NAMESPACE => Source::Namespace,
-            _ if converts => Source::Converted,
+            _ if has_conversion_webhook => Source::Converted,
             NODE => Source::Node,
             path => Source::Decoded(
                 decoded_field(resource_type, path),
@@ -143,6 +152,7 @@ impl Selection {
             }
             None => Selector::everything(),
         };
+        // `unclear` holds the field selector's parse error.
         if let Some(bad) = &context.info.unclear {
             return Err(ApiError::bad_request(bad.to_string()));
         }
@@ -163,11 +173,11 @@ impl Selection {
                 )));
             }
         }
-        let converts =
+        let has_conversion_webhook =
             custom::rules(resource_type).is_some_and(|rules| rules.conversion_webhook().is_some());
         let conditions = fields
             .into_iter()
-            .map(|field| Condition::new(resource_type, converts, field));
+            .map(|field| Condition::new(resource_type, has_conversion_webhook, field));
         let mut fields: Vec<_> = conditions.collect();
         // The conditions that need decoding are tested last.
         fields.sort_by_key(|field| matches!(field.source, Source::Decoded(..)));
@@ -183,6 +193,7 @@ impl Selection {
         self.labels.is_empty() && self.fields.is_empty()
     }
 
+    /// The field conditions with `=`, as opposed to `!=`.
     fn equalities(&self) -> impl Iterator<Item = &Condition> {
         self.fields.iter().filter(|field| field.requirement.equal)
     }
@@ -207,7 +218,8 @@ impl Selection {
         }
     }
 
-    /// Whether [`matches`](Self::matches) leaves fields to [`matches_converted`](Self::matches_converted).
+    /// Whether some fields are skipped by [`matches`](Self::matches), and must be tested with
+    /// [`matches_converted`](Self::matches_converted).
     pub(crate) fn needs_conversion(&self) -> bool {
         self.fields
             .iter()
@@ -313,6 +325,8 @@ impl Selection {
         if !is_indexed || snapshot.list(range).nth(SCAN_LIMIT).is_none() {
             return Box::new(snapshot.list(range));
         }
+        // `search` looks up one value in a named index. The closure `terms` returns the values
+        // under which an object is indexed.
         if let Some(name) = self.required(NAME) {
             let terms = |entry: &Arc<Entry>| vec![entry.meta.name.clone()];
             return Box::new(snapshot.search(range, NAME, &terms, name));
@@ -344,7 +358,7 @@ impl Selection {
         let Some((_, field, value)) = decoded.min_by_key(|(rank, ..)| *rank) else {
             return Box::new(snapshot.list(range));
         };
-        // Reading the index decodes every object that has changed since it was last read.
+        // Reading the index decodes every object that has changed since the index was last read.
         offload::reserve(offload::LARGE).await;
         let name = format!("field {:x}", field.id());
         let field = field.clone();

@@ -5,10 +5,10 @@ use caravel_registry::Resource;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    /// The kind in the API version that the server works with internally, which is the one that has
-    /// a Rust type. Defaulting, admission and validation use this version.
+    /// The object's kind, in the API version that has a Rust type. The server works with this
+    /// version internally. Defaulting, admission and validation use this version.
     pub resource_type: ResourceTypeRef,
-    /// The kind in the version that the client sends and receives.
+    /// The same kind, in the API version that the client sends and receives.
     pub version: ResourceTypeRef,
     pub namespace: String,
     pub name: String,
@@ -31,10 +31,12 @@ impl Target {
         }
     }
 
+    /// Returns the object's key in the store.
     pub(crate) fn key(&self) -> Key {
         self.resource_type.key(&self.namespace, &self.name)
     }
 
+    /// Returns the kind's strategy, which decodes, defaults and validates its objects.
     pub(crate) fn resource(&self) -> &dyn Resource {
         caravel_registry::resource(&self.resource_type)
     }

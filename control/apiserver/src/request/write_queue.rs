@@ -1,17 +1,19 @@
 //! Limits how many large writes are sent to the store at once. Waiting writes are admitted
-//! round-robin among *holders*. A holder is the user, or the service account's namespace, that sent
-//! the write.
+//! round-robin among *holders*. A holder is the user who sent the write. All service accounts of a
+//! namespace count as one holder.
 //!
 //! The store refuses every write while 64 MiB of writes are waiting to be committed. API Priority
 //! and Fairness already bounds the number of small writes. This queue bounds the medium and the
-//! large ones, so that all together stay below that limit.
+//! large ones, so that the writes of all sizes together stay below the 64 MiB.
 
 use crate::connection::holder::Holder;
 use caravel_host::fair::{FairPermit, FairSemaphore};
 use caravel_store::{Change, Txn};
 
+/// The size in bytes from which a write counts as medium.
 pub(crate) const MEDIUM: usize = 32 << 10;
 const MEDIUM_AT_ONCE: usize = 64;
+/// The size in bytes from which a write counts as large.
 const LARGE: usize = 256 << 10;
 const LARGE_AT_ONCE: usize = 16;
 
@@ -39,6 +41,8 @@ pub(crate) fn size(txn: &Txn) -> usize {
 }
 
 impl WriteQueue {
+    /// Waits for a permit for a write of `size` bytes. A small write needs no permit, and gets
+    /// `None`.
     pub(crate) async fn enter(
         &self,
         size: usize,
@@ -58,6 +62,7 @@ mod tests {
     use super::*;
     use futures::FutureExt;
 
+    /// One user's flood of large writes does not starve the writes of another user.
     #[test]
     fn a_flood_of_large_writes_fills_no_queue_for_others() {
         let queue = WriteQueue::default();
@@ -70,6 +75,7 @@ mod tests {
         assert!(enter(MEDIUM, "other").now_or_never().is_some());
         let mut other = enter(LARGE, "other");
         assert!(other.as_mut().now_or_never().is_none());
+        // Free two permits. Round-robin gives one to each of the two users.
         running.truncate(LARGE_AT_ONCE - 2);
         assert!(other.now_or_never().is_some());
     }

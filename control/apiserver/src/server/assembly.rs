@@ -44,15 +44,21 @@ use tokio_util::sync::CancellationToken;
 
 /// The state that several layers share.
 struct Shared {
+    /// Finds nodes and connects to them.
     nodes: Nodes,
+    /// Makes the server's outgoing requests, such as calls to webhooks.
     outbound: Arc<Outbound>,
+    /// The write path, from admission to the commit.
     pipeline: Arc<Pipeline>,
     aggregator: Arc<Aggregator>,
     authenticator: Arc<Authenticator>,
     oidc: Arc<Authentication>,
     metrics: Arc<Metrics>,
+    /// Limits the memory of request bodies.
     inbox: Arc<Inbox>,
+    /// Limits the memory of responses that clients have not read yet.
     outbox: Arc<Outbox>,
+    /// Limits the number of long-running requests, such as watches.
     streams: Arc<Streams>,
     /// Cancelled when the server shuts down.
     ending: CancellationToken,
@@ -84,10 +90,12 @@ impl ApiServer {
             }),
             housekeeping: Housekeeping {
                 store: config.store,
+                // The snapshots of paginated lists.
                 pages: stack.router.reader.pages.clone(),
                 dialer: config.dialer,
                 machine_requests: stack.authenticators.machine_requests.clone(),
                 outbox: shared.outbox,
+                // The clients that have rejected this server's certificate as expired.
                 wrong_clocks: Arc::default(),
             },
             availability: stack.router.availability.clone(),
@@ -123,6 +131,7 @@ fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
         outbound,
         aggregator: Arc::new(Aggregator {
             store: config.store.clone(),
+            // The API groups that are computed for each request, such as metrics.
             computed: Groups::new(config.computed.clone(), config.leader.clone()),
             backends: Default::default(),
         }),
@@ -159,6 +168,7 @@ fn pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline, Confi
             node_ports: config.node_ports.clone(),
             metrics: admission::metrics::Metrics::new(&config.metrics)?,
         },
+        // Admission webhooks and policies.
         dynamic: Arc::new(Dynamic {
             store: store.clone(),
             outbound: outbound.clone(),
@@ -171,6 +181,7 @@ fn pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline, Confi
         datastore_quota: Arc::default(),
         quota_batches: Default::default(),
         write_queue: Default::default(),
+        // Locks with which the writers of a namespace retry one at a time after a conflict.
         turns: Default::default(),
     })
 }
@@ -267,6 +278,7 @@ fn router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
     })
 }
 
+/// Builds the stack of request filters, with the router behind them.
 fn stack(config: &Config, shared: &Shared) -> Result<Stack, ConfigError> {
     let store = &config.store;
     let audit = match &config.audit {
@@ -303,6 +315,7 @@ fn stack(config: &Config, shared: &Shared) -> Result<Stack, ConfigError> {
             streams: shared.streams.clone(),
             inbox: shared.inbox.clone(),
             decoding: shared.pipeline.decoding.clone(),
+            // API Priority and Fairness.
             flow: Flow::new(&config.metrics)?,
             metrics: shared.metrics.clone(),
         },

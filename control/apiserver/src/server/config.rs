@@ -28,20 +28,22 @@ pub struct Config {
     pub dialer: caravel_tunnel::Dialer,
     /// The status of the daemon's supervised loops, such as the scheduler, which `/healthz` checks.
     pub components: caravel_supervisor::Statuses,
-    /// The services for requests of content type `application/grpc`.
+    /// The gRPC services, which handle the requests of content type `application/grpc`.
     pub grpc: Option<tonic::service::Routes>,
     /// The registry of the server's metrics.
     pub metrics: Registry,
-    /// The `host:port` at which clients reach this server, for `/api`.
+    /// The `host:port` at which clients reach this server, which the discovery endpoint `/api`
+    /// reports.
     pub advertise: String,
     /// The audit log's settings. Without them no audit log is written.
     pub audit: Option<AuditLog>,
     /// The API groups whose objects are computed for each request instead of being stored, such as metrics.
     pub computed: Vec<Arc<dyn ComputedApi>>,
-    /// Locates the leader, which serves the computed groups.
+    /// Locates the leader among the cluster's servers. The leader serves the groups in `computed`.
     pub leader: Leader,
     pub admission: AdmissionSettings,
     pub authentication: AuthenticationSettings,
+    /// The web UI's files, and the source of its reports.
     pub ui: crate::endpoints::ui::Ui,
 }
 

@@ -72,7 +72,7 @@ impl OfflineServer {
             .map_err(ApiError::internal)
     }
 
-    /// A dry run of a create.
+    /// Creates the object as a dry run.
     ///
     /// # Errors
     /// The error with which admission or validation rejects the object.
@@ -100,6 +100,7 @@ impl OfflineServer {
                 ..WriteOptions::default()
             },
         };
+        // The write path needs `offload::scope`, in which large work moves off the async workers.
         offload::scope(writer.create(&target, || Ok(object.clone_object())))
             .await
             .map(drop)

@@ -1,7 +1,7 @@
 //! Serves gRPC on the API server's port, with the same TLS, authentication and authorization as
 //! HTTP. For RBAC, a call's path is a non-resource URL with the verb `post`.
 //!
-//! Three services skip that check:
+//! Three services skip that RBAC check:
 //!
 //! - Health is open to everybody, like `/healthz`.
 //! - Join checks its own credential, a join token.
@@ -59,12 +59,15 @@ const SERVICES: &[&str] = &[
 /// The dependencies of gRPC calls.
 pub(crate) struct Grpc {
     pub routes: Option<Routes>,
+    /// The filters that HTTP requests pass, such as authentication and auditing.
     pub stack: Arc<Stack>,
+    /// The limit on the memory of request bodies.
     pub inbox: Arc<Inbox>,
+    /// The limit on the number of long-running requests.
     pub streams: Arc<Streams>,
 }
 
-/// Adds the services that every server has to `routes`: Objects, Health and reflection.
+/// Adds Objects, Health and reflection to `routes`. Every server has these services.
 pub(crate) fn with_standard_services(
     routes: Routes,
     health: Arc<HealthChecks>,
@@ -124,12 +127,14 @@ async fn respond(grpc: &Grpc, mut request: Request<Body>) -> Response<Body> {
     let mut response = serve(grpc, routes, &context, limit, request)
         .await
         .unwrap_or_else(refused);
+    // The call's resources are charged to its *holder*: a user, a namespace or a client address.
     response.extensions_mut().insert(context.holder());
+    // A call is still aborted during its response if the caller's credentials are revoked.
     context.keep_revocable(response)
 }
 
-/// Authenticates and authorizes the caller as its service requires. Returns the size of the largest
-/// message that it may send.
+/// Authenticates and authorizes the caller as the called service requires. Returns the size of the
+/// largest message that the caller may send.
 async fn admit(
     grpc: &Grpc,
     context: &mut RequestContext,
@@ -157,8 +162,8 @@ async fn admit(
     }
     let mut audit_context = AuditContext::begin(grpc.stack.audit.as_ref(), context, request);
     if path.starts_with(JOIN) {
-        // Authentication is optional here. A node that renews its certificates presents the old
-        // one.
+        // Authentication is optional here. A node that renews its certificates authenticates with
+        // its old client certificate.
         let authenticated =
             authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
                 .await;
@@ -188,9 +193,10 @@ async fn serve(
     limit: usize,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
+    // Only a call of the Objects service has a `Call`.
     let call = request.extensions().get::<Arc<Call>>().cloned();
-    // The holder is the user, namespace or client address that the call's resources are charged to.
     let holder = context.holder();
+    // Work that this request moves to other threads is charged to the holder too.
     offload::charge_to(holder.clone());
     // A slot counts against the limit on long-running requests. An Objects call needs none here,
     // because the HTTP request that it becomes has its own limits.
@@ -219,10 +225,14 @@ async fn serve(
         error => message::refusal(&error),
     })?;
     let Ok(response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
+    // The reply has the parts of the response that an Objects handler cannot return through tonic.
     let reply = call.map(|call| call.take_reply()).unwrap_or_default();
     let mut response = reply.response.unwrap_or_else(|| {
-        let mut response = response.map(|messages| body::keeping(limited(messages), slot));
+        let mut response =
+            response.map(|messages| body::keeping(with_limited_trailers(messages), slot));
         let extensions = response.extensions_mut();
+        // The response may last as long as the client keeps reading, and the memory of its frames
+        // is charged to the caller.
         extensions.insert(reply.pace.unwrap_or(Pace::Lasting));
         extensions.insert(Footprint {
             owns_frames: true,
@@ -239,7 +249,7 @@ async fn serve(
 }
 
 /// Shortens the error message in the trailers that end a stream.
-fn limited(messages: tonic::body::Body) -> Body {
+fn with_limited_trailers(messages: tonic::body::Body) -> Body {
     let frames = messages.map_frame(|mut frame| {
         if let Some(trailers) = frame.trailers_mut() {
             status::limit_message(trailers);

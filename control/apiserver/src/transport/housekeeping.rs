@@ -18,7 +18,9 @@ pub(crate) struct Housekeeping {
     pub store: Store,
     /// The snapshots of paginated lists.
     pub pages: Arc<Pages>,
+    /// Connects to nodes, and caches the results of its probes.
     pub dialer: Dialer,
+    /// The open requests of each machine.
     pub machine_requests: Arc<OpenRequests>,
     /// Accounts for the memory of responses that clients have not read yet.
     pub outbox: Arc<Outbox>,
@@ -44,13 +46,14 @@ impl Housekeeping {
         }
     }
 
-    /// Returns the number of aborted responses. If unread responses and the old objects that
-    /// readers still hold (`superseded`) take too much memory, the snapshots of paginated lists are
-    /// dropped first.
+    /// Runs the cleanup once, and returns the number of aborted responses.
     fn sweep(&self) -> usize {
         self.pages.expire();
         self.dialer.sweep();
         self.machine_requests.sweep(&self.store.snapshot());
+        // Unread responses share a memory limit with the old revisions of objects that readers
+        // still hold (`superseded`). While that limit is exceeded, drop the snapshots of paginated
+        // lists, before any response is aborted.
         while self.outbox.is_over(self.store.superseded()) && self.pages.forget_oldest() {}
         self.outbox.sweep(self.store.superseded())
     }

@@ -1,8 +1,12 @@
 //! The API verbs for callers in this process: controllers, the scheduler and start-up.
 //!
-//! Writes run the same stages as over HTTP (defaults, admission, validation, managed fields), but skip the socket, the body and
-//! authorization: holding an [`Internal`] is the permission. Requests for a URL path, such as `read`, pass through the
-//! filter chain, and are authorized.
+//! Writes run the same stages as over HTTP (defaults, admission, validation, managed fields), but
+//! need no socket or request body. They are not authorized, because any code that holds an
+//! [`Internal`] is trusted. The methods that take a URL path, such as `read`, are different: their
+//! requests pass through the HTTP filter chain, and are authorized.
+//!
+//! `reserve` waits until there is memory to decode the stored object. `offload::scope` lets costly
+//! work move off the async worker threads. A `Writing` is the future of a write.
 
 mod garbage;
 mod namespace_deletion;
@@ -35,7 +39,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// The largest response that is read, since it may come from an extension server.
+/// The maximum size of a response. A limit is needed because the response may come from an
+/// extension API server.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// The parts of the server that every [`Internal`] client uses.
@@ -51,8 +56,8 @@ pub(crate) struct Loopback {
 pub struct Internal {
     loopback: Arc<Loopback>,
     user: UserInfo,
-    /// The leader's term, for a client that runs only on the leader. Its writes are refused once
-    /// another server has become the leader.
+    /// The leader's term, for a client that runs only on the leader. Such a client's writes are
+    /// refused once another server has become the leader.
     epoch: Option<Epoch>,
     manager: String,
 }
@@ -88,8 +93,9 @@ impl Internal {
             .is_some_and(|epoch| !self.loopback.pipeline.store.is_leader_with_quorum(epoch))
     }
 
-    /// Sends a GET for `target` (path and query), authorized as this user, and returns the JSON. It is for resources that are not
-    /// in the store, such as `/apis/metrics.k8s.io/v1beta1/nodes`.
+    /// Sends a GET for `target` (path and query), authorized as this user, and returns the JSON.
+    /// Use this for resources that are not in the store, such as
+    /// `/apis/metrics.k8s.io/v1beta1/nodes`.
     ///
     /// # Errors
     /// The Status that the same request would get over HTTP.
@@ -97,7 +103,8 @@ impl Internal {
         self.send(Method::GET, target, empty()).await
     }
 
-    /// Sends a PUT to `target`, like [`read`](Self::read). It is for subresources that any kind may have, such as `scale`.
+    /// Sends a PUT to `target`, like [`read`](Self::read). Use this for subresources that any kind
+    /// may have, such as `scale`.
     ///
     /// # Errors
     /// As [`read`](Self::read); 503 once this server is no longer the leader.
@@ -209,7 +216,8 @@ impl Internal {
     }
 
     /// As [`update`](Self::update), but the volume's path and node affinity may change. No external
-    /// client can change them (ADR 92).
+    /// client can change those fields (ADR 92). `Origin::Server` skips the validation that forbids
+    /// it.
     pub fn replace_volume<'a>(&'a self, volume: &'a PersistentVolume) -> Writing<'a> {
         let resource_type = <PersistentVolume as caravel_api::Kind>::resource_type();
         let target = target(resource_type.into(), "", volume.metadata.name(), "");
@@ -328,8 +336,8 @@ fn ignore_not_found(result: Result<Bytes, ApiError>) -> Result<(), ApiError> {
 }
 
 /// Rebuilds the error from the status code and the body of a failed response. An aggregated API
-/// server may send a body that is not a Status. Its code must then be kept, because callers take a
-/// 404 to mean that there are no objects.
+/// server may send a body that is not a Status. The status code must still be kept, because callers
+/// take a 404 to mean that there are no objects.
 fn error_from_response(code: u16, body: &[u8]) -> ApiError {
     let status = match serde_json::from_slice::<Status>(body) {
         Ok(status) => status,

@@ -1,14 +1,14 @@
 //! The accept loop, and a task for each connection.
 //!
-//! A connection has timeouts for the handshake, its first request, request headers and idleness, a
-//! limit on streams, and bounded buffers in both directions. On shutdown it is closed after a short
-//! grace period. The number of connections is shared fairly among addresses and users
+//! A connection has timeouts for the handshake, its first request, request headers and idleness. It
+//! also has a limit on streams, and bounded buffers in both directions. On shutdown it is closed
+//! after a short grace period. The number of connections is shared fairly among addresses and users
 //! ([`crate::connection::slots`]). A client that stops reading is disconnected
 //! ([`crate::connection::outbox`]).
 //!
-//! Two mechanisms keep nodes' heartbeats fast under load. A connection's *placement* moves it to a
-//! dedicated thread while it only renews a node's Lease. The *pacer* limits how many list and watch
-//! responses are runnable at once.
+//! Two mechanisms keep nodes' heartbeats fast under load. A connection's `Placement` moves the
+//! connection to a dedicated thread for as long as its only requests are renewals of a node's
+//! Lease. The *pacer* limits how many list and watch responses are runnable at once.
 
 use crate::connection::activity::Activity;
 use crate::connection::body::{Body, BoxError};
@@ -44,7 +44,7 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const IDLE: Duration = Duration::from_secs(90);
 /// The most header lines of a request. A proxy that impersonates a user sends one for each group.
 const MAX_HEADERS: usize = 1_000;
-/// How long open requests may finish after shutdown began.
+/// The time that open requests get to finish after shutdown has begun.
 const GRACE: Duration = Duration::from_secs(5);
 /// The HTTP/2 flow control window of a stream. It is the same as in Kubernetes, and 99 % of objects
 /// fit into it.
@@ -97,14 +97,18 @@ pub(crate) trait Handler: Send + Sync {
     fn handle(&self, request: http::Request<Body>) -> BoxFuture<'_, http::Response<Body>>;
 }
 
-/// The inputs of a connection.
+/// The state that all connections share.
 pub(crate) struct Server {
     pub handler: Box<dyn Handler>,
+    /// The cluster's CAs.
     pub authority: Arc<Authority>,
+    /// Limits the memory of responses that clients have not read yet.
     pub outbox: Arc<Outbox>,
+    /// Warns about clients that reject the server's certificate as expired, because their clock is
+    /// probably wrong.
     pub wrong_clocks: Arc<WrongClocks>,
     pub audit: Option<audit::Log>,
-    /// The accept loop cancels it when it stops, which ends the watches.
+    /// Cancelled when the accept loop stops. All watches then end.
     pub ending: CancellationToken,
 }
 
@@ -121,8 +125,8 @@ pub(crate) async fn serve(
     let connections = Connections::new(cores);
     let tracker = TaskTracker::new();
     let pacer = Arc::new(Pacer::new(cores));
-    // The pacer is not in `tracker`, whose tasks the shutdown waits for: it never ends by itself,
-    // and responses need it until the end of the grace period.
+    // The shutdown waits for the tasks in `tracker`, so the pacer is not among them. The pacer
+    // never ends by itself, and responses need it until the end of the grace period.
     let mut tasks = caravel_supervisor::Tasks::default();
     let running = pacer.clone();
     tasks.spawn("pacer", async move { running.run().await });
@@ -145,6 +149,7 @@ pub(crate) async fn serve(
             }
         };
         let client = Client::new(CancellationToken::new());
+        // Cancelling `client.end` closes the connection.
         let Ok(slot) = connections.admit(address.ip(), client.end.clone()) else {
             tracing::debug!(%address, "too many connections");
             continue;
@@ -220,6 +225,7 @@ async fn connection(
     };
     let stream = stream?.inspect_err(|error| server.wrong_clocks.note(address.ip(), error))?;
     let peer = peer_of(address, stream.get_ref().1);
+    // This future completes if a CA rotation stops trusting the client's certificate.
     let revoked = server.authority.revoked(peer.certificates.clone());
     let identity = (server.authority.clone(), peer.clone());
     let requests = activity.clone();
@@ -230,6 +236,8 @@ async fn connection(
     };
     let service =
         hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
+            // This is `Some` if the request is a Lease renewal that may run on the dedicated
+            // thread.
             let renewal = placement.arrive(&request, requests.is_idle());
             let (placement, peer) = (placement.clone(), peer.clone());
             let (server, open) = (server.clone(), Activity::open(&requests));
@@ -241,13 +249,16 @@ async fn connection(
             let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             async move {
                 if request.version() < http::Version::HTTP_2 {
+                    // Wait until the connection has moved to the right thread for this request.
                     placement.settled().await;
                 }
-                let stream = STREAM.try_with(Clone::clone);
-                let stream = stream.unwrap_or_else(|_| client.end.clone());
-                request.extensions_mut().insert(Abort(stream.clone()));
+                // This token aborts the request's HTTP/2 stream, or else its whole connection.
+                let abort = STREAM.try_with(Clone::clone);
+                let abort = abort.unwrap_or_else(|_| client.end.clone());
+                request.extensions_mut().insert(Abort(abort.clone()));
                 let response = server.handler.handle(request).await;
-                // From now on, the connection counts against this request's user (its *holder*).
+                // The handler puts the request's user, the *holder*, into the response's
+                // extensions. From now on, the connection counts against that user's share.
                 if let Some(holder) = response.extensions().get() {
                     slot.used_by(holder);
                 }
@@ -261,6 +272,7 @@ async fn connection(
                 {
                     placement.renewed(renewal);
                 }
+                // Choose the pacer's class. `Pace::Lasting` marks a watch or a similar stream.
                 let class = match response.extensions().get() {
                     Some(Pace::Lasting) => Class::Watch,
                     _ if is_node || peer.is_node_service() => Class::Node,
@@ -270,7 +282,7 @@ async fn connection(
                 let response = response.map(|body| pacer.pace(body, class, holder));
                 let response = server
                     .outbox
-                    .send(response, &client, stream)
+                    .send(response, &client, abort)
                     .unwrap_or_else(|error| respond::error(&error, Default::default()));
                 Ok::<_, std::convert::Infallible>(response.map(|body| open.until_sent(body)))
             }
@@ -278,6 +290,7 @@ async fn connection(
     let builder = http_builder(streams);
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(serving);
+    // `rare` avoids polling these rare events each time that the connection wakes up.
     let ends_gracefully = rare(async {
         tokio::select! {
             () = revoked => false,
@@ -288,6 +301,7 @@ async fn connection(
         }
     });
     tokio::select! {
+        // With the task-local `CLIENT`, an upgraded connection can notice a CA rotation too.
         done = CLIENT.scope(identity, serving.as_mut()) => return done,
         is_graceful = ends_gracefully => if !is_graceful {
             return Ok(());
@@ -304,6 +318,8 @@ fn peer_of(address: SocketAddr, tls: &rustls::ServerConnection) -> Peer {
         .map(<[_]>::to_vec)
         .unwrap_or_default();
     let mut peer = Peer::new(Some(address), certificates);
+    // A joining machine can use this password-authenticated key exchange (PAKE) to prove that it
+    // knows a join secret.
     peer.pake = Binding::of(tls).map(|binding| Arc::new(Session::new(binding)));
     peer
 }
@@ -314,14 +330,14 @@ fn http_builder(streams: Streams) -> auto::Builder<Streams> {
     builder
         .http1()
         .timer(TokioTimer::new())
-        // hyper counts from the previous response, so this is the idle timeout. `Activity` enforces
-        // the shorter `FIRST_REQUEST_TIMEOUT`.
+        // hyper starts this timeout at the previous response, so it acts as the idle timeout.
+        // `Activity` enforces the shorter `FIRST_REQUEST_TIMEOUT`.
         .header_read_timeout(IDLE)
         .max_buf_size(READ_BUFFER)
         .max_headers(MAX_HEADERS)
-        // `pipeline_flush` stays off: with it, hyper reads a whole response into memory, however slowly its client reads.
-        // `writev` queues the body's pieces. Otherwise hyper copies them into a buffer that every connection keeps at its largest
-        // size.
+        // `pipeline_flush` stays off: with it, hyper reads a whole response into memory, however
+        // slowly its client reads. Turning `writev` on makes hyper queue the body's pieces.
+        // Otherwise hyper copies them into a buffer of the connection, which never shrinks.
         .writev(true);
     builder
         .http2()

@@ -22,8 +22,9 @@ pub(crate) fn copy(from: &Value, to: &mut Value) {
     }
 }
 
-/// Removes the annotation from a workload that has replicas again, so that a person's later scale to zero is not taken for the
-/// autoscaler's.
+/// Removes the annotation from a workload that has replicas again. Otherwise, if a person later
+/// scaled the workload to zero, the autoscaler would seem to have done it. `target` is the resource
+/// and subresource of the write.
 pub(super) fn expire(target: &Target, new: &mut dyn Object, old: &dyn Object) {
     let resource_type = &target.resource_type;
     let is_stale = |object: &dyn Object| {

@@ -1,5 +1,10 @@
 //! Deletes an object: at once, after its grace period, or when its finalizers have been removed.
-//! Upstream: registry/rest/delete.go, registry/generic/registry/store.go (`Delete`, `deletionFinalizersForGarbageCollection`).
+//! Follows upstream's `registry/rest/delete.go`, and `Delete` and
+//! `deletionFinalizersForGarbageCollection` in `registry/generic/registry/store.go`.
+//!
+//! A `Writer` performs writes as one user, and a `Target` names the object. The module `lists` runs
+//! the built-in admission plugins. A `Review` runs the admission webhooks and policies that match
+//! the request.
 
 use super::retry::{Outcome, Retry};
 use super::stored::{self, Stored};
@@ -156,12 +161,14 @@ impl Writer<'_> {
             let attempt = self
                 .delete_on(&retry.snapshot, target, options, review.as_deref())
                 .await;
+            // `after` returns `None` if the attempt must be repeated on a newer snapshot.
             if let Some(written) = retry.after(attempt, review.is_some()).await? {
                 return Ok(written);
             }
         }
     }
 
+    /// Makes one attempt to delete the object as `snapshot` has it.
     async fn delete_on(
         &self,
         snapshot: &Snapshot,
@@ -175,6 +182,7 @@ impl Writer<'_> {
             .entry(&key)
             .ok_or_else(|| ApiError::not_found(resource_type, &target.name))?;
         check_preconditions(target, options, &entry.meta.uid, entry.revision)?;
+        // A large object is processed off the async workers, and may wait for a permit.
         offload::reserve(entry.json.len()).await;
         let mut found = load(target, &entry, review.is_some())?;
         let mut new = found.current().copy();
@@ -190,7 +198,8 @@ impl Writer<'_> {
             }
             Box::pin(review.validate(None, Some(&*old))).await?;
         }
-        // Only the request can shorten a running grace period, not the object's own default.
+        // A grace period that has begun is shortened only by an explicit value in the request, and
+        // never by the object's own default.
         let grace = match (options.grace, old.meta().deletion_grace_period_seconds) {
             (None, Some(running)) => Grace::After(running),
             (requested, _) => resource.grace(&*old, requested),
@@ -210,9 +219,8 @@ impl Writer<'_> {
             }))
         };
 
-        // The kind's default policy applies only if no finalizer has chosen one already.
-        let step = prepare(target, options, grace, &mut *new, &*old);
-        let encoded = match step {
+        let disposition = prepare(target, options, grace, &mut *new, &*old);
+        let encoded = match disposition {
             Disposition::Remove => None,
             Disposition::Keep if resource.same(&*new, &*old) => {
                 return written(entry.json.clone(), entry.revision, false);
@@ -227,6 +235,7 @@ impl Writer<'_> {
         let mut cached = (encoded.is_some() && stored::is_cacheable(target)).then_some(new);
         let mut transaction = Transaction::new(self, admission);
         let revision = loop {
+            // Add the admission plugins' preconditions and charges to the transaction.
             lists::reserve(&mut transaction.admission, None, Some(&*old))?;
             let (key, expect) = (key.clone(), Expect::At(entry.revision));
             let change = if let Some(object) = encoded.clone() {
@@ -236,12 +245,15 @@ impl Writer<'_> {
                     object,
                 }
             } else {
+                // Free a Service's cluster IPs and node ports.
                 allocate::release(&mut transaction.admission, &*old);
                 Change::Delete { key, expect }
             };
             match transaction.commit(change, cached.take()).await? {
                 Commit::At(revision) => break revision,
+                // Another write changed the object, so the whole attempt is repeated.
                 Commit::Overtaken(revision) => return Ok(Outcome::Overtaken(revision)),
+                // Only another key changed, such as a quota, so only the commit is repeated.
                 Commit::Again => {}
             }
         };
@@ -250,15 +262,16 @@ impl Writer<'_> {
             Some(encoded) => encoded.at(revision),
             None => entry.encoded().at(revision),
         };
-        written(json, revision, step == Disposition::Remove)
+        written(json, revision, disposition == Disposition::Remove)
     }
 }
 
-/// Decodes the object that is to be deleted. `is_reviewed` means that dynamic admission will see it.
+/// Decodes the object that is to be deleted. `is_reviewed` means that webhooks or policies will see
+/// the object.
 fn load(target: &Target, entry: &Arc<Entry>, is_reviewed: bool) -> Result<Stored, ApiError> {
     let resource = target.resource();
-    // A deletion changes only metadata, so the object is decoded in its stored version. It then
-    // succeeds even if the kind's conversion webhook is down.
+    // A deletion changes only metadata, so the object is decoded in its stored version. The
+    // deletion then succeeds even if the kind's conversion webhook is down.
     if !is_reviewed && stored::is_cacheable(target) {
         return Stored::cached(resource, entry.clone());
     }
@@ -280,6 +293,7 @@ fn prepare(
     old: &dyn Object,
 ) -> Disposition {
     let resource = target.resource();
+    // The kind's default propagation policy applies only if no finalizer has selected a policy.
     let undecided = || {
         !new.meta()
             .finalizers
@@ -290,15 +304,16 @@ fn prepare(
     let by_default = (resource.orphans() && undecided()).then_some(Propagation::Orphan);
     set_propagation_finalizer(new.meta_mut(), options.propagation.or(by_default));
     let held = resource.held(new);
-    let step = mark(new, grace, held);
-    if step != Disposition::Remove && new.meta().deletion_timestamp != old.meta().deletion_timestamp
+    let disposition = mark(new, grace, held);
+    if disposition != Disposition::Remove
+        && new.meta().deletion_timestamp != old.meta().deletion_timestamp
     {
         resource.begin_deletion(new);
     }
     if let Some(strategy) = resource.subresource(target.subresource) {
         strategy.prepare(new, old);
     }
-    step
+    disposition
 }
 
 /// Whether a delete removes the object now or leaves it in the store.
@@ -310,8 +325,9 @@ enum Disposition {
     Keep,
 }
 
-/// Sets the deletion timestamp and the grace period, or decides to remove the object now. `held` means that finalizers remain. A
-/// grace period that has begun can only be shortened.
+/// Sets the deletion timestamp and the grace period, or decides to remove the object now. `held`
+/// means that a finalizer or a rule of the kind delays the removal. A grace period that has begun
+/// can only be shortened.
 fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
     let now = time::now();
     let meta = object.meta_mut();

@@ -27,7 +27,10 @@ pub(super) fn for_storage(
     old: Option<&Stored>,
 ) -> Result<Encoded, ApiError> {
     let fast_path = || {
+        // `NO_OWNERS` is the empty list, which is not stored.
         let list = (NO_OWNERS != managed_fields).then_some(str::from_utf8(managed_fields).ok()?);
+        // For an update, copy the unchanged top-level fields ("members") from the stored bytes. If
+        // that is not possible, encode the whole object.
         let spliced =
             old.and_then(|old| text::members(&old.entry, &changed_members(new, old)?, list));
         spliced.or_else(|| text::object(target, new, list))
@@ -39,6 +42,7 @@ fn plain(target: &Target, new: &dyn Object, managed_fields: &[u8]) -> Result<Enc
     let mut new = new.clone_object();
     set_managed_fields(&mut *new, managed_fields)?;
     let json = match &target.resource_type.custom {
+        // The custom resource has a conversion webhook.
         Some(_) if conversion::applies(&target.resource_type) => new.to_vec(),
         Some(_) => target.resource().encode_stored(&*new),
         None => caravel_protobuf::complete_for_storage(target.resource().encode_stored(&*new)),
@@ -46,8 +50,8 @@ fn plain(target: &Target, new: &dyn Object, managed_fields: &[u8]) -> Result<Enc
     Encoded::new(json).map_err(ApiError::internal)
 }
 
-/// The JSON of the old and the new object, for finding the fields that a write changes. Both may
-/// omit the top-level fields that are equal.
+/// The JSON of the old and the new object, for finding the fields that a write changes. Top-level
+/// fields that are equal in both objects may be omitted.
 pub(super) fn for_comparison<'a>(
     new: &dyn Object,
     old: Option<&'a Stored>,
@@ -62,8 +66,9 @@ pub(super) fn for_comparison<'a>(
     }
 }
 
-/// The top-level fields in which `new` differs from `old`. It is `None` unless the stored bytes
-/// equal the decoded old object (`is_verbatim`), since only then can the others be copied.
+/// The top-level fields in which `new` differs from `old`. The result is `None` unless the decoded
+/// old object is known to equal its stored bytes (`is_verbatim`), since only then can the unchanged
+/// fields be copied from those bytes.
 fn changed_members(new: &dyn Object, old: &Stored) -> Option<members::Changed> {
     members::changed(new, &*Some(old).filter(|old| old.is_verbatim)?.object)
 }

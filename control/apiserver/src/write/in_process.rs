@@ -1,4 +1,8 @@
-//! Writes by callers in this process, which pass through no request filter. Each reserves its own memory for decoding.
+//! Performs API writes for callers in this process, such as the built-in controllers. These writes
+//! bypass the HTTP request filters, so each write must itself reserve the memory for decoding.
+//!
+//! A `Target` names the object to write, and an `Input` is the new object. `offload::scope` and
+//! `offload::reserve` keep a costly write from blocking the async worker threads.
 
 use super::input::Input;
 use super::{Current, DeleteOptions, Origin, Pipeline, Request, Target, Writer, Written};
@@ -24,6 +28,7 @@ pub(crate) struct InProcess<'a> {
     /// The leader's term. If it is set, writes are refused once another server has become the
     /// leader.
     pub epoch: Option<Epoch>,
+    /// The field manager that is recorded in managedFields.
     pub manager: &'a str,
 }
 
@@ -52,7 +57,8 @@ impl<'a> InProcess<'a> {
         }
     }
 
-    /// Waits for the memory to decode `added` bytes of JSON and the stored object, if there is one.
+    /// Reserves the memory to decode `added` bytes of JSON and the stored object, if there is one.
+    /// It waits until that memory is available.
     pub(crate) async fn reserve(self, target: &Target, added: usize) -> Option<[Reservation; 2]> {
         let stored = self.pipeline.store.snapshot().entry(&target.key());
         let bytes = added + stored.map_or(0, |entry| entry.json.len());
@@ -79,9 +85,11 @@ impl<'a> InProcess<'a> {
             let _reservation = self.reserve(&target, input.cost()).await;
             offload::reserve(input.cost()).await;
             let object = input.object(&target.resource_type)?;
+            // `applies` is true if the kind has a conversion webhook.
             if target.subresource.is_empty() && conversion::applies(&target.resource_type) {
                 return Box::pin(self.replace_metadata(target, &*object)).await;
             }
+            // The first attempt uses the object that is already decoded. A retry decodes it again.
             let mut first = Some(object);
             let edit = |_: &Current<'_>| {
                 first
@@ -95,10 +103,11 @@ impl<'a> InProcess<'a> {
     }
 
     /// Replaces the metadata of a custom resource that has a conversion webhook. Controllers read
-    /// such objects in their stored version, and change nothing else.
+    /// such objects in their stored version, and change nothing but their metadata.
     ///
-    /// A change of owners or finalizers keeps that version, so garbage collection works while the
-    /// webhook is down. Any other write converts the object to the storage version.
+    /// A change of owners or finalizers keeps the version that the object is stored in, so garbage
+    /// collection works while the webhook is down. Any other write converts the object to the CRD's
+    /// current storage version.
     async fn replace_metadata(
         self,
         target: Target,
@@ -113,6 +122,7 @@ impl<'a> InProcess<'a> {
             stored_object.meta().finalizers != meta.finalizers
                 || stored_object.meta().owner_references != meta.owner_references
         });
+        // `Origin::Server` is what keeps the stored version.
         let origin = if is_garbage_collection {
             Origin::Server
         } else {
@@ -130,7 +140,7 @@ impl<'a> InProcess<'a> {
     }
 
     /// If the kind has a conversion webhook, changes the target to the version that its object is
-    /// stored in, so that the webhook is not needed to read it.
+    /// stored in, so that the object can be read without the webhook.
     fn as_stored(self, target: Target) -> Target {
         let entry = conversion::rules(&target.resource_type)
             .and_then(|_| self.pipeline.store.snapshot().entry(&target.key()));

@@ -1,4 +1,5 @@
-//! The object that a caller in this process creates or replaces.
+//! The object in a create or update call that comes from inside this process, such as from a
+//! controller.
 
 use caravel_api::{ApiError, ObjectMetaExt, ResourceType};
 use caravel_host::blocking_if_large;
@@ -10,9 +11,9 @@ use serde_json::Value;
 pub struct Input {
     pub(crate) name: String,
     typed: Option<Box<dyn Object>>,
-    /// The object's JSON. It is kept even beside `typed`: its length is the cost of the write, it
-    /// shows whether the object has empty lists or maps that decoding would drop, and a retry
-    /// decodes it again.
+    /// The object's JSON. It is kept even if `typed` is set, for three reasons. Its length is the
+    /// cost of the write. It shows whether the object has empty lists or maps, which decoding would
+    /// drop. And a retry decodes it again, since the first attempt consumes `typed`.
     json: Vec<u8>,
 }
 
@@ -38,18 +39,19 @@ impl From<Value> for Input {
 }
 
 impl Input {
-    /// The bytes of JSON, from which the write's memory and CPU time are estimated.
+    /// The length of the JSON, from which the write's memory and CPU time are estimated.
     pub(crate) fn cost(&self) -> usize {
         self.json.len()
     }
 
-    /// The object for one attempt, as if it had been decoded from a request.
+    /// Returns the object for one attempt at the write, as if it had been decoded from a request.
     pub(crate) fn object(
         &mut self,
         resource_type: &ResourceType,
     ) -> Result<Box<dyn Object>, ApiError> {
         let resource = caravel_registry::resource(resource_type);
         let object = match self.typed.take() {
+            // `adopt` reuses the typed object where decoding the JSON would give the same result.
             Some(object) => resource.adopt(object, &self.json),
             None => resource.decode(&self.json),
         };

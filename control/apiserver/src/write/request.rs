@@ -11,8 +11,8 @@ use super::{Target, Writer, Written};
 pub(crate) struct Request<'a> {
     pub target: &'a Target,
     pub verb: Verb<'a>,
-    /// Whether the edit needs the old object's managedFields. If not, it may get a cached object
-    /// that lacks them.
+    /// Whether the edit needs the old object's managedFields. If not, the edit may get a cached
+    /// object without managedFields.
     pub reads_managed_fields: bool,
 }
 
@@ -21,7 +21,7 @@ pub(crate) enum Verb<'a> {
     Create,
     Update,
     /// An update that creates the object if it does not exist. The request was authorized only to
-    /// update or patch, so this function is called to authorize the create.
+    /// update or patch, so the contained function is called to authorize the create.
     UpdateOrCreate(&'a (dyn Fn() -> Result<(), ApiError> + Sync)),
 }
 
@@ -33,21 +33,22 @@ pub(crate) type Edit<'a> =
 /// managedFields.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// A client sent it, and becomes the manager of the fields that it changes. Its UID is a
-    /// precondition.
+    /// A client sent the object, and becomes the manager of the changed fields. The object's UID is
+    /// a precondition.
     Client,
-    /// As [`Self::Client`], but it is the result of a patch. A different UID is then refused as a
-    /// change of an immutable field.
+    /// As [`Self::Client`], but the object is the result of a patch. A different UID is then
+    /// refused as a change of an immutable field.
     Patch,
-    /// Its managedFields are already updated, as by server-side apply.
+    /// The object's managedFields are already updated, as by server-side apply.
     Tracked,
     /// The server changed fields that no client may change, as when it binds a pod. The object gets
     /// no defaults, its managedFields stay as they are, and only its metadata is validated.
     Server,
 }
 
+// A `Writer` performs writes as one user, with one set of options.
 impl Writer<'_> {
-    /// Creates the object that `source` returns. `source` is called again only for a retry.
+    /// Creates the object that `source` returns. `source` is called once, and again for each retry.
     pub(crate) async fn create(
         &self,
         target: &Target,

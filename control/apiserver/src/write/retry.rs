@@ -7,14 +7,14 @@ use caravel_store::Snapshot;
 
 /// After this many attempts, the client gets the conflict.
 const ATTEMPTS: usize = 8;
-/// The limit for a write that passes through webhooks or policies, which conflicts more often. The request's deadline still
-/// applies.
+/// The limit on attempts for a write that passes through webhooks or policies. Such a write is
+/// slower, and so conflicts more often. The request's deadline still applies.
 const REVIEWED_ATTEMPTS: usize = 64;
 
 /// The result of one attempt.
 pub(super) enum Outcome {
     Written(Written),
-    /// A concurrent write changed the object to this revision, which is 0 if it no longer exists.
+    /// A concurrent write changed the object to this revision. 0 means that it was deleted.
     Overtaken(Revision),
 }
 
@@ -50,6 +50,7 @@ impl<'a> Retry<'a> {
             Some(fresh) => fresh,
             None => match outcome? {
                 Outcome::Written(written) => return Ok(Some(written)),
+                // Wait for a snapshot that includes the concurrent write.
                 Outcome::Overtaken(revision) => self.writer.newer(revision).await?,
             },
         };
@@ -66,20 +67,24 @@ impl<'a> Retry<'a> {
                 &self.target.name,
             ));
         }
-        // The retry repeats the work, so a large write needs a permit for its CPU time again.
+        // Large writes need a permit for their CPU time. A retry repeats the work, so it needs a
+        // new permit.
         offload::reserve_again().await;
         Ok(None)
     }
 
-    /// Returns a newer snapshot if the outcome may be due to a stale one. An error or a no-op is decided without a commit, and
-    /// this replica may lag, so such an attempt is repeated once on a current snapshot. The second outcome is final, even if
-    /// there are newer writes.
+    /// Returns a newer snapshot if the outcome may have been caused by a stale snapshot.
+    ///
+    /// An error or a no-op is *unconfirmed*, because no commit has checked it against the current
+    /// state. This replica may lag, so such an attempt is repeated once on a current snapshot. The
+    /// second outcome is final, even if there are newer writes.
     async fn refresh_if_unconfirmed(
         &mut self,
         outcome: &Result<Outcome, ApiError>,
     ) -> Result<Option<Snapshot>, ApiError> {
         let revision = self.snapshot.revision();
         let is_unconfirmed = match outcome {
+            // A write that produced no new revision was a no-op.
             Ok(Outcome::Written(written)) => !written.created && written.revision <= revision,
             Ok(Outcome::Overtaken(_)) => false,
             Err(error) => matches!(error.code, 403 | 404 | 409 | 422),

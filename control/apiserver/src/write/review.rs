@@ -1,4 +1,6 @@
-//! Finds the admission webhooks and policies that apply to a write, and runs them on bodies that are not stored.
+//! Finds the admission webhooks and policies that apply to a write, and returns them as a `Review`.
+//! It also runs them for request bodies that are never stored, such as an Eviction. A `Writer`
+//! performs writes as one user, with one set of options.
 
 use super::{Target, Writer};
 use crate::admission::Operation;
@@ -8,7 +10,8 @@ use caravel_api::ApiError;
 use serde_json::{Value, json};
 
 impl<'a> Writer<'a> {
-    /// The webhooks and policies for a write, or `None` if none has a rule for it. `options` gives the fields of DeleteOptions.
+    /// The webhooks and policies for a write, or `None` if none has a rule for it. For a deletion,
+    /// `options` returns the DeleteOptions as JSON. For other writes it returns null.
     pub(super) fn review(
         &self,
         target: &Target,
@@ -29,6 +32,7 @@ impl<'a> Writer<'a> {
             annotations: self.annotations,
             dry_run: self.options.dry_run,
         };
+        // The closure builds the `options` field of an AdmissionReview.
         Review::of(caller, target, verb, &|| {
             let (mut all, own) = (options(), &self.options);
             all["apiVersion"] = "meta.k8s.io/v1".into();
@@ -44,8 +48,8 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// Admits a body that is not stored, such as an Eviction. Returns it after any mutations, or `None` if no webhook or policy
-    /// applies.
+    /// Runs admission on a body that is not stored. Returns the body after any mutations, or `None`
+    /// if no webhook or policy applies.
     pub(crate) async fn admit_body(
         &self,
         target: &Target,

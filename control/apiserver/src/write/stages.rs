@@ -1,4 +1,5 @@
-//! The stages of a create, an update, a patch and an apply. [`Writer::attempt`] lists them, and `stages/` has their code.
+//! The stages of a create, an update, a patch and an apply. [`Writer::attempt`] lists them, and
+//! `stages/` has their code. A `Writer` performs writes as one user.
 //!
 //! In Kubernetes, the stages up to mutating admission are in
 //! `endpoints/handlers/{create,update,patch}.go`, and the later ones in
@@ -30,7 +31,7 @@ use super::{Target, Writer, Written};
 use crate::admission::dynamic::Review;
 use crate::admission::{Admission, Operation};
 
-/// How often a create is retried because its name is taken. After that, the client gets
+/// How many times a create is retried because its name is taken. After that, the client gets
 /// `AlreadyExists`.
 const MAX_COLLISIONS: usize = 6;
 
@@ -40,13 +41,13 @@ struct Write<'a> {
     /// The object's kind, namespace and name. The name can change during a create, because it may
     /// be generated, or be set by a webhook.
     target: Cow<'a, Target>,
-    /// The webhooks and policies, if any has a rule for this write.
+    /// The webhooks and policies, if any of them has a rule that matches this write.
     review: Option<&'a Review<'a>>,
     snapshot: Snapshot,
     /// The old object. It is `None` in a create.
     stored: Option<Stored>,
-    /// A copy of the old object in which quantities are written as in the new one, such as `1Gi`
-    /// for `1073741824`. It is `None` if no such copy is needed.
+    /// A copy of the old object in which each unchanged quantity has the same spelling as in the
+    /// new object, such as `1Gi` instead of `1073741824`. It is `None` if no such copy is needed.
     respelled: Option<Box<dyn Object>>,
     origin: Origin,
     /// The new object's managedFields. They are kept as JSON, because only webhooks need them decoded.
@@ -85,6 +86,7 @@ impl<'w> Writer<'w> {
                 Err(error)
                     if error.is_already_exists() && shared.retry_after_collision(request) =>
                 {
+                    // Retry as if a concurrent write had come first.
                     Ok(Outcome::Overtaken(Revision(0)))
                 }
                 Err(error) if error.is_already_exists() => return Err(error),
@@ -108,21 +110,25 @@ impl<'w> Writer<'w> {
         // In a create or a PUT, the edit returns the request's object. Upstream: `UpdatedObject`.
         let mut new = write.patch(request.verb, edit)?;
         write.default(&mut *new);
-        // This also rewrites equal quantities, such as `1Gi` and `1073741824`, to the same text in
-        // both objects, so that the later stages can compare with `==`.
+        // This stage updates managedFields. It also rewrites equal quantities, such as `1Gi` and
+        // `1073741824`, to the same text in both objects, so that the later stages can compare with
+        // `==`.
         write.track_fields(&mut new)?;
         write.mutate(&mut new, &mut shared.identity).await?;
         write.prepare(&mut *new, &mut shared.identity);
 
         // These stages run again after a conflict on another object that the write relies on, such
-        // as an IP address that it allocates or a quota.
+        // as a quota or an IP address that the write allocates.
         let mut transaction = Transaction::new(self, write.admission());
         let mut results = commit::WebhookResults::default();
         loop {
+            // `allocate` fills in values such as a cluster IP. If a retry may have to choose other
+            // values, it returns a copy of the object without them.
             let unallocated = write.allocate(&mut transaction, &mut *new)?;
             write
                 .validate(&mut transaction, &mut *new, &mut results)
                 .await?;
+            // Add the quota usage and the preconditions to the transaction.
             write.reserve(&mut transaction, &mut *new)?;
             let encoded = write.encode(&transaction, &*new)?;
             new = match write
@@ -137,8 +143,9 @@ impl<'w> Writer<'w> {
 }
 
 impl Shared<'_> {
-    /// Counts a create whose name was taken, and returns whether it is tried again: with another
-    /// generated name, or as an update of the object that has appeared.
+    /// Counts a create whose name was taken, and returns whether to retry it. A create with
+    /// `generateName` is retried with another name. An update or a patch that was creating a
+    /// missing object is retried as an update of the object that has appeared.
     fn retry_after_collision(&mut self, request: Request<'_>) -> bool {
         self.collisions += 1;
         matches!(self.review, Some((Operation::Create, _)))

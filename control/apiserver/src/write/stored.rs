@@ -1,6 +1,6 @@
 //! Loads the old object for a write. The store caches the decoded form of built-in objects, without
-//! their managedFields. A write reads from that cache if it can, and puts its new object there.
-//! See `docs/adr/085-*`.
+//! their managedFields. A write reads from that cache if it can, and puts the new object into the
+//! cache. See `docs/adr/085-*`.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -25,20 +25,21 @@ pub(super) const NO_OWNERS: Bytes = Bytes::from_static(b"[]");
 
 pub(super) struct Stored {
     pub entry: Arc<Entry>,
-    /// The entry's JSON, unless a webhook has converted it to the request's version.
+    /// The entry's JSON, or the result of converting it to the request's version with a webhook.
     pub json: Bytes,
     /// The decoded object in canonical form: quantities are canonical, and zero values that Go
     /// omits are removed.
     pub object: Arc<dyn Object>,
-    /// Whether `object` is known to equal the stored bytes, apart from managedFields. An update can
-    /// then copy its unchanged top-level fields from those bytes, instead of encoding them.
+    /// Whether `object` is known to equal the stored bytes, apart from managedFields. If so, an
+    /// update can copy the unchanged top-level fields from those bytes, instead of encoding them.
     pub is_verbatim: bool,
-    /// A copy of `object` that was left over from loading it. It saves the caller a clone.
+    /// A copy of `object` that `cached` had to make anyway. Keeping the copy saves the caller a
+    /// clone.
     spare: Option<Box<dyn Object>>,
 }
 
 impl Stored {
-    /// An object that was decoded with its managedFields.
+    /// Wraps an object that the caller has decoded with its managedFields.
     pub(super) fn whole(entry: Arc<Entry>, json: Bytes, object: Box<dyn Object>) -> Self {
         Self {
             entry,
@@ -49,14 +50,14 @@ impl Stored {
         }
     }
 
-    /// The object without its managedFields.
+    /// Loads the object without its managedFields, from the store's cache if possible.
     pub(super) fn cached(resource: &dyn Resource, entry: Arc<Entry>) -> Result<Self, ApiError> {
         let object = resource
             .cached_or_decoded(entry.decoded(), &entry.json)
             .map_err(ApiError::internal)?;
         // Admission or an earlier release may have stored the object in a form that is not
-        // canonical, so a copy is normalised and compared. If they are equal, the copy is kept for
-        // the caller to edit.
+        // canonical, so a copy is normalised and compared with the original. If the two are equal,
+        // the copy is kept for the caller to edit.
         let mut copy = object.clone_object();
         resource.normalise(&mut *copy);
         let is_verbatim = resource.same(&*copy, &*object);
@@ -107,9 +108,9 @@ impl Current<'_> {
     }
 }
 
-/// Attaches `object` to `txn`, so that the store caches it on commit. The first change of `txn`
-/// must be the object's encoding. It does nothing unless decoding that is known to give an equal
-/// object.
+/// Attaches `object` to `txn`, so that the store caches the object on commit. The first change of
+/// `txn` must write the object's JSON. The object is attached only if decoding that JSON is known
+/// to give an equal object.
 pub(super) fn with_cached(txn: Txn, mut object: Box<dyn Object>) -> Txn {
     object.meta_mut().managed_fields = None;
     if !round_trip::is_exact(&*object) {

@@ -1,4 +1,5 @@
-//! Commits an admitted change, with the other changes and the checks that admission has collected for it.
+//! Commits an admitted change, together with the further writes, preconditions and quota charges
+//! that admission has collected for it. A `Writer` performs the writes of one user.
 
 use super::{Proposed, Writer, stored};
 use crate::admission::{Admission, Operation};
@@ -9,7 +10,8 @@ use caravel_registry::Object;
 use caravel_store::{Change, Snapshot, Txn};
 use tokio::sync::OwnedMutexGuard;
 
-/// The most commits that are tried. Each conflict means that another writer succeeded, so the limit can be high.
+/// The most attempts to commit one change. Each conflict means that another writer succeeded, so
+/// the limit can be high.
 const ATTEMPTS: usize = 64;
 
 pub(super) struct Transaction<'a> {
@@ -23,11 +25,13 @@ pub(super) struct Transaction<'a> {
 
 /// The result of one attempt to commit.
 pub(super) enum Commit {
+    /// The change was committed at this revision.
     At(Revision),
-    /// A concurrent write changed the object to this revision, which is 0 if it no longer exists.
+    /// A concurrent write changed the object to this revision. The revision is 0 if the object no
+    /// longer exists.
     Overtaken(Revision),
-    /// Another key has changed, such as a namespace, an address or a quota. The caller must collect its changes again, on the
-    /// newer snapshot.
+    /// Another object that the write depends on has changed, such as a namespace, an IP allocation
+    /// or a quota. The caller must collect admission's changes again, from the newer snapshot.
     Again,
 }
 
@@ -41,7 +45,8 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Releases the namespace's lock, so that other writers do not wait for a webhook.
+    /// Releases the namespace's lock, so that other writers are not blocked while this request
+    /// calls a webhook.
     pub(super) fn unlock_namespace(&mut self) {
         self.namespace_lock = None;
     }
@@ -77,14 +82,17 @@ impl<'a> Transaction<'a> {
             return Err(ApiError::stale(&target.resource_type, &target.name));
         }
         if self.namespace_lock.is_none() {
+            // `turns` holds one lock for each namespace.
             let lock = writer
                 .pipeline
                 .turns
                 .get(&target.namespace, Default::default);
             self.namespace_lock = Some(lock.lock_owned().await);
         }
+        // Take a snapshot that includes the conflicting write.
         self.admission.snapshot = writer.newer(revision).await?;
-        // The retry repeats the work, so a large write needs a permit for its CPU time again.
+        // The retry repeats the work, so a large write must again wait for a permit to do CPU-heavy
+        // work.
         offload::reserve_again().await;
         Ok(Commit::Again)
     }

@@ -1,4 +1,5 @@
-//! Tests through a generated client that the gRPC service Objects behaves like the HTTP API.
+//! Tests that the gRPC service `Objects` behaves like the HTTP API. The tests use the generated
+//! gRPC client.
 
 use crate::server as test_server;
 use crate::support::ask::{ask, prepared};
@@ -73,7 +74,7 @@ fn core(plural: &str) -> Option<Resource> {
     })
 }
 
-fn creation(plural: &str, object: &Value) -> CreateObjectRequest {
+fn create_request(plural: &str, object: &Value) -> CreateObjectRequest {
     CreateObjectRequest {
         resource: core(plural),
         namespace: "default".into(),
@@ -82,13 +83,15 @@ fn creation(plural: &str, object: &Value) -> CreateObjectRequest {
     }
 }
 
+/// Decodes the error detail of the type `name` from a gRPC status.
 fn detail<T: Message + Default>(status: &Status, name: &str) -> T {
     let sent = details::Status::decode(status.details()).unwrap();
     let found = sent.details.iter().find(|any| any.type_url.ends_with(name));
     T::decode(&found.unwrap().value[..]).unwrap()
 }
 
-/// Makes the call for a verb on the object `x`, or on its collection.
+/// Makes the gRPC call that corresponds to a Kubernetes verb, on the object named `x` or on its
+/// collection.
 async fn call(
     client: &mut Client,
     (resource, namespace, subresource): (&Resource, &str, &str),
@@ -106,7 +109,7 @@ async fn call(
             client.$method(request).await.map(drop)
         }};
     }
-    let part = subresource.to_owned();
+    let subresource_name = subresource.to_owned();
     match (verb, subresource) {
         ("get", "log") => {
             let request = StreamPodLogsRequest {
@@ -136,28 +139,28 @@ async fn call(
             get_object,
             GetObjectRequest {
                 name: name,
-                subresource: part
+                subresource: subresource_name
             }
         ),
         ("create", _) => send!(
             create_object,
             CreateObjectRequest {
                 name: name,
-                subresource: part
+                subresource: subresource_name
             }
         ),
         ("update", _) => send!(
             update_object,
             UpdateObjectRequest {
                 name: name,
-                subresource: part
+                subresource: subresource_name
             }
         ),
         ("patch", _) => send!(
             patch_object,
             PatchObjectRequest {
                 name: name,
-                subresource: part,
+                subresource: subresource_name,
                 patch_type: PatchType::Merge.into()
             }
         ),
@@ -168,7 +171,7 @@ async fn call(
 /// Every call is made by a user without permissions. The 403 names the verb and the resource that
 /// the server tried to authorize, which shows that the call became the right HTTP request.
 #[tokio::test]
-async fn every_verb_of_every_kind_has_a_call() {
+async fn every_verb_of_every_kind_has_a_grpc_call() {
     let api = server().await;
     let mut unprivileged = client(&api, &[]);
     for kind in KINDS {
@@ -178,17 +181,22 @@ async fn every_verb_of_every_kind_has_a_call() {
             resource: kind.plural.to_string(),
         };
         let namespace = if kind.is_namespaced() { "default" } else { "" };
-        let parts = kind.subresources.iter().map(|part| (part.name, part.verbs));
-        let parts = parts.filter(|(part, _)| !ONLY_HTTP.contains(part));
-        for (part, verbs) in parts.chain([("", kind.verbs)]) {
-            // Over HTTP, a GET of `exec` is another way to start the same session.
+        let subresources = kind
+            .subresources
+            .iter()
+            .map(|subresource| (subresource.name, subresource.verbs));
+        let subresources = subresources.filter(|(subresource, _)| !ONLY_HTTP.contains(subresource));
+        for (subresource, verbs) in subresources.chain([("", kind.verbs)]) {
+            // Over HTTP, a GET of `exec` starts the same session as a POST. gRPC has one call for
+            // both.
             let verbs = verbs
                 .iter()
-                .filter(|verb| (part, **verb) != ("exec", "get"));
+                .filter(|verb| (subresource, **verb) != ("exec", "get"));
             for verb in verbs {
-                let outcome = call(&mut unprivileged, (&resource, namespace, part), verb).await;
+                let outcome =
+                    call(&mut unprivileged, (&resource, namespace, subresource), verb).await;
                 let refusal = outcome.unwrap_err();
-                let path = format!("{}/{part}", resource.resource);
+                let path = format!("{}/{subresource}", resource.resource);
                 let expected = format!(
                     "cannot {verb} resource {:?} in API group {:?}",
                     path.trim_end_matches('/'),
@@ -214,7 +222,7 @@ async fn discovery_lists_resources_and_their_subresources() {
     let eviction = pods
         .subresources
         .iter()
-        .find(|part| part.name == "eviction");
+        .find(|subresource| subresource.name == "eviction");
     assert_eq!(eviction.unwrap().api_version, "policy/v1");
     let group = Some("apps".to_owned());
     let apps = admin(&api).discover(DiscoverRequest { group }).await;
@@ -227,7 +235,7 @@ async fn discovery_lists_resources_and_their_subresources() {
 async fn a_deprecation_warning_is_reported_once_on_success_and_on_failure() {
     let api = server().await;
     let mut client = admin(&api);
-    let endpoints = || creation("endpoints", &json!({"metadata": {"name": "a"}}));
+    let endpoints = || create_request("endpoints", &json!({"metadata": {"name": "a"}}));
     let created = client.create_object(endpoints()).await.unwrap();
     assert_eq!(created.get_ref().warnings.len(), 1);
     let refused = client.create_object(endpoints()).await.unwrap_err();
@@ -240,19 +248,26 @@ async fn a_write_reports_its_warnings_reason_and_causes() {
     let api = server().await;
     let mut client = admin(&api);
     let map = json!({"metadata": {"name": "a"}, "typo": 1});
-    let created = client.create_object(creation("configmaps", &map)).await;
+    let created = client
+        .create_object(create_request("configmaps", &map))
+        .await;
     let created = created.unwrap();
+    // A warning is sent both in the response's metadata and in its message.
     let warning = created.metadata().get_bin("warning-bin").unwrap();
     assert_eq!(warning.to_bytes().unwrap(), r#"unknown field "typo""#);
     assert!(created.get_ref().created);
     assert_eq!(created.get_ref().warnings, [r#"unknown field "typo""#]);
 
-    let again = client.create_object(creation("configmaps", &map)).await;
+    let again = client
+        .create_object(create_request("configmaps", &map))
+        .await;
     assert_eq!(again.unwrap_err().code(), Code::AlreadyExists);
 
     let keys = (0..400).map(|number| (format!("bad key {number}"), json!("")));
     let map = json!({"metadata": {"name": "b"}, "data": serde_json::Map::from_iter(keys)});
-    let invalid = client.create_object(creation("configmaps", &map)).await;
+    let invalid = client
+        .create_object(create_request("configmaps", &map))
+        .await;
     let invalid = invalid.unwrap_err();
     assert_eq!(invalid.code(), Code::InvalidArgument);
     let info: ErrorInfo = detail(&invalid, "ErrorInfo");
@@ -268,7 +283,9 @@ async fn a_collection_is_paged_and_deleted() {
     let mut client = admin(&api);
     for group in ["a", "a", "b"] {
         let map = json!({"metadata": {"generateName": "m-", "labels": {"group": group}}});
-        let created = client.create_object(creation("configmaps", &map)).await;
+        let created = client
+            .create_object(create_request("configmaps", &map))
+            .await;
         created.unwrap();
     }
     let mut list = ListObjectsRequest {
@@ -282,6 +299,7 @@ async fn a_collection_is_paged_and_deleted() {
         .unwrap()
         .into_inner();
     assert_eq!(first.remaining_item_count, Some(1));
+    // The response has the token under two field names.
     assert_eq!(first.continue_token, first.r#continue);
     list.continue_token = first.continue_token;
     let last = client.list_objects(list).await.unwrap().into_inner();
@@ -314,7 +332,7 @@ async fn a_large_deleted_collection_is_counted_but_returned_only_in_part() {
         let map =
             json!({"metadata": {"name": format!("m{index}")}, "data": {"a": "x".repeat(900_000)}});
         client
-            .create_object(creation("configmaps", &map))
+            .create_object(create_request("configmaps", &map))
             .await
             .unwrap();
     }
@@ -335,7 +353,7 @@ async fn a_large_deleted_collection_is_counted_but_returned_only_in_part() {
 async fn a_watch_marks_its_initial_events_and_says_why_it_ended() {
     let api = server().await;
     let mut client = admin(&api);
-    let map = |name: &str| creation("configmaps", &json!({"metadata": {"name": name}}));
+    let map = |name: &str| create_request("configmaps", &json!({"metadata": {"name": name}}));
     client.create_object(map("a")).await.unwrap();
     let mut request = WatchObjectsRequest {
         resource: core("configmaps"),
@@ -349,12 +367,12 @@ async fn a_watch_marks_its_initial_events_and_says_why_it_ended() {
         (&*initial.r#type, &*initial.resource_version),
         ("ADDED", "")
     );
-    let mark = watch.message().await.unwrap().unwrap();
-    assert!(mark.initial_events_end);
+    let bookmark = watch.message().await.unwrap().unwrap();
+    assert!(bookmark.initial_events_end);
 
     client.create_object(map("b")).await.unwrap();
     request.send_initial_events = false;
-    request.resource_version = mark.resource_version;
+    request.resource_version = bookmark.resource_version;
     let mut resumed = client.watch_objects(request).await.unwrap().into_inner();
     let added = resumed.message().await.unwrap().unwrap();
     let object: Value = serde_json::from_slice(&added.object).unwrap();

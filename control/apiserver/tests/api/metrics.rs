@@ -1,4 +1,7 @@
 //! Tests that requests appear in the server's metrics, with the names and labels of Kubernetes.
+//!
+//! `ask` sends a request as an administrator, and returns the status code and the body. The path
+//! prefix `yaml:` selects the content type.
 
 use crate::server::{authority, server};
 use crate::support::ask::{ask, prepared};
@@ -10,7 +13,8 @@ const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: p}, spec: {
     containers: [{name: c, image: i, resources: {limits: {cpu: 100m, memory: 1Mi}}}]}}";
 const API_SERVICE: &str = "{apiVersion: apiregistration.k8s.io/v1, kind: APIService, metadata: {name: v1.a.example}, spec: {
     group: a.example, version: v1, groupPriorityMinimum: 1, versionPriority: 1, service: {namespace: default, name: absent}}}";
-/// Lines that the metrics must contain. `BYTES` stands for the size of the test's pod lists.
+/// Lines that the metrics must contain. `BYTES` stands for the total size of the two pod lists that
+/// the test fetches.
 const EXPECTED: &str = r#"aggregator_unavailable_apiservice{name="v1.a.example"} 1
 apiserver_admission_controller_admission_duration_seconds_count{name="NamespaceLifecycle",operation="CREATE",rejected="true",type="admit"} 1
 apiserver_admission_step_admission_duration_seconds_count{operation="CREATE",rejected="false",type="validate"} 4
@@ -25,7 +29,7 @@ kube_pod_resource_request{namespace="default",pod="p",node="",scheduler="default
 kube_pod_resource_limit{namespace="default",pod="p",node="",scheduler="default-scheduler",priority="0",resource="memory",unit="bytes"} 1048576"#;
 
 #[tokio::test]
-async fn requests_are_counted_under_upstreams_names() {
+async fn requests_are_counted_under_the_metric_names_of_kubernetes() {
     let authority = authority();
     let api = prepared(server(authority.clone(), None).await).await;
     #[rustfmt::skip] // a table
@@ -41,6 +45,8 @@ async fn requests_are_counted_under_upstreams_names() {
     for (method, path, body, code) in requests {
         assert_eq!(ask(&api, method, path, body).await.0, code, "{path}");
     }
+    // List the pods twice with a client certificate, for the metrics of certificate expiry and
+    // response size.
     let chain = caravel_auth::certificate::parse_pem(&authority.issue_admin().unwrap().cert_pem);
     let peer = Peer::new(None, chain);
     let mut bytes = 0;

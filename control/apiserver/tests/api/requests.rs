@@ -1,5 +1,9 @@
 //! Tests of the basic verbs, mostly as tables of requests and their expected responses. The API
 //! server runs without a socket.
+//!
+//! `ask` sends a request as an administrator, and returns the status code and the body. `prepared`
+//! creates the namespace `default` and its ServiceAccount. `test_server::over` creates an API
+//! server on a given store.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -23,6 +27,7 @@ async fn server() -> Arc<ApiServer> {
     prepared(test_server::server(test_server::authority(), None).await).await
 }
 
+/// The path of the ConfigMaps in the namespace `default`.
 const CM: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
@@ -41,7 +46,7 @@ async fn the_body_of_a_refused_request_is_drained() {
     let api = server().await;
     let (merge, text) = ("application/merge-patch+json", "text/plain");
     let one = format!("{CM}/one");
-    for (version, user, method, path, kind, status, chunks_read) in [
+    for (version, user, method, path, content_type, status, chunks_read) in [
         (Version::HTTP_2, "nobody", "PATCH", &*one, merge, 403, 3),
         (Version::HTTP_11, "nobody", "PATCH", &*one, merge, 403, 3),
         (Version::HTTP_2, "admin", "PATCH", &*one, text, 415, 3),
@@ -72,7 +77,7 @@ async fn the_body_of_a_refused_request_is_drained() {
             .method(method)
             .version(version)
             .uri(path)
-            .header("content-type", kind)
+            .header("content-type", content_type)
             .extension(UserInfo::new(user, groups))
             .body(StreamBody::new(pieces).boxed_unsync())
             .unwrap();
@@ -254,7 +259,8 @@ async fn a_paginated_list_continues_on_another_server() {
     let (_, exact) = ask(&other, "GET", &format!("{exactly}{first_version}"), "").await;
     assert_eq!(names(&exact), ["a", "b", "c", "d", "e"]);
 
-    // For a revision that it has not reached, the server waits, and then says when to retry.
+    // If a list asks for a revision that the server has not reached, the server waits, times out,
+    // and says when to retry.
     let (status, ahead) = ask(&other, "GET", &format!("{exactly}{first_version}000"), "").await;
     assert_eq!(status, 504, "{ahead}");
     assert_eq!(ahead["details"]["retryAfterSeconds"], 1);
@@ -389,6 +395,7 @@ async fn one_object_is_served_in_every_version() {
         )
     };
     let cpu = "/spec/metrics/0/resource/target/averageUtilization";
+    // A metric of the type `Object`, in the form of v2beta1.
     let object = r#","metrics":[{"type":"Object","object":{"target":{"kind":"Service","name":"s"},"metricName":"m","targetValue":100}}]"#;
     // The rows run in order, so later ones see the effects of earlier ones. `want` is the expected
     // value at the JSON pointer in the response.

@@ -9,8 +9,9 @@ use std::sync::Arc;
 
 pub async fn server(authority: Arc<Authority>, audit: Option<AuditLog>) -> Arc<ApiServer> {
     let mut config = StoreConfig::memory();
-    // The watch history normally keeps recent events beyond its size limit. That is turned off, so
-    // that tests can measure the old objects that only slow clients keep in memory.
+    // The watch history (`rings`) normally keeps the events of the last `burst`, even beyond its
+    // size limit. With no such period, tests can measure how many old objects stay in memory only
+    // because of slow clients.
     config.rings.burst = std::time::Duration::ZERO;
     over(Store::open(config).await.unwrap(), authority, audit)
 }
@@ -52,6 +53,7 @@ pub fn config(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) 
     }
 }
 
+/// Creates the cluster's CA and signing keys.
 pub fn authority() -> Arc<Authority> {
     Arc::new(Authority::create(DEFAULT_ISSUER).unwrap())
 }

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 /// The cost budget of all match conditions of one webhook or policy.
 const CONDITIONS_COST: usize = 2_500_000;
 
-/// Runs CEL without blocking other tasks. After a long evaluation it yields, so that the request
-/// can time out.
+/// Runs `work`, a CEL evaluation, without blocking other tasks. After a long evaluation it yields
+/// to the runtime, so that the request's timeout gets a chance to fire.
 pub(super) async fn run<T>(work: impl FnOnce() -> T) -> T {
     let started = Instant::now();
     let result = blocking(work);
@@ -91,8 +91,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Whether all match conditions are true. If one is false, the errors of the others are
-    /// ignored.
+    /// Whether all match conditions are true. If any condition is false, errors in the other
+    /// conditions are ignored.
     pub(super) fn holds(&self, conditions: &[Expression]) -> Result<bool, String> {
         let (mut budget, mut result) = (Budget::of(CONDITIONS_COST), Ok(true));
         for condition in conditions {
@@ -116,8 +116,10 @@ impl Host for Scope<'_> {
         let Self {
             request, objects, ..
         } = self;
-        let cached =
-            |at: usize, make: &dyn Fn() -> Value| objects.variables[at].get_or_init(make).clone();
+        // `objects.variables` has one cache slot for each of the first four variables.
+        let cached = |slot: usize, make: &dyn Fn() -> Value| {
+            objects.variables[slot].get_or_init(make).clone()
+        };
         Some(match name {
             "object" => cached(0, &|| Value::from_json(&objects.new)),
             "oldObject" => cached(1, &|| Value::from_json(&objects.old)),
@@ -167,6 +169,7 @@ impl Host for Scope<'_> {
         result
     }
 
+    /// Runs a check of the CEL `authorizer`. Returns whether `verb` is allowed, and the reason.
     fn authorize(&self, check: &AccessCheck, verb: &str) -> (bool, String) {
         let account = check
             .service_account

@@ -1,5 +1,5 @@
-//! Compiles and caches the admission webhooks, policies and bindings of a snapshot. Each object is
-//! compiled once per revision.
+//! Compiles and caches the admission webhooks, policies and bindings in a snapshot of the
+//! datastore. Each object is compiled once per revision.
 
 use super::matching::Matcher;
 use caravel_api::{ApiError, KeyRange, Kind, Revision};
@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 pub(super) struct Expression {
     pub source: String,
-    /// Compilation can fail although the stored expression was validated, because another release
-    /// may have validated it.
+    /// This can be an error even for a stored expression, because another release may have
+    /// validated the expression.
     pub program: Result<Program, ExpressionError>,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Webhook {
     /// The webhook's spec. A ValidatingWebhook is converted to this type as well.
     pub spec: MutatingWebhook,
     pub mutating: bool,
-    /// The time and error of this server's latest call, if that call failed.
+    /// The time and error of this server's latest call to the webhook, if that call failed.
     pub failure: Mutex<Option<(Instant, String)>>,
     pub(super) matcher: Matcher,
     pub(super) conditions: Vec<Expression>,
@@ -48,7 +48,9 @@ pub(super) struct Policy {
     pub variables: HashMap<String, Expression>,
     /// Each validation with its compiled `expression` and `messageExpression`.
     pub validations: Vec<(Validation, Expression, Option<Expression>)>,
+    /// The key and the value expression of each audit annotation.
     pub annotations: Vec<(String, Expression)>,
+    /// Each mutation's expression, and whether it yields a JSON patch or an apply configuration.
     pub mutations: Vec<(Purpose, Expression)>,
 }
 
@@ -86,7 +88,7 @@ enum Compiled {
 type Compile = fn(&Arc<Entry>) -> Result<Compiled, Undecodable>;
 
 /// For each configuration kind: its key range, whether it is mutating, and the function that
-/// compiles it.
+/// compiles one object. Policies are listed before the bindings that refer to them.
 static KINDS: LazyLock<[(KeyRange, bool, Compile); 6]> = LazyLock::new(|| {
     fn kind<K: Kind>(mutating: bool, compile: Compile) -> (KeyRange, bool, Compile) {
         (K::resource_type().prefix(None), mutating, compile)
@@ -125,6 +127,7 @@ impl Cache {
         if revisions.eq(known.sources.iter().map(|(revision, _)| *revision)) {
             return Ok(Some(known));
         }
+        // Compiling CEL is slow and needs a large stack, which `blocking` provides.
         let next = Arc::new(blocking(|| known.updated(snapshot)).map_err(ApiError::internal)?);
         *self.0.lock() = next.clone();
         Ok(Some(next))
@@ -132,6 +135,7 @@ impl Cache {
 }
 
 impl Configuration {
+    /// Builds the configuration of `snapshot`, and reuses the unchanged objects of `self`.
     fn updated(&self, snapshot: &Snapshot) -> Result<Self, Undecodable> {
         let known: HashMap<_, _> = self
             .sources
@@ -228,6 +232,7 @@ fn mutating_webhooks(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
 }
 
 fn validating_webhooks(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
+    // `validating` converts the webhooks to the type `MutatingWebhook`.
     let specs = validating(&*entry.decode::<ValidatingWebhookConfiguration>()?);
     Ok(webhooks(entry, specs, false))
 }

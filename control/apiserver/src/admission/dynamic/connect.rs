@@ -1,4 +1,6 @@
-//! Admission of CONNECT requests: exec, attach, port-forward and the proxies. The reviewed object holds the request's options.
+//! Runs the admission webhooks and policies (`Dynamic`) on CONNECT requests: exec, attach,
+//! port-forward and the proxies. The object that they review holds the request's options, such as a
+//! PodExecOptions.
 
 use super::{Caller, Dynamic, Review};
 use crate::request::context::RequestContext;
@@ -8,7 +10,8 @@ use caravel_api::ApiError;
 use caravel_api::percent;
 use serde_json::{Value, json};
 
-/// Returns a replacement for the request's query, if a mutation changed the options.
+/// Admits the request. If a mutation changed the options, returns a query to replace the request's
+/// own.
 pub(crate) async fn admit(
     dynamic: &Dynamic,
     context: &RequestContext,
@@ -24,6 +27,8 @@ pub(crate) async fn admit(
     // name, so that a client cannot evade them by adding a port.
     let parts: Vec<&str> = target.name.split(':').collect();
     let name = parts[usize::from(parts.len() == 3)].to_owned();
+    // There is no review if no rule matches. The closure builds the AdmissionRequest's field
+    // `options`, which is null for CONNECT.
     let Some(review) = Review::of(
         caller,
         &Target {

@@ -1,4 +1,4 @@
-//! Decides whether a webhook, a policy or a binding selects a request. Pure.
+//! Decides whether a webhook, a policy or a binding selects a request. Does no I/O.
 //! Follows `apiserver/pkg/admission/plugin/webhook/predicates`.
 
 use caravel_api::selector::Selector;
@@ -24,6 +24,7 @@ pub(crate) struct Matcher {
     /// Whether `matchPolicy` is `Equivalent`, so that a rule also matches requests for other
     /// versions of its resource.
     equivalent: bool,
+    /// `namespaceSelector` and `objectSelector`, which the caller evaluates.
     pub(super) namespaces: Selector,
     pub(super) objects: Selector,
 }
@@ -57,6 +58,7 @@ impl Matcher {
 
     /// The API version in which the rules match the request, or `None` if they do not match it.
     pub(super) fn version<'a>(&self, subject: &Subject<'a, '_>) -> Option<&'a ResourceTypeRef> {
+        // An unknown name might match any rule, so it is assumed to be included and not excluded.
         if self.first_match(&self.excluded, subject, false).is_some() {
             return None;
         }
@@ -77,7 +79,7 @@ impl Matcher {
         } else {
             1
         };
-        let named = |rule: &NamedRuleWithOperations| match rule
+        let matches_name = |rule: &NamedRuleWithOperations| match rule
             .resource_names
             .as_deref()
             .unwrap_or_default()
@@ -91,7 +93,7 @@ impl Matcher {
         versions.find(|resource_type| {
             rules
                 .iter()
-                .any(|rule| named(rule) && matches(rule, resource_type, subject))
+                .any(|rule| matches_name(rule) && matches(rule, resource_type, subject))
         })
     }
 }
@@ -102,7 +104,7 @@ fn matches(
     subject: &Subject<'_, '_>,
 ) -> bool {
     let covers = |pattern: &str, value: &str| pattern == "*" || pattern == value;
-    let lists = |list: &Option<Vec<String>>, value: &str| {
+    let list_covers = |list: &Option<Vec<String>>, value: &str| {
         list.iter().flatten().any(|one| covers(one, value))
     };
     let scope = if resource_type.is_namespaced() {
@@ -110,9 +112,9 @@ fn matches(
     } else {
         "Cluster"
     };
-    lists(&rule.api_groups, &resource_type.group)
-        && lists(&rule.operations, subject.operation)
-        && lists(&rule.api_versions, &resource_type.version)
+    list_covers(&rule.api_groups, &resource_type.group)
+        && list_covers(&rule.operations, subject.operation)
+        && list_covers(&rule.api_versions, &resource_type.version)
         && covers(rule.scope.as_deref().unwrap_or("*"), scope)
         && rule.resources.iter().flatten().any(|entry| {
             let (resource, subresource) = entry.split_once('/').unwrap_or((entry, ""));

@@ -1,5 +1,5 @@
-//! The metrics of admission webhooks and policies. They have the same names as in Kubernetes,
-//! unless promtool's linter rejects that name.
+//! The metrics of admission webhooks and policies. Each has the same name as in Kubernetes,
+//! unless promtool's linter rejects the Kubernetes name.
 
 use super::configuration::Webhook;
 use crate::outbound::webhook::DURATION_BUCKETS;
@@ -55,6 +55,8 @@ impl Metrics {
         })
     }
 
+    /// Records one webhook call. `fails_open` is true if the call failed and the failure is
+    /// ignored.
     pub(super) fn webhook(
         &self,
         hook: &Webhook,
@@ -79,6 +81,7 @@ impl Metrics {
         }
     }
 
+    /// Counts a failed validation. `errored` is true if its expression could not be evaluated.
     pub(super) fn policy(&self, policy: &str, binding: &str, errored: bool, action: &str) {
         let error = if errored { "invalid_error" } else { "no_error" };
         self.policy_checks

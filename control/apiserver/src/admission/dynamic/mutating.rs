@@ -1,8 +1,9 @@
-//! The mutating phase: runs policies, then webhooks, one after the other.
+//! The mutating phase of admission: runs the MutatingAdmissionPolicies, then the mutating webhooks,
+//! one after the other. `Objects` holds the request's new and old object, in one API version.
 //!
-//! A *round* is one pass over them, and a *position* is an index into that sequence. The second
-//! round reinvokes those with `reinvocationPolicy: IfNeeded`, if the object changed after their
-//! call:
+//! A *round* is one pass over the policies and webhooks, and a *position* is an index into that
+//! sequence. The second round reinvokes those with `reinvocationPolicy: IfNeeded`, if the object
+//! changed after their call:
 //!
 //! ```text
 //! round 0   A (IfNeeded) is called, then B adds a sidecar
@@ -33,11 +34,12 @@ pub(crate) struct Rounds {
 impl Rounds {
     pub(crate) const COUNT: usize = 2;
 
-    /// Records that a built-in plugin has changed the object between two rounds.
+    /// Records that a built-in admission plugin has changed the object between two rounds.
     pub(crate) fn changed(&mut self) {
         self.changes += 1;
     }
 
+    /// Whether the policy or webhook at `position` must be called in the current round.
     fn is_due(&self, position: usize) -> bool {
         self.finished == 0
             || self
@@ -54,7 +56,8 @@ impl Rounds {
     }
 }
 
-/// Runs one round. Returns the objects if any policy or webhook changed the new one.
+/// Runs one round. Returns the updated objects, or `None` if no policy or webhook changed the new
+/// object.
 pub(super) async fn round(
     request: &Request<'_>,
     phase: &Phase,
@@ -69,9 +72,10 @@ pub(super) async fn round(
                 policy::mutation::mutate(request, policy, binding, &objects).await?
         {
             if changed {
-                objects = adopt(request, &objects, &mutated).await?;
+                objects = with_mutation(request, &objects, &mutated).await?;
             }
-            rounds.record_call(position, changed, policy.reinvoked);
+            let may_reinvoke = policy.reinvoked;
+            rounds.record_call(position, changed, may_reinvoke);
         }
     }
     for (index, hook) in phase.webhooks.iter().enumerate() {
@@ -79,6 +83,7 @@ pub(super) async fn round(
         if !rounds.is_due(position) {
             continue;
         }
+        // If the webhook applies, `versioned` has the objects in the API version that it expects.
         let Some(versioned) = webhook::selected(request, hook, &objects).await? else {
             continue;
         };
@@ -97,7 +102,7 @@ pub(super) async fn round(
             hook.spec.reinvocation_policy.as_deref() == Some("IfNeeded"),
         );
         if let Some(patched) = patched {
-            objects = adopt(
+            objects = with_mutation(
                 request,
                 &objects,
                 &Objects::new(
@@ -113,9 +118,9 @@ pub(super) async fn round(
     Ok((rounds.changes > before).then_some(objects))
 }
 
-/// Replaces the new object in `objects` with that of `mutated`, converted to the version of
+/// Returns a copy of `objects` whose new object is `mutated.new`, converted to the API version of
 /// `objects`.
-async fn adopt(
+async fn with_mutation(
     request: &Request<'_>,
     objects: &Objects,
     mutated: &Objects,

@@ -13,14 +13,15 @@ use caravel_api::{ApiError, Revision};
 use caravel_cel::Value;
 use std::sync::Arc;
 
-/// Returns the objects in the version that the policy matches, if both the policy and the binding
-/// match.
+/// If both the policy and the binding match the request, returns the request's new and old object,
+/// converted to the API version that the policy matches.
 async fn selected(
     request: &Request<'_>,
     policy: &Policy,
     binding: &Binding,
     objects: &Arc<Objects>,
 ) -> Result<Option<Arc<Objects>>, ApiError> {
+    // The object's name and labels, which the selectors are matched against.
     let identity = Identity::of_json(request, objects);
     match request.matched(&policy.matcher, &identity)? {
         Some(resource_type) if request.matched(&binding.matcher, &identity)?.is_some() => {
@@ -37,12 +38,12 @@ async fn params(
     policy: &Policy,
     binding: &Binding,
 ) -> Result<Vec<Value>, String> {
-    let (Some(kind), Some(wanted)) = (&policy.param_kind, &binding.param) else {
+    let (Some(kind), Some(param_ref)) = (&policy.param_kind, &binding.param) else {
         return Ok(vec![Value::Null]);
     };
-    let (dynamic, failed) = (request.caller.dynamic, |why: &str| {
-        format!("failed to configure binding: {why}")
-    });
+    // The shared state of dynamic admission.
+    let dynamic = request.caller.dynamic;
+    let failed = |why: &str| format!("failed to configure binding: {why}");
     let (version, kind) = (
         kind.api_version.as_deref().unwrap_or_default(),
         kind.kind.as_deref().unwrap_or_default(),
@@ -56,7 +57,7 @@ async fn params(
     let resource_type = resource_type.ok_or_else(|| format!("failed to configure policy: failed to find resource referenced by paramKind: '{version}, Kind={kind}'"))?;
     let namespace = match (
         resource_type.is_namespaced(),
-        wanted.namespace.as_deref().unwrap_or_default(),
+        param_ref.namespace.as_deref().unwrap_or_default(),
     ) {
         (true, "") if request.target.namespace.is_empty() => {
             return Err(failed(
@@ -71,10 +72,10 @@ async fn params(
             ));
         }
     };
-    let found: Vec<_> = match &wanted.selector {
+    let found: Vec<_> = match &param_ref.selector {
         None => Vec::from_iter(
             snapshot
-                .entry(&resource_type.key(namespace, wanted.name.as_deref().unwrap_or_default()))
+                .entry(&resource_type.key(namespace, param_ref.name.as_deref().unwrap_or_default()))
                 .map(|entry| entry.json.clone()),
         ),
         Some(selector) => {
@@ -87,11 +88,13 @@ async fn params(
                 .collect()
         }
     };
-    if found.is_empty() && wanted.parameter_not_found_action.as_deref() == Some("Deny") {
+    if found.is_empty() && param_ref.parameter_not_found_action.as_deref() == Some("Deny") {
         return Err(failed(
             "no params found for policy binding with `Deny` parameterNotFoundAction",
         ));
     }
+    // Convert the stored objects to the API version in `paramKind`. `read_all` calls a CRD's
+    // conversion webhook, and `versioned` does the other conversions.
     let found = conversion::read_all(&dynamic.converter, &resource_type, found)
         .await
         .map_err(|error| failed(&error.message))?;

@@ -1,5 +1,9 @@
 //! A request as webhooks and policies see it: its attributes, and its objects as JSON in the API
 //! version that a rule matches.
+//!
+//! A request's `target` names its object. `target.version` is the resource in the API version that
+//! the client uses, and `target.resource_type` is the same resource in the server's internal
+//! version. `version::shown` encodes an object as JSON in a given API version.
 
 use super::Dynamic;
 use super::matching::{Matcher, Subject};
@@ -21,6 +25,7 @@ use std::sync::{Arc, OnceLock};
 /// The origin of a request: its user, its audit annotations, and whether it is a dry run.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
+    /// The dependencies that all webhooks and policies share, such as the store.
     pub dynamic: &'a Dynamic,
     pub user: &'a UserInfo,
     /// Collects audit annotations and warnings. `None` for a write from inside this process.
@@ -28,9 +33,9 @@ pub(crate) struct Caller<'a> {
     pub dry_run: bool,
 }
 
-/// The webhook responses that this request has received. When the write is retried, they are
-/// reused. The key is the `Webhook`'s address in memory and the AdmissionRequest that was sent to
-/// it.
+/// The webhook responses that this request has received. They are reused when the write is retried.
+/// The key is a pair: the memory address of the `Webhook`, and the AdmissionRequest that was sent
+/// to that webhook.
 type Responses = HashMap<(usize, Bytes), Result<Bytes, String>>;
 
 pub(super) struct Request<'a> {
@@ -39,6 +44,7 @@ pub(super) struct Request<'a> {
     pub operation: &'static str,
     pub responses: Mutex<Responses>,
     options: Value,
+    /// The requested API version of the resource, followed by its equivalent versions.
     versions: Vec<ResourceTypeRef>,
     /// The group, version and kind of the request's body, if that is not the object itself. For
     /// example, the body of the `scale` subresource is a Scale.
@@ -66,7 +72,7 @@ impl Objects {
     }
 }
 
-/// The name of a request's object, and the labels of the new and the old one.
+/// The name of a request's object, and the labels of the new and the old object.
 pub(super) struct Identity {
     name: String,
     labels: Vec<BTreeMap<String, String>>,
@@ -159,6 +165,7 @@ impl<'a> Request<'a> {
         }
     }
 
+    /// The attributes of this request that rules match on.
     pub(super) fn subject<'n>(&self, name: Option<&'n str>) -> Subject<'_, 'n> {
         Subject {
             versions: &self.versions,
@@ -250,6 +257,7 @@ impl<'a> Request<'a> {
         )
     }
 
+    /// The schema of the request's body in the API version `resource_type`.
     pub(super) fn types<'s>(&self, resource_type: &'s ResourceType) -> caravel_schema::TypeRef<'s> {
         match self.body_kind {
             Some(_) => caravel_schema::Schema::untyped(),
@@ -322,8 +330,8 @@ impl<'a> Request<'a> {
             Some(object) => Ok(version::shown(resource_type, object)),
         };
         let (new, mut old) = (shown(new)?, shown(old)?);
-        // In a deletion, a custom resource is still in the version that it was stored in, so it
-        // must be converted to the request's version.
+        // In a deletion, a custom resource is still in the version that it was stored in, so its
+        // conversion webhook, if it has one, must convert it to the request's version.
         if self.operation == "DELETE" && conversion::applies(resource_type) {
             old = self.convert(old, resource_type, resource_type).await?;
         }
@@ -413,6 +421,8 @@ impl<'a> Request<'a> {
         if object.is_null() || self.body_kind.is_some() {
             return Ok(object);
         }
+        // A custom resource is converted by its webhook. Without a webhook, only its `apiVersion`
+        // changes. A built-in object is converted through its stored form.
         if conversion::applies(to) {
             let mut converted = Box::pin(conversion::convert(
                 &self.caller.dynamic.converter,

@@ -1,5 +1,5 @@
-//! The validating phase: runs policies, then all webhooks in parallel. If several deny the request,
-//! the first in configuration order gives the error.
+//! The validating phase of admission: runs the policies, and then all webhooks in parallel. If
+//! several webhooks deny the request, the error comes from the first one in configuration order.
 
 use super::configuration::{Phase, Webhook};
 use super::request::{Objects, Request};
@@ -19,6 +19,7 @@ pub(super) async fn validate(
     policy::validation::validate(request, &phase.policies, objects).await?;
     let mut calls = Vec::new();
     for hook in &phase.webhooks {
+        // If the webhook applies, `selected` returns the new and old object in its API version.
         if let Some(objects) = webhook::selected(request, hook, objects).await? {
             calls.push(call(request, hook, objects, calls.len()));
         }
@@ -36,6 +37,7 @@ async fn call(
     objects: Arc<Objects>,
     index: usize,
 ) -> Result<(), ApiError> {
+    // The last argument names the call in audit annotations. Validation has only one round.
     webhook::call(request, hook, &objects, &format!("round_0_index_{index}"))
         .await
         .map(drop)

@@ -1,4 +1,8 @@
-//! Calls one admission webhook and applies its failure policy. Follows `apiserver/pkg/admission/plugin/webhook`.
+//! Calls one admission webhook and applies its failure policy. Follows
+//! `apiserver/pkg/admission/plugin/webhook`.
+//!
+//! `Request` is the API request under admission, and `Objects` holds its new and its old object as
+//! JSON.
 
 pub(crate) mod health;
 mod response;
@@ -17,7 +21,8 @@ use serde_json::Value;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// The maximum size of a response. It fits a base64 patch that replaces the largest object.
+/// The maximum size of a response. It is large enough for a base64 patch that replaces the largest
+/// object.
 const MAX_RESPONSE: usize = 4 << 20;
 
 fn ignores_failures(hook: &Webhook) -> bool {
@@ -25,7 +30,7 @@ fn ignores_failures(hook: &Webhook) -> bool {
 }
 
 /// Whether a node is renewing its Lease. Webhooks are not called for this write: if a webhook could
-/// fail or delay it, every node would be marked as unreachable.
+/// fail or delay the renewal, every node would be marked as unreachable.
 fn is_heartbeat(request: &Request<'_>) -> bool {
     let target = &request.target;
     request.caller.user.as_node().is_some()
@@ -42,6 +47,8 @@ pub(super) async fn selected(
     hook: &Webhook,
     objects: &Arc<Objects>,
 ) -> Result<Option<Arc<Objects>>, ApiError> {
+    // Webhooks are also skipped for the API group that configures them, so that a broken webhook
+    // can always be removed.
     if is_heartbeat(request) || request.target.resource_type.group == super::CONFIGURATION {
         return Ok(None);
     }
@@ -75,7 +82,7 @@ pub(super) async fn call(
 ) -> Result<Option<Value>, ApiError> {
     let (name, metrics) = (&hook.spec.name, &request.caller.dynamic.metrics);
     let started = Instant::now();
-    let (response, sent) = response(request, hook, objects).await;
+    let (response, was_sent) = response(request, hook, objects).await;
     let outcome = response.and_then(|response| decide(request, hook, objects, response));
     let code = match &outcome {
         Ok(Ok(_)) => 200,
@@ -83,7 +90,8 @@ pub(super) async fn call(
         Err(_) => 503,
     };
     let fails_open = outcome.is_err() && ignores_failures(hook);
-    if sent {
+    if was_sent {
+        // Remember the error of the latest call, or clear it after a success.
         *hook.failure.lock() = outcome
             .as_ref()
             .err()
@@ -91,7 +99,7 @@ pub(super) async fn call(
         metrics.webhook(hook, request.operation, code, fails_open, started.elapsed());
     }
     outcome.unwrap_or_else(|why| {
-        if sent {
+        if was_sent {
             tracing::warn!(
                 webhook = name,
                 configuration = hook.configuration,
@@ -119,7 +127,7 @@ pub(super) async fn call(
 }
 
 /// Interprets the webhook's response. The outer error is a failed call, which `failurePolicy` may
-/// ignore. The inner one rejects the request.
+/// ignore. The inner error rejects the request.
 fn decide(
     request: &Request<'_>,
     hook: &Webhook,
@@ -165,8 +173,8 @@ fn decide(
     }))
 }
 
-/// Returns the webhook's response, and whether a call was made. A retried write reuses the response
-/// to an identical review.
+/// Returns the webhook's response, and whether a call was made. When a write is retried and its
+/// AdmissionReview is unchanged, the earlier response is reused.
 async fn response(
     request: &Request<'_>,
     hook: &Webhook,
@@ -191,9 +199,9 @@ async fn response(
     // JSON values always serialize.
     let review = Bytes::from(serde_json::to_vec(&review).unwrap_or_default());
     let key = (std::ptr::from_ref(hook).addr(), review.clone());
-    let known = request.responses.lock().get(&key).cloned();
-    if let Some(known) = known {
-        return (known.and_then(|body| response::decode(&body)), false);
+    let cached = request.responses.lock().get(&key).cloned();
+    if let Some(cached) = cached {
+        return (cached.and_then(|body| response::decode(&body)), false);
     }
     let body = post(request, hook, &review).await;
     let response = body

@@ -2,7 +2,7 @@
 //! Secret is created.
 //!
 //! Only a token with this annotation authenticates. Earlier releases stored such Secrets but
-//! ignored them, and an upgrade must not turn those into valid credentials (ADR 107).
+//! ignored them, and an upgrade must not turn those old Secrets into valid credentials (ADR 107).
 
 use crate::admission::{Admission, New, Old};
 use caravel_api::ApiError;

@@ -1,7 +1,8 @@
 //! Records who created a CertificateSigningRequest, and checks that a user may approve, sign or
 //! attest for a signer. Upstream: plugin/pkg/admission/certificates.
 //!
-//! Runs after every mutating plugin, so none of them can forge a requester or an approval.
+//! This plugin runs after all mutating plugins, so none of them can forge a requester or an
+//! approval.
 
 use crate::admission::{Admission, New, Old};
 use crate::authorization;
@@ -49,8 +50,9 @@ pub(crate) fn admit(
     Ok(())
 }
 
-/// Whether an update needs no `attest` permission. Labels count, because pods select bundles by
-/// label. Finalizers and owners do not, because the garbage collector changes them.
+/// Whether an update leaves the bundle unchanged, and so needs no `attest` permission. Labels are
+/// compared, because pods select bundles by label. Finalizers and owners are not compared, because
+/// the garbage collector changes them.
 fn same_bundle(new: &ClusterTrustBundle, old: &ClusterTrustBundle) -> bool {
     new.spec == old.spec
         && new.metadata.labels == old.metadata.labels
@@ -64,7 +66,8 @@ fn create(write: &Admission<'_>, request: &mut CertificateSigningRequest) -> Res
     spec.groups = Some(user.groups.clone()).filter(|groups| !groups.is_empty());
     spec.extra = Some(user.extra.clone()).filter(|extra| !extra.is_empty());
     request.status = Some(Default::default());
-    // Validation reports a request that does not parse.
+    // Refuse a client certificate whose subject would bypass authorization. A request that does
+    // not parse is left to validation.
     if spec.signer_name == signers::CLIENT
         && let Ok(parsed) = x509::Request::from_pem(&spec.request.0)
     {
@@ -86,13 +89,14 @@ fn update(
         status.certificate = old.status.as_ref().and_then(|old| old.certificate.clone());
         return require_permission(write, "approve", "requests with", signer);
     }
-    let mut added = None;
+    let mut refusal = None;
     for given in status.conditions.iter_mut().flatten() {
         if matches!(given.type_.as_str(), "Approved" | "Denied") {
             match condition(old, &given.type_) {
+                // An existing decision cannot be edited.
                 Some(decided) => given.clone_from(decided),
                 None => {
-                    added = Some(format!(
+                    refusal = Some(format!(
                         "updates may not add a condition of type {:?}",
                         given.type_
                     ))
@@ -103,7 +107,7 @@ fn update(
     if new.status != old.status {
         require_permission(write, "sign", "requests with", signer)?;
     }
-    let Some(why) = added else { return Ok(()) };
+    let Some(why) = refusal else { return Ok(()) };
     let error = FieldError::forbidden(&Path::new("status").child("conditions"), why);
     Err(ApiError::invalid(
         &write.target.resource_type,

@@ -1,5 +1,5 @@
 //! Implements `--legacy-token-secrets`: creates a Secret `NAME-token-xxxxx` for each new
-//! ServiceAccount, which its pods mount.
+//! ServiceAccount. The account's pods mount that Secret.
 
 use crate::admission::{Admission, New, Old};
 use caravel_api::{ApiError, Kind, ObjectMetaExt, generate, time};
@@ -12,8 +12,8 @@ fn prefix(account: &ServiceAccount) -> String {
     format!("{:.50}-token-", account.metadata.name()).replace(".-", "-")
 }
 
-/// Creates the Secret empty, in the account's transaction. The token controller fills it, and
-/// deletes it with its account.
+/// Creates the Secret without a token, in the same transaction as the ServiceAccount. The token
+/// controller later adds the token, and deletes the Secret when the account is deleted.
 pub(crate) fn create_secret(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -47,6 +47,7 @@ pub(crate) fn create_secret(
         ),
         ..ObjectMeta::default()
     };
+    // Add the Secret to the transaction.
     write.update_with(&Secret {
         metadata,
         type_: Some("kubernetes.io/service-account-token".into()),

@@ -1,6 +1,6 @@
 //! Restricts the Secrets that a pod may use. A mirror pod may use none. If the pod's ServiceAccount
-//! has the annotation `kubernetes.io/enforce-mountable-secrets`, it may use only those that the
-//! account lists. Upstream: `Validate` of plugin/pkg/admission/serviceaccount.
+//! has the annotation `kubernetes.io/enforce-mountable-secrets`, the pod may use only the Secrets
+//! that the account lists. Upstream: `Validate` of plugin/pkg/admission/serviceaccount.
 
 use crate::admission::{Admission, New, Old, Operation};
 use caravel_api::{ApiError, ObjectName};
@@ -46,7 +46,8 @@ pub(crate) fn enforce(
     }
 }
 
-/// Describes the pod's first reference to a Secret that the account does not list.
+/// Describes the pod's first reference to a Secret that the account does not list. With
+/// `ephemeral`, only the ephemeral containers are checked.
 fn unlisted(account: &ServiceAccount, spec: &PodSpec, ephemeral: bool) -> Option<String> {
     let listed: HashSet<&str> = account
         .secrets

@@ -1,5 +1,5 @@
 //! Requires that a user who sets an admission policy's `paramKind`, or a binding's `paramRef`, may
-//! read those parameters. A policy can reveal them in its messages.
+//! read those parameters. Otherwise the user could learn the parameters from the policy's messages.
 //! Upstream: pkg/registry/admissionregistration/*/authz.go.
 
 use crate::admission::{Admission, New, Old};
@@ -13,9 +13,11 @@ use k8s_openapi::api::admissionregistration::v1::{
     ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
 };
 
-/// The parameters that a policy or a binding selects: the `paramKind`, and the binding's policy
-/// name and `paramRef`. The second element is `None` for a policy. The first is `None` for a
-/// binding whose policy does not exist or has no `paramKind`.
+/// The parameters that a policy or a binding selects.
+///
+/// The first element is the policy's `paramKind`. It is `None` for a binding whose policy does not
+/// exist or has no `paramKind`. The second element is a binding's policy name and `paramRef`. It is
+/// `None` for a policy.
 type ParamSelection = (Option<ParamKind>, Option<(String, ParamRef)>);
 
 pub(crate) fn readable(
@@ -42,6 +44,7 @@ pub(crate) fn readable(
         write.snapshot.catalog(),
     );
     let resource_type = catalog.by_api_version(&version, &kind.kind.unwrap_or_default());
+    // Whatever is not specified needs permission on `*`.
     let or_any = |field: fn(&ParamRef) -> &Option<String>| {
         let given = reference
             .as_ref()

@@ -7,6 +7,8 @@ use caravel_auth::escalation::{self, Escalation};
 use caravel_registry::Object;
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
 
+/// Checks a write to a role or a binding. Members of `system:masters` are exempt, and so is an
+/// update that leaves the granted permissions unchanged.
 pub(crate) fn escalation(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
@@ -21,6 +23,7 @@ pub(crate) fn escalation(
     let Some(object) = object.as_deref() else {
         return Ok(());
     };
+    // `view` is the snapshot from which the user's own permissions are read.
     let (user, view, target) = (write.user, write.view(), write.target);
     let (namespace, name) = (target.namespace.as_str(), target.name.as_str());
     let checked = if let Some(role) = object.typed::<Role>() {

@@ -1,6 +1,8 @@
 //! ServiceAccount admission: assigns a ServiceAccount to each new pod, and mounts its token unless
-//! `automountServiceAccountToken` is false.
-//! Upstream: plugin/pkg/admission/serviceaccount.
+//! `automountServiceAccountToken` is false. Upstream: plugin/pkg/admission/serviceaccount.
+//!
+//! In each function, `write` is the request that is being admitted. `write.snapshot` is its view of
+//! the datastore, and `write.created` returns the object if the request creates one of that kind.
 
 use super::legacy_token;
 use crate::admission::{Admission, New, Old, Operation};
@@ -133,6 +135,8 @@ pub(crate) fn admit(
         .decode::<ServiceAccount>()
         .map_err(ApiError::internal)?;
     if mounts_token(&account, spec) {
+        // With `--legacy-token-secrets`, the token comes from a Secret volume instead of a
+        // projected volume. Defaulting must then run again, for that volume's fields.
         let legacy = legacy_token::volume(write, &account);
         write.needs_defaults |= legacy.is_some();
         mount(spec, legacy);
@@ -152,7 +156,7 @@ fn mounts_token(account: &ServiceAccount, spec: &PodSpec) -> bool {
         .unwrap_or(true)
 }
 
-fn has_mount(container: &Container) -> bool {
+fn has_token_mount(container: &Container) -> bool {
     container
         .volume_mounts
         .iter()
@@ -160,6 +164,8 @@ fn has_mount(container: &Container) -> bool {
         .any(|mount| mount.mount_path == TOKEN_MOUNT_PATH)
 }
 
+/// Mounts the token in each container that has no mount at its path, and adds the volume if needed.
+/// `legacy` is a Secret volume to use instead of the projected volume.
 fn mount(spec: &mut PodSpec, legacy: Option<Volume>) {
     let existing = spec
         .volumes
@@ -172,7 +178,7 @@ fn mount(spec: &mut PodSpec, legacy: Option<Volume>) {
     };
     let mut mounted = false;
     for container in
-        caravel_pod::spec::containers_mut(spec).filter(|container| !has_mount(container))
+        caravel_pod::spec::containers_mut(spec).filter(|container| !has_token_mount(container))
     {
         container
             .volume_mounts

@@ -1,9 +1,10 @@
 //! Allocates the cluster IPs and node ports of Services.
 //!
 //! Each allocation is a key in the store: an `IPAddress` object for a cluster IP, and an internal
-//! key for a node port. A free value is chosen from the snapshot, and its key is created with the
-//! precondition `Absent` in the Service's own transaction, so two Services can never hold the same
-//! value. The key is deleted in the transaction that frees the value.
+//! key for a node port. A free address or port is chosen from a snapshot of the store. Its key is
+//! created in the Service's own transaction, with the precondition `Absent`, so two Services can
+//! never hold the same address or port. The key is deleted in the transaction that removes the
+//! address or port from the Service.
 //!
 //! ```text
 //! create Service web, type NodePort
@@ -83,6 +84,7 @@ fn port_record(namespace: &str, name: &str) -> Result<Encoded, MetaError> {
 
 /// Whether a change allocates or frees a cluster IP or a node port.
 fn is_allocation(change: &Change) -> bool {
+    // Only the prefixes of these keys matter.
     let sample_keys = [port_key(0), ip_key([0; 4].into())];
     let is_allocation_key = |key: &Key| {
         sample_keys
@@ -92,9 +94,10 @@ fn is_allocation(change: &Change) -> bool {
     matches!(change, Change::Put { key, .. } | Change::Delete { key, .. } if is_allocation_key(key))
 }
 
-/// Frees the cluster IPs and node ports of a deleted Service. An update deletes a Service if it
-/// removes the last finalizer. Whatever that update has already allocated or freed is first removed
-/// from the transaction.
+/// Frees the cluster IPs and node ports of a deleted Service. An update that removes the last
+/// finalizer also deletes the Service, and `admit` may already have added allocations to
+/// `write.changes`, the writes that are committed with the Service. Those allocations are dropped
+/// first.
 pub(crate) fn release(write: &mut Admission<'_>, old: &dyn Object) {
     let Some(service) = old.typed::<Service>() else {
         return;
@@ -125,8 +128,9 @@ pub(crate) fn admit(
     };
     let old = old.and_then(|old| old.typed::<Service>());
     if old.is_none() && write.snapshot.entry(&write.target.key()).is_some() {
-        // The Service exists, so the commit fails with AlreadyExists. An "already allocated" error
-        // for its own addresses must not hide that.
+        // This request creates a Service that exists already, so the commit will fail with
+        // AlreadyExists. Allocating would instead report the existing Service's addresses as
+        // "already allocated".
         return Ok(());
     }
     let mut errors = Vec::new();
@@ -172,8 +176,8 @@ fn allocate_ports(
         let spec = service.spec.get_or_insert_default();
         taken = assign_node_ports(write, spec, old, &held, errors);
     } else if let Some(spec) = service.spec.as_mut() {
-        // The type has no node ports. Clear those that the Service held before, and leave any
-        // others for validation to refuse.
+        // A Service of this type cannot have node ports. Clear the ports that it held before, and
+        // leave any others for validation to refuse.
         clear_node_ports(spec, &held);
     }
     if let Some(spec) = &mut service.spec
@@ -188,7 +192,7 @@ fn allocate_ports(
 }
 
 /// Checks the node ports that `spec` names, and chooses those that it omits. `held` are the ports
-/// that the Service had before. Returns the ports that it uses now.
+/// that the Service had before. Returns the ports that the Service uses now.
 fn assign_node_ports(
     write: &Admission<'_>,
     spec: &mut ServiceSpec,
@@ -203,15 +207,16 @@ fn assign_node_ports(
     let mut taken = Vec::new();
     let range = write.inputs.node_ports.clone();
     let path = Path::new("spec").child("ports");
-    // With `allocateLoadBalancerNodePorts: false`, explicit node ports are still allocated, and
-    // omitting one frees it.
+    // With `allocateLoadBalancerNodePorts: false`, no port is chosen or copied from the old
+    // Service. Explicit node ports are still allocated, and an update that omits one frees that
+    // port.
     let auto_allocates = spec.type_.as_deref() == Some("NodePort")
         || spec.allocate_load_balancer_node_ports != Some(false);
     let ports = spec.ports.get_or_insert_default();
     if auto_allocates {
         keep_node_ports(ports, &old_ports);
     }
-    // In a new Service, the TCP and UDP entries of one port share a node port, as upstream.
+    // In a new Service, the TCP and UDP entries of one port share a node port, as in upstream.
     let mut node_port_by_port: BTreeMap<i32, i32> = BTreeMap::new();
     for port in ports.iter().filter(|_| old.is_none()) {
         if let Some(number) = port.node_port.filter(|number| *number != 0) {

@@ -1,7 +1,8 @@
 //! Admission of a Service's `externalIPs`.
 //!
 //! - `record` stores in an annotation when the Service first listed each address. If two Services
-//!   list the same address and port, nodes route it to the one that was first (ADR 42).
+//!   list the same address and port, nodes route the traffic to the Service that listed them first
+//!   (ADR 42).
 //! - `warn` reports addresses and ports that are reserved, and that nodes therefore do not route to
 //!   the Service.
 //! - `deny` is DenyServiceExternalIPs, which is off by default. It refuses new addresses and allows
@@ -39,8 +40,8 @@ static BUILT_IN_INGRESSES: Index<Ingress> = Index::new(|ingress| {
     Vec::from_iter(caravel_ingress_rules::is_ours(ingress).then(|| CLASS.to_owned()))
 });
 
-/// Records in an annotation when each address was added. It also runs for status writes, because a
-/// client could otherwise forge the annotation through one.
+/// Records in an annotation when each address was added. This also runs for status writes, because
+/// a client could otherwise forge the annotation in a status write.
 pub(crate) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -49,6 +50,8 @@ pub(crate) fn record(
     let object = object.as_deref_mut();
     if let Some(service) = object.and_then(|object| object.typed_mut::<Service>()) {
         let now = caravel_api::time::now().as_second();
+        // If the Service claims a port of the Ingress proxy, the annotation also records whether
+        // Ingresses existed by then.
         let has_ingresses = || {
             caravel_host::blocking(|| {
                 write
@@ -72,12 +75,12 @@ pub(crate) fn warn(
     let Some(service) = service.filter(|_| write.is("", "services")) else {
         return Ok(());
     };
-    let written = service
+    let external_ips = service
         .spec
         .iter()
         .flat_map(|spec| &spec.external_ips)
         .flatten();
-    for (index, text) in written.take(MAX_CHECKED).enumerate() {
+    for (index, text) in external_ips.take(MAX_CHECKED).enumerate() {
         if let Some(why) = text
             .parse()
             .ok()
@@ -93,12 +96,12 @@ pub(crate) fn warn(
 
 fn reserved_warning(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<String> {
     let (inputs, snapshot) = (write.inputs, &write.snapshot);
-    let services = service_range::all(inputs.services, snapshot);
+    let service_ranges = service_range::all(inputs.services, snapshot);
     if inputs
         .settings
         .cluster_cidr
         .is_some_and(|pods| pods.contains(ip))
-        || services.iter().any(|range| range.network.holds(ip))
+        || service_ranges.iter().any(|range| range.network.holds(ip))
     {
         return Some(format!(
             "{ip} is in the range of pods or Services, and is ignored"

@@ -19,15 +19,18 @@ pub(crate) fn class(
         .as_deref()
         .and_then(|new| new.typed::<IngressClass>())
     {
-        for problem in Settings::of(class).1 {
+        let (_, problems) = Settings::of(class);
+        for problem in problems {
             if !write.warnings.contains(&problem) {
                 write.warnings.push(problem);
             }
         }
     }
+    // The rest applies only to the creation of an Ingress.
     let Some(ingress) = write.created::<Ingress>(object) else {
         return Ok(());
     };
+    // Classes that cannot be decoded are skipped.
     let classes = write.decodable::<IngressClass>();
     if classes.is_empty() {
         let text = "the cluster has no IngressClass: nothing serves this Ingress until an Ingress controller is installed";
@@ -47,6 +50,7 @@ pub(crate) fn class(
             .iter()
             .filter_map(|class| class.metadata.name.as_deref())
     };
+    // Warn of an unknown class name, unless an existing class also serves that name.
     if let Some(named) = named.or(annotated)
         && !classes.is_empty()
         && names().all(|name| name != named)

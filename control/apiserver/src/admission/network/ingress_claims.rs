@@ -3,10 +3,10 @@
 //!
 //! - Which of the Ingress's rules are served. Each namespace has a *budget* of proxy memory, and
 //!   rules beyond it are ignored (ADR 46).
-//! - Whether its *extras*, which are configuration snippets and host aliases, fit into their
-//!   separate budget.
-//! - When it made each of its *claims*. A claim is a host, or a path in a rule without a host, that
-//!   only one namespace can own. The oldest claim wins a conflict (ADR 44).
+//! - Whether the Ingress's *extras*, which are configuration snippets and host aliases, fit into a
+//!   separate budget for extras.
+//! - When the Ingress made each of its *claims*. A claim is a host, or the path of a rule that has
+//!   no host. Only one namespace can own it. The oldest claim wins a conflict (ADR 44).
 //! - Whether its IngressClass is another name for the built-in class (ADR 63).
 //!
 //! This plugin refuses nothing. It warns of rules that will not be served.
@@ -41,9 +41,11 @@ impl View for Routes {
     }
 }
 
-/// Updates the annotations. This also runs for status writes. A new claim is dated by the Ingress's
-/// own `resourceVersion`, which every write changes, so the next write of any kind must record that
-/// version in the annotation.
+/// Updates the annotations.
+///
+/// The date of a new claim is the `resourceVersion` that its write gives the Ingress. The next
+/// write changes that version, and so must first copy it into the annotation. That is why this
+/// function also runs for status writes.
 pub(crate) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -55,8 +57,10 @@ pub(crate) fn record(
     };
     let old = old.and_then(|old| old.typed());
     let find = |name: &str| (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
+    // `is_served` tells whether the built-in controller serves a class.
     record_alias(ingress, |name| is_served(name, find).unwrap_or(false));
     if !is_ours(ingress) {
+        // The Ingress belongs to another controller, so these calls remove the annotations.
         served::record(ingress, None);
         extras::record(ingress, 0);
         claims::record(ingress, old, |_| None);
@@ -79,10 +83,13 @@ fn admit(
     new: &mut Ingress,
     old: Option<&Ingress>,
 ) -> Vec<String> {
-    let limit = budget::limit(new, old, table.cost_of_others(name));
-    served::record(new, limit);
+    // The "others" are the other Ingresses of the same namespace, which share its budgets.
+    let served_rules = budget::limit(new, old, table.cost_of_others(name));
+    served::record(new, served_rules);
     extras::record(new, table.extras_of_others(name));
     let mut has_new_claims = false;
+    // The closure is called for each new claim. If the namespace has already made the same claim,
+    // the new one inherits the earlier date.
     claims::record(new, old, |claim| {
         has_new_claims = true;
         table.inherited(&name.namespace, claim)

@@ -62,16 +62,16 @@ impl ServiceRange {
     }
 }
 
-/// A network and the ServiceCIDR object that defines it, which is `None` for the server's
-/// configured CIDRs.
+/// A network and the ServiceCIDR object that defines it, if any. The server's configured CIDRs have
+/// no such object.
 pub(crate) struct Range {
     pub network: ServiceRange,
     service_cidr: Option<Arc<Entry>>,
 }
 
 impl Range {
-    /// The precondition for an allocation from this range: its ServiceCIDR must be unchanged at the
-    /// commit, which ensures that its deletion has not begun.
+    /// The precondition for an allocation from this range: the range's ServiceCIDR must be
+    /// unchanged at the commit. That ensures that the deletion of the ServiceCIDR has not begun.
     pub fn check(&self) -> Option<Change> {
         self.service_cidr.as_ref().map(|entry| Change::Check {
             key: entry.key.clone(),
@@ -126,6 +126,7 @@ fn is_ready(cidr: &ServiceCIDR) -> bool {
     conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
+/// The key of the IPAddress object that exists while `address` is allocated.
 pub(crate) fn ip_key(address: IpAddr) -> caravel_api::Key {
     <k8s_openapi::api::networking::v1::IPAddress as caravel_api::Kind>::resource_type()
         .key("", &address.to_string())

@@ -1,5 +1,7 @@
-//! The plugins for nodes: NodeRestriction, the check for revoked machines, the not-ready taint of a
-//! new Node, and the duration of its Lease.
+//! The admission plugins for nodes: NodeRestriction, the check for revoked machines, the not-ready
+//! taint of a new Node, and the limit on the duration of a node's Lease. Each plugin gets the write
+//! that is being admitted, the new object and the old object.
+//!
 //! Upstream: plugin/pkg/admission/{noderestriction,nodetaint}.
 
 use crate::admission::{Admission, New, Old, Operation};
@@ -44,7 +46,8 @@ pub(crate) fn restriction(
 
 /// Refuses to create a Node for a machine whose credentials have been revoked. Authentication
 /// checks this too, but it misses a request that was already in flight or that reached a lagging
-/// server. So the transaction also requires that the revocation record is unchanged.
+/// server. So this plugin adds a precondition to the write: the machine's revocation record must be
+/// unchanged when the write commits.
 pub(crate) fn not_revoked(
     write: &mut Admission<'_>,
     _: &mut New<'_>,
@@ -53,6 +56,7 @@ pub(crate) fn not_revoked(
     if write.operation != Operation::Create || !write.is("", "nodes") {
         return Ok(());
     }
+    // `machine` is `None` if the user is not a node, and an error if the machine has been revoked.
     let machine = revocation::check(&write.snapshot, write.user);
     if let Some(machine) = machine.map_err(|revoked| write.forbidden(revoked))? {
         let key = caravel_auth::revocation::key(&machine.node);
@@ -63,8 +67,7 @@ pub(crate) fn not_revoked(
     Ok(())
 }
 
-/// Taints a new Node as not ready, so that no pod is scheduled to it before it reports that it is
-/// ready.
+/// Taints a new Node as not ready, so that it gets no pods before it reports readiness.
 pub(crate) fn taint(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,

@@ -1,10 +1,10 @@
 //! Keeps a node's own addresses at the start of its `status.addresses`, as `InternalIP`s. With an
-//! external cloud provider, a node lists them in the annotation
+//! external cloud provider, a node lists its own addresses in the annotation
 //! `alpha.kubernetes.io/provided-node-ip`.
 //!
 //! A cloud controller replaces all of a Node's addresses, and may list the node's own address only
-//! as an `ExternalIP`. Other nodes route pod traffic to the `InternalIP`, so it must not be missing
-//! even for a moment.
+//! as an `ExternalIP`. Other nodes route pod traffic to the `InternalIP`, so that entry must not be
+//! missing even for a moment.
 
 use crate::admission::{Admission, New, Old};
 use caravel_api::ApiError;

@@ -1,8 +1,8 @@
 //! Keeps a pod CIDR with the node that had it first (ADR 42).
 //!
-//! A node may not set its own `spec.podCIDR`. An administrator may set one that overlaps another
-//! node's. The later node then gets a higher *rank*, in an annotation, and the node with the lowest
-//! rank keeps the addresses.
+//! A node may not set its own `spec.podCIDR`. An administrator may set a CIDR that overlaps another
+//! node's. The node that got its CIDR later then gets a higher *rank*, which is stored in an
+//! annotation. The node with the lowest rank keeps the addresses.
 
 use crate::admission::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt};
@@ -22,7 +22,8 @@ static BY_RANGE: Index<Node> = Index::new(|node| {
 });
 
 /// The index key of a CIDR: its family and its prefix in binary, such as `IPv4-00001010` for
-/// 10.0.0.0/8. If one CIDR contains another, its key is a prefix of the other's key.
+/// 10.0.0.0/8. If one CIDR contains another, the outer CIDR's key is a prefix of the inner CIDR's
+/// key.
 fn index_key(range: IpNet) -> String {
     let width = usize::from(range.max_prefix_len());
     let bits = format!("{:0width$b}", number(range.network()));
@@ -46,8 +47,8 @@ fn overlapping(snapshot: &Snapshot, range: IpNet) -> Vec<Arc<Node>> {
         .collect()
 }
 
-/// Sets the node's rank. It also runs for status writes, because a node could otherwise change the
-/// annotation through one.
+/// Sets the node's rank. This plugin also runs for status writes, because a node could otherwise
+/// use a status write to change the annotation.
 pub(crate) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,

@@ -17,8 +17,8 @@ fn key(node: &Node) -> Option<&String> {
     key.filter(|key| key.len() <= MAX_INDEXED)
 }
 
-/// Refuses a write that sets a Node's key to that of another Node. This also runs for status
-/// writes, because they can change the annotation that holds the key.
+/// Refuses a write that sets a Node's key to the key of another Node. This plugin also runs for
+/// status writes, because they can change the annotation that holds the key.
 pub(crate) fn refuse_copy(
     write: &mut Admission<'_>,
     object: &mut New<'_>,

@@ -1,4 +1,5 @@
-//! Charges an eviction to its pod's PodDisruptionBudget, in the transaction that deletes the pod.
+//! Checks an eviction against the pod's PodDisruptionBudget, and decrements the budget's
+//! `disruptionsAllowed` in the transaction that deletes the pod.
 //! Upstream: pkg/registry/core/pod/storage/eviction.go.
 
 use crate::admission::{Admission, New, Old};
@@ -13,9 +14,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
 /// namespace must check such a budget.
 const ANY_POD: &str = "";
 
-/// Indexes each budget by the values that its selector accepts for one of the labels that it
-/// requires. An eviction looks up each of the pod's labels. The pod has at most one value for the
-/// indexed label, so no budget is found twice.
+/// Indexes each budget by one `=` or `in` requirement of its selector, with one index key (*term*)
+/// for each value that the requirement accepts. An eviction looks up each of the pod's labels. The
+/// pod has at most one value for the indexed label, so no budget is found twice.
 static BY_SELECTOR: Index<PodDisruptionBudget> = Index::of_entry(|entry| {
     let budget = entry.decode::<PodDisruptionBudget>().ok();
     let terms = budget.and_then(|budget| required_terms(&selector(&budget)).pop());
@@ -99,6 +100,7 @@ pub(crate) fn charge_eviction(
     }
     status.disruptions_allowed = Some(allowed - 1);
     status.current_healthy = Some(healthy.saturating_sub(is_ready(pod).into()));
+    // Adds the budget's update to the transaction, which fails if the budget has changed meanwhile.
     write.update_with(&budget)
 }
 

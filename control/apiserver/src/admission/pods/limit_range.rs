@@ -1,5 +1,8 @@
 //! Applies the defaults, and enforces the bounds, of a namespace's LimitRanges. Upstream:
 //! plugin/pkg/admission/limitranger.
+//!
+//! An [`Admission`] is the write that is being admitted. `New` and `Old` are its new and its old
+//! object, each of which may be absent.
 
 use super::growth;
 use crate::admission::{Admission, New, Old};
@@ -9,6 +12,7 @@ use caravel_pod::spec::containers;
 use caravel_registry::policy::usage::claimed;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, PersistentVolumeClaim, Pod};
 
+/// Returns the items of all LimitRanges in the write's namespace.
 fn items(write: &Admission<'_>) -> Result<Vec<LimitRangeItem>, ApiError> {
     let ranges = write.all::<LimitRange>()?;
     Ok(ranges
@@ -27,8 +31,10 @@ pub(crate) fn defaults(
         return Ok(());
     };
     let items = items(write)?;
+    // This plugin may add fields to the pod, so the API server's defaulting must run again.
     write.needs_defaults |= !items.is_empty();
-    // This also bounds the work of `enforce`, which runs later.
+    // Refuse the pod if the defaults could make it too large. That limit also bounds the work of
+    // `enforce`, which runs later.
     growth::check(write, pod, "LimitRange", &items)?;
     let (spec, mut defaulted) = (pod.spec.get_or_insert_default(), Vec::new());
     for item in items.iter().filter(|item| item.type_ == "Container") {
@@ -132,9 +138,10 @@ fn check(
         ("request", requests),
         limits.map_or(("request", requests), |limits| ("limit", limits)),
     );
-    // Each row has the bound's name, its amounts, the ordering that violates it, and the two lists
-    // that it is compared with. The first of these lists must specify the resource.
-    for (bound, list, violating_order, sides) in [
+    // Each row has a bound's name, the bound's amounts, and the ordering that violates the bound.
+    // `sides` holds the object's requests and limits, and both are compared with the bound. A
+    // minimum also requires that a request is set, and a maximum that a limit is set.
+    for (bound, amounts, violating_order, sides) in [
         (
             "minimum",
             &item.min,
@@ -148,7 +155,7 @@ fn check(
             [limit_side, request_side],
         ),
     ] {
-        for (name, amount) in read(list.as_ref()) {
+        for (name, amount) in read(amounts.as_ref()) {
             let rule = format!("{bound} {name} usage per {kind} is {amount}");
             let (needed, actual) = sides[0];
             if !actual.contains_key(&name) {

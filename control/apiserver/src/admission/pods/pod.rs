@@ -23,6 +23,7 @@ const WORKLOAD_CONTROLLERS: [&str; 7] = [
     "statefulset-controller",
 ];
 
+/// Adds the default tolerations to a pod that lacks them.
 pub(crate) fn tolerations(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
@@ -70,6 +71,7 @@ pub(crate) fn supported(
     _: Old<'_>,
 ) -> Result<(), ApiError> {
     let target = write.target;
+    // `pod_in` is `Some` for the kinds that contain a pod or a pod template.
     let Some(object) = object
         .as_deref()
         .filter(|_| support::pod_in(&target.resource_type).is_some())

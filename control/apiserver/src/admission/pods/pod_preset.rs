@@ -12,8 +12,8 @@ use std::collections::{HashMap, HashSet};
 
 const PREFIX: &str = "podpreset.admission.kubernetes.io";
 
-/// Applies all matching presets. If one conflicts with the pod or with another preset, applies none
-/// and warns.
+/// Applies all matching presets. If a preset conflicts with the pod or with another preset, no
+/// preset is applied, and the client gets a warning.
 pub(crate) fn apply(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -35,7 +35,9 @@ pub(crate) fn apply(
             .is_ok_and(|selector| selector.matches(&labels))
     });
     let specs: Vec<_> = presets.iter().map(|preset| &preset.spec).collect();
+    // Refuse the pod if the presets would add too many bytes to it.
     growth::check(write, pod, "PodPreset", &specs)?;
+    // Run defaulting again for the fields that the presets add.
     write.needs_defaults = true;
     let mut changed = pod.clone();
     for preset in presets {
@@ -46,7 +48,8 @@ pub(crate) fn apply(
             ));
             return Ok(());
         }
-        // The name of an annotation has 63 characters at most.
+        // The part of an annotation's key after the `/` has at most 63 characters, which leaves 53
+        // for the preset's name.
         let key = format!("{PREFIX}/podpreset-{name:.53}")
             .trim_end_matches(['-', '.'])
             .to_owned();
@@ -59,6 +62,7 @@ pub(crate) fn apply(
     Ok(())
 }
 
+/// Merges one preset into the pod. The error is the name or mount path on which they conflict.
 fn add(pod: &mut Pod, preset: &PodPreset) -> Result<(), String> {
     let (spec, preset) = (pod.spec.get_or_insert_default(), &preset.spec);
     merge(&mut spec.volumes, &preset.volumes, |volume| &volume.name)?;
@@ -82,8 +86,8 @@ fn add(pod: &mut Pod, preset: &PodPreset) -> Result<(), String> {
     Ok(())
 }
 
-/// Appends the items of `more` whose key is not in `list` yet. If an item differs from the one with
-/// the same key in `list`, returns that key as the error.
+/// Appends the items of `more` whose key is not in `list` yet. If `list` has a different item with
+/// the same key, that key is returned as the error.
 fn merge<T: Clone + PartialEq>(
     list: &mut Option<Vec<T>>,
     more: &[T],

@@ -38,6 +38,7 @@ fn policy(labels: &BTreeMap<String, String>, mode: &str) -> Option<Policy> {
     Some(Policy {
         level: Level {
             restricted: level != "baseline",
+            // `latest` is represented as the highest minor version.
             minor: minor(version).unwrap_or(u16::MAX),
         },
         name: format!("{level}:{version}"),
@@ -66,8 +67,6 @@ pub(crate) fn enforce(
         return Ok(());
     };
     let labels = &namespace.meta.labels;
-    // A pod update is checked only if it changes an image, so an existing pod can still be labelled
-    // or lose its finalizers.
     let images = |pod: &dyn Object| {
         Some(
             containers(pod.typed::<Pod>()?.spec.as_ref()?)
@@ -79,6 +78,8 @@ pub(crate) fn enforce(
         matches!(key.strip_prefix(PREFIX), Some("enforce" | "audit" | "warn"))
             && level != "privileged"
     };
+    // Skip the check if the namespace restricts nothing, or if a Pod's update changes no image. An
+    // existing pod can thus still be labelled, or lose its finalizers.
     if !labels.iter().any(restricts)
         || pointer.is_empty()
             && target.subresource.is_empty()
@@ -107,6 +108,7 @@ pub(crate) fn enforce(
     {
         return Err(write.forbidden(format!("violates {what}")));
     }
+    // Without a `warn` label, warn about violations of the enforced level.
     let mode = if labels.contains_key(&format!("{PREFIX}warn")) {
         "warn"
     } else {
@@ -140,6 +142,7 @@ pub(crate) fn labels(
     let changed = new
         .iter()
         .filter(|(key, value)| old.get(*key) != Some(value));
+    // `label_error` rejects an empty value for every known label, so `None` means an unknown label.
     let is_misspelt = |key: &&String| {
         key.strip_prefix(PREFIX)
             .is_some_and(|label| label_error(label, "").is_none())
@@ -167,6 +170,7 @@ pub(crate) fn labels(
     else {
         return Ok(());
     };
+    // The names of the violating pods, grouped by the checks that they fail.
     let mut offenders: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     let pods = write
         .snapshot
@@ -175,6 +179,7 @@ pub(crate) fn labels(
     let check = |pod: &&Arc<Entry>| {
         serde_json::from_slice(&pod.json).map(|pod| violations(&pod, enforced.level))
     };
+    // `offload` runs the checks as blocking work if the pods are large in total.
     let cost = pods.iter().map(|pod| pod.json.len()).sum();
     let checked: Vec<_> = offload::run_now(cost, || pods.iter().map(check).collect());
     for (pod, found) in pods.iter().zip(checked) {
@@ -212,6 +217,8 @@ fn minor(version: &str) -> Option<u16> {
     version.strip_prefix("v1.")?.parse().ok()
 }
 
+/// Why `value` is invalid for a label, given without its prefix. Returns `None` if the value is
+/// valid or the label is unknown.
 fn label_error(label: &str, value: &str) -> Option<&'static str> {
     let is_version = value == "latest" || minor(value).is_some();
     match label {

@@ -9,7 +9,8 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use std::sync::Arc;
 
-/// The class with `globalDefault`. If concurrent writes have created two, the lower value wins.
+/// The class with `globalDefault`. If concurrent writes have created two, the class with the lower
+/// value wins.
 fn default_class(write: &Admission<'_>) -> Option<Arc<PriorityClass>> {
     let classes = write.decodable::<PriorityClass>().into_iter();
     classes
@@ -17,6 +18,8 @@ fn default_class(write: &Admission<'_>) -> Option<Arc<PriorityClass>> {
         .min_by_key(|class| class.value)
 }
 
+/// Sets a new pod's priority and preemption policy from its class. On an update, fields that the
+/// new `object` omits keep their `old` values.
 pub(crate) fn resolve(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -65,6 +68,7 @@ pub(crate) fn resolve(
             );
         }
         (Some(given), None) if given == "Never" => {
+            // Kubernetes refuses this. Caravel only warns, because an earlier release accepted it.
             let fault = "spec.preemptionPolicy: is Never without a PriorityClass";
             write.warnings.push(tolerated::warning(fault));
         }

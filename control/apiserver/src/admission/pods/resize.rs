@@ -1,4 +1,5 @@
-//! Refuses a resize that the pod's node cannot apply or can never fit. Upstream: plugin/pkg/admission/podresize.
+//! Refuses a pod's in-place resize if the node does not support resizing, or is too small for the
+//! new requests. Upstream: plugin/pkg/admission/podresize.
 
 use crate::admission::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectName, Quantity};
@@ -28,6 +29,7 @@ pub(crate) fn fits_node(
             "Pod running on node without support for resize: upgrade node {name:?}"
         )));
     }
+    // `read` parses the quantities.
     let allocatable = read(
         node.status
             .as_ref()

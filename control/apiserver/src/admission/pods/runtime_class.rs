@@ -1,5 +1,5 @@
-//! Adds the overhead, node selector and tolerations of its RuntimeClass to a new pod. Upstream:
-//! plugin/pkg/admission/runtimeclass.
+//! Adds the overhead, node selector and tolerations of a new pod's RuntimeClass to that pod.
+//! Upstream: plugin/pkg/admission/runtimeclass.
 
 use crate::admission::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectName};
@@ -17,9 +17,10 @@ pub(crate) fn apply(
     else {
         return Ok(());
     };
+    // Fields may be added to the pod below, so defaulting must run again.
     write.needs_defaults |= spec.runtime_class_name.is_some();
-    // Only a RuntimeClass may set the overhead. A pod that set its own could evade the maximum of a
-    // LimitRange.
+    // Only a RuntimeClass may set the overhead. A pod that set its own overhead could evade the
+    // maximum of a LimitRange.
     let has_overhead = spec
         .overhead
         .as_ref()

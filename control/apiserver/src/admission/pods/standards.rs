@@ -1,4 +1,4 @@
-//! Checks a pod against the Pod Security Standards, baseline and restricted. Pure.
+//! Checks a pod against the Pod Security Standards, baseline and restricted. It does no I/O.
 //!
 //! Source: kubernetes.io/docs/concepts/security/pod-security-standards. A pod is JSON here, so that
 //! the same checks apply to Pods and to the templates inside workloads.
@@ -6,6 +6,7 @@
 use serde_json::Value;
 use std::collections::BTreeSet;
 
+/// The capabilities that the baseline level lets a container add.
 const CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
 /// The safe sysctls, by the Kubernetes minor version that first allowed them.
 const SYSCTLS: &[(u16, &str)] = &[
@@ -24,8 +25,11 @@ const SYSCTLS: &[(u16, &str)] = &[
         "net.ipv4.tcp_notsent_lowat net.ipv4.tcp_slow_start_after_idle",
     ),
 ];
+/// The allowed SELinux types.
 const SELINUX_TYPES: &str = "container_t container_init_t container_kvm_t";
+/// The fields that a volume may have at the restricted level.
 const VOLUME_FIELDS: &str = "name configMap csi downwardAPI emptyDir ephemeral image persistentVolumeClaim projected secret";
+/// The allowed types of AppArmor and seccomp profile.
 const PROFILES: &str = "RuntimeDefault Localhost";
 
 /// The baseline or the restricted level, as Kubernetes 1.`minor` defined it.
@@ -36,13 +40,14 @@ pub(crate) struct Level {
 }
 
 impl Level {
+    /// Whether this is the restricted level of Kubernetes 1.`minor` or later.
     fn restricts_since(self, minor: u16) -> bool {
         self.restricted && self.minor >= minor
     }
 }
 
-/// The checks that the pod fails, in upstream's order. Each has its name and advice on what to
-/// change.
+/// The checks that the pod fails, in upstream's order. Each item is the check's name, and advice on
+/// what to change.
 pub(crate) fn violations(pod: &Value, level: Level) -> Vec<(&'static str, String)> {
     let mut review = Review {
         spec: &pod["spec"],
@@ -53,6 +58,7 @@ pub(crate) fn violations(pod: &Value, level: Level) -> Vec<(&'static str, String
     if level.restricted {
         review.restricted(level);
     }
+    // Merge consecutive violations of the same check.
     review.found.dedup_by(|later, earlier| {
         let same = later.0 == earlier.0;
         if same {
@@ -186,14 +192,14 @@ impl<'a> Review<'a> {
 
     fn restricted(&mut self, level: Level) {
         if level.minor >= 8 {
-            self.containers(
+            self.check_containers(
                 "allowPrivilegeEscalation != false",
                 "must set securityContext.allowPrivilegeEscalation=false",
                 |container| container["securityContext"]["allowPrivilegeEscalation"] != false,
             );
         }
         if level.minor >= 22 {
-            self.containers(
+            self.check_containers(
                 "unrestricted capabilities",
                 "must set securityContext.capabilities.drop=[\"ALL\"]",
                 |container| {
@@ -257,8 +263,8 @@ impl<'a> Review<'a> {
         self.report_named(check, "container", containers.into_iter(), &advice);
     }
 
-    /// Reports the items that have forbidden values, as in `containers "a", "b" use hostPorts 80,
-    /// 81`.
+    /// Reports the items for which `forbidden` returns values. In the message
+    /// `containers "a", "b" use hostPorts 80, 81`, `noun` is `container` and `what` is `hostPort`.
     fn report_uses(
         &mut self,
         check: &'static str,
@@ -281,7 +287,12 @@ impl<'a> Review<'a> {
             .flat_map(move |name| list(&spec[name]))
     }
 
-    fn containers(&mut self, check: &'static str, advice: &str, violates: impl Fn(&Value) -> bool) {
+    fn check_containers(
+        &mut self,
+        check: &'static str,
+        advice: &str,
+        violates: impl Fn(&Value) -> bool,
+    ) {
         self.report_named(
             check,
             "container",
@@ -301,7 +312,7 @@ impl<'a> Review<'a> {
         if violates(&self.spec["securityContext"]) {
             self.found.push((check, format!("pod {advice}")));
         }
-        self.containers(check, advice, |container| {
+        self.check_containers(check, advice, |container| {
             violates(&container["securityContext"])
         });
     }
@@ -354,6 +365,7 @@ impl<'a> Review<'a> {
         ));
     }
 
+    /// Reports one violation that lists `details`, unless there are none.
     fn add(&mut self, check: &'static str, details: impl Iterator<Item = String>) {
         let details: Vec<String> = details.collect();
         if !details.is_empty() {
@@ -397,7 +409,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_older_version_has_fewer_checks_and_values_are_named() {
+    fn checks_depend_on_the_version_and_messages_name_the_forbidden_values() {
         let context = json!({"runAsNonRoot": true, "allowPrivilegeEscalation": false, "capabilities": {"add": ["NET_ADMIN"]}});
         let pod = json!({"spec": {"containers": [{"name": "c", "ports": [{"hostPort": 80}], "securityContext": context}]}});
         let at = |minor| {
@@ -432,9 +444,9 @@ mod tests {
         let context = json!({"allowPrivilegeEscalation": false, "capabilities": {"drop": ["ALL"]}});
         let good = json!({"securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}}, "containers": [{"name": "c", "securityContext": context}]});
         let of_container = "/containers/0/securityContext";
-        // Each case sets one field of a compliant pod. It has the JSON pointer of the field's
-        // parent, the field, its value, and the check that fails at the baseline and at the
-        // restricted level.
+        // Each case sets one field of a compliant pod. The columns are the JSON pointer of the
+        // field's parent, the field, its value, the check that fails at the baseline level, and the
+        // check that fails at the restricted level.
         #[rustfmt::skip]
         let cases = [
             ("", "hostname", json!("h"), "", ""),

@@ -1,7 +1,11 @@
-//! Tests of the outbox, which limits the memory of responses that clients have not read yet. Its
-//! periodic *sweep* aborts stalled responses, and returns their number. The argument of `sweep` is
-//! the size of the superseded object revisions that responses still keep in memory. A *holder* is
-//! the user or namespace that a response is charged to.
+//! Tests of the outbox, which limits the memory of responses that clients have not read yet.
+//!
+//! The periodic `sweep` aborts stalled responses, and returns how many it aborted. Its argument is
+//! the number of bytes in *superseded* objects: old revisions that only responses still keep in
+//! memory. A `Holder` is the user or namespace that a response is charged to.
+//!
+//! A `Pace` marks a response of unlimited duration. `Pace::Lasting` is a watch, and
+//! `Pace::PassedOn` is a proxied response, such as a pod's log.
 
 use super::*;
 use crate::encoding::respond;
@@ -11,7 +15,9 @@ const MB: usize = 1 << 20;
 
 struct Sent {
     body: Body,
+    /// The connection. The outbox closes it by cancelling `client.end`.
     client: Client,
+    /// The outbox cancels this token to abort the response.
     stream: CancellationToken,
 }
 
@@ -49,11 +55,14 @@ async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
     let mut proxied = send(&outbox, &client, MB, Some(Pace::PassedOn));
     let idle = send(&outbox, &client, MB, Some(Pace::Lasting));
     let (stuck_frame, mut slow_frame) = (read_frame(&mut stuck).await, read_frame(&mut slow).await);
+    // A frame has `PIECE` bytes, and counts as unread by the client for as long as the test holds
+    // it.
     assert_eq!(
         (stuck_frame.len(), outbox.bytes.load(Relaxed)),
         (PIECE, 2 * MB as u64)
     );
     let proxied_frame = read_frame(&mut proxied).await;
+    // The second sweep aborts the stuck response's stream, and the third closes its connection.
     for aborted in [0, 1, 1] {
         tokio::time::advance(Duration::from_secs(31)).await;
         slow_frame = read_frame(&mut slow).await;
@@ -136,8 +145,12 @@ async fn each_connection_and_the_total_are_limited() {
     assert!(outbox.admit(&Holder::Server).is_ok());
 }
 
+/// When the outbox is full, only the holder with the most memory has its responses aborted and its
+/// new requests refused.
 #[tokio::test(start_paused = true)]
 async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
+    // A `Footprint` is the memory behind a body. `retained` bytes belong to the response alone, and
+    // `pinned` bytes are stored objects that the response refers to.
     let retained = Footprint {
         retained: 20 * MB,
         ..Footprint::default()
@@ -181,9 +194,12 @@ async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
     }
 }
 
+/// `PendingData::new` must set `last_progress` before it raises `pending`. Otherwise a concurrent
+/// sweep could take a response that has only begun to wait for one that has stalled.
 #[test]
-fn a_sweep_never_sees_a_waiting_response_without_the_start_of_its_wait() {
+fn the_time_of_last_progress_is_set_before_data_counts_as_pending() {
     let mut outbox = Outbox::new();
+    // Backdate the outbox's clock, so that every time that it records is greater than zero.
     Arc::get_mut(&mut outbox).unwrap().begun -= 2 * STALL_TIMEOUT;
     let client = Client::new(CancellationToken::new());
     let _sent = Vec::from_iter((0..50_000).map(|_| send(&outbox, &client, 1, None)));

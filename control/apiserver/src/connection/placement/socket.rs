@@ -1,7 +1,7 @@
 //! A client's TCP socket, which can move between two Tokio runtimes. A connection that only renews
 //! a node's Lease runs on a dedicated thread, and all others run on the main runtime. When the
 //! connection moves, the socket registers itself with the new runtime, so that its I/O events do
-//! not wait for a busy former one.
+//! not depend on the previous runtime, which may be busy.
 //!
 //! Bytes that are read while no request is open belong to a TLS handshake or to unfinished request
 //! headers. The socket charges them to the connection's [`Slot`], which limits their memory.
@@ -21,9 +21,12 @@ use crate::connection::slots::Slot;
 pub(crate) struct Socket {
     /// The socket, or `None` if registering it with the new runtime failed.
     stream: Option<TcpStream>,
+    /// Says which runtime the connection runs on now.
     placement: Arc<Placement>,
+    /// Whether `stream` is registered with the dedicated thread's runtime.
     is_dedicated: bool,
     slot: Arc<Slot>,
+    /// Says whether the connection has an open request.
     activity: Arc<Activity>,
 }
 

@@ -1,4 +1,5 @@
-//! Encodes a list in each format, in three parts: the bytes before its items, a batch of items, and the bytes after them.
+//! Encodes a list response in JSON, YAML, protobuf or gRPC. The response is produced in parts: the
+//! bytes before the items, one or more batches of items, and the bytes after the items.
 
 use std::borrow::Cow;
 
@@ -50,12 +51,14 @@ pub(super) struct Encoder {
     pub head: String,
     /// The name of the field that holds the items: `items`, or `rows` in a Table.
     pub field: &'static str,
+    /// How each item is shown: whole, without `apiVersion` and `kind`, as metadata only, or as a
+    /// Table row.
     pub shape: ItemShape,
 }
 
 impl Encoder {
-    /// The bytes before and after the items, of which there must be at least one. `length` is the items' encoded length, if the
-    /// format needs it.
+    /// Returns the bytes before and after the items. The list must have at least one item. `length`
+    /// is the items' encoded length, if the format needs it.
     pub(super) fn envelope(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
         let opening = || format!(r#"{},"{}":["#, self.head, self.field).into_bytes();
         match self.format {
@@ -71,7 +74,8 @@ impl Encoder {
         }
     }
 
-    /// The keys are sorted, as in any other YAML response.
+    /// The keys of a YAML response are sorted, so the list's other fields are split into those that
+    /// sort before the items' field and those that sort after it.
     fn yaml_envelope(&self) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
         let members: Map<String, Value> =
             serde_json::from_str(&format!("{}}}", self.head)).map_err(ApiError::internal)?;
@@ -110,6 +114,7 @@ impl Encoder {
 
     /// Encodes a batch of items. `is_first` says whether the batch begins the list.
     pub(super) fn items(&self, items: &[Item], is_first: bool) -> Result<Vec<u8>, ApiError> {
+        // For protobuf and gRPC, the items keep their `apiVersion` and `kind`.
         let shape = match &self.shape {
             ItemShape::WithoutType(_) if self.format.needs_length() => &ItemShape::Whole,
             shape => shape,
@@ -134,6 +139,7 @@ impl Encoder {
             };
             match (self.format, &list) {
                 (_, Some(list)) => list.push(&mut out, &json).map_err(ApiError::internal)?,
+                // Field 1 of `ListObjectsResponse` is `objects`.
                 (Format::Grpc, _) => push_field(
                     &mut out,
                     1,
@@ -156,8 +162,8 @@ impl Encoder {
         Ok(out)
     }
 
-    /// The item's cached serializations, if they are of use: this list must consist of whole
-    /// objects of a built-in kind in protobuf.
+    /// The item's cached serializations, if they can be used. That requires a protobuf list of full
+    /// objects of a built-in kind, which is the shape `WithoutType`.
     fn cacheable<'a>(&self, item: &'a Item) -> Option<&'a Cacheable> {
         let applies =
             self.format == Format::Protobuf && matches!(self.shape, ItemShape::WithoutType(_));
@@ -173,7 +179,8 @@ impl Encoder {
         items.iter().map(length).sum()
     }
 
-    /// The CPU cost of encoding `items`. One unit is the time to decode one byte of JSON.
+    /// The CPU cost of encoding `items`. One unit is the time to decode one byte of JSON. The
+    /// divisors estimate how much cheaper it is to copy cached or stored bytes.
     pub(super) fn cost(&self, items: &[Item]) -> usize {
         if let Some(length) = self.cached_length(items) {
             return length / 256;
@@ -201,6 +208,7 @@ pub(super) fn protobuf<'a>(
 
 /// Appends a length-delimited protobuf field.
 fn push_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
+    // The tag has the wire type 2. The length follows as a varint.
     out.push(number << 3 | 2);
     let mut length = bytes.len();
     while length >= 0x80 {

@@ -22,10 +22,12 @@ pub(crate) struct Item {
 
 pub(super) enum ItemShape {
     Whole,
-    /// The object without `kind` and `apiVersion`. The string is the prefix to strip from an object that begins with those two.
+    /// The object without `kind` and `apiVersion`. The string is those two members as a JSON
+    /// prefix, which the list's encoder can simply strip if an object begins with it.
     WithoutType(String),
     Metadata,
-    /// A Table row. The timestamp is the current time, from which ages are computed.
+    /// A Table row. `Include` says how much of the object the row embeds. The timestamp is the
+    /// current time, from which ages are computed.
     Row(ResourceTypeRef, Include, jiff::Timestamp),
 }
 
@@ -42,14 +44,15 @@ impl From<Bytes> for Item {
 impl Item {
     pub(crate) fn stored(resource_type: &ResourceTypeRef, entry: &Arc<Entry>) -> Self {
         let cacheable = Cacheable::new(resource_type, entry);
+        // `ready` returns the JSON only if that takes no work.
         let cached_json = cacheable
             .as_ref()
-            .and_then(|entry| entry.ready(Serialization::Json));
-        let is_served = cached_json.is_some()
+            .and_then(|cacheable| cacheable.ready(Serialization::Json));
+        let needs_no_conversion = cached_json.is_some()
             || shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
         Self {
             json: cached_json.unwrap_or_else(|| entry.json.clone()),
-            conversion: (!is_served).then(|| (resource_type.clone(), entry.revision)),
+            conversion: (!needs_no_conversion).then(|| (resource_type.clone(), entry.revision)),
             cacheable,
         }
     }
@@ -88,6 +91,7 @@ impl Item {
 /// Appends slices of `item` that leave out `apiVersion` and `kind`. The two need not be adjacent:
 /// with sorted keys, a ConfigMap has its `data` between them.
 pub(super) fn push_without_type_meta(parts: &mut Vec<Bytes>, item: &Bytes) {
+    // Each span covers a member and one adjacent comma.
     let mut spans: Vec<_> = ["apiVersion", "kind"]
         .into_iter()
         .filter_map(|name| splice::span(item, &[name]))
@@ -95,7 +99,8 @@ pub(super) fn push_without_type_meta(parts: &mut Vec<Bytes>, item: &Bytes) {
     spans.sort_by_key(|span| span.start);
     let mut from = 0;
     for mut span in spans {
-        // If both members come first, their spans include the same comma. Remove the following comma instead.
+        // If these are the object's first two members, both spans include the comma between them.
+        // Remove the comma after the second member instead.
         if span.start < from {
             span = from..span.end + usize::from(item.get(span.end) == Some(&b','));
         }

@@ -1,4 +1,5 @@
-//! The body of a list that is encoded piece by piece, as its client reads it.
+//! The response body of a list request. A large list is encoded piece by piece, as the client reads
+//! the body.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,24 +23,28 @@ use crate::request::offload;
 const PIECE: usize = 64 << 10;
 /// The limit on encoded pieces that all lists together keep in memory, in bytes.
 ///
-/// Protobuf and gRPC begin with the length of the list, so its items are encoded in advance to
-/// measure them. A list keeps as much of that output as this limit allows, and encodes the rest
-/// again when it is sent. No list waits for this memory or fails without it, so it need not be
-/// shared fairly among users.
+/// A protobuf or gRPC response begins with the length of the list, so the items are encoded in
+/// advance to measure them. A list keeps as much of that output as this limit allows, and encodes
+/// the remaining items again when they are sent. No list waits for this memory or fails without it,
+/// so the memory need not be shared fairly among users.
 pub(super) const MEASURED_BYTES: usize = 32 << 20;
-/// One permit for each of those bytes. `PerHost` gives each server in a simulation its own.
+/// One permit for each byte of `MEASURED_BYTES`. `PerHost` gives each server in a simulation its
+/// own semaphore.
 static MEASURED: PerHost<Semaphore> = PerHost::new(|| Semaphore::new(MEASURED_BYTES));
 
 enum Piece {
+    /// Items that were encoded in advance, with the permits for their memory.
     Encoded {
         bytes: Vec<u8>,
         _kept: SemaphorePermit<'static>,
     },
+    /// Items that are encoded when they are sent.
     Items(Vec<Item>),
 }
 
 /// Encodes a list into a single buffer.
 pub(super) fn whole(encoder: &Encoder, items: &[Item]) -> Result<Body, ApiError> {
+    // `true` says that these items begin the list.
     let items = encoder.items(items, true)?;
     let (head, tail) = encoder.envelope(items.len())?;
     Ok(body::full([head, items, tail].concat()))
@@ -123,6 +128,7 @@ async fn encode(
 /// A streamed body whose length is known.
 struct Measured {
     body: Body,
+    /// The bytes that remain to be sent.
     left: u64,
 }
 

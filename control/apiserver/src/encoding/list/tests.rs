@@ -8,7 +8,8 @@ use caravel_store::{Serialization, Snapshot};
 use http_body::Body as _;
 use k8s_openapi::api::core::v1::ConfigMap;
 
-/// Encodes a list, and returns the frames of the response body.
+/// Encodes a list, and returns the frames of the response body. `accepted` is the format that the
+/// client has negotiated.
 async fn frames(list: List, accepted: Accepted) -> Vec<Bytes> {
     let mut body = list
         .encode(accepted, false, Holder::Server)
@@ -23,6 +24,8 @@ async fn frames(list: List, accepted: Accepted) -> Vec<Bytes> {
     frames
 }
 
+/// Builds `count` ConfigMaps. Each has a text of nearly `size` bytes in its data, and again in an
+/// annotation.
 fn config_maps(count: usize, size: usize) -> Vec<Item> {
     let text = "a \"line\"\n".repeat(size / 12);
     let object = |number| {
@@ -56,6 +59,7 @@ fn shapes(count: usize, size: usize) -> [List; 3] {
     ]
 }
 
+/// Every list is sent in small frames, which together equal the list encoded in one step.
 #[tokio::test]
 async fn lists_stream_in_every_shape_and_encoding() {
     for count in [0, 2, 40] {
@@ -71,6 +75,7 @@ async fn lists_stream_in_every_shape_and_encoding() {
             };
             for (list, same) in shapes(count, 5000).into_iter().zip(shapes(count, 5000)) {
                 let case = format!("{count} {encoding:?} {}", list.kind);
+                // The reference is the same list as plain JSON, converted in one step.
                 let json = frames(same, Accepted::default()).await;
                 let whole = respond::document(StatusCode::OK, json.concat().into(), accepted);
                 let whole = whole.into_body().collect().await.unwrap().to_bytes();
@@ -87,11 +92,13 @@ async fn lists_stream_in_every_shape_and_encoding() {
     }
 }
 
-/// A protobuf list is encoded in advance to measure its length. The pieces that do not fit into
-/// `MEASURED_BYTES` are discarded, and must be encoded again when they are sent.
+/// A protobuf list is encoded in advance to measure its length. The encoded items that do not fit
+/// into the buffer limit `MEASURED_BYTES` are discarded, and must be encoded again when they are
+/// sent.
 #[tokio::test]
 async fn a_protobuf_list_that_exceeds_the_buffer_limit_is_sent_in_full() {
     let object = config_maps(1, 500_000).remove(0).json;
+    // One encoded ConfigMap takes more than 700,000 bytes.
     let count = pieces::MEASURED_BYTES / 700_000 + 2;
     let items = (0..count).map(|_| object.clone().into()).collect();
     let list = List::objects("v1", "ConfigMapList", json!({}), items, Some("ConfigMap"));
@@ -121,6 +128,7 @@ async fn only_built_in_items_omit_api_version_and_kind() {
         (r#"{"z":1}"#, json!({"z": 1})),
     ] {
         let whole: Value = serde_json::from_str(item).unwrap();
+        // `built_in` is the items' kind, or `None` for custom resources.
         for (built_in, expected) in [(Some("K"), expected), (None, whole)] {
             for pretty in [false, true] {
                 let items = vec![Bytes::from(item).into(), Bytes::from(item).into()];
@@ -141,7 +149,7 @@ async fn only_built_in_items_omit_api_version_and_kind() {
 }
 
 #[tokio::test]
-async fn a_list_is_the_same_from_the_cache_and_is_not_encoded_again() {
+async fn cached_serializations_give_the_same_list_and_are_reused() {
     let resource_type: ResourceTypeRef = ConfigMap::resource_type().into();
     let list = |items| List::objects("v1", "ConfigMapList", json!({}), items, Some("ConfigMap"));
     for count in [2, 40] {
@@ -161,6 +169,7 @@ async fn a_list_is_the_same_from_the_cache_and_is_not_encoded_again() {
                 )
             }));
             let entries = || snapshot.list(&KeyRange::all());
+            // `completed` adds the unset keys that Go's types always write, as cached items have.
             let uncached = entries().map(|entry| Item::from(shape::completed(entry.json.clone())));
             let expected = frames(list(uncached.collect()), accepted).await.concat();
             let mut cached = Vec::new();

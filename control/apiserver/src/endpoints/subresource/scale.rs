@@ -1,4 +1,5 @@
-//! Serves the `scale` subresource of workloads and custom resources. Upstream: pkg/registry/apps/deployment/storage.
+//! Serves the `scale` subresource of workloads and custom resources. Upstream:
+//! pkg/registry/apps/deployment/storage.
 
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
 use caravel_registry::tolerated;
@@ -7,7 +8,7 @@ use caravel_schema::{Schema, TypeRef};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::{check_value_matches_path, decode_body_as_value, shown};
+use super::{check_value_matches_path, decode_body_as_value, shown as respond_with_object};
 use crate::connection::body::Body;
 use crate::conversion;
 use crate::encoding::respond;
@@ -56,6 +57,7 @@ pub(crate) async fn scale(
             (writer, Change::Replace(scale))
         }
     };
+    // The change is applied to the parent workload, which is the object that is stored.
     let edit = |current: &Current<'_>| {
         let mut object = current.old.to_value();
         change.apply_to(&mut object, &writer, target)?;
@@ -63,6 +65,7 @@ pub(crate) async fn scale(
         object.map_err(|error| ApiError::bad_request(error.to_string()))
     };
     let request = Request::update(target).with_managed_fields();
+    // `Origin::Tracked` means that `edit` has already updated the managedFields.
     let done = writer.update(request, Origin::Tracked, edit).await?;
     let object: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
     let scale = scale_of(resource_type, &object).map_err(ApiError::bad_request)?;
@@ -96,9 +99,9 @@ async fn get(
 }
 
 impl Change {
-    /// Applies the change to the Scale of the workload `object`. It then copies the new replicas,
-    /// their entries in managedFields, and the resourceVersion, which is a precondition, to the
-    /// workload.
+    /// Applies the change to the Scale of the workload `object`. Then copies three things from the
+    /// new Scale to the workload: the replica count, its entries in managedFields, and the
+    /// resourceVersion, which is the precondition of the write.
     fn apply_to(
         &self,
         object: &mut Value,
@@ -107,6 +110,7 @@ impl Change {
     ) -> Result<(), ApiError> {
         let (resource_type, path) = (&target.resource_type, replicas_path(&target.resource_type));
         let mut old = scale_of(resource_type, object).map_err(ApiError::internal)?;
+        // Give the Scale the managedFields entries of the workload's replica count.
         managed::scale::to_subresource(object, path, &mut old);
         let manager = writer.manager(target, API_VERSION, time::now());
         let (new, has_updated_managed_fields) = match self {
@@ -139,6 +143,7 @@ impl Change {
     }
 }
 
+/// Merges the `applied` Scale into `old` by server-side apply.
 fn apply(
     writer: &Writer<'_>,
     manager: &managed::Writer<'_>,
@@ -149,8 +154,8 @@ fn apply(
     let merge = |force| managed::apply(Some(&old), applied, scale_type(), manager, force);
     let mut result = merge(writer.options.force.unwrap_or(false));
     // If the replicas have no recorded manager, Kubernetes reports a conflict with the placeholder
-    // `before-first-apply`. Earlier releases accepted such an apply, so it is forced, with a
-    // warning.
+    // `before-first-apply`. Earlier Caravel releases accepted such an apply, so it is forced, with
+    // a warning.
     let mut owners = old["metadata"]["managedFields"]
         .as_array()
         .into_iter()
@@ -177,7 +182,8 @@ fn replicas(target: &Target, scale: &Value) -> Result<i32, ApiError> {
     })
 }
 
-/// Go's Scale omits zero replicas, so an update to zero leaves the field without an owner.
+/// Removes a replica count of zero, as Go's encoding of a Scale does. As in Kubernetes, an update
+/// to zero then leaves the field without an owner.
 fn without_zero(mut scale: Value) -> Value {
     if let Some(Value::Object(spec)) = scale.get_mut("spec") {
         spec.retain(|_, value| *value != 0);
@@ -207,8 +213,8 @@ fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
 }
 
 /// Warns of unknown fields, or refuses them under strict validation. An apply without
-/// `spec.replicas` can scale the workload to zero, so it must be a Scale without unknown fields: a
-/// misspelt `replicas` would otherwise stop every pod.
+/// `spec.replicas` can scale the workload to zero, so such an apply must be a Scale without unknown
+/// fields. A misspelt `replicas` would otherwise stop every pod.
 fn check_fields(
     context: &RequestContext,
     writer: &Writer<'_>,
@@ -217,12 +223,14 @@ fn check_fields(
     is_apply: bool,
 ) -> Result<(), ApiError> {
     let may_scale_to_zero = is_apply && sent["spec"]["replicas"].is_null();
-    // kubectl sends the parent's kind. Only `spec.replicas` is read then, even if that kind has no such field.
+    // kubectl sends the parent's kind. In that case, only `spec.replicas` is read, even if the
+    // parent's own schema has no such field.
     if sent["kind"] == target.resource_type.kind.as_str() {
         let why = "an applied scale of the parent's kind must have spec.replicas";
-        return match may_scale_to_zero {
-            true => Err(ApiError::bad_request(why)),
-            false => Ok(()),
+        return if may_scale_to_zero {
+            Err(ApiError::bad_request(why))
+        } else {
+            Ok(())
         };
     }
     let unknown = caravel_schema::unknown_fields(sent.to_string().as_bytes(), scale_type());
@@ -244,8 +252,7 @@ fn check_fields(
 
 fn respond_with_scale(context: &RequestContext, scale: &Value) -> Result<Response<Body>, ApiError> {
     if context.accepted.shape != Shape::Table {
-        // This responds with the Scale itself.
-        return shown(context, StatusCode::OK, scale);
+        return respond_with_object(context, StatusCode::OK, scale);
     }
     let (columns, cells) = table::of_scale(scale, time::now());
     let object = json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": scale["metadata"]});

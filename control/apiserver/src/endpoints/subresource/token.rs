@@ -52,12 +52,13 @@ pub(crate) async fn token(
         .get_or_insert_default()
         .expiration_seconds
         .get_or_insert(3600);
+    // Run admission, which may return a mutated request.
     request = writer
         .admit_typed(target, &request)
         .await?
         .unwrap_or(request);
     let admission = writer.admission(&snapshot, target, crate::admission::Operation::Create);
-    restrict(&admission, &request)?;
+    check_node_restriction(&admission, &request)?;
     let requested = request.spec.get_or_insert_default().clone();
     let seconds = requested.expiration_seconds.unwrap_or(3600);
     check_expiration(name, seconds)?;
@@ -67,7 +68,7 @@ pub(crate) async fn token(
         uid,
         audiences: requested.audiences.clone().unwrap_or_default(),
         ttl: seconds.unsigned_abs(),
-        bound: bound(&snapshot, target, &request)?,
+        bound: bound_object(&snapshot, target, &request)?,
     };
     let machine_uid = machine_uid(&snapshot, context, &spec);
     let now = time::now();
@@ -93,6 +94,7 @@ pub(crate) async fn token(
     request.metadata.name = Some(name.to_owned());
     request.metadata.namespace = Some(namespace.to_owned());
     request.metadata.creation_timestamp = Some(time::time(now));
+    // Respond with the TokenRequest, which is not stored.
     shown(context, StatusCode::CREATED, &request)
 }
 
@@ -128,16 +130,17 @@ fn check_expiration(name: &str, seconds: i64) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Returns the UID of the machine whose revocation also revokes the token.
+/// Returns the *machine UID* to record in the token. Revoking a node stores a new machine UID for
+/// the node's name, which invalidates all credentials that carry another one.
 fn machine_uid(
     snapshot: &caravel_store::Snapshot,
     context: &RequestContext,
     spec: &TokenSpec,
 ) -> Option<String> {
     match &spec.bound {
-        // The token records the UID of its node's machine, so that revoking the machine revokes the
-        // token too. For a request by a node, that is the UID in the node's own credential. If the
-        // node was revoked after it authenticated, the stored UID is already that of its successor.
+        // If a node makes the request, use the UID in the node's own credential, and not the stored
+        // one. The node may have been revoked since it authenticated, and the new UID would let the
+        // token outlive that revocation.
         _ if context.user.as_node().is_some() => Some(context.user.uid.clone()),
         Some(
             Bound::Pod {
@@ -151,7 +154,7 @@ fn machine_uid(
 }
 
 /// Applies the node restriction: a node gets tokens only for its own pods.
-fn restrict(
+fn check_node_restriction(
     admission: &crate::admission::Admission<'_>,
     request: &TokenRequest,
 ) -> Result<(), ApiError> {
@@ -172,7 +175,7 @@ fn restrict(
 }
 
 /// Looks up the pod, Secret or node that the request binds the token to, if there is one.
-fn bound(
+fn bound_object(
     snapshot: &caravel_store::Snapshot,
     target: &Target,
     request: &TokenRequest,

@@ -1,4 +1,8 @@
-//! The handlers of create, replace, delete and deletecollection. Each reads its body, calls the writer, and builds the response.
+//! The handlers of create, replace, delete and deletecollection. Each reads its body, calls a
+//! `Writer` to make the change, and builds the response with `written`.
+//!
+//! A `Target` names the object. Its `version` is the resource type in the API version of the
+//! request.
 
 use super::object::RequestObject;
 use super::{protobuf_to_json, read, writer, written, yaml_to_json};
@@ -33,12 +37,13 @@ pub(crate) async fn create(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let mut writer = writer(pipeline, context, "CreateOptions")?;
-    // A real create would replace a built-in APIService of this name, so a dry run must not fail
-    // with AlreadyExists.
+    // `would_replace` is set if a real create would replace a built-in APIService of the same name.
+    // In that case, a dry run must not fail with AlreadyExists.
     writer.options.ignores_existing =
         writer.options.dry_run && context.would_replace.get().is_some();
     let mut sent =
         RequestObject::read(context, &target.version, body, writer.options.validation).await?;
+    // `take` yields the object from the body, once for each attempt to write it.
     let done = writer.create(&target, || sent.take()).await?;
     let _ = context.created.set(done.name.clone());
     written(context, &target, done, sent.warnings)
@@ -61,6 +66,7 @@ pub(crate) async fn replace(
         )));
     }
     let resource = target.resource();
+    // A PUT that creates the object also needs the permission to create.
     let authorize = || authorization::also(&pipeline.store, context, "create");
     let mut request = Request::update(target);
     if resource.allow_create_on_update() && target.subresource.is_empty() {
@@ -131,6 +137,7 @@ pub(crate) async fn delete(
     let mut writer = writer(pipeline, context, "DeleteOptions")?;
     writer.options.dry_run |= options.dry_run;
     let mut done = writer.delete(target, &options).await?;
+    // `deleted` is false if the object is only terminating. The response then contains the object.
     if !done.deleted {
         done.json = convert_deleted(pipeline, context, &target.version, done.json).await?;
     }
@@ -153,8 +160,8 @@ async fn convert_deleted(
     })
 }
 
-/// Responds with a Status, or with the object if it still exists or its kind returns deleted
-/// objects.
+/// Responds with a Status, or else with the object. The object is returned if it still exists, or
+/// if its kind always returns deleted objects.
 pub(crate) fn respond_to_deletion(
     context: &RequestContext,
     target: &Target,
@@ -198,6 +205,7 @@ pub(crate) async fn delete_collection(
     let snapshot = freshness::current(&pipeline.store).await?;
     let range = selection.range(&context.info.namespace);
     let mut entries = selection.find(&snapshot, &range, usize::MAX).await;
+    // Move the request off the async workers if the objects are large in total.
     offload::reserve(entries.iter().map(|entry| entry.json.len()).sum()).await;
     if selection.needs_conversion() {
         let stored = entries.iter().map(|entry| entry.json.clone()).collect();
@@ -211,7 +219,7 @@ pub(crate) async fn delete_collection(
         });
     }
     // The request has reserved memory for decoding at most `MAX_PRICED` bytes of JSON, so the
-    // objects that are deleted concurrently must together stay below that.
+    // objects that are deleted concurrently must together stay below that size.
     let largest = entries
         .iter()
         .map(|entry| entry.json.len())

@@ -30,13 +30,15 @@ use serde_json::{Map, Value, json};
 
 const EXPIRED: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
-/// The lifetime of a continue token. Each page issues a new one, so a list may take longer as long as its client keeps paging.
+/// The lifetime of a continue token. Each page issues a new token, so the whole list may take
+/// longer than this if the client keeps paging.
 const TOKEN_SECONDS: i64 = 300;
 /// The most bytes of a key that a token holds, because the token must fit in a URL. A key can be
 /// longer only if its kind does not limit the length of names, as with Roles.
 const MAX_START: usize = 1024;
 
-/// A continue token: the position of the next page, and the revision to read it at (-1 for the current one).
+/// A continue token: the position of the next page, and the revision `rv` at which to read it. An
+/// `rv` of -1 means the current revision. `v` is the version of the token's format.
 #[derive(Debug, Serialize, Deserialize, PartialEq, Eq)]
 struct Token {
     v: String,
@@ -46,7 +48,7 @@ struct Token {
     /// When the token expires, in Unix seconds. Earlier releases issue tokens without it.
     #[serde(default)]
     expires: Option<i64>,
-    /// How many objects there are from `start` on, so that each page need not count them again.
+    /// The number of objects from `position` on, so that later pages need not count them again.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     remaining: Option<usize>,
 }
@@ -70,8 +72,9 @@ impl Position {
         }
     }
 
-    /// Advances `range`, which begins at `start`, to the object. If the object has changed since
-    /// the token was issued, the list may repeat objects, but omits none.
+    /// If `start` was truncated, advances `range` from `start` to the object with `revision`. If
+    /// that object has changed since the token was issued, the list may repeat objects, but omits
+    /// none.
     fn seek(&self, snapshot: &Snapshot, range: KeyRange) -> KeyRange {
         let found = self.revision.and_then(|revision| {
             snapshot
@@ -133,6 +136,7 @@ pub(crate) async fn list(
         range,
         remaining,
     } = start(reader, context, resource_type, &full_range).await?;
+    // Have the store keep this kind's next changes, for further pages or a watch.
     reader.store.record_list(full_range.start.kind_prefix());
     let mut found = selection
         .find(&snapshot, &range, limit.saturating_add(1))
@@ -148,6 +152,7 @@ pub(crate) async fn list(
         snapshot.revision().to_string().into(),
     );
     if let Some(next) = next {
+        // Keep the snapshot for the next page. Its memory is charged to the client (the *holder*).
         reader
             .pages
             .keep(context.holder(), resource_type, &snapshot);
@@ -171,7 +176,9 @@ pub(crate) async fn list(
     let costs = found
         .iter()
         .map(|entry| encoding_cost(resource_type, context.accepted, entry));
+    // Move the request off the async workers if the response is costly to encode.
     offload::reserve(costs.sum()).await;
+    // The objects of a kind with a conversion webhook are converted, and then filtered again.
     if conversion::applies(resource_type) {
         let stored = found.into_iter().map(|entry| entry.json.clone()).collect();
         let mut objects = conversion::read_all(&reader.converter, resource_type, stored).await?;
@@ -358,7 +365,8 @@ fn expired(position: Position) -> ApiError {
 /// then stays below gRPC's default limit of 4 MiB.
 const MAX_DELETED_OVER_GRPC: usize = 3 << 20;
 
-/// The response that lists what was deleted. For a gRPC call, it lists only the first objects and counts the others.
+/// Builds the response to a `deletecollection`, which lists the deleted objects. For a gRPC call,
+/// it lists only the objects that fit, and counts the others.
 pub(crate) fn deleted(
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
@@ -396,6 +404,7 @@ async fn snapshot_at(
         return Ok(page);
     }
     freshness::at_least(&reader.store, revision).await?;
+    // Reconstructing a past revision is costly, so move the request off the async workers.
     offload::reserve(offload::MEDIUM).await;
     let past = reader
         .store

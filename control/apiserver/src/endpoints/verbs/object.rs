@@ -1,5 +1,5 @@
-//! Decodes the object in the body of a create or a replace. The write's first attempt consumes it, and a retry decodes the body
-//! again.
+//! Decodes the object in the body of a create or a replace. The first attempt to write takes the
+//! decoded object, and a retry decodes the body again.
 
 use super::patch::check_keys;
 use super::{
@@ -17,14 +17,17 @@ use caravel_registry::Object;
 #[cfg(test)]
 mod tests;
 
-/// The largest protobuf body that is decoded directly. A larger one is first converted to JSON,
-/// which enforces a limit on the size of that JSON. A body of this size cannot reach that limit.
+/// The largest protobuf body that is decoded directly. A larger body is first converted to JSON,
+/// because that conversion enforces a limit on the JSON's size. A body of up to this size cannot
+/// exceed the limit.
 const MAX_SINGLE_PASS: usize = 256 << 10;
 
+/// Decodes a body. Returns the object, and warnings such as those about unknown fields.
 type Decoder =
     fn(&ResourceType, &[u8], Validation) -> Result<(Box<dyn Object>, Vec<String>), ApiError>;
 
 pub(super) struct RequestObject<'a> {
+    /// The resource in the API version of the request.
     version: &'a ResourceType,
     bytes: Bytes,
     decoder: Decoder,
@@ -45,6 +48,7 @@ impl<'a> RequestObject<'a> {
         let mut bytes = read(body).await?;
         let mut warnings = Vec::new();
         if encoding == Encoding::Yaml {
+            // YAML aliases can expand a short body a lot, which must not block the async worker.
             reserve_for_aliases(&bytes).await;
             warnings = check_keys(&bytes, validation)?;
             if !bytes.is_empty() {

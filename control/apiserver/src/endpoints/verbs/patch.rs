@@ -50,14 +50,14 @@ pub(crate) fn form(
     context: &RequestContext,
     resource_type: &ResourceType,
 ) -> Result<Form, ApiError> {
-    let kind = context
+    let content_type = context
         .headers
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
-    let kind = kind.split(';').next().unwrap_or_default().trim();
+    let media_type = content_type.split(';').next().unwrap_or_default().trim();
     forms(resource_type)
-        .find(|(name, _)| name.eq_ignore_ascii_case(kind))
+        .find(|(name, _)| name.eq_ignore_ascii_case(media_type))
         .map(|(_, form)| *form)
         .ok_or_else(|| {
             let accepted: Vec<&str> = forms(resource_type).map(|(name, _)| *name).collect();
@@ -81,6 +81,8 @@ impl Patch {
         let form = form(context, resource_type)?;
         let mut bytes = read(body).await?;
         if form == Form::Apply {
+            // YAML aliases can expand a short document, so such a patch is moved off the async
+            // workers.
             super::reserve_for_aliases(&bytes).await;
             let validation = WriteOptions::parse(&context.query, None, "PatchOptions")?.validation;
             check_keys(&bytes, validation)?
@@ -89,8 +91,8 @@ impl Patch {
             bytes = yaml_to_json(&bytes, caravel_registry::types(resource_type))?;
         }
         let patch = Self::parse(form, bytes)?;
-        // Each `copy` of a JSON Patch can double the object, so even a short patch is moved off the
-        // async workers.
+        // Each `copy` operation of a JSON Patch can double the object's size, so a patch that has
+        // one is moved off the async workers, however short it is.
         let mut operations = patch.value.as_array().into_iter().flatten();
         if operations.any(|operation| operation["op"] == "copy") {
             offload::reserve(offload::MEDIUM).await;
@@ -170,14 +172,17 @@ pub(crate) async fn patch(
     }
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
-    // An error quotes the patched object only to a user who may get it. That matters for nodes: the
-    // authorizer lets a node patch the status of any pod, but read only its own pods.
+    // An error message quotes the patched object only if the user is also authorized to `get` the
+    // object. That matters for nodes: the authorizer lets a node patch the status of any pod, but
+    // read only its own pods.
     let quote = |result: &Value| match authorization::also(&pipeline.store, context, "get") {
         Ok(()) => without_managed_fields(result.clone()).to_string(),
         Err(_) => patch.value.to_string(),
     };
     let edit = |current: &Current<'_>| {
         warnings.clear();
+        // This fast path handles ordinary patches of the status, and returns `None` for any other
+        // patch.
         if let Some(object) = patch.apply_to_status(target, current, validation) {
             return Ok(object);
         }
@@ -202,6 +207,7 @@ fn patched(
     quote: &dyn Fn(&Value) -> String,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
     let version = &target.version;
+    // The patch is applied to the object's JSON in the API version of the request.
     let apply = || {
         patch.apply(
             version::shown(version, old),

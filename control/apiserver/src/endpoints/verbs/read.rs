@@ -1,8 +1,8 @@
 //! The get verb: serves one object from its stored JSON.
 //!
-//! Without a resourceVersion the read is linearizable on every server. With one, the state is at
-//! least that new; with 0, it is whatever this server has. Upstream:
-//! apiserver/pkg/storage/cacher.go, Get.
+//! Without a resourceVersion the read is linearizable on every server. With a resourceVersion, the
+//! object is at least that new. With the resourceVersion `0`, the object is whatever this server
+//! has. Upstream: apiserver/pkg/storage/cacher.go, Get.
 
 use crate::connection::body::Body;
 use crate::conversion;
@@ -26,10 +26,12 @@ use std::sync::Arc;
 pub(crate) struct Reader {
     pub store: Store,
     pub converter: Arc<Converter>,
+    /// The snapshots from which paginated lists continue.
     pub pages: Arc<Pages>,
 }
 
-/// Serves a get.
+/// Serves a get. `target.version` is the kind in the requested API version. `context.accepted` has
+/// the requested encoding and *shape*, such as the plain object or a Table.
 pub(crate) async fn get(
     reader: &Reader,
     context: &RequestContext,
@@ -39,8 +41,10 @@ pub(crate) async fn get(
     let entry = snapshot
         .entry(&target.key())
         .ok_or_else(|| ApiError::not_found(&target.resource_type, &target.name))?;
+    // A large object must first wait for a permit to do CPU-heavy work.
     offload::reserve(encoding_cost(&target.version, context.accepted, &entry)).await;
     let include = Include::parse(context.query.get("includeObject"))?;
+    // The encodings of a built-in object are cached if it is requested in its storage version.
     let cacheable = Cacheable::new(&target.version, &entry);
     if (context.accepted.encoding, context.accepted.shape) == (Encoding::Protobuf, Shape::Object)
         && let Some(document) = cacheable.as_ref().and_then(Cacheable::protobuf)

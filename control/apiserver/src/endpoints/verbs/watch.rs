@@ -2,6 +2,7 @@
 //!
 //! It never drops a change: a watch that falls behind ends with an ERROR event (410), and the client lists again. A slow client
 //! costs one batch of memory, since unread events stay in the store's ring buffer.
+//! Each event is encoded as one *frame* of the response.
 //! Upstream: apiserver/pkg/endpoints/handlers/{watch,get}.go, apiserver/pkg/storage/cacher.
 
 use crate::connection::body::{Body, BoxError, Footprint};
@@ -40,9 +41,9 @@ mod form;
 use definition::CrdWatch;
 use form::Form;
 
-/// Upstream's `--min-request-timeout`: watches without a timeout end after one to two times this.
+/// Upstream's `--min-request-timeout`: a watch without a timeout lasts 1 to 2 times as long.
 const MIN_TIMEOUT: u64 = 1800;
-/// The most bytes of *frames* (encoded events) that are prepared ahead and sent in one write.
+/// The most bytes of frames that are prepared ahead and sent in one write.
 const BATCH: usize = 64 * 1024;
 
 /// Where a watch begins.
@@ -55,14 +56,14 @@ struct Start {
     mark_end: bool,
 }
 
-/// The inputs of a watch.
+/// The parts of the server that all watches share.
 pub(crate) struct Watches {
     pub store: Store,
     pub converter: Arc<Converter>,
     /// Under load, briefly delays busy watches, so that each write carries several events.
     pub coalescer: Coalescer,
     pub metrics: RequestMetrics,
-    /// It is cancelled when the server shuts down.
+    /// This token is cancelled when the server shuts down.
     pub ending: CancellationToken,
 }
 
@@ -249,8 +250,8 @@ async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Star
     })
 }
 
-/// The type of an event for a watch with this selection, if any. An object that enters the selection is added, and one that
-/// leaves it is deleted.
+/// The type with which a watch reports `event`, or `None` if the watch skips the event. An object
+/// that starts to match the selectors is added, and one that stops matching them is deleted.
 fn event_kind_for(selection: &Selection, event: &Event) -> Option<EventKind> {
     if selection.is_everything() {
         return Some(event.kind);
@@ -278,6 +279,7 @@ struct Stream {
     holder: Holder,
     /// Encodes events in the format that the client has requested.
     form: Form,
+    /// The request's label and field selectors.
     selection: Selection,
     bookmarks: bool,
     ended: BoxFuture<'static, ()>,
@@ -289,7 +291,7 @@ struct Stream {
     ready: VecDeque<Bytes>,
     /// The bytes in `ready`. Further events stay in the store's ring buffer, which all watches share.
     ready_bytes: usize,
-    /// The cost of the work done since this task last yielded, as bytes of JSON to decode.
+    /// The work done since this task last yielded. Work is measured in bytes of JSON to decode.
     spent: usize,
     coalescer: Coalescer,
     /// The time until which the coalescer delays the next write. Until then, events accumulate in
@@ -310,6 +312,7 @@ struct Stream {
 impl Stream {
     fn response(self) -> Response<Body> {
         let media_type = frame::media_type(self.form.encoding);
+        // The response keeps the initial objects in memory, even if the store replaces them.
         let footprint = Footprint {
             pinned: self.initial.iter().map(|entry| entry.json.len()).sum(),
             ..Footprint::default()
@@ -323,6 +326,7 @@ impl Stream {
             media_type,
             StreamBody::new(frames).boxed_unsync(),
         );
+        // The response may stay open for as long as the client keeps reading.
         response.extensions_mut().insert(Pace::Lasting);
         response.extensions_mut().insert(footprint);
         response
@@ -448,7 +452,7 @@ impl Stream {
         Some(frame)
     }
 
-    /// Lets other tasks run once enough work has added up.
+    /// Adds `cost` to `spent`, and yields to other tasks after a few milliseconds' worth of work.
     async fn spend(&mut self, cost: usize) {
         self.spent += cost;
         if self.spent >= offload::MEDIUM {
@@ -485,6 +489,7 @@ impl Stream {
         let frame = match item {
             Ok(WatchItem::Event(event)) => match event_kind_for(&self.selection, &event) {
                 None => return,
+                // The type is unchanged, so the frame may be shared with other watches.
                 Some(kind) if kind == event.kind => self.form.shared(&event),
                 // The object left the selection, so send its previous state with the revision of this change.
                 Some(EventKind::Deleted) => {

@@ -1,7 +1,8 @@
-//! Copies of request and response bodies for the audit levels Request and RequestResponse, as JSON and within a limit.
+//! Copies request and response bodies for the audit levels Request and RequestResponse. A copy is
+//! converted to JSON, and has a size limit.
 //!
-//! The bodies themselves pass unchanged. A request body is copied as its handler reads it, so none is recorded for a forbidden
-//! request.
+//! The bodies themselves pass unchanged. A request body is copied as its handler reads it, so no
+//! body is recorded for a forbidden request.
 
 use crate::connection::body::{self, Body, BoxError};
 use bytes::Bytes;
@@ -16,11 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The largest body that is recorded, in bytes of compact JSON. A request body is copied in full
-/// and compacted before this limit applies, so that a client cannot keep it out of the log by
+/// and compacted before this limit applies, so that a client cannot keep the body out of the log by
 /// padding it with whitespace.
-const MAX_BODY: usize = 256 * 1024;
-/// The longest time that a response is delayed in order to copy it. This matters only for a body
-/// that is streamed from another server, since all others are already in memory.
+const MAX_RECORDED: usize = 256 * 1024;
+/// The longest time that a response is delayed while its body is copied. This matters only for a
+/// body that is streamed from another server, since all other bodies are already in memory.
 const READ_AHEAD: Duration = Duration::from_secs(1);
 
 /// Marks a body that is left out of the record, because it is too large or cannot be decoded.
@@ -66,7 +67,7 @@ impl Captured {
     pub(super) async fn of_response(response: &mut http::Response<Body>) -> Self {
         let captured = Self::new(response.headers());
         let encoded = response.headers().contains_key(header::CONTENT_ENCODING);
-        if encoded || response.body().size_hint().lower() > MAX_BODY as u64 {
+        if encoded || response.body().size_hint().lower() > MAX_RECORDED as u64 {
             *captured.bytes.lock() = Err(Truncated);
             return captured;
         }
@@ -75,7 +76,7 @@ impl Captured {
             while let Some(frame) = body.frame().await {
                 let copied = frame
                     .as_ref()
-                    .map(|frame| append(&captured.bytes, frame, MAX_BODY))
+                    .map(|frame| append(&captured.bytes, frame, MAX_RECORDED))
                     .is_ok();
                 read.push(frame);
                 if !copied || captured.bytes.lock().is_err() {
@@ -101,12 +102,15 @@ impl Captured {
         let bytes = std::mem::replace(&mut *self.bytes.lock(), Err(Truncated))?;
         let json = match self.media_type.trim() {
             _ if bytes.is_empty() => return Ok(None),
-            caravel_protobuf::MEDIA_TYPE => caravel_protobuf::to_json(&bytes, 4 * MAX_BODY).ok(),
+            caravel_protobuf::MEDIA_TYPE => {
+                caravel_protobuf::to_json(&bytes, 4 * MAX_RECORDED).ok()
+            }
+            // The closure says that no schema forces a YAML value to be a string.
             yaml if yaml.ends_with("yaml") => caravel_yaml::to_json(&bytes, &|_| false).ok(),
             _ => compact(bytes),
         };
         let json = json
-            .filter(|json| json.len() <= MAX_BODY)
+            .filter(|json| json.len() <= MAX_RECORDED)
             .ok_or(Truncated)?;
         let mut value = serde_json::from_slice(&json).map_err(|_| Truncated)?;
         if omit_managed {
@@ -187,9 +191,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn padding_does_not_hide_a_request() {
+    async fn a_request_that_is_padded_with_whitespace_is_still_recorded() {
         let json = r#"{"a \" b\\":" "}"#;
-        let padded = format!("{json}{}", " ".repeat(2 * MAX_BODY));
+        let padded = format!("{json}{}", " ".repeat(2 * MAX_RECORDED));
         let mut request = http::Request::new(streamed(&padded));
         let captured = Captured::of_request(&mut request);
         request.into_body().collect().await.unwrap();
@@ -198,7 +202,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_passes_unchanged_and_is_recorded_as_one_line_of_json() {
-        let long = format!("\"{}\"", "x".repeat(MAX_BODY));
+        let long = format!("\"{}\"", "x".repeat(MAX_RECORDED));
         let managed = r#"{"metadata":{"managedFields":[]}}"#;
         let list = format!(r#"{{"items":[{managed}],"rows":[{{"object":{managed}}}]}}"#);
         let bare = r#"{"items":[{"metadata":{}}],"rows":[{"object":{"metadata":{}}}]}"#;

@@ -129,6 +129,7 @@ impl Event {
         }
     }
 
+    /// Sets the verb and the object of the request.
     pub(super) fn about(&mut self, info: &RequestInfo) {
         self.verb = truncate(&info.verb);
         self.object_ref = info.is_resource.then(|| ObjectRef {
@@ -158,6 +159,7 @@ impl Event {
         self.impersonated_user = Some(user.clone());
     }
 
+    /// Records the authorizer's decision.
     pub(super) fn decided(&mut self, allowed: bool, reason: &str) {
         let decision = if allowed { "allow" } else { "forbid" };
         self.annotations
@@ -172,7 +174,7 @@ impl Event {
             ..ResponseStatus::default()
         };
         if let Outcome::Failed(error) = outcome {
-            // Over gRPC, the HTTP status of a failure is 200.
+            // Use the error's code, because over gRPC the HTTP status of a failure is 200.
             status.code = error.code;
             status.status = Some("Failure");
             status.message = Some(truncate(&error.message));
@@ -181,7 +183,7 @@ impl Event {
         self.response_status = Some(status);
     }
 
-    /// Marks the record as lacking a body that its level calls for.
+    /// Marks the event as lacking a request or response body that its audit level requires.
     pub(super) fn truncated(&mut self) {
         self.annotations
             .insert("audit.k8s.io/truncated".into(), "true".to_owned());
@@ -208,8 +210,8 @@ fn now() -> String {
     time::rfc3339_micro(caravel_host::clock::machine_now())
 }
 
-/// The addresses in `X-Forwarded-For` and `X-Real-Ip`, followed by the peer's address, as upstream.
-/// Any client can forge those headers.
+/// The addresses in `X-Forwarded-For` and `X-Real-Ip`, followed by the peer's address, as in
+/// upstream. Any client can forge those headers.
 fn source_ips(headers: &HeaderMap, peer: Option<SocketAddr>) -> Vec<String> {
     let forwarded = headers
         .get_all("x-forwarded-for")

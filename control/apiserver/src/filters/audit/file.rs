@@ -17,7 +17,7 @@ pub(crate) struct Rotating {
     file: BufWriter<File>,
     size: u64,
     /// The timestamp in the name of the last rotated file, in milliseconds. The next name must have a later one.
-    last: i64,
+    last_rotation_ms: i64,
 }
 
 impl Rotating {
@@ -29,7 +29,7 @@ impl Rotating {
             max_bytes: log.max_bytes.max(1),
             backups: log.backups,
             file: BufWriter::with_capacity(64 * 1024, file),
-            last: 0,
+            last_rotation_ms: 0,
         })
     }
 
@@ -55,9 +55,9 @@ impl Rotating {
     fn rotate(&mut self) -> io::Result<()> {
         self.file.flush()?;
         let now = caravel_host::clock::machine_now().as_millisecond();
-        let (at, rotated) = unused_name(&self.path, now.max(self.last + 1))?;
+        let (at, rotated) = unused_name(&self.path, now.max(self.last_rotation_ms + 1))?;
         caravel_host::files::rename(&self.path, rotated)?;
-        self.last = at;
+        self.last_rotation_ms = at;
         let file = append(&self.path)?;
         self.file = BufWriter::with_capacity(64 * 1024, file);
         self.size = 0;
@@ -116,7 +116,8 @@ fn stem_and_extension(path: &Path) -> (String, String) {
     (text(path.file_stem()), extension)
 }
 
-/// An unused name for a rotated file, with its timestamp, which is the millisecond `at` or a later one.
+/// Finds an unused name for a rotated file, trying each millisecond from `at` on. Returns the
+/// millisecond that is in the name, and the path.
 fn unused_name(path: &Path, mut at: i64) -> io::Result<(i64, PathBuf)> {
     let (stem, extension) = stem_and_extension(path);
     loop {

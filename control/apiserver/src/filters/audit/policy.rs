@@ -1,4 +1,5 @@
-//! Parses the audit policy file, and decides the level at which it records a request. It does no I/O.
+//! Parses the audit policy file, and decides the level at which each request is recorded. This
+//! module does no I/O.
 //!
 //! Upstream: apiserver/pkg/audit/policy and apiserver/pkg/apis/audit/validation. Unlike upstream, an unknown field is an error:
 //! a misspelled condition would widen its rule to every request.
@@ -131,7 +132,8 @@ impl AuditPolicy {
         }
     }
 
-    /// The verdict of the first rule that matches. `user` is `None` before authentication, or if that failed.
+    /// The verdict of the first rule that matches. `user` is `None` before authentication, or if
+    /// authentication failed.
     pub(crate) fn verdict(&self, user: Option<&UserInfo>, info: &RequestInfo) -> Verdict {
         let rule = self.rules.iter().find(|rule| rule.matches(user, info));
         let omitted_by_rule = rule.iter().flat_map(|rule| &rule.omit_stages);

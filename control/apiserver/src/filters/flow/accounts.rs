@@ -1,6 +1,6 @@
 //! Limits the number of API Priority and Fairness flows of one namespace. A tenant can create any
-//! number of service accounts, and with a flow for each it could fill every queue of its priority
-//! level.
+//! number of service accounts, and with a flow for each account, the tenant could fill every queue
+//! of its priority level.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -8,13 +8,16 @@ use std::sync::{Arc, Weak};
 
 use crate::connection::keyed::Keyed;
 
-/// How many of a namespace's service accounts with requests in progress get a flow of their own. The others share one.
+/// In each namespace, at most this many service accounts have a flow of their own at one time. The
+/// namespace's other accounts share a single flow.
 const OWN_FLOWS: usize = 4;
 
 /// A namespace's accounts that have a flow of their own. Each request holds a strong reference to
 /// its account's entry, so the entry expires when the account has no request left.
 type Active = Mutex<HashMap<String, Weak<()>>>;
 
+/// The `Active` accounts by namespace. `Keyed` keeps a namespace's entry only while it is
+/// referenced.
 #[derive(Default)]
 pub(super) struct AccountFlows(Keyed<String, Active>);
 
@@ -25,7 +28,8 @@ pub(super) struct OwnFlow {
 }
 
 impl AccountFlows {
-    /// Reserves a separate flow for the account. Returns `None` if it must use the shared one.
+    /// Reserves a separate flow for the account. Returns `None` if the account must use the shared
+    /// flow.
     pub(super) fn enter(&self, namespace: &str, account: &str) -> Option<OwnFlow> {
         let namespace = self.0.get(&namespace.to_owned(), Active::default);
         let mut active = namespace.lock();

@@ -1,4 +1,5 @@
-//! The FlowSchemas and priority levels in effect: the stored objects, plus each default that is not created yet or was deleted.
+//! The configuration of API Priority and Fairness: the FlowSchemas and priority levels in effect.
+//! These are the stored objects, plus each default object that is not created yet or was deleted.
 
 use super::fair::Level;
 use super::schema::Schema;
@@ -10,12 +11,13 @@ use caravel_store::Snapshot;
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};
 use std::sync::Arc;
 
-/// The most queues of a priority level, whatever it requests. Queues take memory even when they are unused.
+/// The maximum number of queues of a priority level, even if its spec asks for more. Queues take
+/// memory even when they are unused.
 const QUEUES_MAX: usize = 1024;
 
-/// Detects changes of the configuration. It is the number of FlowSchemas and priority levels, and
-/// their newest revision. A creation or an update raises the revision, and a deletion lowers the
-/// number.
+/// A value that changes whenever the configuration does. It holds the number of FlowSchemas and
+/// priority levels, and their newest revision. A creation or an update raises the revision, and a
+/// deletion lowers the number.
 pub(super) type Version = (usize, Revision);
 
 pub(super) fn version(snapshot: &Snapshot) -> Version {
@@ -72,7 +74,8 @@ impl Config {
         }
     }
 
-    /// The first schema that matches. A user without any group matches none, and gets `catch-all`.
+    /// The first schema that matches. A user without any group matches no schema, and gets
+    /// `catch-all`.
     pub(super) fn classify(&self, user: &UserInfo, info: &RequestInfo) -> &Arc<Schema> {
         let first = self
             .schemas
@@ -95,8 +98,8 @@ fn with_defaults<K: Kind>(mut objects: Vec<Arc<K>>, defaults: &[K]) -> Vec<Arc<K
     objects
 }
 
-/// Converts a PriorityLevelConfiguration. Requests of an exempt level never take a seat, so its
-/// shares only reduce the seats of the other levels.
+/// Converts a PriorityLevelConfiguration. A *seat* is a unit of concurrency. Requests of an exempt
+/// level never take a seat, so that level's shares only reduce the seats of the other levels.
 fn level(object: &PriorityLevelConfiguration) -> Level {
     let count = |value: Option<i32>| value.and_then(|value| usize::try_from(value).ok());
     let (limited, exempt) = (
@@ -130,7 +133,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::too_many_lines, reason = "a table of cases")]
-    fn requests_find_their_level() {
+    fn requests_are_classified_by_the_default_flow_schemas() {
         let masters = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
         let node = UserInfo::node("n1");
         let controller = UserInfo::controller("endpoint-controller");

@@ -2,11 +2,11 @@
 //! flows.
 //!
 //! A *seat* is the right to run one request, and a *flow* is the requests of one user or namespace.
-//! A level's *nominal* seats are its share of all seats. Those that it does not lend are *reserved*
-//! for it. Any other free seat goes to the level that uses the smallest part of its nominal seats,
-//! and within that level to the queue with the fewest running requests. A flow may use only a few
-//! of its level's queues, which are called its *hand* (shuffle sharding). A flow that floods its
-//! own queues therefore cannot shut out the others.
+//! A level's *nominal* seats are its share of all seats. A level may lend some of these to other
+//! levels, and the rest are *reserved* for it. Any other free seat goes to the level that uses the
+//! smallest fraction of its nominal seats, and within that level to the queue with the fewest
+//! running requests. A flow may use only a few of its level's queues, which are called its *hand*
+//! (shuffle sharding). A flow that floods its own queues therefore cannot shut out the others.
 //!
 //! ```text
 //! There are 20 seats. Level a has 10 and lends half. Levels b and c have 8 and 2, and lend none.
@@ -23,11 +23,12 @@ use std::collections::VecDeque;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Level {
     pub name: Cow<'static, str>,
-    /// `nominalConcurrencyShares`: its part of all seats, in proportion to the other levels' shares.
+    /// `nominalConcurrencyShares`: the level's weight when all seats are divided among the levels.
     pub shares: usize,
-    /// `lendablePercent`: how much of that part other levels may use while this one does not.
+    /// `lendablePercent`: the percentage of the level's nominal seats that other levels may borrow.
     pub lendable_percent: usize,
-    /// `borrowingLimitPercent`: how much more than its part it may use.
+    /// `borrowingLimitPercent`: how many seats the level may borrow, as a percentage of its nominal
+    /// seats. `None` means no limit.
     pub borrowing_percent: Option<usize>,
     /// The number of queues. With 0, a request that finds no seat is rejected.
     pub queues: usize,
@@ -40,7 +41,7 @@ pub(crate) struct Level {
 /// Why a request is rejected at once. These are the reasons in upstream's metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
-    /// Every queue that its flow may use is full.
+    /// Every queue that the request's flow may use is full.
     QueueFull,
     /// No seat is free and the level has no queues.
     ConcurrencyLimit,
@@ -78,12 +79,13 @@ struct Queue<T> {
     last_dispatch: u64,
 }
 
+/// The seats and the queues of one priority level.
 #[derive(Debug)]
-struct Seats<T> {
+struct LevelState<T> {
     config: Level,
-    /// The seats that its shares amount to.
+    /// The level's share of all seats.
     nominal: usize,
-    /// The seats that it does not lend.
+    /// The nominal seats that the level does not lend.
     reserved: usize,
     running: usize,
     waiting: usize,
@@ -99,7 +101,7 @@ pub(crate) struct SeatPool<T> {
     dispatches: u64,
     /// The number that was last given to a queued request.
     last_number: u64,
-    levels: Vec<Seats<T>>,
+    levels: Vec<LevelState<T>>,
 }
 
 impl<T> SeatPool<T> {
@@ -115,11 +117,12 @@ impl<T> SeatPool<T> {
         pool
     }
 
-    /// Changes the levels while requests run and wait. Their tickets stay valid: a removed level keeps its position, and
-    /// borrows seats, until it is idle.
+    /// Changes the levels while requests run and wait. The requests' tickets stay valid, because a
+    /// removed level keeps its index until it is idle. Until then, that level runs its requests on
+    /// borrowed seats.
     pub(crate) fn configure(&mut self, levels: &[Level]) {
         let is_removed =
-            |seats: &Seats<T>| levels.iter().all(|level| level.name != seats.config.name);
+            |seats: &LevelState<T>| levels.iter().all(|level| level.name != seats.config.name);
         for seats in self.levels.iter_mut().filter(|seats| is_removed(seats)) {
             (
                 seats.nominal,
@@ -133,17 +136,17 @@ impl<T> SeatPool<T> {
             .sum::<usize>()
             .max(1);
         for config in levels {
-            let idle = || {
+            let reusable_index = || {
                 self.levels
                     .iter()
                     .position(|seats| seats.running + seats.waiting == 0 && is_removed(seats))
             };
             let at = self
                 .position(&config.name)
-                .or_else(idle)
+                .or_else(reusable_index)
                 .unwrap_or(self.levels.len());
             if at == self.levels.len() {
-                self.levels.push(Seats {
+                self.levels.push(LevelState {
                     config: Level::default(),
                     nominal: 0,
                     reserved: 0,
@@ -268,7 +271,8 @@ impl<T> SeatPool<T> {
         queue.last_dispatch = self.dispatches;
     }
 
-    /// Whether a level may take another seat: one reserved for it, or else one that is not reserved for another level.
+    /// Whether a level may take another seat: either one of its reserved seats, or a seat that is
+    /// not reserved for any other level.
     fn has_seat(&self, level: usize) -> bool {
         let own = &self.levels[level];
         if own.running < own.reserved {

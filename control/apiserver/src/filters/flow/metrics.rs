@@ -97,13 +97,14 @@ impl Metrics {
         Ok(metrics)
     }
 
+    /// Sets a priority level's nominal concurrency limit.
     pub(super) fn nominal(&self, level: &str, seats: usize) {
         self.nominal
             .with_label_values(&[level])
             .set(i64::try_from(seats).unwrap_or(i64::MAX));
     }
 
-    /// Removes the series of a schema that no longer exists.
+    /// Removes the series of a FlowSchema that no longer exists.
     pub(super) fn remove_schema(&self, labels @ [schema, level]: Labels<'_>) {
         // Removing a series that was never written fails, which is harmless.
         let _ = self.dispatched.remove_label_values(&labels);
@@ -112,8 +113,8 @@ impl Metrics {
         for reason in ["queue-full", "concurrency-limit", "time-out"] {
             let _ = self.rejected.remove_label_values(&[schema, level, reason]);
         }
-        for runs in ["true", "false"] {
-            let _ = self.wait.remove_label_values(&[runs, schema, level]);
+        for is_executed in ["true", "false"] {
+            let _ = self.wait.remove_label_values(&[is_executed, schema, level]);
         }
     }
 
@@ -138,9 +139,10 @@ impl Metrics {
             .inc();
     }
 
-    pub(super) fn waited(&self, [schema, level]: Labels<'_>, runs: bool, took: Duration) {
+    /// Records how long a request was queued, and whether it was then executed.
+    pub(super) fn waited(&self, [schema, level]: Labels<'_>, is_executed: bool, took: Duration) {
         self.wait
-            .with_label_values(&[if runs { "true" } else { "false" }, schema, level])
+            .with_label_values(&[if is_executed { "true" } else { "false" }, schema, level])
             .observe(took.as_secs_f64());
     }
 }

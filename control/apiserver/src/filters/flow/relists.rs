@@ -1,9 +1,10 @@
-//! Makes the list requests of nodes wait in a queue of their own before they enter their priority level.
+//! Queues the list requests of nodes before they enter their priority level in API Priority and
+//! Fairness.
 //!
-//! After a server restarts, every watch of every node lists its resource again. Those lists are
-//! many times more than the queues of the nodes' priority level hold. Rejecting a list costs about
-//! as much as serving it, and the full queues would reject the nodes' writes too. Waiting here
-//! costs no CPU time.
+//! After a server restarts, every watch of every node lists its resource again. The queues of the
+//! nodes' priority level can hold only a fraction of those lists. Rejecting a list costs about as
+//! much as serving it, and the full queues would reject the nodes' writes too. Waiting in this
+//! module costs no CPU time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +20,15 @@ use crate::request::info::RequestInfo;
 /// How many lists may be in the priority level's queues at once. The limit applies separately to
 /// lists of pods and to all other lists.
 const ADMITTED: usize = 128;
-/// The most lists of one user that wait here. Further ones go straight to the level's queues, which limit them.
+/// How many lists of one user may wait in this module. The user's further lists go straight to the
+/// priority level, whose queues limit them.
 const PER_USER: usize = 16;
-/// The longest wait here. With the 15 s that a request may then wait in its priority level, it adds
-/// up to the default request timeout.
+/// The longest wait in this module. A request may then wait another 15 s in its priority level. The
+/// sum equals the default request timeout.
 const MAX_WAIT: Duration = Duration::from_secs(45);
 
 pub(super) struct Relists {
+    /// One semaphore for each user name, created on demand.
     users: Keyed<String, Semaphore>,
     /// Lists of pods have their own queue, because a node needs its pods first.
     pods: Semaphore,
@@ -73,7 +76,9 @@ impl Relists {
         } else {
             &self.others
         };
-        let turn = timeout(MAX_WAIT, queue.acquire()).await.or(Err(TimedOut))?;
-        Ok(turn.ok().map(|turn| (user_permit, turn)))
+        let acquired = timeout(MAX_WAIT, queue.acquire()).await.or(Err(TimedOut))?;
+        Ok(acquired
+            .ok()
+            .map(|queue_permit| (user_permit, queue_permit)))
     }
 }

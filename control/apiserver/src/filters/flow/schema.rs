@@ -16,7 +16,8 @@ pub(crate) struct Schema {
     pub level: String,
     pub exempt: bool,
     object: Arc<FlowSchema>,
-    /// The UIDs of the schema and of its level. A default that is not stored yet has none.
+    /// The UIDs of the FlowSchema and of its priority level. A built-in default object has no UID
+    /// until it is stored.
     uids: [Option<HeaderValue>; 2],
 }
 

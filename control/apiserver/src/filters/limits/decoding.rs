@@ -1,6 +1,7 @@
-//! Reserves the memory for decoding a request's body and the stored object that it names. This
-//! happens before the request takes a seat of API Priority and Fairness. The memory is charged to
-//! the request's *holder*, which is its user or its service account's namespace.
+//! Reserves the memory for decoding a request's body and the stored object that the request names.
+//! The memory is reserved before the request takes a seat of API Priority and Fairness. The memory
+//! is charged to the request's *holder*, which is the user or, for a service account, the account's
+//! namespace.
 
 use super::Limits;
 use crate::connection::body::{self, Body};
@@ -49,7 +50,8 @@ impl Reserved {
     }
 }
 
-/// Reserves the memory. As in upstream's queues, the wait is limited to a quarter of `deadline`, so
+/// Reserves the memory for decoding. The amount is derived from the size of the JSON that the
+/// request will decode. As in upstream's queues, the wait is limited to a quarter of `deadline`, so
 /// that the client has time to retry.
 pub(crate) async fn reserve(
     limits: &Limits,
@@ -86,8 +88,8 @@ pub(crate) async fn reserve(
             let media_type = media_type.and_then(|value| value.to_str().ok());
             let media_type = media_type.unwrap_or_default();
             let size = json_size(media_type, &sent);
-            // Cluster-scoped objects need no turn, because only administrators write them. Nor do
-            // ConfigMaps and Secrets: they are mostly text, which does not grow when decoded.
+            // Cluster-scoped objects need no turn, because only administrators write them.
+            // ConfigMaps and Secrets need none, because their text does not grow when decoded.
             if !info.namespace.is_empty() && !matches!(&*resource_type.kind, "ConfigMap" | "Secret")
             {
                 let is_stored_huge = |entry: Arc<Entry>| {
@@ -105,11 +107,13 @@ pub(crate) async fn reserve(
             )
         }
     };
+    // Small amounts of JSON need no reservation.
     if bytes < SMALL {
         return Ok(Reserved::default());
     }
-    // A waiting request is charged to the pool of request bodies, even if it has no body. This
-    // bounds the number of requests that wait.
+    // While the request waits, it is charged to `inbox`, the memory pool for request bodies, even
+    // if it has no body. This bounds the number of waiting requests. If the pool revokes the
+    // charge, the request fails with 429.
     let waiting = limits.inbox.open(holder.clone(), &context.headers);
     let waiting = waiting.map_err(|_| too_many_requests(1))?;
     let reservation = async {
@@ -144,10 +148,13 @@ fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
                 || caravel_yaml::to_json(body, &|_| false).is_ok_and(|json| is_huge(&json))
         }
     };
+    // Decoding multiplies the size of JSON by at most `EXPANSION`, so a smaller body cannot be
+    // huge.
     size >= HUGE / EXPANSION && offload::run_now(size, estimate)
 }
 
-/// The most JSON that a body can expand to. YAML's aliases and a JSON Patch's `copy` can make a short body as large as any.
+/// Estimates the size of a body as JSON. With YAML aliases or a JSON Patch `copy`, a short body can
+/// expand to any size, so such a body counts as `MAX_PRICED`.
 fn json_size(media_type: &str, body: &[u8]) -> usize {
     let media_type = media_type.to_ascii_lowercase();
     let has = |text: &str| memchr::memmem::find(body, text.as_bytes()).is_some();
@@ -211,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_body_that_can_expand_costs_as_much_as_the_largest() {
+    fn yaml_aliases_and_json_patch_copies_raise_the_size_estimate() {
         for (media_type, body, expands) in [
             ("application/YAML", "a: &a [x]\nb: [*a, *a]", true),
             ("application/apply-patch+yaml", "a: b", false),

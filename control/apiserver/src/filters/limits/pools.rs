@@ -5,8 +5,11 @@
 //! - The *inbox* limits the memory of request bodies.
 //!
 //! The request is charged to its *holder*: its user, the namespace of a service account, or the
-//! address of an anonymous client. When a pool is full, the holder that uses the most is refused,
-//! or has its part revoked.
+//! address of an anonymous client. When a pool is full, the holder that uses the most of it is
+//! refused, or one of its requests is aborted to make room.
+//!
+//! A request with `replaced_watches` is one stream that replaces the watches of several resources,
+//! and counts as a watch.
 
 use super::Limits;
 use crate::connection::body::{self, Body, ReadError};
@@ -22,8 +25,8 @@ use futures::future::OptionFuture;
 use http::Request;
 use http_body::Body as _;
 
-/// Rejects a request whose holder has too many unread responses. For nodes and administrators, only lists and watches are
-/// rejected.
+/// Rejects a request whose holder has too many unread responses. For nodes and administrators,
+/// only lists and watches are rejected.
 pub(crate) fn admit_response(
     limits: &Limits,
     context: &RequestContext,
@@ -46,14 +49,15 @@ pub(crate) fn open_stream(
     request: &mut Request<Body>,
 ) -> Result<Option<StreamSlot>, ApiError> {
     let kind = if context.info.verb == "watch" || context.replaced_watches.is_some() {
+        // The length of the query counts, because a watch keeps its parsed selectors in memory.
         Kind::Watch(request.uri().query().map_or(0, str::len))
     } else if context.is_long_running() || wants_upgrade(request.headers()) {
         Kind::Session
     } else {
         return Ok(None);
     };
-    // The slot keeps this handle, so that the stream is aborted if the node's credentials are
-    // revoked.
+    // A request with a node's credentials has a `revocable` handle. The slot keeps a clone, so that
+    // the stream is aborted if those credentials are revoked.
     if let Some(revocable) = &context.revocable {
         request.extensions_mut().insert(revocable.clone());
     }
@@ -76,10 +80,12 @@ pub(crate) async fn read_body<'a>(
 ) -> Result<Option<Charge<'a>>, ReadError> {
     let info = &context.info;
     let is_write = info.is_resource && !matches!(info.verb.as_str(), "get" | "list");
+    // In-process requests have no client address. They and gRPC calls are not charged here.
     let is_from_socket = context.address.is_some() && !context.is_from_grpc;
     if !is_write || !is_from_socket || request.body().is_end_stream() {
         return Ok(None);
     }
+    // A path that is not served by a known kind may belong to an aggregated API.
     if !matches!(info.place, Route::Kind(..))
         && let Some((group, version)) = info.extension()
         && aggregation::remote(&limits.store.snapshot(), group, version).is_some()
@@ -93,7 +99,8 @@ pub(crate) async fn read_body<'a>(
     Ok(Some(charge))
 }
 
-/// Runs `wait`, but fails with 429 if the memory of the request's body is revoked meanwhile.
+/// Runs `wait`, but fails with 429 if the inbox meanwhile takes back the memory that was charged
+/// for the request's body.
 pub(crate) async fn unless_revoked<T>(
     charge: Option<&Charge<'_>>,
     wait: impl Future<Output = Result<T, ApiError>>,

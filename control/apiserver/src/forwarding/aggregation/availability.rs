@@ -1,6 +1,6 @@
 //! Checks each APIService's *backend*, the extension API server behind it, by periodically fetching
-//! its discovery document. Every server does so, because each needs that document for its own
-//! discovery. The leader also writes the condition `Available`.
+//! its discovery document. Every control plane server runs the checks, because each needs the
+//! document to serve discovery. The leader also writes the condition `Available`.
 
 use super::metrics::Outages;
 use super::{BackendDiscovery, name, proxy, remotes};
@@ -54,7 +54,8 @@ pub(crate) struct Checker {
 /// Checks all APIServices that have a backend. The checks run concurrently, so that a slow backend
 /// delays no other. Never returns.
 pub(crate) async fn follow(checker: &Checker) {
-    // This loop is restarted after a failure. The cache may then have deleted APIServices.
+    // This function is restarted after a failure. The cached discovery documents may then include
+    // APIServices that were deleted in the meantime.
     checker.aggregator.backends.lock().clear();
     let (mut being_checked, mut checks, mut poll) = (
         BTreeSet::new(),
@@ -64,8 +65,10 @@ pub(crate) async fn follow(checker: &Checker) {
     loop {
         tokio::select! {
             Some(finished) = checks.next() => drop(being_checked.remove(&finished)),
+            // The poll also drops idle connections to backends.
             _ = poll.tick() => checker.outbound.connections.sweep(),
         }
+        // A *remote* APIService is one that has a backend.
         for api in remotes(&checker.aggregator.store.snapshot()) {
             if being_checked.insert(name(&api).to_owned()) {
                 checks.push(check_catching_panics(checker, api));
@@ -88,7 +91,7 @@ async fn check_catching_panics(checker: &Checker, api: Arc<APIService>) -> Strin
     name
 }
 
-/// Checks one backend repeatedly. Returns when the APIService's spec changes or it is deleted.
+/// Checks one backend repeatedly. Returns when the APIService is deleted or its spec changes.
 async fn check_until_changed(checker: &Checker, first: Arc<APIService>) {
     let (group, version) = group_version(&first);
     let name = name(&first).to_owned();
@@ -96,14 +99,16 @@ async fn check_until_changed(checker: &Checker, first: Arc<APIService>) {
     let (mut openapi, mut swagger) = (None, None);
     let mut outages = Outages::new(&checker.outages, &first);
     while let Some(api) = super::remote(&checker.aggregator.store.snapshot(), group, version)
-        .filter(|now| now.spec == first.spec && now.metadata.uid == first.metadata.uid)
+        .filter(|current| current.spec == first.spec && current.metadata.uid == first.metadata.uid)
     {
         if Instant::now() < due {
             sleep(POLL_INTERVAL).await;
             continue;
         }
+        // The supervisor reports a stall if this guard is held for too long.
         let busy_guard = caravel_supervisor::busy();
         let found = resources(&checker.outbound, &api).await;
+        // Count an outage in the metrics if an available backend has begun to fail.
         outages.checked(found.as_ref().err().map(|(reason, _)| *reason));
         if found.is_ok() && Instant::now() >= openapi_due {
             let document = get(
@@ -181,6 +186,7 @@ pub(crate) async fn discover(checker: &Checker, api: &APIService) {
             .entry(name(api).to_owned())
             .or_insert(served);
     }
+    // Write the condition `Available` only if the APIService does not have it yet.
     if available(api).is_none() {
         let mut checked = api.clone();
         set_available(&mut checked, true, "Passed", "all checks passed");
@@ -204,6 +210,7 @@ async fn write_status(
         .await
 }
 
+/// Fetches the resources that the backend lists in its discovery document.
 async fn resources(outbound: &Outbound, api: &APIService) -> Result<Arc<[Value]>, Unavailable> {
     let (group, version) = group_version(api);
     // Decoding into the typed list keeps one backend's malformed response from breaking discovery

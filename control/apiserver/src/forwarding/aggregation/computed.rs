@@ -1,8 +1,9 @@
-//! Built-in API groups whose objects are computed for each request, not stored: `metrics.k8s.io` and the other metrics APIs.
+//! Built-in API groups whose objects are computed for each request, not stored: `metrics.k8s.io`
+//! and the other metrics APIs.
 //!
 //! A group implements [`ComputedApi`]. Only the leader scrapes metrics, so other servers forward
-//! their requests to it. All groups share the code for that (`forward`), for discovery
-//! (`discovery`) and for response formats (`render`). Requests arrive already authorized.
+//! their requests to the leader. All groups share the modules `forward`, `discovery` and `render`
+//! (the response formats). Requests arrive already authorized.
 
 use crate::forwarding::aggregation::leader::Leader;
 use crate::request::info::RequestInfo;
@@ -33,7 +34,7 @@ pub trait ComputedApi: Send + Sync + 'static {
     /// The group's name, such as `metrics.k8s.io`.
     fn group(&self) -> &'static str;
 
-    /// The group's versions, the preferred one first.
+    /// The group's versions, with the preferred version first.
     fn versions(&self) -> &'static [&'static str];
 
     /// The resources of a version, for discovery.
@@ -52,7 +53,7 @@ pub trait ComputedApi: Send + Sync + 'static {
     }
 
     /// Serves an authorized `get` or `list` on the leader. If the data has not been collected yet,
-    /// it must fail with 503 instead of returning an estimate.
+    /// the request must fail with 503 instead of returning an estimate.
     ///
     /// The response must stay within what was authorized: a namespaced request must not return
     /// cluster-scoped data, and a list must apply [`ComputedRequest::fields`].
@@ -111,8 +112,9 @@ impl ComputedRequest<'_> {
     /// # Errors
     /// 400, with upstream's message, if the selector names another field.
     pub fn fields(&self, known: &[&str]) -> Result<Vec<FieldRequirement>, ApiError> {
-        if let Some(unclear) = &self.info.unclear {
-            return Err(ApiError::bad_request(unclear.to_string()));
+        // `unclear` is set if the field selector could not be parsed.
+        if let Some(parse_error) = &self.info.unclear {
+            return Err(ApiError::bad_request(parse_error.to_string()));
         }
         let fields = self.info.fields.clone();
         match fields.iter().find(|field| !known.contains(&&*field.path)) {
@@ -195,6 +197,7 @@ impl ComputedResponse {
 /// The computed API groups of this server, with their cached discovery and OpenAPI documents.
 pub(crate) struct Groups {
     apis: Vec<Arc<dyn ComputedApi>>,
+    /// Forwards requests to the leader.
     leader: Leader,
     cache: DiscoveryCache,
     documents: OnceLock<BTreeMap<String, Document>>,
@@ -219,5 +222,5 @@ impl Groups {
     }
 }
 
-/// The latest resource list from the leader and the time of its arrival, by path.
+/// Maps a discovery path to the leader's latest resource list for that path, and when it arrived.
 pub(crate) type DiscoveryCache = Mutex<BTreeMap<String, (Instant, Vec<Value>)>>;

@@ -1,5 +1,6 @@
 //! Merges the discovery and OpenAPI documents of aggregated API servers into this server's own. An
-//! APIService is *remote* if such a server, its *backend*, serves it.
+//! APIService is *remote* if it points to an aggregated API server, which is called its *backend*.
+//! `aggregator.backends` caches the documents of the available backends.
 
 use super::{name, remotes};
 use crate::forwarding::aggregation::Aggregator;
@@ -33,6 +34,7 @@ pub(crate) fn items(aggregator: &Aggregator, items: &mut Value) {
         let (group, version) = group_version(api);
         let served = aggregator.backends.lock().get(name(api)).cloned();
         let freshness = if served.is_some() { "Current" } else { "Stale" };
+        // `nested` converts the resources to the aggregated format.
         let resources = served
             .map(|served| nested(group, version, &served.resources))
             .unwrap_or_default();
@@ -43,9 +45,9 @@ pub(crate) fn items(aggregator: &Aggregator, items: &mut Value) {
     });
 }
 
-/// Adds each remote APIService to `groups`, and sorts them by priority. `entries` builds an
-/// APIService's empty group entry and its version entry. `name_pointer` is the JSON pointer to a
-/// group's name.
+/// Adds each remote APIService to `groups`, and sorts the groups and their versions by priority.
+/// `entries` builds two JSON values for an APIService: its group without any versions, and its
+/// version. `name_pointer` is the JSON pointer to a group's name.
 fn merge(
     aggregator: &Aggregator,
     groups: &mut Value,
@@ -87,12 +89,17 @@ fn merge(
         // whole group. Its versions therefore sort first, so that clients prefer them.
         versions.retain(|known| known["version"] != version["version"]);
         versions.push(version);
-        let overrides = aggregator.computed.find(&name).is_some();
+        let is_built_in_metrics_group = aggregator.computed.find(&name).is_some();
         versions.sort_by_cached_key(|known| {
             let version = known["version"].as_str();
             let spec = specs(name.clone()).find(|spec| spec.version.as_deref() == version);
             Reverse((
-                spec.map(|spec| (overrides && spec.service.is_some(), spec.version_priority)),
+                spec.map(|spec| {
+                    (
+                        is_built_in_metrics_group && spec.service.is_some(),
+                        spec.version_priority,
+                    )
+                }),
                 definition::priority(version.unwrap_or_default()),
             ))
         });
@@ -101,6 +108,7 @@ fn merge(
     // group that has it, and an aggregated API must not take that name over.
     groups.sort_by_cached_key(|group| {
         let name = name_of(group);
+        // A built-in group gets the key `None`, which sorts first.
         KINDS
             .iter()
             .all(|resource_type| resource_type.group != name)

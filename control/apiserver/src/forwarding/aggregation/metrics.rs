@@ -43,6 +43,7 @@ pub(super) struct Outages<'a> {
     counter: &'a IntCounterVec,
     name: &'a str,
     was_available: bool,
+    /// The reasons that have a series, so that `drop` can remove those series.
     reasons: BTreeSet<&'static str>,
 }
 
@@ -56,6 +57,7 @@ impl<'a> Outages<'a> {
         }
     }
 
+    /// Records the result of a check: the reason why it failed, or `None` if it passed.
     pub(super) fn checked(&mut self, failure: Option<&'static str>) {
         if let Some(reason) = failure.filter(|_| self.was_available) {
             self.counter.with_label_values(&[self.name, reason]).inc();
@@ -83,6 +85,7 @@ mod tests {
         let count = || counter.with_label_values(&["", "Down"]).get();
         let api = APIService::default();
         let mut outages = Outages::new(&counter, &api);
+        // The APIService starts as unavailable, so the first failure is not a new outage.
         for (fails, expected) in [
             (true, 0),
             (false, 0),

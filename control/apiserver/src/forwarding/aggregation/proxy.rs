@@ -20,7 +20,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// The time limit for connecting and receiving the response's headers.
-const RESPONSE_HEAD: Duration = Duration::from_secs(45);
+const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Proxies a client's request. Fails with 503 if the backend is unavailable.
 pub(crate) async fn pass(
@@ -46,11 +46,14 @@ pub(crate) async fn pass(
             "the backend attempted to redirect this request, which is not permitted",
         ));
     }
-    // A slow client only slows down the backend, and is not disconnected as stalled.
+    // This marks the response as proxied. A slow client then only slows down the backend, and is
+    // not disconnected as stalled.
     response.extensions_mut().insert(Pace::PassedOn);
     Ok(response)
 }
 
+/// Sends the request to the backend. An error is a reason for the APIService's condition
+/// `Available`, and a message.
 pub(super) async fn send(
     outbound: &Outbound,
     api: &APIService,
@@ -98,11 +101,12 @@ pub(super) async fn send(
         .header(header::HOST, format!("{host}:443"))
         .body(body)
         .map_err(|error| failed(error.to_string()))?;
+    // `passed_on` drops hop-by-hop headers and credentials. `false` means no protocol upgrade.
     request
         .headers_mut()
         .extend(kubelet::passed_on(&head.headers, false));
     let response = timeout(
-        RESPONSE_HEAD,
+        RESPONSE_HEAD_TIMEOUT,
         Box::pin(backend.send(outbound, request, replay)),
     )
     .await;

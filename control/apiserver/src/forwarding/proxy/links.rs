@@ -1,4 +1,5 @@
-//! Rewrites a pod's redirects and the links in its HTML pages, so that they lead through the proxy:
+//! Rewrites a pod's redirects and the links in its HTML pages, so that they point to the pod's
+//! `proxy` subresource:
 //!
 //! ```text
 //! /login   becomes   /api/v1/namespaces/a/pods/web/proxy/login
@@ -75,8 +76,9 @@ impl Links {
         Response::from_parts(parts, StreamBody::new(pieces).boxed_unsync())
     }
 
-    /// Whether a URL's host means the pod: its address, or the client's `Host`. Some servers, such
-    /// as nginx, replace the port of that `Host` with their own.
+    /// Whether a URL's host refers to the pod. It may be the pod's address, or the `Host` header
+    /// that the client sent. Some web servers, such as nginx, replace that header's port with their
+    /// own.
     fn is_pod(&self, host: &str) -> bool {
         let pod_port = format!(":{}", self.pod.port());
         let name = host.strip_suffix(&pod_port).unwrap_or(host);
@@ -118,6 +120,8 @@ struct Page {
 }
 
 impl Page {
+    /// Rewrites the next piece of the page. As the state of `try_unfold`, `page` is `None` after
+    /// the last piece.
     async fn next(page: Option<Self>) -> Result<Option<(Frame<Bytes>, Option<Self>)>, BoxError> {
         let Some(mut page) = page else {
             return Ok(None);
@@ -179,7 +183,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_pages_are_rewritten_compressed_or_not() {
+    async fn only_html_is_rewritten_whether_or_not_it_is_compressed() {
         let page =
             |root: &str| String::from_iter((0..5000).map(|n| format!("<a href='{root}/{n}'>")));
         let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());

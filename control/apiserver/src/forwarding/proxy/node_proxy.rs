@@ -1,6 +1,6 @@
-//! Requests that a node serves: logs, exec, attach, port-forward, and the node proxy. They are
-//! validated here and then forwarded as bytes.
-//! Upstream: pkg/registry/core/pod/strategy.go (`LogLocation`, `streamLocation`), pkg/registry/core/node/strategy.go.
+//! Validates the requests that a node serves, and forwards them to the node: logs, exec, attach,
+//! port-forward, and the node proxy. Upstream: pkg/registry/core/pod/strategy.go (`LogLocation`,
+//! `streamLocation`), pkg/registry/core/node/strategy.go.
 
 use crate::authorization;
 use crate::connection::body::{Body, empty};
@@ -38,8 +38,8 @@ fn node_name(pod: &Pod) -> &str {
         .unwrap_or_default()
 }
 
-/// Marks a response as proxied from a node. A client that reads it slowly then only slows down the
-/// node, and is not disconnected as stalled.
+/// Marks a response as proxied from a node. A client that reads such a response slowly is not
+/// disconnected as stalled, because it only slows down the node's sending.
 fn mark_proxied(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().insert(Pace::PassedOn);
     response
@@ -316,6 +316,7 @@ pub(crate) async fn proxy(
         authorization::also(&nodes.store, context, "create")?;
     }
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
+    // The name in the URL has the form `[scheme:]name[:port]`.
     let wanted = wanted(&target.name).ok_or_else(invalid)?;
     let endpoint = nodes.address(wanted.name)?;
     // A node reports its own address, and could name any host. Only the kubelet's port is allowed,
@@ -357,8 +358,8 @@ pub(crate) async fn proxy(
     let (from, until) = connection.validity;
     let response = kubelet::forward_over(stream, &(&endpoint).into(), &path, request).await;
     let mut response = response.map_err(unreachable)?;
-    // These headers tell `caravel doctor`, which may have no route to the node, how it was reached
-    // and when its certificate is valid.
+    // These headers tell `caravel doctor`, which may have no route to the node, how this server
+    // reached the node, and the validity period of the node's certificate.
     let route = if is_tunnelled { "tunnel" } else { "direct" };
     let validity = HeaderValue::try_from(format!("{from},{until}")).map_err(ApiError::internal)?;
     let headers = response.headers_mut();
@@ -372,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn which_container() {
+    fn the_named_container_or_the_only_one_is_selected() {
         let pod = |mains: &[&str], inits: &[&str]| -> Pod {
             let list = |names: &[&str]| {
                 names

@@ -21,11 +21,10 @@ pub(super) fn add_slash(
     context: &RequestContext,
     request: &Request<Body>,
 ) -> Option<Response<Body>> {
-    let (uri, reads) = (
-        request.uri(),
-        matches!(*request.method(), Method::GET | Method::HEAD),
-    );
-    if !reads
+    let uri = request.uri();
+    let is_get_or_head = matches!(*request.method(), Method::GET | Method::HEAD);
+    // `info.rest` is the part of the path after `proxy`.
+    if !is_get_or_head
         || !context.info.rest.is_empty()
         || uri.path().ends_with('/')
         || kubelet::wants_upgrade(request.headers())

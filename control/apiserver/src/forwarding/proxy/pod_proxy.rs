@@ -1,8 +1,8 @@
 //! Serves `pods/proxy` and `services/proxy`: forwards HTTP to a port of a pod, named as
 //! `[scheme:]name[:port]`.
 //!
-//! The server connects only to the addresses of pods, so a user cannot direct it to other hosts by
-//! writing an EndpointSlice. The pod receives no credentials. Upstream: `ResourceLocation` in
+//! The server connects only to the addresses of pods, so a user cannot reach other hosts by writing
+//! an EndpointSlice. The pod receives no credentials. Upstream: `ResourceLocation` in
 //! pkg/registry/core/{pod,service}.
 
 use crate::connection::body::{Body, BoxError};
@@ -35,6 +35,7 @@ pub(crate) async fn proxy(
     target: &Target,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
+    // Parse `[scheme:]name[:port]`.
     let wanted = wanted(&target.name).ok_or_else(|| {
         let (kind, name) = (&target.resource_type.singular, &target.name);
         ApiError::bad_request(format!("invalid {kind} request {name:?}"))
@@ -44,6 +45,7 @@ pub(crate) async fn proxy(
         "pods" => of_pod(&nodes.store.snapshot(), &name, wanted.port)?,
         _ => of_service(&nodes.store.snapshot(), &name, wanted.port)?,
     };
+    // Redirect `.../proxy` to `.../proxy/`, so that a page's relative links work.
     if let Some(redirect) = add_slash(context, &request) {
         return Ok(redirect);
     }
@@ -71,13 +73,14 @@ pub(crate) async fn proxy(
         "/api/v1/namespaces/{}/{}/{}/proxy",
         target.namespace, target.resource_type.plural, target.name
     );
+    // Rewrite the pod's redirects and HTML links, so that they lead through this proxy.
     let mut response = Links {
         pod: address,
         host,
         root,
     }
     .rewrite(response);
-    // A slow client only slows down the pod, and is not disconnected as stalled.
+    // Pass a slow client's back-pressure on to the pod, instead of disconnecting that client.
     response.extensions_mut().insert(Pace::PassedOn);
     Ok(response)
 }
@@ -149,9 +152,9 @@ fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodE
 }
 
 /// Whether a pod of this namespace on this node has the IP. A user who may write endpoints in one
-/// namespace must not reach the pods of another through them.
+/// namespace must not be able to use those endpoints to reach the pods of another namespace.
 fn is_pod_of(snapshot: &Snapshot, namespace: &str, node: &str, ip: IpAddr) -> bool {
-    let (pods, ip) = (Pod::resource_type().prefix(None).start, ip.to_string());
+    let (pod_prefix, ip) = (Pod::resource_type().prefix(None).start, ip.to_string());
     let has_ip = |status: &k8s_openapi::api::core::v1::PodStatus| {
         let all = status.pod_ips.iter().flatten().map(|pod_ip| &pod_ip.ip);
         all.chain(&status.pod_ip).any(|pod_ip| *pod_ip == ip)
@@ -159,7 +162,7 @@ fn is_pod_of(snapshot: &Snapshot, namespace: &str, node: &str, ip: IpAddr) -> bo
     snapshot
         .on_node(node)
         .filter(|entry| {
-            entry.meta.namespace == namespace && entry.key.kind_prefix() == pods.as_str()
+            entry.meta.namespace == namespace && entry.key.kind_prefix() == pod_prefix.as_str()
         })
         .filter_map(|entry| entry.decode::<Pod>().ok())
         .filter(|pod| !caravel_pod::status::is_terminal(pod))
@@ -179,10 +182,12 @@ async fn send(
         host: address.ip().to_string(),
         port: address.port(),
     };
+    // Despite its module's name, `forward_over` sends a request over any open connection.
     if !secure {
         return Ok(kubelet::forward_over(stream, &to, path, request).await?);
     }
-    // The certificate is not verified, as upstream: no CA issues one for a pod's IP.
+    // As in upstream, the pod's certificate is not verified, because no CA issues certificates for
+    // pod IPs.
     let config = caravel_http::Tls {
         skip_verify: true,
         ..Default::default()

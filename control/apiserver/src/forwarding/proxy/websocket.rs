@@ -1,5 +1,6 @@
 //! Sends a pod's log or a watch as WebSocket messages, if the client requests that upgrade.
-//! Upstream: streaming/pkg/httpstream/wsstream, and `HandleWS` in apiserver/pkg/endpoints/handlers/watch.go.
+//! Upstream: streaming/pkg/httpstream/wsstream, and `HandleWS` in
+//! apiserver/pkg/endpoints/handlers/watch.go.
 
 use crate::connection::body::{Body, BoxError, empty};
 use crate::connection::outbox::{Client, Outbox};
@@ -97,6 +98,8 @@ pub(crate) fn offer(
             header::SEC_WEBSOCKET_ACCEPT,
             derive_accept_key(key.as_bytes()),
         );
+    // A browser sends its bearer token as a subprotocol, which must not be chosen. A watch accepts
+    // any other subprotocol, and a log only the two that upstream defines.
     let offered = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     let offered: Vec<_> = offered
         .flat_map(|list| list.to_str().unwrap_or_default().split(','))
@@ -124,7 +127,9 @@ pub(crate) fn offer(
         Content::Watch => Framing::Prefixed,
     };
     let client = hyper::upgrade::on(&mut request);
-    // The limits for slow clients apply, as without the upgrade.
+    // The stream still passes through the `outbox`, which limits the unread bytes of slow clients.
+    // The `slot` counts the stream towards the limit on open streams, and `reader.end` aborts the
+    // stream.
     let slot = request.extensions_mut().remove::<StreamSlot>();
     let mut reader = Client::new(Default::default());
     if let Some(slot) = &slot {
@@ -184,6 +189,8 @@ mod tests {
 
     #[test]
     fn a_message_is_one_whole_event() {
+        // Each case has the framing, the input, the expected messages, and the number of bytes
+        // left.
         for (framing, stream, expected, rest) in [
             (
                 Framing::Lines,

@@ -1,9 +1,12 @@
 //! Computes how many bytes a transaction adds to the datastore, and which priority it has when the
 //! datastore's quota is nearly used up.
 //!
-//! From lowest to highest, the priorities are `Ordinary`, `Small` (a client's small update),
-//! `Healing` (a controller keeps a workload running), `Status` (existing pods or deletions need the
-//! write) and `System`. A write of a higher priority may use more of the quota.
+//! A write of a higher priority may use more of the quota. From lowest to highest, they are:
+//! - `Ordinary`: any other write.
+//! - `Small`: a client's small update.
+//! - `Healing`: a controller's write, which keeps a workload running.
+//! - `Status`: a write that existing pods or deletions need to make progress.
+//! - `System`: a write outside the tenants' namespaces.
 
 use super::limit::Priority;
 use caravel_api::{Key, Meta};
@@ -29,8 +32,8 @@ pub(crate) enum Author {
 }
 
 impl Author {
-    /// `has_epoch` is true for a write that is tied to the leader's term, as those of controllers
-    /// and the scheduler are. `is_request` is true for a write that arrived as an API request.
+    /// `has_epoch` is true for a write that is tied to the leader's term. Controllers and the
+    /// scheduler make such writes. `is_request` is true for a write that arrived as an API request.
     pub(crate) fn of(user: &UserInfo, has_epoch: bool, is_request: bool) -> Self {
         if has_epoch {
             Self::Controller
@@ -52,7 +55,7 @@ pub(super) struct Growth {
 
 impl Growth {
     /// Returns `None` for a write that is always admitted. The transaction's first change is the
-    /// object itself; any further changes record its allocated addresses and the usage of
+    /// object itself. Any further changes record the object's allocated addresses and the usage of
     /// ResourceQuotas.
     pub(super) fn of(txn: &Txn, author: Author, snapshot: &Snapshot) -> Option<Self> {
         let Change::Put { key, object, .. } = txn.changes.first()? else {
@@ -77,6 +80,7 @@ impl Growth {
     }
 }
 
+/// The bytes by which a change increases the usage of the quota.
 fn added(change: &Change, snapshot: &Snapshot) -> u64 {
     let Change::Put { key, object, .. } = change else {
         return 0;

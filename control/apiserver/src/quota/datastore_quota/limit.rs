@@ -1,31 +1,32 @@
 //! Decides whether the datastore's quota allows a namespace's objects to grow. It does no I/O.
 //!
-//! A namespace may hold at most a *multiple* of the space that stays free. The largest namespace is
-//! therefore refused first, and always leaves room for smaller ones. The multiple rises with the
-//! write's `Priority`. The space that important writes can still use when ordinary ones are refused
-//! is their *reserve*:
+//! After a write, the size of its namespace may be at most a *multiple* of the space that is still
+//! free. The largest namespace is therefore refused first, and always leaves room for smaller ones.
+//! The multiple rises with the write's `Priority`, so important writes still fit when ordinary ones
+//! are refused. For example:
 //!
 //! ```text
 //! quota 100, one namespace   Ordinary (4 x free)    stops at 80, with 20 free
 //!                            Status  (19 x free)    stops at 95, with  5 free
 //! ```
 //!
-//! Once the largest namespace has used its reserves, little space is free, and a multiple of 4
-//! would block the other namespaces too. They therefore get a larger multiple, for as long as they
-//! are smaller than the largest one.
+//! Once the important writes of the largest namespace have filled 95, a multiple of 4 would block
+//! the ordinary writes of the other namespaces too. Every namespace that is smaller than the
+//! largest one therefore gets a larger multiple.
 
 /// How much the cluster needs a write, from least to most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Priority {
-    /// Any other write. A lone namespace can fill 80 % of the quota with these.
+    /// A write that has none of the priorities below. A lone namespace can fill 80 % of the
+    /// quota with such writes.
     Ordinary,
     /// A client's small update, or a Lease. A lone namespace can fill 83 % of the quota.
     Small,
     /// A controller's write. It keeps workloads running, but a tenant can cause any number of such
     /// writes. A lone namespace can fill 90 % of the quota.
     Healing,
-    /// A write that existing pods or deletions need to make progress. A lone namespace can fill 95
-    /// % of the quota.
+    /// A write that existing pods or deletions need to make progress. A lone namespace can fill
+    /// 95 % of the quota.
     Status,
     /// A write outside tenants' namespaces. For these, the quota is 5 % larger.
     System,
@@ -56,15 +57,15 @@ impl Limit {
         used * 100 / self.bytes.max(1)
     }
 
-    /// Whether `used` is over 10 % more than this limit admits. That happens if the cluster ran a
+    /// Whether `used` exceeds this limit by more than 10 %. That happens if the cluster ran a
     /// release without the quota for a while.
     #[must_use]
     pub fn was_bypassed(&self, used: u64) -> bool {
-        used > self.with_reserve() / 10 * 11
+        used > self.priority_quota() / 10 * 11
     }
 
     /// The quota in bytes for writes with a priority above `Ordinary`.
-    fn with_reserve(&self) -> u64 {
+    fn priority_quota(&self) -> u64 {
         self.bytes.max(self.baseline / 4 * 5)
     }
 
@@ -78,18 +79,18 @@ impl Limit {
         total: u64,
         largest: impl FnOnce() -> u64,
     ) -> bool {
-        let with_reserve = self.with_reserve();
+        let priority_quota = self.priority_quota();
         // The columns are the quota in bytes, the multiple for the largest namespace, and the
-        // multiple for any smaller namespace. Every value in the last column exceeds those in the
-        // second, so the largest namespace is refused first whatever the priorities. The values in
-        // the last column are close together, so that the important writes of one smaller namespace
-        // leave room for the ordinary writes of another.
+        // multiple for any smaller namespace. Every `multiple_if_smaller` exceeds every `multiple`,
+        // so the largest namespace is refused first whatever the priorities. The values of
+        // `multiple_if_smaller` are close together, so that the important writes of one smaller
+        // namespace leave room for the ordinary writes of another.
         let (space, multiple, multiple_if_smaller) = match priority {
             Priority::Ordinary => (self.bytes, 4, 20),
-            Priority::Small => (with_reserve, 5, 22),
-            Priority::Healing => (with_reserve, 9, 25),
-            Priority::Status => (with_reserve, 19, 30),
-            Priority::System => (with_reserve.saturating_add(with_reserve / 20), 19, 30),
+            Priority::Small => (priority_quota, 5, 22),
+            Priority::Healing => (priority_quota, 9, 25),
+            Priority::Status => (priority_quota, 19, 30),
+            Priority::System => (priority_quota.saturating_add(priority_quota / 20), 19, 30),
         };
         let free = space.saturating_sub(total);
         own <= free.saturating_mul(multiple)

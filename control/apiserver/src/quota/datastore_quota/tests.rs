@@ -86,8 +86,8 @@ fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
 #[test]
 fn the_largest_namespace_is_refused_first() {
     // The columns are the size of the largest namespace, the size of all objects, the size of all
-    // objects when the quota took effect (`baseline`), and the priorities with which that namespace
-    // may still write. Sizes are percentages of the quota.
+    // objects when the quota took effect (`baseline`), and the priorities with which the largest
+    // namespace may still write. Sizes are percentages of the quota.
     #[rustfmt::skip]
     let cases: [(u64, u64, u64, &[Priority]); 9] = [
         (80, 80, 0, &[Ordinary, Small, Healing, Status, System]),
@@ -146,8 +146,8 @@ fn the_reserves_of_a_namespace_leave_smaller_ones_their_ordinary_space() {
             );
             assert!(sizes.iter().sum::<u64>() < LIMIT.bytes, "{seed}");
             // After the write, every namespace below `protected_size` must still have room for
-            // ordinary writes. That size is the writer's own if the writer is the largest
-            // namespace, and two thirds of it otherwise.
+            // ordinary writes. `protected_size` is the writer's size if the writer is the largest
+            // namespace, and two thirds of the writer's size otherwise.
             let is_largest = sizes.iter().all(|size| *size <= sizes[writer]);
             let protected_size = if is_largest {
                 sizes[writer]
@@ -157,8 +157,8 @@ fn the_reserves_of_a_namespace_leave_smaller_ones_their_ordinary_space() {
             for other in
                 (0..sizes.len()).filter(|other| added > 0 && sizes[*other] < protected_size)
             {
-                // A smaller namespace may hold 20 times the free space, so it can grow by 1/21 of
-                // the difference.
+                // A smaller namespace may hold 20 times the free space, and growing uses up that
+                // space. So it can grow by 1/21 of its distance from `protected_size`.
                 let wanted = (protected_size - sizes[other]) / 21;
                 let room = grow(&mut sizes.clone(), other, Ordinary, wanted);
                 assert_eq!(room, wanted, "{seed}: {other} after {writer} in {sizes:?}");
@@ -176,6 +176,7 @@ fn each_higher_priority_gives_a_smaller_namespace_more_room() {
     }
 }
 
+/// Writes in flight count against the quota, so concurrent writers cannot exceed it together.
 #[test]
 fn concurrent_writers_cannot_pass_the_datastore_quota() {
     let txn = write("core/secrets/a", MB);
@@ -188,6 +189,8 @@ fn concurrent_writers_cannot_pass_the_datastore_quota() {
         // These reservations are dropped at once, as if their writes had failed. That must release
         // their space.
         assert_eq!(flood().len(), expected);
+        // These writes are committed, but this server has not applied them yet. Their space stays
+        // reserved, so another large write is told to retry (429).
         for reservation in flood() {
             reservation.keep_until(Revision(1));
         }
@@ -195,6 +198,8 @@ fn concurrent_writers_cannot_pass_the_datastore_quota() {
         let small = write("core/secrets/b", 1000);
         assert!(reserve(&small).is_ok());
 
+        // Once the writes are applied, their reservations are released, and the large write is
+        // refused for lack of space (507).
         let applied = Snapshot::detached([object("core/configmaps/a", 7 * MB, false)]);
         let refused = quota.reserve(&txn, Author::Client, || applied.clone());
         assert_eq!(refused.err().map(|error| error.code), Some(507));

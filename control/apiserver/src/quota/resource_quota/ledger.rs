@@ -1,6 +1,6 @@
-//! Decides which writes can be committed together in one transaction, called a *batch*: those that
-//! fit their ResourceQuotas and do not conflict with each other. It also sums their usage. All
-//! decisions use one snapshot, and there is no I/O.
+//! Decides which writes can be committed together in one transaction, called a *batch*. The writes
+//! of a batch must fit their ResourceQuotas, and must not conflict with each other. The `Ledger`
+//! also sums their quota usage. All decisions use one snapshot, and there is no I/O.
 
 use crate::replacement::replacement;
 use caravel_api::{ApiError, Key, Kind, ObjectMetaExt, Revision};
@@ -12,8 +12,9 @@ use std::sync::Arc;
 
 /// What one write adds to the usage of one quota.
 pub(crate) struct Charge {
+    /// The quota's key in the store.
     pub key: Key,
-    /// The quota as admission read it.
+    /// The version of the quota that admission checked the write against.
     quota: Arc<ResourceQuota>,
     hard: ResourceList,
     requested: ResourceList,
@@ -50,7 +51,8 @@ fn used(quota: &ResourceQuota) -> ResourceList {
 
 /// Why a write is left out of a batch.
 pub(super) enum Exclusion {
-    /// One of the write's own preconditions does not hold.
+    /// One of the write's own preconditions does not hold. The values are the key and its current
+    /// revision.
     Conflict(Key, Revision),
     /// A quota is full or has changed, or an earlier write of the batch has the same key. The write
     /// passes through admission again after the batch.
@@ -84,8 +86,8 @@ impl<'a> Ledger<'a> {
             if ![Expect::Any, found.map_or(Expect::Absent, Expect::At)].contains(&change.expect()) {
                 return Err(Exclusion::Conflict(key.clone(), found.unwrap_or_default()));
             }
-            // The store checks every precondition against the state before the transaction, so two
-            // writes cannot share a key that one of them changes.
+            // The store checks every precondition against the state before the transaction. Two
+            // writes can therefore share a key only if neither changes that key.
             if self
                 .keys
                 .get(key)
@@ -131,7 +133,8 @@ impl<'a> Ledger<'a> {
         Some((quota, used))
     }
 
-    /// One status update for each charged quota.
+    /// Returns one status update for each charged quota. Each update applies only if the quota has
+    /// not changed since the snapshot.
     pub(super) fn into_changes(self) -> Result<Vec<Change>, ApiError> {
         let updates = self.quotas.into_iter().map(|(key, (quota, used))| {
             let mut quota = Arc::unwrap_or_clone(quota);

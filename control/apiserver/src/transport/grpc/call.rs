@@ -32,16 +32,19 @@ pub(super) const JSON: &str = "application/json";
 #[derive(Default)]
 pub(super) struct Reply {
     pub metadata: HeaderMap,
-    /// Set if the HTTP response is a long-lived stream, such as a watch.
+    /// A marker that is set if the HTTP response is a long-lived stream, such as a watch.
     pub pace: Option<Pace>,
-    /// The response to send in place of the handler's. It lets a list be sent as it was encoded, piece by piece.
+    /// A response that replaces the handler's own. This lets a list be sent piece by piece, in its
+    /// already encoded form.
     pub response: Option<http::Response<Body>>,
 }
 
-/// One call of the Objects service.
+/// One call of the gRPC service `Objects`.
 pub(super) struct Call {
+    /// The server's HTTP filters, and the router behind them.
     pub stack: Arc<Stack>,
-    /// The caller, if it was authenticated. Otherwise the HTTP request tries again, and reports and audits the failure.
+    /// The caller, if it was authenticated. Otherwise the credentials are passed on with the HTTP
+    /// request, whose filters authenticate them again, and report and audit the failure.
     user: Option<UserInfo>,
     peer: Option<Peer>,
     /// Resets the call's HTTP/2 stream.
@@ -136,6 +139,7 @@ impl Call {
         let error_body = read_body(error_body).await?;
         let mut failure = Failure::of_response(code.as_u16(), head.headers, &error_body);
         if matches!(failure.code(), Code::NotFound | Code::Unimplemented) {
+            // If the server does not serve this path at all, give a message that says why.
             let catalog = self.stack.store.snapshot().catalog();
             if let Some(message) = unrouted::explain(&method, uri.path(), &error_body, &catalog) {
                 failure.status.message = Some(message);
@@ -154,7 +158,8 @@ impl Call {
         read_body(response.into_body()).await
     }
 
-    /// Responds with the body of `response`, which must be one gRPC message with its length prefix.
+    /// Responds with the body of `response`. That body must be one gRPC message with its length
+    /// prefix.
     pub(super) fn respond_with(&self, response: http::Response<Body>) {
         let (mut head, message) = response.into_parts();
         let grpc = HeaderValue::from_static("application/grpc");

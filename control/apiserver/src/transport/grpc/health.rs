@@ -44,6 +44,7 @@ struct HealthWatch {
 
 impl HealthWatch {
     async fn next(mut self) -> Option<(Result<HealthCheckResponse, Status>, Self)> {
+        // This token is cancelled when the server shuts down.
         let ending = self.checks.ending.clone();
         loop {
             if self.last.is_some() && ending.is_cancelled() {

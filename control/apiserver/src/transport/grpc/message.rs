@@ -2,7 +2,8 @@
 //! memory limit as HTTP request bodies.
 //!
 //! The `Inbox` enforces that limit. It charges the bytes to a *holder*, which is the calling user,
-//! namespace or client address, and fails with `OverShare` if the holder has too much.
+//! namespace or client address. It fails with `OverShare` if the holder uses more than its share.
+//! `ReadError::Cut` means that the body was cut off or malformed.
 
 use super::status;
 use crate::connection::body::{self, Body, BoxError, ReadError};
@@ -20,7 +21,7 @@ use std::io::Read as _;
 use tonic::Status;
 
 /// The size limit for Health, reflection, and anonymous calls to the Objects service. Anonymous
-/// calls are read at all because RBAC may allow them, and a refusal must be audited.
+/// calls cannot be rejected unread, because RBAC may allow them, and a refusal must be audited.
 pub(super) const SMALL: usize = 8 << 10;
 /// The size limit for the Join service, through which nodes join the cluster. It fits two
 /// certificate requests and a node's addresses.
@@ -31,7 +32,8 @@ pub(super) const LARGE: usize = 4 << 20;
 pub(super) const ENCODINGS: &str = "identity,deflate,gzip";
 /// The size of a message's prefix: the compression flag and the length.
 const PREFIX: usize = 5;
-/// How often a streamed message is in memory: here, in tonic's buffer and in its decoded form.
+/// The number of copies of a streamed message in memory: one in this module's buffer, one in
+/// tonic's buffer, and the decoded message.
 const COPIES: usize = 3;
 
 #[derive(Clone, Copy)]
@@ -41,7 +43,8 @@ enum Compression {
 }
 
 impl Compression {
-    /// Removes the header of a supported compression. Tonic refuses any other.
+    /// Returns the request's compression and removes its header, if this module supports it. For
+    /// any other compression the header stays, and tonic refuses the call.
     fn take(headers: &mut HeaderMap) -> Option<Self> {
         let compression = match headers.get("grpc-encoding")?.as_bytes() {
             b"gzip" => Self::Gzip,
@@ -85,7 +88,7 @@ struct Corrupt(std::io::Error);
 #[error("the last message is incomplete")]
 struct Incomplete;
 
-/// Decompresses a message if its flag says so. The limit applies before and after that.
+/// Decompresses a message if its flag says so. The decompressed message must fit `limit` too.
 async fn decompress(
     message: Bytes,
     compression: Option<Compression>,
@@ -95,8 +98,9 @@ async fn decompress(
     let Some(compression) = compression.filter(|_| message.first() == Some(&1)) else {
         return Ok(message);
     };
-    // DEFLATE expands a byte to at most 1,032 bytes. The cost is measured in bytes of JSON to
-    // decode, and inflating is taken to be 64 times as fast as that.
+    // `run_for` keeps costly work from blocking the async worker. It measures the cost in bytes of
+    // JSON to decode, and inflating is taken to be 64 times as fast as decoding. DEFLATE expands a
+    // byte to at most 1,032 bytes.
     let cost = limit.min(message.len() * 1032) / 64;
     let inflate = || compression.inflate(&message, limit);
     offload::run_for(holder.clone(), cost, inflate).await
@@ -122,6 +126,7 @@ pub(super) async fn read<'a>(
     let compression = Compression::take(request.headers_mut());
     let message = decompress(message, compression, &holder, limit).await?;
     if message.len() > received {
+        // The arguments are the added bytes, the size so far, and the expected total size.
         let charged = charge.add(message.len() - received, message.len(), message.len());
         charged.await.map_err(|_| ReadError::OverShare)?;
     }

@@ -24,7 +24,7 @@ const MAX_DETAILS: usize = 4400;
 /// The limit for all warnings of a successful call, as a client counts them.
 const MAX_WARNING_METADATA: usize = 6 << 10;
 /// The bytes that a client counts for each metadata entry, in addition to its value.
-const ENTRY: usize = 48;
+const ENTRY_OVERHEAD: usize = 48;
 /// The most causes of a Status that are considered. More would never fit into `MAX_DETAILS`.
 const MAX_CAUSES: usize = 128;
 /// The limit for a warning or a continue token, in bytes.
@@ -78,8 +78,8 @@ impl Failure {
         }
     }
 
-    /// Builds the gRPC status. While its details are too large, it drops the last cause or the last
-    /// warning, whichever list takes more bytes.
+    /// Builds the gRPC status. As long as its details are too large, the last cause or the last
+    /// warning is dropped, from whichever list takes more bytes.
     pub(super) fn into_status(self) -> Status {
         let message = message(self.status.message.as_deref().unwrap_or_default());
         let causes = self.causes().iter().take(MAX_CAUSES);
@@ -121,7 +121,14 @@ impl Failure {
             .unwrap_or_default()
     }
 
-    fn error_info(&self, warnings: &[String], all_warnings: usize, causes: usize) -> ErrorInfo {
+    /// Builds the `ErrorInfo` detail from the `warnings` that are kept. It also counts the omitted
+    /// warnings and causes.
+    fn error_info(
+        &self,
+        warnings: &[String],
+        total_warnings: usize,
+        kept_causes: usize,
+    ) -> ErrorInfo {
         let code = self.status.code.unwrap_or(500);
         let mut metadata = HashMap::from([("httpStatus".to_owned(), code.to_string())]);
         let token = self.status.metadata.continue_.as_ref();
@@ -132,15 +139,15 @@ impl Failure {
             metadata.insert("warnings".to_owned(), warnings.join("\n"));
         }
         for (name, omitted) in [
-            ("omittedCauses", self.causes().len() - causes),
-            ("omittedWarnings", all_warnings - warnings.len()),
+            ("omittedCauses", self.causes().len() - kept_causes),
+            ("omittedWarnings", total_warnings - warnings.len()),
         ] {
             if omitted > 0 {
                 metadata.insert(name.to_owned(), omitted.to_string());
             }
         }
         // The reason is missing if the error was plain text, as for an unknown path, or if a
-        // webhook denied the request without one.
+        // webhook denied the request without giving a reason.
         let default_reason = if code == 404 { "NotFound" } else { "Unknown" };
         ErrorInfo {
             reason: name(self.status.reason.as_deref().unwrap_or(default_reason)),
@@ -206,17 +213,18 @@ pub(super) fn success_metadata(headers: &HeaderMap) -> HeaderMap {
     let mut size = 0;
     for warning in respond::warnings(headers) {
         let encoded = STANDARD_NO_PAD.encode(warning);
-        if size + ENTRY + encoded.len() <= MAX_WARNING_METADATA
+        if size + ENTRY_OVERHEAD + encoded.len() <= MAX_WARNING_METADATA
             && let Ok(value) = HeaderValue::from_str(&encoded)
         {
-            size += ENTRY + encoded.len();
+            size += ENTRY_OVERHEAD + encoded.len();
             metadata.append("warning-bin", value);
         }
     }
     metadata
 }
 
-/// Shortens the message in the headers or trailers of any service, since many errors repeat a caller's text.
+/// Shortens `grpc-message` in the headers or trailers of any gRPC service. Many errors quote the
+/// caller's input, and can therefore be long.
 pub(super) fn limit_message(metadata: &mut HeaderMap) {
     let sent = metadata.get(Status::GRPC_MESSAGE);
     if sent.is_some_and(|sent| sent.len() > MAX_MESSAGE)
@@ -244,6 +252,7 @@ fn violation(cause: &StatusCause) -> FieldViolation {
     }
 }
 
+/// Shortens a name, a field path or a reason to `MAX_NAME`.
 fn name(text: &str) -> String {
     shortened(text, MAX_NAME)
 }

@@ -1,11 +1,14 @@
-//! Explains why no resource matches a gRPC call, in terms of the call's fields. Its caller never sees the HTTP path.
+//! Explains why no resource matches a gRPC call. The server translates each call into an HTTP
+//! request, but the client never sees that request's path. So the explanation refers to the call's
+//! fields instead.
 
 use crate::request::info::{RequestInfo, Route};
 use crate::request::query::Query;
 use caravel_api::Catalog;
 use http::Method;
 
-/// Returns `None` if the path is served, in which case the failure has another cause.
+/// Explains why the HTTP request failed. `response` is its response body. Returns `None` if the
+/// path is served, in which case the failure has another cause.
 pub(super) fn explain(
     method: &Method,
     path: &str,
@@ -13,6 +16,7 @@ pub(super) fn explain(
     catalog: &Catalog,
 ) -> Option<String> {
     let info = RequestInfo::parse(method, path, &Query::default(), catalog);
+    // The path is a known resource, or a non-resource URL (`Page`).
     if matches!(info.place, Route::Kind(..) | Route::Page) {
         return None;
     }

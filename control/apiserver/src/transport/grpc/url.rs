@@ -1,5 +1,6 @@
-//! Builds the URL of a call's HTTP request. Each field of the gRPC request is escaped into exactly
-//! one path segment or parameter, so it can never select another resource or verb.
+//! The server handles a gRPC call by making the equivalent HTTP request. This file builds that
+//! request's URL. Each field of the gRPC request is escaped into exactly one path segment or
+//! parameter, so a field's value can never select another resource or verb.
 
 use super::status::invalid;
 use caravel_api::field::abbreviated;
@@ -8,7 +9,8 @@ use tonic::Status;
 
 /// The longest URL that an HTTP request can have. Longer input is refused before it is escaped.
 const MAX_URL: usize = 64 << 10;
-/// These words after `namespaces/NAME/` select a subresource of that Namespace. Any other selects a resource in it.
+/// These words after `namespaces/NAME/` select a subresource of that Namespace. Any other word
+/// selects a resource in that namespace.
 const NAMESPACE_SUBRESOURCES: [&str; 2] = ["status", "finalize"];
 
 /// A path and a query.
@@ -74,7 +76,7 @@ impl Url {
         Err(invalid("subresource", problem))
     }
 
-    /// Appends the value of the request's `field` to the path.
+    /// Appends `text` to the path as one segment. `field` names the gRPC field in error messages.
     pub(super) fn segment(mut self, field: &str, text: &str) -> Result<Self, Status> {
         if text.is_empty() {
             return Err(invalid(field, "required"));

@@ -1,9 +1,9 @@
 //! Collects garbage where the owner or the dependent is stored in an extension (aggregated) API server.
 //!
-//! A *sweep* has several *rounds*. Each lists the extension servers' objects, finds the owners that
-//! no longer exist, and then deletes their dependents or updates owner references and finalizers,
-//! as `owners::plan` decides. An object is *local* if it is in this cluster's own store, and
-//! *remote* if an extension server stores it.
+//! A *sweep* has several *rounds*. Each round lists the extension servers' objects, and finds the
+//! owners that no longer exist. It then deletes their dependents, or updates owner references and
+//! finalizers, as `owners::plan` decides. An object is *local* if it is in this cluster's own
+//! store, and *remote* if an extension server stores it. [`Internal`] is the in-process API client.
 
 use super::owners::{self, GcAction, GcObject};
 use super::resources::{self, Item, StoredKind};
@@ -31,11 +31,13 @@ impl Internal {
                 break;
             }
             let mut objects = self.list_remote_objects(&kinds, &mut failures).await;
-            // The snapshot is newer than the lists, so it contains every existing local owner that they refer to.
+            // The snapshot is newer than the lists, so it contains every existing local owner
+            // of the listed objects.
             let snapshot = freshness::current(&self.loopback.pipeline.store).await?;
             objects.extend(offload::run(offload::LARGE, || dependents(&snapshot, &kinds)).await);
             let gone = self.deleted_owners(&snapshot, &kinds, &objects).await;
-            let actions = owners::plan(&objects, &gone, failures.is_empty());
+            let all_servers_listed = failures.is_empty();
+            let actions = owners::plan(&objects, &gone, all_servers_listed);
             if actions.is_empty() {
                 break;
             }
@@ -44,10 +46,12 @@ impl Internal {
         Ok(())
     }
 
-    /// Removes the owner references to the local object with the UID `owner` from its dependents in extension servers.
+    /// Orphans the remote dependents of a local object: removes their references to the UID
+    /// `owner`.
     ///
-    /// # Errors A list or a patch failed, so a dependent may still have the reference. The owner
-    /// must not be deleted yet, or a later sweep would delete that dependent.
+    /// # Errors
+    /// A list or a patch failed, so a dependent may still have the reference. The owner must not be
+    /// deleted yet, or a later sweep would delete that dependent.
     pub async fn orphan_extensions(&self, owner: &str) -> Result<(), ApiError> {
         let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
         let objects = self.list_remote_objects(&kinds, &mut failures).await;
@@ -113,6 +117,8 @@ impl Internal {
                 let is_owner_kind = |kind: &&StoredKind| {
                     kind.api_version == owner.api_version && kind.kind == owner.kind
                 };
+                // A local owner that is not in the snapshot is gone. The absence of a remote owner
+                // must be confirmed below.
                 if let Some(resource_type) = catalog.by_api_version(&owner.api_version, &owner.kind)
                 {
                     gone.extend(
@@ -158,7 +164,7 @@ impl Internal {
     }
 }
 
-/// The objects in our own store that have an owner in the API group of one of `kinds`.
+/// The local objects that have an owner in the API group of one of `kinds`.
 fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
     let groups: BTreeSet<&str> = kinds.iter().map(|kind| group(&kind.api_version)).collect();
     let (catalog, everything) = (snapshot.catalog(), KeyRange::all());

@@ -1,6 +1,9 @@
 //! Deletes the objects that extension (aggregated) API servers store in a terminating namespace.
 //!
-//! An unavailable server blocks the deletion: its objects would otherwise appear in the next namespace of that name.
+//! An unavailable extension server blocks the namespace's deletion, because that server's objects
+//! would otherwise reappear in a new namespace of the same name.
+//!
+//! `Internal` is the API server's in-process client.
 
 use super::resources::{self, StoredKind};
 use crate::transport::internal::Internal;
@@ -13,6 +16,7 @@ impl Internal {
     /// # Errors
     /// An extension server is unavailable, rejects a request, or still has objects. The message names the server.
     pub async fn empty_extensions(&self, namespace: &str) -> Result<(), ApiError> {
+        // `failures` starts with the extension servers whose kinds could not be discovered.
         let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
         for kind in kinds.iter().filter(|kind| kind.namespaced) {
             if let Err(error) = self.delete_all_of_kind(kind, namespace).await {

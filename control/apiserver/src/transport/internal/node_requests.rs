@@ -1,4 +1,7 @@
 //! Sends requests from the leader's controllers to a node's HTTPS API.
+//!
+//! [`Internal`] is the in-process API client that the controllers use. Its field `loopback.nodes`
+//! looks up the nodes' addresses and connects to them.
 
 use crate::connection::body::Body;
 use crate::outbound::kubelet;
@@ -10,9 +13,9 @@ use http_body_util::BodyExt;
 use hyper::body::Incoming;
 
 impl Internal {
-    /// Posts to a node as the server itself. The node can tell this from a user's proxied request
-    /// by the `Impersonate-User` header, which the node proxy never forwards. Both bodies are
-    /// streamed.
+    /// Sends a POST to a node on behalf of the server itself. The `Impersonate-User` header lets
+    /// the node distinguish this request from a user's, because the node proxy never forwards that
+    /// header. The request and response bodies are streamed.
     pub async fn post_to_node(
         &self,
         name: &str,
@@ -25,7 +28,7 @@ impl Internal {
     }
 
     /// Sends a request, unless this server has lost leadership. The store refuses the writes of a
-    /// former leader, but a node would still carry out its requests, so the check is made here.
+    /// former leader, but a node would still carry out a former leader's requests.
     pub(super) async fn send_to_node(
         &self,
         name: &str,

@@ -1,4 +1,6 @@
-//! Requests that a node create or delete a volume's directory on a shared file system. Servers mount nothing themselves.
+//! Asks a node to create or delete a volume's directory on a *share*, a shared file system. A node
+//! must do this, because servers mount nothing themselves. The methods extend `Internal`, the
+//! in-process API client.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,8 +23,8 @@ impl Internal {
     /// Creates the volume's directory if `should_exist` is true, and otherwise deletes it.
     ///
     /// # Errors
-    /// 409 while the node is still working on it. The error is never NotFound, which a controller
-    /// would take for success.
+    /// 409 while the node is still working on the request. The error is never NotFound, which a
+    /// controller would mistake for success.
     pub async fn shared_directory(
         &self,
         node: &str,
@@ -46,6 +48,7 @@ impl Internal {
             Ok(Ok((StatusCode::ACCEPTED, _))) => {
                 return Err(ApiError::new(409, "Conflict", "in progress"));
             }
+            // The node runs an earlier release that lacks this endpoint.
             Ok(Ok((StatusCode::NOT_FOUND, _))) => "its release has no shared volumes".to_owned(),
             Ok(Ok((_, message))) => message,
             Ok(Err(error)) => error.to_string(),
@@ -77,15 +80,16 @@ impl Internal {
 
     async fn share_request(
         &self,
-        name: &str,
+        node: &str,
         method: Method,
         body: String,
     ) -> Result<(StatusCode, String), ApiError> {
+        // The header tells the node for whom the server calls: here, the provisioner of shares.
         let request = Request::builder()
             .method(method)
             .uri("/shares")
             .header(ON_BEHALF_OF, PROVISIONER);
-        let response = self.send_to_node(name, request, full(body)).await?;
+        let response = self.send_to_node(node, request, full(body)).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_RESPONSE)
             .collect()

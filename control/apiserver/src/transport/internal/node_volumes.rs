@@ -1,8 +1,11 @@
-//! Requests that a node create, resize or delete the directory of a local volume, through the node's own port.
+//! Methods of `Internal`, the in-process API client, that ask a node to create, resize or delete
+//! the directory of a local volume. The requests go to the node's HTTPS port.
 //!
-//! The node reports its data directory, and the server chooses the rest of a volume's path. Each request names the node and, for
-//! a deletion, the whole path. So a node refuses a request that was meant for another node or directory before it changes
-//! anything.
+//! A volume's path is `<base>/volumes/<name>`. The server chooses the name. The base is the
+//! StorageClass's `nodePath` if it has one, and otherwise the data directory that the node reports.
+//!
+//! Each request names the node, and the whole path if the server knows it. A node can therefore
+//! refuse a request that was meant for another node or directory before it changes anything.
 
 use crate::connection::body::empty;
 use crate::transport::internal::Internal;
@@ -24,9 +27,9 @@ struct Directory {
 
 impl Internal {
     /// Creates the directory of a new volume on a node, and then the PersistentVolume `object`. The
-    /// caller puts only the directory's name in `spec.local.path`, and this replaces it with the
-    /// full path. For a volume that is already stored, resizes the directory and updates the
-    /// volume.
+    /// caller puts only the directory's name in `spec.local.path`, and this method replaces the
+    /// name with the full path. If the PersistentVolume already exists, the directory is resized
+    /// and the PersistentVolume is updated.
     ///
     /// # Errors
     /// The node cannot be reached, or returns an error.
@@ -64,8 +67,9 @@ impl Internal {
 
     /// Deletes a volume's directory on a node, with its contents. A missing directory is not an error.
     ///
-    /// # Errors As [`provision`](Self::provision); the node also refuses a path that is not one of
-    /// its volume directories.
+    /// # Errors
+    /// The same as for [`provision`](Self::provision). The node also refuses a path that is not one
+    /// of its volume directories.
     pub async fn remove_directory(&self, node: &str, path: &str) -> Result<(), ApiError> {
         let name = path.rsplit('/').next().unwrap_or_default();
         let removed = self
@@ -129,7 +133,7 @@ fn is_volume_path(path: &str, name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_node_chooses_only_its_data_directory() {
+    fn a_reported_path_must_be_absolute_and_end_in_the_volumes_name() {
         for (path, expected) in [
             ("/var/lib/caravel/node/volumes/pvc-1", true),
             ("/mnt/my disk/volumes/pvc-1", true),

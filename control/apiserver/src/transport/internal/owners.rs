@@ -11,14 +11,16 @@ use std::collections::BTreeSet;
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 
-/// An object of an extension server (`is_remote`), or one in our own store whose owner is in an extension server.
+/// An object in an extension server, in which case `is_remote` is true, or an object in the
+/// cluster's own store whose owner is in an extension server.
 pub(super) struct GcObject {
     pub path: String,
     pub meta: ObjectMeta,
     pub is_remote: bool,
 }
 
-/// A write of the garbage collector, valid only for the object as it was listed.
+/// A write of the garbage collector. Its precondition makes it fail if the object has changed since
+/// it was listed.
 #[derive(Debug, PartialEq)]
 pub(super) enum GcAction {
     Delete { path: String, preconditions: Value },
@@ -39,7 +41,7 @@ impl GcObject {
     }
 
     /// Whether this is a terminating remote object with `finalizer`. The finalizers of objects in
-    /// our own store are left to the garbage collector controller.
+    /// the cluster's own store are left to the garbage collector controller.
     fn is_terminating_with(&self, finalizer: &str) -> bool {
         let is_terminating = self.is_remote && self.meta.deletion_timestamp.is_some();
         is_terminating && self.finalizers().iter().any(|own| own == finalizer)
@@ -52,7 +54,8 @@ impl GcObject {
         }
     }
 
-    /// A patch that removes the owner references whose UID `should_remove` selects, or `None` if there are none.
+    /// A patch that removes the owner references whose UID `should_remove` selects, or `None` if it
+    /// selects none.
     pub fn disown(&self, should_remove: impl Fn(&str) -> bool) -> Option<GcAction> {
         let kept: Vec<_> = self
             .owners()
@@ -73,8 +76,11 @@ pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool
         all.map(GcObject::uid).collect()
     };
     let (orphaning, foreground) = (terminating_with(ORPHAN), terminating_with(FOREGROUND));
-    let is_dead =
+    // The dependents of an owner are collected once it is deleted, or is being deleted in the
+    // foreground.
+    let is_owner_deleted =
         |uid: &str| gone.contains(uid) || foreground.contains(uid) && !orphaning.contains(uid);
+    // The owners that must keep their finalizer, because a dependent still refers to them.
     let blocked_owners: BTreeSet<&str> = objects
         .iter()
         .flat_map(GcObject::owners)
@@ -85,7 +91,7 @@ pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool
         let owners = object.owners();
         if object.meta.deletion_timestamp.is_none()
             && !owners.is_empty()
-            && owners.iter().all(|owner| is_dead(&owner.uid))
+            && owners.iter().all(|owner| is_owner_deleted(&owner.uid))
         {
             return Some(GcAction::Delete {
                 path: object.path.clone(),
@@ -93,16 +99,17 @@ pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool
             });
         }
         let is_live = object.meta.deletion_timestamp.is_none();
-        let disowned = object.disown(|uid| orphaning.contains(uid) || is_live && is_dead(uid));
+        let disowned =
+            object.disown(|uid| orphaning.contains(uid) || is_live && is_owner_deleted(uid));
         let waits_for_dependents =
             object.is_terminating_with(ORPHAN) || object.is_terminating_with(FOREGROUND);
         disowned.or_else(|| {
-            let rest = object
+            let other_finalizers = object
                 .finalizers()
                 .iter()
                 .filter(|own| ![ORPHAN, FOREGROUND].contains(&own.as_str()));
             (waits_for_dependents && complete && !blocked_owners.contains(object.uid()))
-                .then(|| object.patch("finalizers", json!(rest.collect::<Vec<_>>())))
+                .then(|| object.patch("finalizers", json!(other_finalizers.collect::<Vec<_>>())))
         })
     };
     objects.iter().filter_map(action_for).collect()
@@ -135,9 +142,9 @@ mod tests {
 
     #[test]
     fn an_object_is_deleted_only_if_all_its_owners_are_confirmed_deleted() {
-        // Only the owner `gone` is confirmed to be deleted. Among the expected actions, `b owners
-        // a` reduces the owners of `b` to `a`, and `a finalizers` removes the garbage collector's
-        // finalizers from `a`.
+        // Only the owner `gone` is confirmed to be deleted. The expected action `b owners a` is a
+        // patch that leaves `a` as the only owner of `b`. The action `a finalizers` removes the
+        // garbage collector's finalizers from `a`.
         for (objects, complete, expected) in [
             ("a b<a c<unknown", true, ""),
             ("b<gone", true, "delete b"),

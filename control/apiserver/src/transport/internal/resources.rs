@@ -1,4 +1,5 @@
-//! Lists the resources that extension (aggregated) API servers store, and their objects.
+//! Lists the resources that extension (aggregated) API servers store, and their objects. `Internal`
+//! is the API server's in-process client.
 
 use crate::forwarding::aggregation::Aggregator;
 use crate::forwarding::aggregation::{name, remotes};
@@ -42,7 +43,7 @@ impl StoredKind {
         })
     }
 
-    /// The path of its collection in a namespace, or across all namespaces.
+    /// The path of this kind's collection in a namespace, or across all namespaces.
     pub fn collection(&self, namespace: Option<&str>) -> String {
         collection(
             &self.api_version,
@@ -71,17 +72,19 @@ pub(super) fn collection(api_version: &str, plural: &str, namespace: Option<&str
     }
 }
 
-/// The kinds of all available extension servers, and an error for each unavailable one.
+/// Returns the kinds of all available extension servers, and an error for each server that is
+/// unavailable.
 pub(super) fn kinds(aggregator: &Aggregator) -> (Vec<StoredKind>, Vec<ApiError>) {
     let (mut kinds, mut failures) = (Vec::new(), Vec::new());
     for api in remotes(&aggregator.store.snapshot()) {
         let (group, version) = group_version(&api);
-        // Skip the metrics APIs. They store no objects, and a broken metrics adapter is too common
-        // to let it block deletions.
+        // Skip the metrics APIs, which are the groups in `computed`. They store no objects, and a
+        // broken metrics adapter is too common to let it block deletions.
         if aggregator.computed.find(group).is_some() {
             continue;
         }
         let api_version = format!("{group}/{version}");
+        // `backends` has the discovery document of each available extension server.
         match aggregator.backends.lock().get(name(&api)) {
             Some(served) => {
                 let resources = served.resources.iter();
@@ -115,7 +118,8 @@ struct Page {
 }
 
 impl Internal {
-    /// Like [`list_metadata`](Self::list_metadata), but a kind that is in discovery and gives 404 or 405 counts as empty, as upstream.
+    /// Like [`list_metadata`](Self::list_metadata), but treats a 404 or a 405 as an empty list, as
+    /// upstream does. A server may name a kind in discovery without serving it.
     pub(super) async fn list_if_served(
         &self,
         collection: &str,

@@ -1,9 +1,12 @@
-//! Assembles stored JSON from an object's top-level members and its managedFields.
+//! Assembles stored JSON from an object's top-level members and its managedFields. A *member* is a
+//! key with its value, and a `Node` points to one in existing JSON text.
 //!
 //! The *slot* is the byte range of the resourceVersion's value, where the store inserts the
-//! revision. A document is *complete* if it has every key that Kubernetes' Go types write even when
-//! it is unset, such as `"creationTimestamp":null`, so that it can be served unchanged
-//! (`docs/adr/037-*`).
+//! revision.
+//!
+//! Kubernetes' Go types write some keys even when they are unset, such as
+//! `"creationTimestamp":null`. A document that has all those keys is *complete*, and can be served
+//! unchanged (`docs/adr/037-*`).
 
 use caravel_api::{Encoded, Meta};
 use caravel_codec::tape::{Node, begin_member};
@@ -75,14 +78,15 @@ impl<'a> Document<'a> {
         })
     }
 
+    /// Parses the metadata that the store keeps beside the JSON, including `spec.nodeName`.
     pub(super) fn meta(&self) -> Option<Meta> {
-        let node = find(&self.members, "spec").and_then(|spec| spec.get("nodeName"));
-        let node = node.and_then(|name| serde_json::from_str(name.text()).ok());
-        Meta::from_metadata(self.metadata.text(), node).ok()
+        let node_name = find(&self.members, "spec").and_then(|spec| spec.get("nodeName"));
+        let node_name = node_name.and_then(|name| serde_json::from_str(name.text()).ok());
+        Meta::from_metadata(self.metadata.text(), node_name).ok()
     }
 
-    /// The complete form, which begins with `kind` and has Go's nulls. It is `None` if the object
-    /// lacks a key that Go writes with another value than null, such as an empty struct.
+    /// The complete form, which begins with `kind` and has Go's nulls. Returns `None` if a missing
+    /// key would need a value other than null, such as an empty struct.
     pub(super) fn complete(&self) -> Option<Json> {
         let mut json = self.begin(&[self.kind, self.api_version]);
         for &member in &self.members {

@@ -1,6 +1,6 @@
-//! Checks that the fast paths give the same results as the plain encoder, for every built-in kind.
-//! A *history* is a random object and a series of random edits of it. `CARAVEL_SEEDS` sets the
-//! number of histories for each kind.
+//! Checks that the fast paths for encoding an object for storage give the same results as `plain`,
+//! the reference encoder, for every built-in kind. A *history* is a random object and a series of
+//! random edits of it. `CARAVEL_SEEDS` sets the number of histories for each kind.
 
 mod generator;
 
@@ -80,11 +80,13 @@ async fn store_and_load(store: &Store, target: &Target, object: Encoded) -> [Sto
     [cached.map_or_else(whole, Result::unwrap), whole()]
 }
 
-/// Seed 0 creates an object with every field. The others create a sparse one and change it. Returns the number of writes.
+/// Checks one history, and returns its number of writes. Seed 0 only creates an object, with every
+/// field set. Any other seed creates an object with few fields, and then edits it repeatedly.
 async fn check_history(store: &Store, resource_type: &'static ResourceType, seed: u64) -> usize {
     let kind_seed = resource_type.definition.bytes().map(u64::from).sum::<u64>();
     let mut generator = Generator {
         rng: StdRng::seed_from_u64(seed << 32 | kind_seed),
+        // The chance that a field is set.
         density: if seed == 0 { 1.0 } else { 0.2 },
         open: Vec::new(),
     };
@@ -102,6 +104,7 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
             Err(error) if write > 0 && error.to_string().contains("missing field") => return write,
             new => new.unwrap(),
         };
+        // The previous version, in the two forms that `store_and_load` returns.
         let [from_cache, decoded] = [0, 1].map(|index| old.as_ref().map(|old| &old[index]));
         new.meta_mut().managed_fields = None;
         new.meta_mut().resource_version =
@@ -116,6 +119,7 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
             "{name}"
         );
 
+        // The words include characters that need escaping in JSON.
         let manager = generator.pick(&WORDS[..4]);
         let list = managed_fields_after(&target, manager, &*new, decoded);
         assert_same(
@@ -125,6 +129,7 @@ async fn check_history(store: &Store, resource_type: &'static ResourceType, seed
         );
         let expected = plain(&target, &*new, &list).unwrap();
         let actual = for_storage(&target, &*new, &list, from_cache).unwrap();
+        // `at` returns the JSON with a resourceVersion filled in.
         assert_same(&name, &actual.at(Revision(7)), &expected.at(Revision(7)));
         assert_eq!(
             format!("{:?}", actual.meta),

@@ -3,10 +3,13 @@
 //! Each function returns `None` for an unusual or invalid object, and the caller then uses the
 //! general encoder.
 //!
-//! A stored document is *complete* if it has every key that Kubernetes' Go types write even when it
-//! is unset, such as `"creationTimestamp":null`. It can then be served unchanged. The encoder adds
-//! such nulls if that makes the document complete. If other keys are missing too, the document is
-//! stored *incomplete*, without any added nulls, and is completed when it is read.
+//! Kubernetes' Go types write some keys even if their field is unset, such as
+//! `"creationTimestamp":null`. A stored document is *complete* if it has all these keys, and can
+//! then be served unchanged. The encoder adds the missing nulls if that is enough to make the
+//! document complete. If keys with other values are missing too, the document is stored
+//! *incomplete*, without any added nulls, and is completed when it is read.
+//!
+//! Each result carries the object's `Meta`, the parsed metadata that the store indexes.
 
 use std::sync::Arc;
 
@@ -37,14 +40,15 @@ pub(super) fn object(
 }
 
 /// Encodes an update by copying the unchanged top-level members from the stored bytes.
+/// `changed` has the other members, such as `spec` or `status`, as a JSON object.
 pub(super) fn members(
     stored: &Entry,
     changed: &Changed,
     managed_fields: Option<&str>,
 ) -> Option<Encoded> {
     let (old, new) = (Tape::new(&stored.json)?, Tape::new(&changed.json)?);
-    // A top-level null may be part of the object, or may have been added to complete it. The stored
-    // text does not show which, so it cannot be copied safely.
+    // A top-level null may be part of the object, or may have been added to complete the document.
+    // The stored text does not show which, so the null cannot be copied safely.
     if old.root().children().any(|member| member.is_null()) {
         return None;
     }
@@ -55,8 +59,8 @@ pub(super) fn members(
     let document = Document::new(kept.chain(new.root().children()), managed_fields)?;
     let json = match document.complete() {
         Some(json) => json,
-        // The new document is incomplete, so it must have no added nulls. But the stored one is
-        // complete, so the members copied from it would have them.
+        // The new document is incomplete, so it must have no added nulls. But the stored document
+        // is complete, so the members copied from it may have such nulls.
         None if caravel_protobuf::is_complete(&stored.json) => return None,
         None => document.incomplete(),
     };

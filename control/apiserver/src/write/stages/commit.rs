@@ -1,5 +1,8 @@
-//! The last stage of a write. It proposes the object to the store in one transaction with the
-//! write's allocated addresses, its quota usage, and its preconditions on other objects.
+//! The last stage of a write. It proposes the object to the store in one transaction, together with
+//! the write's allocated addresses, quota usage, and preconditions on other objects.
+//!
+//! A `Write` is one attempt to create or update an object. Its `stored` is the existing object, or
+//! `None` for a create. An attempt is *overtaken* if a concurrent write changes that object first.
 
 use bytes::Bytes;
 use caravel_api::{ApiError, Encoded, Revision};
@@ -18,14 +21,15 @@ use crate::write::{Written, stored};
 pub(super) struct WebhookResults {
     /// The last object that the validating webhooks and policies accepted.
     pub validated: Option<Box<dyn Object>>,
-    /// An object's JSON, and that object in the storage version.
+    /// The last input to the conversion webhook, and the result: that object in the storage
+    /// version.
     converted: Option<(Bytes, Encoded)>,
 }
 
 pub(super) enum Step {
     Done(Outcome),
-    /// Another object that the write relies on has changed. This gives the new object back to the
-    /// caller, for another attempt.
+    /// Another object that the write relies on has changed. The variant returns the new object to
+    /// the caller, for another attempt.
     Again(Box<dyn Object>),
 }
 
@@ -52,6 +56,7 @@ impl Write<'_> {
                 warnings,
             })))
         };
+        // `has_stray_version` means that the object of a create has a resourceVersion.
         let encoded = match (encoded, &self.stored) {
             (None, Some(old)) => return done(old.json.clone(), old.entry.revision, false),
             (Some(encoded), _) if !self.has_stray_version => encoded,
@@ -63,9 +68,11 @@ impl Write<'_> {
 
         let change = self.change(transaction, &*new, &encoded, results).await?;
         let is_deleted = matches!(change, Change::Delete { .. });
-        let (cached, kept) = match stored::is_cacheable(target) && !is_deleted {
-            true => (Some(new), None),
-            false => (None, Some(new)),
+        // The decoded object either moves into the store's cache, or is kept for another attempt.
+        let (cached, kept) = if stored::is_cacheable(target) && !is_deleted {
+            (Some(new), None)
+        } else {
+            (None, Some(new))
         };
         match transaction.commit(change, cached).await? {
             Commit::At(revision) => done(self.as_returned(encoded, revision), revision, is_deleted),
@@ -97,11 +104,13 @@ impl Write<'_> {
             None if self.writer.options.ignores_existing => Expect::Any,
             None => Expect::Absent,
         };
+        // `held` says whether anything, such as a finalizer, still delays the object's removal.
         if let Some(old) = self.old()
             && meta.deletion_timestamp.is_some()
             && meta.deletion_grace_period_seconds.unwrap_or(0) == 0
             && !self.target.resource().held(new)
         {
+            // Release the addresses and ports that were allocated to the object.
             allocate::release(&mut transaction.admission, old);
             return Ok(Change::Delete { key, expect });
         }
@@ -112,6 +121,7 @@ impl Write<'_> {
             }
             Some((json, converted)) if *json == encoded.json => converted.clone(),
             _ => {
+                // Other writers in the namespace must not wait for the conversion webhook.
                 transaction.unlock_namespace();
                 let converted = conversion::for_storage(
                     &self.writer.pipeline.converter,
@@ -130,15 +140,18 @@ impl Write<'_> {
         })
     }
 
+    /// The JSON for the response. It has `revision` as its resourceVersion, except in a dry run.
     fn as_returned(&self, encoded: Encoded, revision: Revision) -> Bytes {
-        match self.writer.options.dry_run {
-            true => encoded.json,
-            false => encoded.at(revision),
+        if self.writer.options.dry_run {
+            encoded.json
+        } else {
+            encoded.at(revision)
         }
     }
 
     /// Decodes the new object again after a conflict, because the original was moved into the
-    /// transaction for the store's cache. That is cheaper than cloning it in every write.
+    /// transaction for the store's cache. Decoding in this rare case is cheaper than cloning the
+    /// object in every write.
     fn decode(&self, encoded: &Encoded) -> Result<Box<dyn Object>, ApiError> {
         let new = self.target.resource().decode_stored(&encoded.json);
         let mut new = new.map_err(ApiError::internal)?;

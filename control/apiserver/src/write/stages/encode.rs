@@ -1,4 +1,8 @@
-//! The stage of a write that decides whether it changes anything, and encodes the new object.
+//! The stage of a write that decides whether the write changes anything, and encodes the new
+//! object.
+//!
+//! A `Write` holds the state of one create or update. Its `stored` is the object that is being
+//! replaced, and `target` is the resource that the request names.
 
 use caravel_api::{ApiError, Encoded};
 use caravel_registry::Object;
@@ -19,6 +23,8 @@ impl Write<'_> {
         transaction: &Transaction<'_>,
         new: &dyn Object,
     ) -> Result<Option<Encoded>, ApiError> {
+        // Admission may have added changes of other objects. A `Change::Check` is only a
+        // precondition.
         let mut other_changes = transaction.admission.changes.iter();
         if let Some(stored) = &self.stored
             && self.target.resource().same(new, &*stored.object)
@@ -40,15 +46,15 @@ impl Write<'_> {
     /// Whether this write moves a custom resource from an older version to the current storage
     /// version. Every write by a client does that, even one that changes no field.
     fn changes_storage_version(&self, stored: &Stored) -> bool {
-        let definition = self.target.resource_type.custom.as_ref();
+        let crd = self.target.resource_type.custom.as_ref();
         !self.keeps_stored_version()
-            && definition.is_some_and(|definition| {
-                conversion::version_of(&stored.entry.json) != definition.storage_version()
+            && crd.is_some_and(|crd| {
+                conversion::version_of(&stored.entry.json) != crd.storage_version()
             })
     }
 
-    /// Whether a custom resource stays in the version that it is stored in. That holds for the
-    /// server's own changes, so that they do not depend on a conversion webhook.
+    /// Whether a custom resource stays in the version that it is stored in. It does when the API
+    /// server itself makes the write, so that such writes do not depend on a conversion webhook.
     pub(super) fn keeps_stored_version(&self) -> bool {
         let resource_type = &self.target.resource_type;
         self.origin == Origin::Server

@@ -17,8 +17,8 @@ use crate::write::request::{Origin, Request, Verb};
 use crate::write::stored::{self, Stored};
 
 impl<'a> Write<'a> {
-    /// `review` caches the webhooks and policies between attempts, with the operation that they
-    /// were found for.
+    /// Starts one attempt to write an object. A [`Review`] holds the webhooks and policies that
+    /// match the write. `review` caches it for later attempts, together with its operation.
     pub(super) async fn load<'w: 'a>(
         writer: &'a Writer<'w>,
         request: Request<'a>,
@@ -33,12 +33,14 @@ impl<'a> Write<'a> {
         let operation = match (&entry, request.verb) {
             (Some(_), _) => Operation::Update,
             (None, Verb::Create) => Operation::Create,
+            // An update that turns into a create needs the permission to create.
             (None, Verb::UpdateOrCreate(authorize)) => authorize().map(|()| Operation::Create)?,
             (None, Verb::Update) => {
                 return Err(ApiError::not_found(&target.resource_type, &target.name));
             }
         };
         if review.as_ref().is_none_or(|(known, _)| *known != operation) {
+            // The last argument supplies the DeleteOptions, which only a deletion has.
             *review = Some((
                 operation,
                 writer.review(target, operation, &Default::default)?,
@@ -48,6 +50,7 @@ impl<'a> Write<'a> {
 
         let mut stored = None;
         if let Some(entry) = entry {
+            // Decoding a large object takes long, so such a request is moved off the async workers.
             offload::reserve(entry.json.len()).await;
             // Webhooks and policies see managedFields, which the store's cache of decoded objects
             // omits.

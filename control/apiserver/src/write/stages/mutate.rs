@@ -1,7 +1,11 @@
-//! Mutating admission: the built-in plugins, then policies and webhooks, and both again if those changed the object.
+//! Runs mutating admission: first the built-in plugins, and then the policies and webhooks. If a
+//! policy or webhook changes the object, a second *round* of both follows.
 //!
 //! This stage runs before the kind's strategy resets the fields that clients may not set, such as
 //! the status of a new object. So a mutation cannot set those fields either.
+//!
+//! A [`Write`] is one attempt to write an object. Its `stored` is the old object, or `None` in a
+//! create. Its `review` has the policies and webhooks that have a rule for the write.
 
 use caravel_api::ApiError;
 use caravel_registry::Object;
@@ -16,6 +20,7 @@ use crate::write::request::Origin;
 use crate::write::stored::NO_OWNERS;
 
 impl Write<'_> {
+    /// Mutates `new`. `identity` keeps a generated name the same in every attempt.
     pub(super) async fn mutate(
         &mut self,
         new: &mut Box<dyn Object>,
@@ -45,8 +50,10 @@ impl Write<'_> {
         } = admission;
         // A plugin may have waited for a newer snapshot.
         self.snapshot = snapshot;
+        // The plugins may run several times, and each warning must appear only once.
         self.warnings.retain(|known| !warnings.contains(known));
         self.warnings.extend(warnings);
+        // `default` applies the kind's defaults.
         if needs_defaults {
             self.default(new);
         }
@@ -70,8 +77,10 @@ impl Write<'_> {
             if round == Rounds::COUNT {
                 break;
             } else if !resource.same(&*before, &**new) {
+                // Record the plugins' change, so that webhooks that ask for reinvocation run again.
                 rounds.changed();
             }
+            // Stop once no policy or webhook has changed the object.
             let Some(mutated) = review
                 .mutate(Some(&**new), old.as_deref(), &mut rounds)
                 .await?
@@ -85,10 +94,13 @@ impl Write<'_> {
             }
             *new = mutated;
         }
-        // Decoding turns an empty managedFields list into `[{}]`, so that also means no entries.
+        // Decoding turns an empty managedFields list into `[{}]`, so `[{}]` means no entries, like
+        // `NO_OWNERS`.
         let list = take_managed_fields(&mut **new)?.filter(|list| **list != *b"[{}]");
         self.managed_fields = list.unwrap_or(NO_OWNERS);
         self.default(&mut **new);
+        // Check an update's preconditions again. For a create, this instead clears the metadata
+        // that only the server may set.
         self.check_identity(new.meta_mut())
     }
 }

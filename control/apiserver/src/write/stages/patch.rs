@@ -1,6 +1,10 @@
-//! The stage of a write that produces the new object. It calls the caller's *edit*, a function that
-//! returns the request's object or patches the old one. It then checks that the result is the
-//! object that the request names, and applies defaults.
+//! The stage of a write that produces the new object. The caller passes an *edit*: a function that
+//! returns the request's object, or a patched copy of the old object. This stage calls the edit,
+//! checks that the result is the object that the request names, and applies defaults.
+//!
+//! A `Write` is one attempt to write an object. Its `stored` is the old object, or `None` in a
+//! create. Its `origin` says where the new object comes from: a whole object from a `Client`, a
+//! `Patch`, or a change by the `Server` itself.
 
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectMetaExt, Path, Revision};
 use caravel_registry::meta::dedup_owners;
@@ -23,15 +27,18 @@ impl Write<'_> {
         self.origin = origin;
         let meta = new.meta_mut();
         if matches!(verb, Verb::Create) {
+            // A create with a resourceVersion is refused, but only after admission.
             self.has_stray_version = non_empty(&meta.resource_version).is_some();
         } else if self.stored.is_none() {
             ensure_name(meta, &self.target)?;
             // A PUT of a stale copy, which still has its UID, must not recreate a deleted object
             // that grants access, such as a Role.
             if origin == Origin::Client && self.target.resource().grants_access() {
+                // No object exists, so any UID fails this check.
                 check_uid(&self.target, meta.uid.as_deref(), "")?;
             }
         }
+        // Warn about *tolerated* fields, which Kubernetes refuses but Caravel accepts.
         if !matches!(verb, Verb::Create) && origin != Origin::Server {
             self.warnings = self.tolerated(meta);
         }
@@ -40,7 +47,7 @@ impl Write<'_> {
             self.warnings.extend(warnings);
         }
         // For a patch, Kubernetes records managedFields before it removes duplicate owner
-        // references. So in that case the later stage `prepare` removes them.
+        // references. So the duplicates in a patched object are left for the later stage `prepare`.
         if origin == Origin::Client {
             self.warnings.extend(dedup_owners(new.meta_mut()));
         }
@@ -74,7 +81,8 @@ impl Write<'_> {
         }
     }
 
-    /// Checks the preconditions of an update. From a new object, it removes what only the server may set.
+    /// Checks the preconditions of an update. For a create, it instead clears the fields that only
+    /// the server may set.
     pub(super) fn check_identity(&self, meta: &mut ObjectMeta) -> Result<(), ApiError> {
         if let Some(stored) = &self.stored {
             ensure_name(meta, &self.target)?;

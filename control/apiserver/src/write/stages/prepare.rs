@@ -1,5 +1,6 @@
 //! The stage of a write in which the kind's strategy resets the fields that this writer may not
-//! change, and the server fills in those that it chooses, such as the UID or a cluster IP.
+//! change, and the server fills in the fields whose values it assigns, such as the UID or a cluster
+//! IP. A [`Write`] is one attempt to create or update an object.
 //!
 //! Upstream: `PrepareForCreate` and `PrepareForUpdate`, with `BeginCreate` and `BeginUpdate` for allocations.
 
@@ -57,7 +58,10 @@ impl Write<'_> {
             new.meta().name().clone_into(&mut self.target.to_mut().name);
             return self.target.resource().prepare_create(new);
         };
+        // `Origin::Server` marks the server's own change of fields that no client may change, so
+        // its fields are not reset.
         if self.origin != Origin::Server {
+            // Remove the autoscaler's scaled-to-zero annotation if the workload has replicas again.
             autoscaled::expire(&self.target, new, old);
             let resource = self.target.resource();
             resource.prepare_update_of(self.target.subresource, new, old);
@@ -65,8 +69,8 @@ impl Write<'_> {
     }
 
     /// Runs the admission plugins that fill in values from the cluster's state, such as a free
-    /// cluster IP. If a retry may choose other values, it returns a copy of the object without
-    /// them.
+    /// cluster IP. If a retry may have to choose other values, this returns a copy of the object
+    /// from before the values were filled in.
     pub(super) fn allocate(
         &self,
         transaction: &mut Transaction<'_>,
@@ -75,8 +79,9 @@ impl Write<'_> {
         let unallocated = lists::allocates_for(new).then(|| new.clone_object());
         lists::allocate(&mut transaction.admission, Some(&mut *new), self.old())?;
         if self.stored.is_none() {
-            // The strategy may have added fields that lack their defaults. Kubernetes fills those
-            // in when it reads the object back, so they are applied here.
+            // This is a create, and the strategy may have added fields that lack their defaults.
+            // Kubernetes applies those defaults when it reads the object back. Caravel applies them
+            // here.
             self.default(new);
         }
         Ok(unallocated)

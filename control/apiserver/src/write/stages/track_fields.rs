@@ -4,6 +4,10 @@
 //!
 //! The same comparison finds *respellings*: equal values that the old and the new object write
 //! differently, such as `1Gi` and `1073741824`.
+//!
+//! A `Writer` performs writes as one user, and a `Write` is one attempt to write an object. A
+//! write's `origin` is `Server` if the server itself changed the object, and `Tracked` if
+//! server-side apply has already updated managedFields.
 
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -38,10 +42,10 @@ impl Writer<'_> {
 impl Write<'_> {
     pub(super) fn track_fields(&mut self, new: &mut Box<dyn Object>) -> Result<(), ApiError> {
         let stored = self.stored.as_ref();
-        let stored_list = stored.map_or(NO_OWNERS, Stored::managed_fields);
-        let sent = take_managed_fields(&mut **new)?;
+        let stored_managed_fields = stored.map_or(NO_OWNERS, Stored::managed_fields);
+        let sent_managed_fields = take_managed_fields(&mut **new)?;
         if self.origin == Origin::Server {
-            self.managed_fields = sent.unwrap_or(stored_list);
+            self.managed_fields = sent_managed_fields.unwrap_or(stored_managed_fields);
             return Ok(());
         }
 
@@ -50,29 +54,31 @@ impl Write<'_> {
         let api_version = resource_type.api_version();
         let manager = self.writer.manager(&self.target, &api_version, self.now);
         let lists = Lists {
-            stored: &stored_list,
-            sent: sent.as_deref(),
+            stored: &stored_managed_fields,
+            sent: sent_managed_fields.as_deref(),
         };
         let track = |old: Option<Node<'_>>, new: Node<'_>| match self.origin {
-            Origin::Tracked => sent.clone().unwrap_or(NO_OWNERS),
+            Origin::Tracked => sent_managed_fields.clone().unwrap_or(NO_OWNERS),
             _ => managed::track_update(old, new, lists, ty, &manager).into(),
         };
-        let (mut list, mut respellings) = compare(stored, &**new, |old, new| {
+        let (mut managed_fields, mut respellings) = compare(stored, &**new, |old, new| {
             let is_built_in = resource_type.custom.is_none();
             let respellings = is_built_in.then(|| equality::respellings(old, new, ty));
             (track(old, new), respellings.unwrap_or_default())
         })?;
+        // Keep only the respellings in the part of the object that this write can own.
         respellings.retain(|respelling| manager.scope.contains(respelling.keys()));
         if !respellings.is_empty() {
             let old = stored.map(|stored| &*stored.object);
             self.respelled = respell(self.target.resource(), respellings, old, new)?;
-            list = compare(stored, &**new, track)?;
+            managed_fields = compare(stored, &**new, track)?;
         }
-        self.managed_fields = list;
+        self.managed_fields = managed_fields;
         Ok(())
     }
 }
 
+/// Encodes both objects as JSON, and calls `comparison` with the two root values.
 fn compare<T>(
     old: Option<&Stored>,
     new: &dyn Object,
@@ -87,7 +93,7 @@ fn compare<T>(
 }
 
 /// Gives equal values the same spelling in both objects, so that later stages can compare them with
-/// `==`. Returns a changed copy of the old object if that had to be respelled.
+/// `==`. Changes `new` in place. If the old object has to change too, returns a changed copy of it.
 fn respell(
     resource: &dyn Resource,
     respellings: Vec<Respelling>,

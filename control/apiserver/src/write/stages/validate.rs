@@ -1,6 +1,6 @@
-//! The stages of a write that validate the object: by its kind's strategy, the built-in admission
-//! plugins, policies and webhooks. A valid write then adds its quota usage and its preconditions to
-//! the transaction.
+//! The validation stages of a `Write`, which is one attempt to create or update an object. The
+//! object is validated by its kind's strategy, the built-in admission plugins, admission policies
+//! and webhooks. The module `lists` runs the built-in plugins of each phase in order.
 
 use caravel_api::{ApiError, FieldErrors};
 use caravel_registry::Object;
@@ -31,15 +31,17 @@ impl Write<'_> {
         }
         lists::validate(&mut transaction.admission, Some(&mut *new), self.old()).await?;
 
-        // In a retry, webhooks and policies run again only if the object differs from the one that
-        // they accepted, for example in its cluster IP.
-        let is_known = |known: &dyn Object| resource.same(known, new);
+        // `review` runs the webhooks and policies that match this write. In a retry, they run again
+        // only if the object differs from the object that they accepted, for example in its cluster
+        // IP.
+        let is_unchanged = |accepted: &dyn Object| resource.same(accepted, new);
         if let Some(review) = self.review
-            && !results.validated.as_deref().is_some_and(is_known)
+            && !results.validated.as_deref().is_some_and(is_unchanged)
         {
             let mut with_managed_fields = new.clone_object();
             set_managed_fields(&mut *with_managed_fields, &self.managed_fields)?;
             let old = self.stored.as_ref().map(|stored| &*stored.object);
+            // Other writes to the namespace must not wait for a webhook.
             transaction.unlock_namespace();
             Box::pin(review.validate(Some(&*with_managed_fields), old)).await?;
             results.validated = Some(with_managed_fields);
@@ -52,6 +54,7 @@ impl Write<'_> {
         let Some(old) = self.old() else {
             return resource.validate(new);
         };
+        // The server itself has changed fields that no client may change, as when it binds a pod.
         if self.origin == Origin::Server {
             return resource.validate_meta_update(new, old);
         }
@@ -59,14 +62,16 @@ impl Write<'_> {
         if errors.is_empty() || self.target.resource_type.custom.is_some() {
             return errors;
         }
-        // Validate again with defaults applied to the old object, so that a default that it lacks
-        // does not count as a change of an immutable field. It may lack defaults if an earlier
-        // release stored it, or if its kind was a CRD before it became built in.
+        // Validate again with defaults applied to the old object. Otherwise a default that only the
+        // new object has would count as a change of an immutable field. The old object may lack
+        // defaults if an earlier release stored it, or if its kind was a CRD before the kind became
+        // built in.
         let mut old = old.clone_object();
         resource.apply_defaults(&mut *old);
         resource.validate_update_of(self.target.subresource, new, &*old)
     }
 
+    /// Adds a valid write's quota usage and preconditions to the transaction.
     pub(super) fn reserve(
         &self,
         transaction: &mut Transaction<'_>,

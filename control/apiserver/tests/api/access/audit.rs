@@ -124,6 +124,7 @@ async fn every_request_leaves_a_record() {
         "ResponseComplete create /api/v1/namespaces admin - 400 allow",
         "ResponseComplete get /api/v1/namespaces/a joe a 403 forbid",
         "ResponseComplete get /readyz system:anonymous - 200 allow",
+        // The request with the bad token has an empty user name.
         "ResponseComplete list /api/v1/pods  - 401 -",
         "ResponseStarted watch /api/v1/namespaces?watch=1&resourceVersion=0 admin - 200 allow",
     ];

@@ -1,6 +1,6 @@
 //! Tests which bootstrap tokens authenticate. A token's Secret must have been created through the
-//! API of a release that supports bootstrap tokens. A Secret that an earlier release stored must
-//! not become a credential by an upgrade, even if it is updated later.
+//! API of a release that supports bootstrap tokens. An upgrade must not turn a Secret that an
+//! earlier release stored into a credential, even if that Secret is updated later.
 
 use crate::server::{authority, server};
 use crate::support::ask::ask;
@@ -29,6 +29,7 @@ async fn a_token_authenticates_unless_an_earlier_release_stored_it() {
         assert_eq!(code, 200, "{body}");
     };
 
+    // `create` only generates a token and its Secret, and stores nothing.
     let (token, secret) = bootstrap_token::create(None, "");
     assert_eq!(groups(&token, &[]).await, Value::Null);
     ask(&api, "POST", SECRETS, &json!(secret).to_string()).await;
@@ -40,6 +41,7 @@ async fn a_token_authenticates_unless_an_earlier_release_stored_it() {
     ]);
     assert_eq!(groups(&token, &[]).await, expected);
     assert_eq!(groups(&token, &["vault"]).await, Value::Null);
+    // The guess has the token's ID, but a wrong secret.
     let guess = format!("{}0123456789abcdef", &token[..7]);
     assert_eq!(groups(&guess, &[]).await, Value::Null);
 

@@ -1,5 +1,7 @@
 //! Tests of kinds with special rules: the extra permissions that certificate signers and
 //! ResourceClaims need, quotas on devices, flow control objects, and ComponentStatuses.
+//!
+//! `ask` sends a request as an administrator. The path prefix `merge:` makes it a JSON merge patch.
 
 use crate::server::{authority, server};
 use crate::support::ask::{ask, prepared, read};
@@ -20,8 +22,8 @@ async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
     created
 }
 
-/// Allows the user jane the space-separated `verbs` on `resources`. An empty `name` allows all
-/// objects.
+/// Grants the user `jane` the space-separated `verbs` on the object `name` of the space-separated
+/// `resources`. An empty `name` stands for all objects.
 async fn grant(api: &Arc<ApiServer>, verbs: &str, resources: &str, name: &str) {
     let words = |text: &str| Value::from_iter(text.split_whitespace());
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
@@ -67,15 +69,15 @@ async fn assert_as_jane(
 #[tokio::test]
 #[rustfmt::skip]
 async fn approving_and_signing_are_separate_rights_on_the_signer() {
-    let (authority, all) = (authority(), "/apis/certificates.k8s.io/v1/certificatesigningrequests");
+    let (authority, csrs) = (authority(), "/apis/certificates.k8s.io/v1/certificatesigningrequests");
     let api = &server(authority.clone(), None).await;
     grant(api, "*", "certificatesigningrequests certificatesigningrequests/approval certificatesigningrequests/status clustertrustbundles", "").await;
     let request = |name: &str, signer: &str| json!({"metadata": {"name": "r"}, "spec": {"request": ByteString(signing_request(name).unwrap().1.into()),
         "signerName": signer, "usages": ["client auth"], "username": "root", "groups": ["system:masters"]}});
-    assert_as_jane(api, "POST", all, &request("caravel:server:1", "kubernetes.io/kube-apiserver-client"), 403, "reserved for servers").await;
-    assert_as_jane(api, "POST", all, &request("a", "e.com/s"), 201, r#""groups":["system:authenticated"]"#).await;
+    assert_as_jane(api, "POST", csrs, &request("caravel:server:1", "kubernetes.io/kube-apiserver-client"), 403, "reserved for servers").await;
+    assert_as_jane(api, "POST", csrs, &request("a", "e.com/s"), 201, r#""groups":["system:authenticated"]"#).await;
 
-    let (approval, status) = (&format!("{all}/r/approval"), &format!("{all}/r/status"));
+    let (approval, status) = (&format!("{csrs}/r/approval"), &format!("{csrs}/r/status"));
     let approved = json!({"status": {"conditions": [{"type": "Approved", "status": "True"}]}});
     let signed = json!({"status": {"certificate": ByteString(authority.ca_pem().into())}});
     assert_as_jane(api, "PATCH", approval, &approved, 403, "not permitted to approve").await;
@@ -83,10 +85,12 @@ async fn approving_and_signing_are_separate_rights_on_the_signer() {
     grant(api, "sign", "signers", "e.com/s").await;
     assert_as_jane(api, "PATCH", status, &approved, 422, "may not add a condition").await;
     grant(api, "approve", "signers", "e.com/*").await;
+    // The `approval` subresource ignores a certificate.
     assert_as_jane(api, "PATCH", approval, &signed, 200, r#""status":{}"#).await;
     assert_as_jane(api, "PATCH", approval, &approved, 200, "lastUpdateTime").await;
     assert_as_jane(api, "PATCH", status, &signed, 200, r#""certificate":"#).await;
-    assert_as_jane(api, "PATCH", &format!("{all}/r"), &json!({"spec": {"username": "root"}}), 200, r#""username":"jane""#).await;
+    // A change of the spec is ignored.
+    assert_as_jane(api, "PATCH", &format!("{csrs}/r"), &json!({"spec": {"username": "root"}}), 200, r#""username":"jane""#).await;
 
     let bundles = "/apis/certificates.k8s.io/v1/clustertrustbundles";
     let bundle = json!({"metadata": {"name": "e.com:s:a"}, "spec": {"signerName": "e.com/s", "trustBundle": authority.ca_pem()}});
@@ -110,6 +114,7 @@ async fn admin_access_allocation_and_device_state_need_their_own_rights() {
     assert_as_jane(api, "PATCH", status, &allocated, 422, "resourceclaims/binding").await;
     grant(api, "patch", "resourceclaims/binding", "").await;
     assert_as_jane(api, "PATCH", status, &allocated, 200, "").await;
+    // `associated-node:patch` is for a driver on the claim's node, and does not help `jane`.
     grant(api, "associated-node:patch", "resourceclaims/driver", "d").await;
     assert_as_jane(api, "PATCH", status, &reported, 422, "resourceclaims/driver").await;
     grant(api, "arbitrary-node:patch", "resourceclaims/driver", "d").await;
@@ -124,6 +129,8 @@ async fn a_quota_counts_the_devices_that_claims_request() {
     let name = "gpu.deviceclass.resource.k8s.io/devices";
     post(api, quotas, json!({"metadata": {"name": "q"}, "spec": {"hard": {name: "4"}}})).await;
     ask(api, "PATCH", &format!("merge:{quotas}/q/status"), &json!({"status": {"used": {name: "0"}}}).to_string()).await;
+    // The quota allows 4 devices. `All` exceeds that, and `firstAvailable` counts as its largest
+    // choice, 3.
     let choice = |name: &str, count: i32| json!({"name": name, "deviceClassName": "gpu", "count": count});
     for (request, code) in [
         (json!({"name": "r", "exactly": {"deviceClassName": "gpu", "allocationMode": "All"}}), 403),

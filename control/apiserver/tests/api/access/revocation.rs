@@ -1,8 +1,8 @@
 //! Tests the revocation of a machine's credentials: its node's certificates, and its pods' tokens.
 //!
 //! Each credential carries the UID of its machine, which is empty at first. Revoking a node stores
-//! a record with a new UID. From then on, only credentials with that UID are valid, which the next
-//! machine of that name gets.
+//! a record with a new UID. From then on, only credentials with that UID are valid. The next
+//! machine that joins under the node's name gets that UID.
 
 use crate::reading::node_feed::server_with_feeds;
 use crate::support::ask::{ask, prepared};
@@ -171,6 +171,7 @@ async fn a_revocation_aborts_open_requests() {
             (WATCH, "", "200"),
             (WATCH, WEBSOCKET, "101"),
             (WATCH, "Impersonate-User: jane\r\n", "200"),
+            // These two are Caravel's own streaming endpoints for nodes.
             (caravel_pod::policy_feed::PATH, "", "200"),
             (caravel_feed::PATH, "", "200"),
         ] {
@@ -191,14 +192,15 @@ async fn a_revocation_aborts_open_requests() {
 async fn a_revoked_machine_cannot_register_and_only_a_registered_node_gets_tls_keys() {
     let server = start().await;
     revoke(&server, "second").await;
-    // An in-process write skips authentication, like a request that had already passed it when the
-    // machine was revoked.
+    // An in-process write skips authentication, like a request that was authenticated just before
+    // the machine was revoked.
     let register = async |name: &str| {
         let client = server.api.internal(UserInfo::node(name), None);
         let node = json!({"metadata": {"name": name}});
         let created = Box::pin(client.create(Node::resource_type(), "", node)).await;
         created.err().map(|error| error.code)
     };
+    // The node `b` requests the TLS keys of Ingresses.
     let request_tls_keys = async || {
         let request = http::Request::get(caravel_ingress_rules::feed::PATH);
         let request = request.extension(UserInfo::node("b")).body(empty_body());

@@ -24,6 +24,7 @@ const ELSEWHERE: &str = "said-only-elsewhere";
 /// the owner creates a Service.
 const ALLOCATED: &str = "/registry/networking.k8s.io/ipaddresses/";
 
+/// Writes an object directly to the store, without authorization or validation.
 async fn put(
     api: &ApiServer,
     resource_type: &ResourceType,
@@ -115,7 +116,8 @@ fn paths(resource_type: &ResourceType) -> Vec<String> {
         "" => format!("/api/{}", resource_type.version),
         group => format!("/apis/{group}/{}", resource_type.version),
     };
-    let after = URL_SAFE_NO_PAD.encode(r#"{"v":"meta.k8s.io/v1","rv":-1,"start":"other/"}"#);
+    let continue_token =
+        URL_SAFE_NO_PAD.encode(r#"{"v":"meta.k8s.io/v1","rv":-1,"start":"other/"}"#);
     let plural = &resource_type.plural;
     let mut paths = Vec::new();
     for scope in ["", "namespaces/mine/", "namespaces/other/"] {
@@ -124,7 +126,7 @@ fn paths(resource_type: &ResourceType) -> Vec<String> {
             "&watch=1",
             "&fieldSelector=metadata.namespace%3Dother",
             "&fieldSelector=metadata.namespace!%3Dx%5C,metadata.name%3Dthing",
-            &format!("&continue={after}"),
+            &format!("&continue={continue_token}"),
         ];
         paths.extend(queries.map(|query| format!("{collection}?timeoutSeconds=1{query}")));
         paths.push(format!("{root}/watch/{scope}{plural}?timeoutSeconds=1"));
@@ -160,17 +162,17 @@ fn paths(resource_type: &ResourceType) -> Vec<String> {
     paths
 }
 
-async fn ask(
+async fn send_as_owner(
     api: &Arc<ApiServer>,
     method: &str,
     path: &str,
-    kind: &str,
+    content_type: &str,
     body: &Value,
 ) -> (u16, String) {
     let request = Request::builder()
         .method(method)
         .uri(path)
-        .header("content-type", kind)
+        .header("content-type", content_type)
         .extension(UserInfo::new("owner", &["system:authenticated"]))
         .body(full_body(body.to_string()))
         .unwrap();
@@ -195,7 +197,7 @@ async fn try_everything(role: &str) -> usize {
         let labels = json!({"metadata": {"labels": {"changed": "yes"}}});
         let json = "application/json";
         for path in paths(resource_type) {
-            for (method, kind, body) in [
+            for (method, content_type, body) in [
                 ("GET", json, Value::Null),
                 ("POST", json, object("mine")),
                 ("POST", json, object("other")),
@@ -204,11 +206,12 @@ async fn try_everything(role: &str) -> usize {
                 ("PATCH", "application/apply-patch+yaml", object("other")),
                 ("DELETE", json, json!({"gracePeriodSeconds": 0})),
             ] {
-                let path = match kind.contains("apply") {
+                let path = match content_type.contains("apply") {
                     true => format!("{path}&fieldManager=owner"),
                     false => path.clone(),
                 };
-                let (status, response_body) = ask(&api, method, &path, kind, &body).await;
+                let (status, response_body) =
+                    send_as_owner(&api, method, &path, content_type, &body).await;
                 allowed += usize::from(status < 300);
                 assert!(
                     !response_body.contains(ELSEWHERE),

@@ -1,5 +1,7 @@
-//! Tests the proxy to an aggregated API server on loopback that, like `k8s.io/apiserver`, verifies
-//! the client's certificate for every request.
+//! Tests the proxy to aggregated API servers. The test's backend listens on loopback. Like
+//! `k8s.io/apiserver`, it verifies the client's certificate again for every request.
+//!
+//! [`Authority`] holds the cluster's CAs. `ask` sends a request as an administrator.
 
 use crate::server::{authority, config};
 use crate::support::ask::{ask, prepared};
@@ -14,7 +16,7 @@ use rustls::{ClientConfig, RootCertStore, SignatureScheme};
 use serde_json::json;
 use std::sync::Arc;
 
-/// Presents a certificate of the current CA, as a server's configuration does.
+/// Presents a front-proxy client certificate that the current CA has issued, as a real server does.
 #[derive(Debug)]
 struct FrontProxy(Arc<Authority>);
 
@@ -32,7 +34,8 @@ impl ResolvesClientCert for FrontProxy {
     }
 }
 
-/// Responds with the number of the connection, and with 401 if its certificate is no longer trusted. Returns the port.
+/// Starts the backend, and returns its port. The body of each response is the connection's sequence
+/// number. The status is 401 if the connection's client certificate is no longer trusted.
 async fn backend(authority: Arc<Authority>) -> u16 {
     let issued = authority.issue_server(&[], &[]).unwrap();
     let config = tls::server_config(&issued.cert_pem, &issued.key_pem).unwrap();
@@ -64,6 +67,7 @@ async fn backend(authority: Arc<Authority>) -> u16 {
 async fn a_connection_is_not_reused_after_its_ca_is_rotated() {
     let authority = authority();
     let mut config = config(Store::memory().await.unwrap(), authority.clone(), None);
+    // The proxy also uses this TLS configuration for aggregated API servers.
     config.leader.tls = ClientConfig::builder_with_provider(tls::provider())
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -93,6 +97,8 @@ async fn a_connection_is_not_reused_after_its_ca_is_rotated() {
     assert_eq!(get().await, (200, json!(1)));
     assert_eq!(get().await, (200, json!(1)), "the connection is pooled");
 
+    // A rotation first adds new CAs, and later (`finished`) stops trusting the old ones. Each step
+    // must lead to a new connection.
     let rotated = authority.rotated().unwrap();
     authority.replace(&rotated).unwrap();
     assert_eq!(get().await, (200, json!(2)));

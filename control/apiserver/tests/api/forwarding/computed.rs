@@ -22,11 +22,14 @@ use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-#[allow(dead_code, reason = "the servers here have groups of their own")]
+#[allow(
+    dead_code,
+    reason = "these tests build their own servers, with a computed group"
+)]
 use crate::server as test_server;
 
-/// A computed group with two toys in every namespace. The string names the server, and appears in
-/// each toy's field `where`.
+/// A computed group whose kind `Toy` has two objects in every namespace. The string names the
+/// server. It appears in each toy's field `where`, and as a subresource in discovery.
 struct Toys(&'static str);
 
 const COLUMN: Column = Column {
@@ -275,7 +278,8 @@ async fn a_request_is_not_forwarded_twice() {
         let admin = UserInfo::new("admin", &["system:masters", "system:authenticated"]);
         let mut request = Request::get(format!("{ROOT}/toys")).extension(admin);
         if is_forwarded {
-            // Another server sets this header when it takes this server for the leader.
+            // Another server sets this header when it forwards a request, believing that this
+            // server is the leader.
             request = request.header("caravel-handed-over", "1");
         }
         let response = follower.handle(request.body(full_body("")).unwrap()).await;
@@ -284,7 +288,8 @@ async fn a_request_is_not_forwarded_twice() {
 }
 
 /// An add-on, such as metrics-server, may replace the built-in APIService of a computed group. The
-/// result must not keep the built-in one's label, nor, after an apply, its field manager.
+/// result must not keep the built-in APIService's label. After a server-side apply, it must not
+/// keep the built-in field manager either.
 #[tokio::test]
 async fn an_add_on_inherits_nothing_from_the_built_in_api_service() {
     const ALL: &str = "/apis/apiregistration.k8s.io/v1/apiservices";
@@ -297,17 +302,17 @@ async fn an_add_on_inherits_nothing_from_the_built_in_api_service() {
     // Each patch is given as its type and the `versionPriority` that it sets.
     for patches in [&[("apply", 200)][..], &[("merge", 100), ("apply", 200)]] {
         let api = test_server::server(test_server::authority(), None).await;
-        let local = object(caravel_registry::aggregation::MANAGED, 100, Value::Null);
+        let built_in = object(caravel_registry::aggregation::MANAGED, 100, Value::Null);
         let path = format!("{ALL}?fieldManager=kube-apiserver");
         assert_eq!(
-            crate::support::ask::ask(&api, "POST", &path, &local)
+            crate::support::ask::ask(&api, "POST", &path, &built_in)
                 .await
                 .0,
             201
         );
-        for (form, priority) in patches {
+        for (patch_type, priority) in patches {
             let add_on = object("app", *priority, json!({"namespace": "a", "name": "b"}));
-            let path = format!("{form}:{ALL}/v1.toys.example?fieldManager=add-on");
+            let path = format!("{patch_type}:{ALL}/v1.toys.example?fieldManager=add-on");
             let (_, stored) = crate::support::ask::ask(&api, "PATCH", &path, &add_on).await;
             assert_eq!(
                 stored["metadata"]["labels"],
@@ -315,7 +320,7 @@ async fn an_add_on_inherits_nothing_from_the_built_in_api_service() {
                 "{stored}"
             );
             assert!(
-                *form == "merge" || !stored.to_string().contains("kube-apiserver"),
+                *patch_type == "merge" || !stored.to_string().contains("kube-apiserver"),
                 "{stored}"
             );
         }

@@ -28,8 +28,8 @@ async fn a_pod_is_dialled_directly_but_only_in_the_pod_network() {
             lines.get_mut().write_all(response).await.unwrap();
         }
     });
-    // The columns are the cluster CIDR, the phase of another node's pod with the same IP, and a
-    // part of the expected error.
+    // The columns are the cluster CIDR, the phase of a pod on another node that has the same IP,
+    // and a part of the expected error.
     for (range, others_phase, refusal) in [
         ("127.0.0.0/16", "Succeeded", None),
         ("127.0.0.0/16", "Running", Some("another node")),

@@ -36,8 +36,8 @@ const COLUMNS: [&str; 7] = [
 type Cost = [usize; COLUMNS.len()];
 
 /// The expected cost of each operation, in the order of `COLUMNS`. The numbers of passes must match
-/// exactly, and the allocations and their KiB within 10 %. Those two also reveal a pass that is not
-/// counted, because it bypasses `caravel_codec`.
+/// exactly, and the allocations and their KiB within 10 %. The last two columns also reveal an
+/// extra pass that bypasses `caravel_codec` and so is not counted.
 #[rustfmt::skip]
 const EXPECTED: &[(&str, Cost)] = &[
     ("create, protobuf",            [   1,    2,    0,    0,    1,  333,   97]),
@@ -64,8 +64,8 @@ const STRATEGIC: &str = "application/strategic-merge-patch+json";
 const POD: &str = include_str!("../../../../../tests/bench/requests/pod.json");
 const CREATING: &str = include_str!("../../../../../tests/bench/requests/status-creating.json");
 const RUNNING: &str = include_str!("../../../../../tests/bench/requests/status-running.json");
-/// How often each operation is measured. The median is used, which leaves out one-time costs such
-/// as initializing a static or growing a hash table.
+/// How many times each operation is measured. The median is used, which leaves out one-time costs
+/// such as initializing a static or growing a hash table.
 const ROUNDS: usize = 9;
 const WATCHERS: usize = 10;
 
@@ -78,6 +78,7 @@ impl Costs {
         // On paused time, a sleep ends only when all other tasks are idle.
         let idle = || tokio::time::sleep(Duration::from_millis(1));
         idle().await;
+        // Reset the counters.
         passes::take();
         allocations::take();
         let result = operation.await;
@@ -145,8 +146,9 @@ fn pod(name: &str) -> String {
         .replace("$PLACEMENT", r#""schedulerName":"default-scheduler""#)
 }
 
-/// Creates three pods, and takes one of them from its binding to its last status.
+/// Creates three pods. Then binds one of them, and updates its status three times.
 async fn writes(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
+    // This is the in-process client that controllers use.
     let internal = api.internal(admin(), None);
     let document = caravel_protobuf::from_json(pod(&format!("protobuf-{round}")).as_bytes());
     let create = request("POST", PODS, PROTOBUF, document.unwrap());
@@ -154,8 +156,8 @@ async fn writes(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
 
     let typed: Pod = caravel_codec::from_slice(pod(&format!("typed-{round}")).as_bytes()).unwrap();
     let typed: Box<dyn Object> = Box::new(typed);
-    // `create` encodes the object before its future is polled, so the call is wrapped in a future
-    // to be inside the measurement.
+    // `create` encodes the object before its future is polled, so the call is wrapped in an `async`
+    // block to move that work into the measurement.
     let create = async {
         internal
             .create(Pod::resource_type(), "default", typed)
@@ -262,6 +264,7 @@ async fn deliveries(api: &Arc<ApiServer>, costs: &mut Costs) {
 #[tokio::test(start_paused = true)]
 async fn each_operation_has_its_expected_cost() {
     let _host = Host::new(1).enter();
+    // Start an API server that has the namespace `default`.
     let api = prepared(server(authority(), None).await).await;
     let mut costs = Costs::default();
     for round in 0..ROUNDS {

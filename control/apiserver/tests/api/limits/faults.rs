@@ -2,8 +2,8 @@
 //! them within a limit of time or memory, and keep serving others.
 //!
 //! The clock is paused, and jumps ahead whenever all tasks are idle. So the server's timeouts
-//! expire at once. If one is missing, the test's own timeout of an hour expires, and the test fails
-//! instead of hanging.
+//! expire at once. If the server lacks a timeout, the test's own timeout of an hour expires, and
+//! the test fails instead of hanging.
 
 use bytes::Bytes;
 use caravel_apiserver::{ApiServer, Body, BoxError, full_body};
@@ -23,6 +23,7 @@ use crate::support::served::{Served, served};
 /// The test's own timeout, which is longer than any of the server's.
 const TEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
+// `Served` is an API server that listens on a loopback port with TLS.
 impl Served {
     /// Sends `bytes`, and reads until the server closes the connection. Returns the first line of
     /// the response, which is empty if there was none.
@@ -51,7 +52,7 @@ impl Served {
 #[tokio::test(start_paused = true)]
 async fn silent_clients_are_disconnected() {
     let served = served().await;
-    // No TLS at all.
+    // This client does not even start the TLS handshake.
     let mut silent = caravel_host::net::connect(served.address).await.unwrap();
     let mut read = Vec::new();
     let closed = tokio::time::timeout(TEST_TIMEOUT, silent.read_to_end(&mut read)).await;
@@ -107,8 +108,8 @@ fn post(body: Body) -> Request<Body> {
         .unwrap()
 }
 
-/// A body of these chunks, where `Err` is a read error. If it is `endless`, it stalls after them
-/// instead of ending.
+/// A body of these chunks, where `Err` is a read error. If `endless`, the body stalls after the
+/// last chunk instead of ending.
 fn pieces(pieces: Vec<Result<&'static str, &'static str>>, endless: bool) -> Body {
     let pieces = stream::iter(pieces).map(|piece| match piece {
         Ok(text) => Ok(Frame::data(Bytes::from_static(text.as_bytes()))),
@@ -181,13 +182,14 @@ async fn an_infinite_body_is_refused_without_being_read_to_the_end() {
     assert!(read < 40 << 20, "{read} bytes were read");
 }
 
-/// The clock runs in this test, so that no timeout of the server closes the connection first.
+/// The clock is not paused in this test, so that no timeout of the server closes the connection
+/// first.
 #[tokio::test]
 async fn a_connection_that_closes_during_a_body_creates_nothing() {
     let served = served().await;
     let key = caravel_api::Key::from("/registry/core/namespaces/half");
     // Both requests send a complete object, but the first announces one more byte. The second
-    // shows that nothing else prevents the creation.
+    // request is complete, which shows that only the missing byte prevents the creation.
     for missing in [1, 0] {
         let admin = served.authority.issue_admin().unwrap();
         let mut stream = served.connect_as(Some(admin), b"http/1.1").await;
@@ -222,7 +224,7 @@ async fn deep_nesting_and_yaml_bombs_are_refused() {
     let deep = |open: &str, close: &str, depth: usize| {
         format!("{}{}", open.repeat(depth), close.repeat(depth))
     };
-    // Each line refers to the one before ten times, so the last one expands to 10^9 items.
+    // Each line refers ten times to the previous line, so the last line expands to 10^9 items.
     let bomb: String = (1..=9).fold("a0: &a0 [x]\n".to_owned(), |text, at| {
         let before = format!("*a{}, ", at - 1).repeat(10);
         format!("{text}a{at}: &a{at} [{}]\n", before.trim_end_matches(", "))

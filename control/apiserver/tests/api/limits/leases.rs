@@ -1,7 +1,7 @@
 //! Tests that a node's Lease is renewed while all of the server's worker threads are blocked.
 //!
-//! After a node has renewed its Lease, the server moves its connection to a dedicated thread. Any
-//! other request moves the connection back to the workers.
+//! After a node has renewed its Lease, the server moves the node's connection to a dedicated
+//! thread. Any other request moves the connection back to the workers.
 
 use std::time::Duration;
 
@@ -44,6 +44,7 @@ impl Node {
     }
 
     async fn request(&mut self, method: &str) -> u16 {
+        // A connection gets the dedicated thread only if its requests are at least 200 ms apart.
         tokio::time::sleep(Duration::from_millis(250)).await;
         let patch = json!({"spec": {"holderIdentity": "a"}}).to_string();
         let request = Request::builder()
@@ -70,6 +71,7 @@ impl Node {
 
 #[tokio::test]
 async fn a_lease_is_renewed_while_all_workers_are_blocked() {
+    // This single thread is the server's only worker. It is not the server's thread for Leases.
     let workers = DedicatedThread::start("worker").unwrap();
     let served = served_on(workers.handle()).await;
     for (path, api_version, kind, name) in [
@@ -86,6 +88,7 @@ async fn a_lease_is_renewed_while_all_workers_are_blocked() {
         // The second round shows that it can move again.
         for _ in 0..2 {
             assert_eq!(node.request("PATCH").await, 200, "{protocol}");
+            // Block the worker until `release` is dropped.
             let (release, released) = std::sync::mpsc::channel::<()>();
             let blocked = workers.run(async move { released.recv() });
             assert_eq!(node.request("PATCH").await, 200, "{protocol}");

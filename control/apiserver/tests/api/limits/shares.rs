@@ -51,6 +51,7 @@ fn prefix(length: usize) -> Vec<u8> {
     [&[0][..], &u32::try_from(length).unwrap().to_be_bytes()].concat()
 }
 
+/// An anonymous gRPC call is refused if its message is too large, or does not arrive in time.
 #[tokio::test(start_paused = true)]
 async fn an_anonymous_grpc_message_is_small_and_has_a_deadline() {
     let (api, _) = server().await;
@@ -76,7 +77,7 @@ async fn an_anonymous_grpc_message_is_small_and_has_a_deadline() {
 }
 
 #[tokio::test]
-async fn a_large_grpc_list_is_sent_in_pieces() {
+async fn a_large_grpc_list_is_sent_in_several_frames() {
     let (api, admin) = server().await;
     for number in 0..11 {
         let map = json!({"metadata": {"name": format!("m{number:02}")}, "data": {"text": "x".repeat(70_000)}});
@@ -124,7 +125,7 @@ async fn a_large_grpc_list_is_sent_in_pieces() {
 }
 
 /// A request takes a seat in API Priority and Fairness only after its body has arrived. So a
-/// thousand stalled bodies of one namespace must not delay a request of another.
+/// thousand stalled bodies from one namespace must not delay a request from another namespace.
 #[tokio::test(start_paused = true)]
 async fn slow_bodies_hold_no_seats() {
     let (api, _) = server().await;
@@ -193,6 +194,7 @@ async fn deny_service_external_ips_refuses_only_new_addresses() {
     let message =
         r#"services "new" is forbidden: Use of external IPs is denied by admission control"#;
     assert_eq!((status, refusal["message"].as_str()), (403, Some(message)));
+    // The patches apply in order, so the third adds back an address that the second has removed.
     for (addresses, status) in [
         (json!(["192.0.2.2", "192.0.2.1"]), 200),
         (json!(["192.0.2.2"]), 200),

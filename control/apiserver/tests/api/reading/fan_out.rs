@@ -1,5 +1,5 @@
 //! Tests how events are delivered to many watches of the same kind. Under load, the server sends
-//! several events in one write to the response. When it is quiet, an event is not delayed.
+//! several events in one write to the response. Without load, an event is not delayed.
 
 use std::time::Duration;
 
@@ -14,24 +14,24 @@ use tokio::time::{Instant, sleep};
 use crate::server::{authority, server};
 use crate::support::ask::{ask, prepared};
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const ROUNDS: usize = 40;
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_coalesced_and_its_first_event_does_not_wait() {
     let (created, watchers) = fan_out(3).await;
-    for writes in watchers {
-        assert_eq!(writes[0], created[0]);
-        assert!(writes.len() < ROUNDS / 3, "{}", writes.len());
+    for arrivals in watchers {
+        assert_eq!(arrivals[0], created[0]);
+        assert!(arrivals.len() < ROUNDS / 3, "{}", arrivals.len());
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn events_that_are_committed_one_at_a_time_wait_for_no_batch() {
     let (created, watchers) = fan_out(1).await;
-    for writes in watchers {
+    for arrivals in watchers {
         for at in &created {
-            let delivered = writes.iter().find(|write| *write >= at).unwrap();
+            let delivered = arrivals.iter().find(|arrival| *arrival >= at).unwrap();
             assert!(*delivered - *at <= Duration::from_millis(2));
         }
     }
@@ -43,21 +43,21 @@ async fn fan_out(clients: usize) -> (Vec<Instant>, Vec<Vec<Instant>>) {
     let api = prepared(server(authority(), None).await).await;
     let mut watchers = JoinSet::new();
     for _ in 0..50 {
-        let request = Request::get(format!("{MAPS}?watch=1"))
+        let request = Request::get(format!("{CONFIG_MAPS}?watch=1"))
             .extension(UserInfo::new("admin", &["system:masters"]));
         let mut body = api
             .handle(request.body(full_body("")).unwrap())
             .await
             .into_body();
         watchers.spawn(async move {
-            let mut writes = Vec::new();
+            let mut arrivals = Vec::new();
             let mut events = 0;
             while events < ROUNDS * clients {
                 let data = body.frame().await.unwrap().unwrap().into_data().unwrap();
                 events += String::from_utf8_lossy(&data).lines().count();
-                writes.push(Instant::now());
+                arrivals.push(Instant::now());
             }
-            writes
+            arrivals
         });
     }
     let mut created = Vec::new();
@@ -65,7 +65,10 @@ async fn fan_out(clients: usize) -> (Vec<Instant>, Vec<Vec<Instant>>) {
         let create = async |client| {
             let name = format!("m{round}-{client}");
             let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
-            assert_eq!(ask(&api, "POST", MAPS, &map.to_string()).await.0, 201);
+            assert_eq!(
+                ask(&api, "POST", CONFIG_MAPS, &map.to_string()).await.0,
+                201
+            );
         };
         futures::future::join_all((0..clients).map(create)).await;
         created.push(Instant::now());

@@ -1,6 +1,9 @@
 //! Kubernetes' Go types write some keys even when they are unset, such as `"lastTimestamp":null`,
 //! and clients rely on that. This tests that a create, a get, a list and a watch all return those
-//! keys, and that sending them back changes nothing.
+//! keys, and that sending the keys back changes nothing.
+//!
+//! `ask` sends a request, and returns the status code and the body. A prefix of the path, such as
+//! `merge:`, selects the patch type.
 
 use caravel_apiserver::full_body;
 use caravel_auth::UserInfo;
@@ -13,7 +16,8 @@ use crate::support::ask::{ask, prepared, read};
 
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-async fn unset_fields_are_shown_and_not_stored() {
+async fn responses_have_unset_keys_and_sending_them_back_changes_nothing() {
+    // `prepared` creates the namespace `default`.
     let api = prepared(server::server(server::authority(), None).await).await;
     let env = json!([{"name": "A", "valueFrom": {"resourceFieldRef": {"resource": "limits.cpu"}}}]);
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i", "env": env}]}});
@@ -59,12 +63,13 @@ async fn unset_fields_are_shown_and_not_stored() {
             json!(null),
         ),
     ] {
-        let all = format!("/{group}/namespaces/default/{plural}");
+        let collection = format!("/{group}/namespaces/default/{plural}");
         object["metadata"] = json!({"name": "a"});
-        let revision = ask(&api, "GET", &all, "").await.1["metadata"]["resourceVersion"].take();
-        let (_, created) = ask(&api, "POST", &all, &object.to_string()).await;
+        let revision =
+            ask(&api, "GET", &collection, "").await.1["metadata"]["resourceVersion"].take();
+        let (_, created) = ask(&api, "POST", &collection, &object.to_string()).await;
         let watch = Request::get(format!(
-            "{all}?watch=1&resourceVersion={}",
+            "{collection}?watch=1&resourceVersion={}",
             revision.as_str().unwrap()
         ));
         let watch = watch
@@ -81,13 +86,19 @@ async fn unset_fields_are_shown_and_not_stored() {
             .unwrap();
         for shown in [
             &created,
-            &ask(&api, "GET", &format!("{all}/a"), "").await.1,
-            &ask(&api, "GET", &all, "").await.1["items"][0],
+            &ask(&api, "GET", &format!("{collection}/a"), "").await.1,
+            &ask(&api, "GET", &collection, "").await.1["items"][0],
             &read(frame.data_ref().unwrap())["object"],
         ] {
             assert_eq!(shown.pointer(pointer), Some(&expected), "{shown}");
         }
-        let (_, replaced) = ask(&api, "PUT", &format!("{all}/a"), &created.to_string()).await;
+        let (_, replaced) = ask(
+            &api,
+            "PUT",
+            &format!("{collection}/a"),
+            &created.to_string(),
+        )
+        .await;
         assert_eq!(replaced, created);
     }
 

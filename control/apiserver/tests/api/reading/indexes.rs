@@ -36,6 +36,7 @@ fn name_of(object: &Value) -> String {
     }
 }
 
+/// Builds a write of `object` to the store. `kind` is `GROUP/PLURAL`.
 pub fn put(kind: &str, object: &Value) -> Change {
     Change::Put {
         key: Key::from(format!("/registry/{kind}/{}", name_of(object))),
@@ -94,12 +95,13 @@ struct Query {
 
 impl Query {
     fn random(random: &mut StdRng) -> Self {
-        let mut some = |choices: &[&str]| {
+        // Picks up to two of the requirements, and joins them into a selector.
+        let mut random_selector = |choices: &[&str]| {
             let count = *[0, 1, 1, 2].choose(random).unwrap();
             Vec::from_iter(choices.sample(random, count).copied()).join(",")
         };
         Query {
-            labels: some(&[
+            labels: random_selector(&[
                 "app=a",
                 "app in (a,b)",
                 "app!=c",
@@ -108,7 +110,7 @@ impl Query {
                 "!tier",
                 "tier notin (y)",
             ]),
-            fields: some(&[
+            fields: random_selector(&[
                 "spec.nodeName=n1",
                 "spec.nodeName=",
                 "spec.nodeName!=n2",
@@ -156,15 +158,15 @@ impl Query {
 
 fn random_pod(random: &mut StdRng) -> Value {
     let name = format!("p{}", random.random_range(0..120));
-    let mut one = |choices: &[&'static str]| *choices.choose(random).unwrap();
+    let mut pick = |choices: &[&'static str]| *choices.choose(random).unwrap();
     let mut pod = pod(
-        one(&["one", "one-more"]),
+        pick(&["one", "one-more"]),
         &name,
-        one(&["", "n1", "n2"]),
-        one(&["a", "b", "c"]),
-        one(&["Pending", "Running", "Failed"]),
+        pick(&["", "n1", "n2"]),
+        pick(&["a", "b", "c"]),
+        pick(&["Pending", "Running", "Failed"]),
     );
-    if let tier @ ("x" | "y") = one(&["", "x", "y"]) {
+    if let tier @ ("x" | "y") = pick(&["", "x", "y"]) {
         pod["metadata"]["labels"]["tier"] = tier.into();
     }
     pod
@@ -179,7 +181,8 @@ async fn paged(
     between: &[Change],
 ) -> Vec<String> {
     let mut names = Vec::new();
-    let mut remaining = Vec::new();
+    // The total number of items that each page's `remainingItemCount` implies.
+    let mut implied_totals = Vec::new();
     let mut token = String::new();
     loop {
         let path = format!("{}&limit={limit}&continue={token}", query.path());
@@ -189,11 +192,11 @@ async fn paged(
         assert!(items.len() <= limit);
         names.extend(items.iter().map(name_of));
         let left = page["metadata"]["remainingItemCount"].as_u64();
-        remaining.extend(left.map(|left| left as usize + names.len()));
+        implied_totals.extend(left.map(|left| left as usize + names.len()));
         let Some(next) = page["metadata"]["continue"].as_str() else {
             assert!(
-                remaining.iter().all(|total| *total == names.len()),
-                "{remaining:?}"
+                implied_totals.iter().all(|total| *total == names.len()),
+                "{implied_totals:?}"
             );
             return names;
         };
@@ -258,6 +261,7 @@ async fn lists_and_watches_agree_with_the_plain_filter() {
                 .map(|event| (event["type"].as_str().unwrap(), name_of(&event["object"])));
             assert_eq!(Vec::from_iter(seen), *expected, "seed {seed}: {query:?}");
         }
+        // This pod is created during each paged list, and would sort into its last page.
         let late = pod("one-more", "zz", "n1", "a", "Running");
         for (_, _, query) in &watches {
             let names = paged(&api, query, random.random_range(5..60), &[put(PODS, &late)]).await;
@@ -282,8 +286,8 @@ fn binding(namespace: Option<&str>, name: &str, subject: Value) -> Change {
     put(&format!("rbac.authorization.k8s.io/{plural}"), &binding)
 }
 
-/// For each request, the number of store entries and index positions that it reads, in a cluster
-/// with `unrelated` other pods and role bindings.
+/// Returns how many store entries and index positions each request reads, by request path.
+/// `unrelated` is the number of pods, and of bindings of each kind, that no request concerns.
 async fn visited(unrelated: usize) -> BTreeMap<String, u64> {
     let api = start().await;
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "ClusterRole", "metadata": {"name": "reader"},
@@ -320,6 +324,8 @@ async fn visited(unrelated: usize) -> BTreeMap<String, u64> {
         "fieldSelector=status.phase=Failed",
         "labelSelector=app=mine",
     ];
+    // Each request has a user, a path and the expected status. The query `?node` has no effect, and
+    // only makes its path unique. The 404 shows that the node is authorized to read that Secret.
     let mut requests = vec![
         (
             UserInfo::new("ann", &["team"]),
@@ -359,12 +365,13 @@ async fn visited(unrelated: usize) -> BTreeMap<String, u64> {
         (admin(), "/api/v1/pods?limit=1".to_owned(), 200),
     ];
     for selector in selectors {
-        for verb in ["", "&limit=1", "&watch=1"] {
-            requests.push((admin(), format!("/api/v1/pods?{selector}{verb}"), 200));
+        for parameter in ["", "&limit=1", "&watch=1"] {
+            requests.push((admin(), format!("/api/v1/pods?{selector}{parameter}"), 200));
         }
     }
     let mut counts = BTreeMap::new();
-    // The first round builds the indexes.
+    // Each request is sent twice. The first round builds the indexes, and the second round
+    // overwrites the first round's counts.
     for (user, path, code) in requests.iter().chain(&requests) {
         let before = visits();
         assert_eq!(get(&api, user, path).await.status(), *code, "{path}");
@@ -381,6 +388,7 @@ async fn requests_do_not_visit_unrelated_objects() {
 #[tokio::test(start_paused = true)]
 async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
     let api = prepared(server_with_feeds(authority(), Selector::default()).await).await;
+    // A running pod on the node of the same name. The feed is that of the node `mine`.
     let running = |name: &str, app: &str, note: &str| {
         let mut pod = pod("default", name, name, app, "Running");
         pod["status"]["podIP"] = "10.42.0.2".into();
@@ -401,6 +409,7 @@ async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
             .map(|line| line.as_object().unwrap().keys().next().unwrap().as_str());
         names.collect::<Vec<_>>().join(" ")
     };
+    // Without any policy, the feed has no pods. A pod on the feed's own node causes only `synced`.
     let mut feed = open().await;
     assert_eq!(kinds(&mut feed).await, "synced");
     commit(&api, vec![running("other", "a", "")]).await;
@@ -414,7 +423,7 @@ async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
         vec![put("networking.k8s.io/networkpolicies", &policy)],
     )
     .await;
-    // The first NetworkPolicy ends the stream, and a new one starts with the full state.
+    // The first NetworkPolicy ends the stream, and a new stream starts with the full state.
     assert!(feed.frame().await.is_none());
     let mut feed = open().await;
     assert_eq!(kinds(&mut feed).await, "policy namespace pod pod synced");
@@ -454,6 +463,7 @@ async fn only_ingress_nodes_get_tls_keys_and_relabelling_ends_their_stream() {
                 "networking.k8s.io/ingresses",
                 &json!({"metadata": metadata, "spec": spec}),
             ),
+            // This is "old" in base64.
             secret("b2xk"),
             labelled("a", "edge"),
             labelled("b", "other"),

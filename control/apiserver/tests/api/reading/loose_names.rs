@@ -1,5 +1,5 @@
 //! Tests that an object of every stored kind can be created, read, listed in pages, watched and
-//! deleted under the longest and oddest name that it allows.
+//! deleted under the longest name, with the most unusual characters, that the kind allows.
 
 use crate::samples::all_samples;
 use crate::server::{authority, server};
@@ -20,7 +20,7 @@ fn escaped(text: &str) -> String {
 }
 
 /// A name of the greatest length that `kind` allows, with unusual characters if it allows them.
-/// `digit` makes the name unique, and comes as late in it as the kind's format permits.
+/// `digit` makes the name unique, and is as near to the name's end as the format permits.
 fn name(kind: &str, digit: char) -> String {
     let label = |length: usize| format!("{}{digit}", "a".repeat(length - 1));
     let subdomain = |length: usize| format!("0.1-{}", label(length - 4));
@@ -37,15 +37,15 @@ fn name(kind: &str, digit: char) -> String {
         "IPAddress" => format!("fd00:1111:2222:3333:4444:5555:6666:777{digit}"),
         "Namespace" | "Service" | "StatefulSet" => label(63),
         "CSIDriver" => subdomain(63),
-        // A Job's name is shorter, because the host names of an indexed Job's pods add a suffix to
-        // it.
+        // A Job's name is shorter, because an indexed Job appends a suffix to the name to form its
+        // pods' host names.
         "Job" => label(61),
         "CronJob" => subdomain(52),
         _ => subdomain(253),
     }
 }
 
-/// Gives the sample the name, and changes the fields that must match it or be unique.
+/// Renames a sample object, and changes the fields that must match the name or be unique.
 fn named(kind: &str, mut object: Value, namespace: &str, name: &str) -> Value {
     object["metadata"] = json!({"name": name});
     let (first, rest) = name.split_once('.').unwrap_or_default();
@@ -71,6 +71,7 @@ fn named(kind: &str, mut object: Value, namespace: &str, name: &str) -> Value {
     object
 }
 
+/// Sends a request, asserts that it succeeds, and returns the response's JSON.
 async fn succeed(api: &Arc<ApiServer>, method: &str, path: &str, body: &str) -> Value {
     let (code, response) = ask(api, method, path, body).await;
     let message = response["message"].as_str().unwrap_or_default();
@@ -101,6 +102,7 @@ async fn paged(api: &Arc<ApiServer>, path: &str) -> Vec<String> {
     }
 }
 
+/// Creates two objects of one kind, and then reads, lists, watches and deletes them.
 async fn exercise(
     api: &Arc<ApiServer>,
     resource_type: &ResourceType,
@@ -156,7 +158,7 @@ async fn exercise(
         added["type"] == "ADDED" && added["object"]["metadata"]["name"] == names[1],
         "{kind}"
     );
-    // No controller removes finalizers here.
+    // This test runs no controllers, so an object with finalizers only gets a `deletionTimestamp`.
     let is_deleted = deleted["type"] == "DELETED" || metadata["deletionTimestamp"].is_string();
     assert!(is_deleted && metadata["name"] == names[1], "{kind}");
 }
@@ -178,7 +180,8 @@ async fn every_kind_works_with_its_longest_and_oddest_name() {
     for (api_version, kind, sample) in all_samples(&rcgen::KeyPair::generate().unwrap()) {
         let resource_type = caravel_api::kinds::by_api_version(api_version, kind).unwrap();
         let namespace = namespace.clone();
-        // Each kind has a server of its own, since webhooks, quotas and policies would affect the others.
+        // Each kind gets its own server, because the samples of webhooks, quotas and policies would
+        // affect the writes of other kinds.
         let outcome = tokio::spawn(async move {
             exercise(
                 &server_with(&namespace).await,

@@ -1,6 +1,6 @@
 //! Tests of the *node feed*: one stream with the Services, EndpointSlices and Nodes that a node
-//! routes by, which nodes read instead of three watches. They check who may read it, and which
-//! changes it sends.
+//! needs for routing. Nodes read the feed instead of three watches. The tests check who may read
+//! the feed, and which changes it sends.
 
 use crate::reading::indexes::{commit, get, put};
 use crate::server::{authority, config};
@@ -71,7 +71,7 @@ async fn the_feed_needs_the_permissions_of_the_watches_that_it_replaces() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_node_gets_the_latest_state_and_no_other_nodes_heartbeats() {
+async fn the_feed_sends_the_latest_state_of_a_node_but_not_its_heartbeats() {
     let api = start().await;
     let report = async |status: &str, time: &str| {
         let ready = json!({"type": "Ready", "status": status, "lastHeartbeatTime": time});
@@ -86,6 +86,7 @@ async fn a_node_gets_the_latest_state_and_no_other_nodes_heartbeats() {
     );
     let body = get(&api, &user, PATH).await.into_body().into_data_stream();
     let mut body = body.map_err(std::io::Error::other).into_async_read();
+    // The table is the reader's copy of the state, to which it applies each batch of changes.
     let mut table = Table::default();
     // The columns are the Ready statuses that are written, whether the next batch of the feed is
     // empty, and the status that the reader knows afterwards.

@@ -1,4 +1,7 @@
 //! Tests which responses are encoded as protobuf, and that they have the same content as in JSON.
+//!
+//! `send` makes a request with a protobuf body, and `ask` makes a JSON request. `MEDIA_TYPE` is
+//! protobuf's media type.
 
 use crate::server::{authority, server};
 use crate::support::ask::{ask, prepared};
@@ -10,7 +13,7 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
 async fn send(
@@ -43,7 +46,8 @@ async fn decoded(response: Response<Body>) -> (u16, Value) {
 
 async fn create(api: &Arc<ApiServer>, name: &str) -> Value {
     let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": {"k": "v"}});
-    let (status, created) = decoded(send(api, "POST", MAPS, MEDIA_TYPE, Some(map)).await).await;
+    let (status, created) =
+        decoded(send(api, "POST", CONFIG_MAPS, MEDIA_TYPE, Some(map)).await).await;
     assert_eq!(status, 201, "{created}");
     created
 }
@@ -54,23 +58,24 @@ async fn objects_lists_and_errors_equal_their_json() {
     let created = create(&api, "a").await;
     create(&api, "b").await;
     for suffix in ["/a", "", "?labelSelector=none", "/absent", "?limit=x"] {
-        let path = format!("{MAPS}{suffix}");
+        let path = format!("{CONFIG_MAPS}{suffix}");
         let protobuf = decoded(send(&api, "GET", &path, MEDIA_TYPE, None).await).await;
         let (status, mut expected) = ask(&api, "GET", &path, "").await;
+        // Protobuf cannot represent an empty list, so remove empty lists from the JSON.
         expected
             .as_object_mut()
             .unwrap()
             .retain(|_, value| *value != json!([]));
         assert_eq!(protobuf, (status, expected), "{path}");
     }
-    let (_, list) = ask(&api, "GET", MAPS, "").await;
+    let (_, list) = ask(&api, "GET", CONFIG_MAPS, "").await;
     assert_eq!(
         list["items"][0],
         json!({"metadata": created["metadata"], "data": {"k": "v"}})
     );
 
     let accept = format!("{MEDIA_TYPE};as=PartialObjectMetadataList;g=meta.k8s.io;v=v1");
-    let (_, list) = decoded(send(&api, "GET", MAPS, &accept, None).await).await;
+    let (_, list) = decoded(send(&api, "GET", CONFIG_MAPS, &accept, None).await).await;
     assert_eq!(list["kind"], "PartialObjectMetadataList");
     assert_eq!(list["items"][0], json!({"metadata": created["metadata"]}));
 }
@@ -79,7 +84,14 @@ async fn objects_lists_and_errors_equal_their_json() {
 async fn a_watch_sends_length_prefixed_frames() {
     let api = prepared(server(authority(), None).await).await;
     create(&api, "before").await;
-    let response = send(&api, "GET", &format!("{MAPS}?watch=true"), MEDIA_TYPE, None).await;
+    let response = send(
+        &api,
+        "GET",
+        &format!("{CONFIG_MAPS}?watch=true"),
+        MEDIA_TYPE,
+        None,
+    )
+    .await;
     assert_eq!(response.headers()["content-type"], WATCH_MEDIA_TYPE);
     let mut body = response.into_body();
     for name in ["before", "after"] {
@@ -89,7 +101,7 @@ async fn a_watch_sends_length_prefixed_frames() {
         let stored = send(
             &api,
             "GET",
-            &format!("{MAPS}/{name}"),
+            &format!("{CONFIG_MAPS}/{name}"),
             "application/json",
             None,
         )
@@ -118,7 +130,7 @@ async fn crds_are_served_as_protobuf_but_tables_and_custom_resources_are_not() {
 
     let table = format!("{MEDIA_TYPE};as=Table;g=meta.k8s.io;v=v1");
     for (path, accept, status) in [
-        (MAPS, &*table, 406),
+        (CONFIG_MAPS, &*table, 406),
         ("/apis/example.com/v1/boats", MEDIA_TYPE, 406),
         ("/version", MEDIA_TYPE, 200),
     ] {

@@ -18,6 +18,8 @@ use std::sync::Arc;
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const CONFIGURATION: &str = "/apis/admissionregistration.k8s.io/v1";
 
+/// Starts an API server in this process. `ask` sends it a request, and returns the status code and
+/// the body.
 async fn api() -> Arc<ApiServer> {
     prepared(server(authority(), None).await).await
 }
@@ -80,9 +82,9 @@ async fn an_undecodable_class_does_not_block_objects_that_need_a_default_class()
         json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let ingress = json!({"defaultBackend": {"service": {"name": "s", "port": {"number": 80}}}});
     let pod = json!({"containers": [{"name": "c", "image": "i"}]});
-    // The columns are the class's API version and kind, the field that gets a value of the wrong
-    // type, and the collection and spec of an object for which admission looks up the default
-    // class.
+    // The first three columns describe a broken class: its API version, its kind, and the field
+    // that gets a value of the wrong type. The last two are the path and the spec of an object to
+    // create. Admission looks up the default class for that object.
     #[rustfmt::skip] // a table
     let cases = [
         ("scheduling.k8s.io/v1", "PriorityClass", "value", "/api/v1/namespaces/default/pods", pod),

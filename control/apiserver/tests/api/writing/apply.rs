@@ -1,4 +1,8 @@
 //! Tests which server-side applies change the stored object, and which are no-ops.
+//!
+//! `ask` sends a request as an administrator, and returns the status code and the body. The path
+//! prefix `apply:` selects the content type of a server-side apply. `prepared` creates the
+//! namespace `default`.
 
 use caravel_apiserver::ApiServer;
 use serde_json::{Value, json};
@@ -71,6 +75,8 @@ async fn a_struct_that_another_manager_owns_remains_when_its_last_field_is_remov
     let path = "apply:/apis/storage.k8s.io/v1/volumeattachments/a";
     let spec = json!({"attacher": "a", "nodeName": "a", "source": {"persistentVolumeName": "a"}});
     let mut stored = Value::Null;
+    // Manager `a` creates the object and sets `attachError.message`. Manager `b` applies an empty
+    // `attachError`. Then `a` removes its field.
     for (query, status) in [
         ("?fieldManager=a", json!({})),
         (

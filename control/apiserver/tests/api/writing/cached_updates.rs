@@ -1,10 +1,11 @@
-//! Tests that the fast paths for updates, which start from the store's cached object, change no
-//! result.
+//! Tests that updates give the same results with and without their fast paths, which start from the
+//! store's cached decoded object.
 //!
 //! The same random writes go to two servers, which must give the same responses and store the same
-//! bytes. The *reference* server has an admission policy that matches and allows every write. That
-//! disables the fast paths, so each write decodes, patches and encodes the whole object. In-process
-//! writes also pass it JSON values instead of typed objects.
+//! bytes. The *reference* server has an admission policy that matches and allows every write. Such
+//! a policy disables the fast paths, so each write decodes, patches and encodes the whole object.
+//! For the same purpose, in-process writes give the reference server JSON values instead of typed
+//! objects.
 
 use std::sync::Arc;
 
@@ -24,7 +25,7 @@ use crate::support::ask::{ask, prepared};
 
 const TIME: &str = "2020-01-02T03:04:05Z";
 /// A timestamp with fractional seconds.
-const FRACTION: &str = "2020-01-02T03:04:06.123456789Z";
+const FRACTIONAL_TIME: &str = "2020-01-02T03:04:06.123456789Z";
 
 struct Case {
     resource_type: &'static ResourceType,
@@ -32,7 +33,7 @@ struct Case {
     object: Value,
     /// A merge patch that is applied directly to the stored bytes of some objects, to imitate what
     /// an earlier release might have stored.
-    oddity: Value,
+    legacy_patch: Value,
     /// A JSON array of patches for this kind, some of them invalid.
     patches: Value,
 }
@@ -47,23 +48,23 @@ fn cases() -> [Case; 4] {
             resource_type: kind("", "pods"),
             collection: "/api/v1/namespaces/default/pods",
             object: json!({"spec": spec}),
-            oddity: json!({"spec": {"hostPID": false}, "status": {"reason": ""}}),
+            legacy_patch: json!({"spec": {"hostPID": false}, "status": {"reason": ""}}),
             patches: json!([
                 {"status": {"phase": "Running", "podIP": "10.0.0.1", "startTime": TIME, "message": null}},
                 {"status": {"podIP": null, "podIPs": [{"ip": "10.0.0.2"}, {"$patch": "replace"}]}},
                 {"status": {"podIPs": [{"ip": "fd00::1"}], "reason": ""}},
                 {"status": {"qosClass": "Guaranteed"}},
-                {"status": {"qosClass": null, "startTime": FRACTION}},
+                {"status": {"qosClass": null, "startTime": FRACTIONAL_TIME}},
                 {"spec": {"activeDeadlineSeconds": 5}},
                 state(json!({"running": {"startedAt": TIME}})),
-                state(json!({"terminated": {"exitCode": 0, "finishedAt": FRACTION}})),
+                state(json!({"terminated": {"exitCode": 0, "finishedAt": FRACTIONAL_TIME}})),
             ]),
         },
         Case {
             resource_type: kind("", "nodes"),
             collection: "/api/v1/nodes",
             object: json!({"status": {"capacity": {"cpu": "1"}, "images": [{"names": ["i"]}]}}),
-            oddity: json!({"metadata": {"annotations": {}}}),
+            legacy_patch: json!({"metadata": {"annotations": {}}}),
             patches: json!([
                 {"status": {"capacity": {"memory": "1024Ki"}, "allocatable": null}},
                 {"status": {"capacity": {"cpu": "much"}}},
@@ -76,7 +77,7 @@ fn cases() -> [Case; 4] {
             resource_type: kind("apps", "deployments"),
             collection: "/apis/apps/v1/namespaces/default/deployments",
             object: json!({"spec": {"selector": {"matchLabels": {"a": "b"}}, "template": {"metadata": {"labels": {"a": "b"}}, "spec": spec}}}),
-            oddity: json!({"spec": {"revisionHistoryLimit": null}}),
+            legacy_patch: json!({"spec": {"revisionHistoryLimit": null}}),
             patches: json!([
                 {"status": {"replicas": 2, "readyReplicas": 0}},
                 {"status": {"readyReplicas": 1}},
@@ -88,10 +89,10 @@ fn cases() -> [Case; 4] {
             resource_type: kind("coordination.k8s.io", "leases"),
             collection: "/apis/coordination.k8s.io/v1/namespaces/default/leases",
             object: json!({"spec": {"holderIdentity": "a"}}),
-            oddity: json!({"metadata": {"managedFields": null}}),
+            legacy_patch: json!({"metadata": {"managedFields": null}}),
             patches: json!([
                 {"spec": {"renewTime": TIME}},
-                {"spec": {"renewTime": FRACTION, "holderIdentity": "b"}},
+                {"spec": {"renewTime": FRACTIONAL_TIME, "holderIdentity": "b"}},
                 {"spec": {"leaseDurationSeconds": -1}},
                 {"spec": null},
             ]),
@@ -126,6 +127,7 @@ fn common_patches(meta: &Value) -> Value {
 async fn server_with_policy(resource: &str) -> Arc<ApiServer> {
     let api = prepared(server(authority(), None).await).await;
     let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["UPDATE", "DELETE"], "resources": [resource]});
+    // The policy also checks that it is shown `managedFields`, on the first object (`o0`) only.
     let sees_managed_fields = "oldObject.kind == 'Lease' || request.name != 'o0' || has(oldObject.metadata.managedFields)";
     let policy = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": [{"expression": sees_managed_fields}]});
     let binding = json!({"policyName": "p", "validationActions": ["Deny"]});
@@ -252,13 +254,18 @@ impl Step {
 }
 
 /// Stores the same new object on both servers.
-async fn seed_object(servers: [&Arc<ApiServer>; 2], case: &Case, name: &str, is_odd: bool) -> Key {
+async fn seed_object(
+    servers: [&Arc<ApiServer>; 2],
+    case: &Case,
+    name: &str,
+    is_legacy: bool,
+) -> Key {
     let object = merge::apply(&case.object, &json!({"metadata": {"name": name}}));
     let path = format!("{}?dryRun=All", case.collection);
     let (code, mut object) = ask(servers[0], "POST", &path, &object.to_string()).await;
     assert_eq!(code, 201, "{object}");
-    if is_odd {
-        object = merge::apply(&object, &case.oddity);
+    if is_legacy {
+        object = merge::apply(&object, &case.legacy_patch);
     }
     let namespace = object["metadata"]["namespace"].as_str().unwrap_or_default();
     let key = case.resource_type.key(namespace, name);
@@ -275,8 +282,8 @@ async fn seed_object(servers: [&Arc<ApiServer>; 2], case: &Case, name: &str, is_
 }
 
 /// The expected result of binding `pod`, with the resourceVersion and the time taken from `result`.
-/// Policies do not see the update that a binding makes, so the reference server takes the fast path
-/// too, and cannot serve as the comparison.
+/// The reference server cannot provide this expectation: admission policies do not see the update
+/// that a binding makes, so that server takes the fast path too.
 fn bound(mut pod: Value, result: &Value) -> Value {
     pod["spec"]["nodeName"] = "n".into();
     pod["metadata"]["resourceVersion"] = result["metadata"]["resourceVersion"].clone();
@@ -292,10 +299,11 @@ fn bound(mut pod: Value, result: &Value) -> Value {
 
 #[tokio::test]
 async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
+    // No test case writes Secrets, so this server keeps its fast paths.
     let api = server_with_policy("secrets").await;
     let reference = server_with_policy("*/*").await;
     let mut wrong = Vec::new();
-    let mut cached = 0;
+    let mut cached_writes = 0;
     for (seed, case) in (0..80).zip(cases().iter().cycle()) {
         let rng = &mut StdRng::seed_from_u64(seed);
         let resource = caravel_registry::resource(case.resource_type);
@@ -325,6 +333,7 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
             let Some(entry) = stored(&api).filter(|entry| *entry != before) else {
                 continue;
             };
+            // The cached metadata and the cached object must match the stored bytes.
             assert_eq!(entry.meta, Encoded::new(entry.json.to_vec()).unwrap().meta);
             let load = |cached| resource.cached_or_decoded(cached, &entry.json).unwrap();
             let (from_cache, decoded) = (load(entry.decoded()), load(None));
@@ -332,7 +341,7 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
                 from_cache.meta() == decoded.meta() && resource.same(&*from_cache, &*decoded),
                 "seed {seed}: {step:?}"
             );
-            cached += usize::from(entry.decoded().is_some());
+            cached_writes += usize::from(entry.decoded().is_some());
             if step.verb == Verb::Bind {
                 let pod = bound(old, &decoded.to_value()).to_string();
                 let pod = resource.decode_stored(pod.as_bytes()).unwrap();
@@ -345,5 +354,5 @@ async fn writes_from_the_cache_equal_writes_of_the_whole_object() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
-    assert!(cached > 100, "{cached}");
+    assert!(cached_writes > 100, "{cached_writes}");
 }

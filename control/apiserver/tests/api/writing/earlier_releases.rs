@@ -1,5 +1,5 @@
 //! Tests that the server still accepts requests that earlier releases accepted, and can update
-//! objects that they stored.
+//! objects that earlier releases stored.
 
 use caravel_api::{Encoded, Kind};
 use caravel_apiserver::full_body;
@@ -57,6 +57,7 @@ async fn an_object_that_was_stored_without_defaults_can_be_updated() {
     api.store().commit(Txn::new().with(put)).await.unwrap();
     // `attachRequired` is immutable, and the stored object lacks its default of true. Setting it to
     // false must be refused, but an unrelated update must succeed and fill in the default.
+    // The prefix `merge:` makes `ask` send a JSON merge patch.
     let path = "merge:/apis/storage.k8s.io/v1/csidrivers/a";
     assert_eq!(
         ask(&api, "PATCH", path, r#"{"spec":{"attachRequired":false}}"#)

@@ -1,5 +1,9 @@
 //! Tests of managedFields. A writer owns the fields that it sent and their defaults. Writing an
 //! equal value in another form, such as `1073741824` for `1Gi`, does not count as a change.
+//!
+//! `ask` sends a request as an administrator. A prefix of its path, such as `apply:`, selects the
+//! patch type. `prepared` creates the namespace `default`, and `authority` creates the cluster's
+//! CA.
 
 use std::sync::Arc;
 
@@ -78,8 +82,8 @@ fn completed_by_the_server() -> [(String, &'static str, Value); 5] {
 }
 
 /// A client migrates to server-side apply by changing the `operation` of its managedFields entry to
-/// `Apply`. Its next apply must not remove the fields that the server added. `owns_everything`
-/// imitates releases up to 0.5.0, which recorded those fields in the creator's entry too.
+/// `Apply`. Its next apply must not remove the fields that the server added. With
+/// `owns_everything`, the creator's entry includes those fields, as it did in releases up to 0.5.0.
 #[tokio::test]
 async fn a_creator_can_move_to_apply_with_an_unchanged_manifest() {
     for owns_everything in [false, true] {
@@ -118,13 +122,20 @@ async fn a_creator_can_move_to_apply_with_an_unchanged_manifest() {
                     now: Default::default(),
                 };
                 let ty = Schema::get().of(&format!("io.k8s.api.{definition}"));
+                // Recompute managedFields as if `m` had sent the whole stored object.
                 managed::track_values(None, &mut created, ty, &writer);
             }
             let mut entry = created["metadata"]["managedFields"][0].clone();
             entry["operation"] = "Apply".into();
-            let relabel =
+            let operation_patch =
                 json!([{"op": "replace", "path": "/metadata/managedFields", "value": [entry]}]);
-            send(&api, "PATCH", &format!("json:{collection}/one"), &relabel).await;
+            send(
+                &api,
+                "PATCH",
+                &format!("json:{collection}/one"),
+                &operation_patch,
+            )
+            .await;
 
             let path = format!("apply:{collection}/one?fieldManager=m");
             let applied = send(&api, "PATCH", &path, &manifest).await;
@@ -156,7 +167,7 @@ async fn an_equal_quantity_in_another_unit_is_stored_but_keeps_the_generation() 
 }
 
 #[tokio::test]
-async fn omitting_a_struct_that_go_always_writes_changes_nothing() {
+async fn omitting_an_empty_spec_that_upstream_always_serializes_is_a_no_op() {
     let api = prepared(server(authority(), None).await).await;
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     let created = send(
@@ -185,23 +196,26 @@ async fn an_empty_managed_fields_list_resets_the_ownership() {
 #[tokio::test]
 async fn replicas_have_no_owner_after_a_put_of_zero() {
     let api = prepared(server(authority(), None).await).await;
-    let owners = |object: Value| {
+    let count_replicas_owners = |object: Value| {
         object["metadata"]["managedFields"]
             .to_string()
             .matches("f:replicas")
             .count()
     };
-    let (one, scale) = (
+    let (object_path, scale) = (
         format!("{DEPLOYMENTS}/one"),
         format!("{DEPLOYMENTS}/one/scale"),
     );
     assert_eq!(
-        owners(send(&api, "POST", DEPLOYMENTS, &deployment("1Gi")).await),
+        count_replicas_owners(send(&api, "POST", DEPLOYMENTS, &deployment("1Gi")).await),
         1
     );
     let zero = manifest("autoscaling/v1", "Scale", json!({"replicas": 0}));
     send(&api, "PUT", &scale, &zero).await;
-    assert_eq!(owners(ask(&api, "GET", &one, "").await.1), 0);
+    assert_eq!(
+        count_replicas_owners(ask(&api, "GET", &object_path, "").await.1),
+        0
+    );
 
     // An apply of zero does take ownership, so a second manager gets a conflict.
     let apply = |manager| format!("apply:{scale}?fieldManager={manager}");
@@ -218,6 +232,7 @@ async fn a_node_gets_no_validation_error_that_quotes_another_nodes_pod() {
     let mut pod = manifest("v1", "Pod", pod_spec("1Gi"));
     pod["spec"]["nodeName"] = "other".into();
     send(&api, "POST", &format!("{CORE}/pods"), &pod).await;
+    // An in-process client that acts as the node `n1`.
     let node = api.internal(caravel_auth::UserInfo::node("n1"), None);
     let pods = <k8s_openapi::api::core::v1::Pod as caravel_api::Kind>::resource_type();
     let patch = json!({"status": {"podIPs": [{"ip": "invalid"}]}});

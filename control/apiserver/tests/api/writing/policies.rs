@@ -1,5 +1,8 @@
 //! Tests of ResourceQuotas, PodDisruptionBudgets and the admission of pods. No controller runs
-//! here, so a wrong count is not corrected later.
+//! here, so a quota or a budget that admission has miscounted is not corrected later.
+//!
+//! `ask` sends a request as an administrator, and returns the status code and the body. A prefix of
+//! the path, such as `merge:` or `yaml:`, selects the content type.
 
 use crate::server::{authority, config};
 use crate::support::ask::{ask, prepared};
@@ -100,6 +103,7 @@ async fn server_with_pod_quota() -> Arc<ApiServer> {
     api
 }
 
+/// Asserts that the quota's usage equals the number of pods, and returns the pods' metadata.
 async fn assert_pods_are_charged(api: &Arc<ApiServer>) -> Vec<Value> {
     let (_, quota) = ask(api, "GET", &format!("{CORE}/resourcequotas/q"), "").await;
     let (_, pods) = ask(api, "GET", &format!("{CORE}/pods"), "").await;
@@ -112,6 +116,7 @@ async fn assert_pods_are_charged(api: &Arc<ApiServer>) -> Vec<Value> {
 async fn concurrent_creates_share_their_quota_updates() {
     let api = server_with_pod_quota().await;
     let before = api.store().snapshot().revision().0;
+    // Each of 100 pods is created twice.
     let responses =
         join_all((0..200).map(|n| post(&api, format!("{CORE}/pods"), pod(n / 2)))).await;
     assert_eq!([count(&responses, 201), count(&responses, 409)], [100, 100]);
@@ -132,8 +137,8 @@ async fn a_cancelled_create_does_not_fail_the_others_in_its_batch() {
     for create in &mut creates {
         assert!(futures::FutureExt::now_or_never(create).is_none());
     }
-    // Cancel the first create, which is already being committed, and the second, which has opened
-    // the next batch.
+    // Cancel the first create, which is already being committed. Also cancel the second, which has
+    // opened the next batch.
     creates.drain(..2);
     assert_eq!(count(&join_all(creates).await, 201), 4);
     let stored = assert_pods_are_charged(&api).await;
@@ -141,9 +146,9 @@ async fn a_cancelled_create_does_not_fail_the_others_in_its_batch() {
 }
 
 #[tokio::test]
-async fn a_waiting_create_is_admitted_again_after_a_change() {
-    // While five creates wait, the namespace or its quota is patched. `created` is the number that
-    // must succeed.
+async fn a_waiting_create_is_checked_again_after_its_namespace_or_quota_changes() {
+    // While five creates wait to be committed, the namespace or its quota is patched. `created` is
+    // the number that must succeed.
     for (path, patch, created) in [
         ("", json!({"metadata": {"labels": {"a": "b"}}}), 5),
         (
@@ -179,11 +184,12 @@ async fn a_waiting_create_is_admitted_again_after_a_change() {
 }
 
 #[tokio::test]
-async fn what_admission_adds_to_a_pod_has_its_defaults() {
+async fn fields_that_admission_adds_to_a_pod_are_defaulted() {
     use caravel_api::Kind;
     let resource = caravel_registry::resource(k8s_openapi::api::core::v1::Pod::resource_type());
     // The columns are a collection, an object in it that makes admission add fields to pods, and
-    // the fields of the pod's spec that refer to that object.
+    // the fields of the pod's spec that refer to that object. The ConfigMap adds nothing, and
+    // serves as the baseline.
     #[rustfmt::skip]
     let cases = [
         (format!("{CORE}/configmaps"), json!({}), json!({})),
@@ -303,7 +309,7 @@ async fn the_condition_of_a_gated_pod_has_a_transition_time() {
 }
 
 #[tokio::test]
-async fn concurrent_evictions_spend_a_budget_exactly() {
+async fn concurrent_evictions_use_exactly_the_allowed_disruptions() {
     let apis = servers().await;
     for n in 0..8 {
         let ready =
@@ -400,17 +406,18 @@ async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not
         201
     );
     let volume = |name: &str| json!({"volumes": [{"name": "v", "secret": {"secretName": name}}]});
-    let from = json!([{"name": "e", "image": "a", "envFrom": [{"secretRef": {"name": "other"}}]}]);
+    let uses_unlisted_secret =
+        json!([{"name": "e", "image": "a", "envFrom": [{"secretRef": {"name": "other"}}]}]);
     let variable =
         json!([{"name": "A", "valueFrom": {"secretKeyRef": {"name": "other", "key": "k"}}}]);
-    for (more, code) in [
+    for (extra_spec, code) in [
         (json!({"overhead": {"cpu": "1"}}), 403),
         (
             json!({"overhead": {"cpu": "1"}, "runtimeClassName": "plain"}),
             403,
         ),
         (volume("other"), 403),
-        (json!({"initContainers": from}), 403),
+        (json!({"initContainers": uses_unlisted_secret}), 403),
         (
             json!({"containers": [{"name": "c", "image": "a", "env": variable}]}),
             403,
@@ -423,15 +430,15 @@ async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not
         pod["spec"]
             .as_object_mut()
             .unwrap()
-            .extend(more.as_object().unwrap().clone());
+            .extend(extra_spec.as_object().unwrap().clone());
         let (got, response) = post(&api, format!("{CORE}/pods"), pod).await;
-        assert_eq!(got, code, "{more}: {response}");
+        assert_eq!(got, code, "{extra_spec}: {response}");
     }
     let annotate = |key: &str| json!({"metadata": {"annotations": {key: "unconfined"}}});
-    for (part, patch, code) in [
+    for (subresource, patch, code) in [
         (
             "ephemeralcontainers",
-            json!({"spec": {"ephemeralContainers": from}}),
+            json!({"spec": {"ephemeralContainers": uses_unlisted_secret}}),
             403,
         ),
         ("status", annotate("kubernetes.io/config.mirror"), 422),
@@ -442,7 +449,7 @@ async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not
         ),
         ("status", annotate("other"), 200),
     ] {
-        let path = format!("merge:{CORE}/pods/p0/{part}");
+        let path = format!("merge:{CORE}/pods/p0/{subresource}");
         let (got, response) = ask(&api, "PATCH", &path, &patch.to_string()).await;
         assert_eq!(got, code, "{patch}: {response}");
     }

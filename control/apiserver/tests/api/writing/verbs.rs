@@ -1,5 +1,9 @@
 //! Tests that details of writes behave as in kube-apiserver 1.34. Where Caravel accepts a request
-//! that Kubernetes refuses, it must give a warning.
+//! that Kubernetes refuses, Caravel must give a warning.
+//!
+//! `ask` sends a request as an administrator. A prefix of its path, such as `apply:`, selects the
+//! patch type. `prepared` creates the namespace `default`, and `authority` creates the cluster's
+//! CA.
 
 use std::sync::Arc;
 
@@ -12,10 +16,11 @@ use serde_json::{Value, json};
 use crate::server::{authority, server};
 use crate::support::ask::{ask, prepared, read};
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
-const SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
+const REPLICA_SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
 
+/// Creates the object under the name `one`.
 async fn create(api: &Arc<ApiServer>, collection: &str, mut object: Value) -> Value {
     object["metadata"]["name"] = "one".into();
     let (status, created) = ask(api, "POST", collection, &object.to_string()).await;
@@ -23,26 +28,26 @@ async fn create(api: &Arc<ApiServer>, collection: &str, mut object: Value) -> Va
     created
 }
 
-/// Sends a PATCH with the content type `application/{form}`. Returns the status code, the warnings
-/// and the body.
+/// Sends a PATCH with the content type `application/{media_type}`. Returns the status code, the
+/// warnings and the body.
 async fn patch(
     api: &Arc<ApiServer>,
     user: UserInfo,
-    (form, path): (&str, &str),
+    (media_type, path): (&str, &str),
     body: &Value,
 ) -> (u16, String, Value) {
     let request = Request::patch(format!("{path}?fieldManager=m"));
-    send(api, user, (form, request), body).await
+    send(api, user, (media_type, request), body).await
 }
 
 async fn send(
     api: &Arc<ApiServer>,
     user: UserInfo,
-    (form, request): (&str, http::request::Builder),
+    (media_type, request): (&str, http::request::Builder),
     body: &Value,
 ) -> (u16, String, Value) {
     let request = request
-        .header("content-type", format!("application/{form}"))
+        .header("content-type", format!("application/{media_type}"))
         .extension(user)
         .body(full_body(body.to_string()));
     let (head, body) = api.handle(request.unwrap()).await.into_parts();
@@ -63,19 +68,19 @@ fn replica_set() -> Value {
 }
 
 #[tokio::test]
-async fn another_uid_fails_a_precondition_in_a_put_and_validation_in_a_patch() {
+async fn a_wrong_uid_is_a_conflict_in_a_put_and_a_validation_error_in_a_patch() {
     let api = prepared(server(authority(), None).await).await;
-    create(&api, SETS, replica_set()).await;
+    create(&api, REPLICA_SETS, replica_set()).await;
     let mut body = replica_set();
     body["metadata"] = json!({"name": "one", "uid": "other"});
-    for (method, form, subresource, expected) in [
+    for (method, patch_prefix, subresource, expected) in [
         ("PUT", "", "", 409),
         ("PATCH", "merge:", "", 422),
         ("PATCH", "strategic:", "/status", 422),
         ("PATCH", "apply:", "", 422),
         ("PATCH", "merge:", "/scale", 409),
     ] {
-        let path = format!("{form}{SETS}/one{subresource}?fieldManager=m");
+        let path = format!("{patch_prefix}{REPLICA_SETS}/one{subresource}?fieldManager=m");
         let (status, _) = ask(&api, method, &path, &body.to_string()).await;
         assert_eq!(status, expected, "{path}");
     }
@@ -97,7 +102,7 @@ async fn metadata_that_kubernetes_refuses_is_accepted_with_a_warning() {
             ".metadata.finalizers",
         ),
     ] {
-        let target = ("apply-patch+yaml", &*format!("{MAPS}/one"));
+        let target = ("apply-patch+yaml", &*format!("{CONFIG_MAPS}/one"));
         let (status, warnings, _) = patch(&api, admin(), target, &map(metadata)).await;
         assert!(status < 300, "{expected}: {status}");
         assert!(
@@ -105,7 +110,7 @@ async fn metadata_that_kubernetes_refuses_is_accepted_with_a_warning() {
             "{warnings}"
         );
     }
-    let target = ("merge-patch+json", &*format!("{MAPS}/one"));
+    let target = ("merge-patch+json", &*format!("{CONFIG_MAPS}/one"));
     let (status, warnings, _) = patch(&api, admin(), target, &map(json!({"name": null}))).await;
     assert!(
         status == 200 && warnings.contains("metadata.name"),
@@ -116,16 +121,22 @@ async fn metadata_that_kubernetes_refuses_is_accepted_with_a_warning() {
 #[tokio::test]
 async fn applying_a_scale_takes_over_unowned_replicas_and_omitting_them_later_scales_to_zero() {
     let api = prepared(server(authority(), None).await).await;
-    let (form, path) = ("apply-patch+yaml", format!("{SETS}/one"));
-    patch(&api, admin(), (form, &path), &replica_set()).await;
+    let (media_type, path) = ("apply-patch+yaml", format!("{REPLICA_SETS}/one"));
+    patch(&api, admin(), (media_type, &path), &replica_set()).await;
+    // The steps run in order. `replicas` is the expected result of applying `spec`.
     for (spec, replicas, has_warning) in [
         (json!({}), 1, false),
         (json!({"replicas": 2}), 2, true),
         (json!({}), 0, false),
     ] {
         let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": spec});
-        let (_, warnings, scale) =
-            patch(&api, admin(), (form, &format!("{path}/scale")), &scale).await;
+        let (_, warnings, scale) = patch(
+            &api,
+            admin(),
+            (media_type, &format!("{path}/scale")),
+            &scale,
+        )
+        .await;
         assert_eq!(scale["spec"]["replicas"], replicas, "{scale}");
         assert_eq!(warnings.contains("Kubernetes refuses"), has_warning);
     }
@@ -135,25 +146,26 @@ async fn applying_a_scale_takes_over_unowned_replicas_and_omitting_them_later_sc
 }
 
 #[tokio::test]
-async fn a_zero_value_that_go_omits_is_not_stored_and_has_no_owner() {
+async fn a_zero_value_of_an_omitempty_field_is_not_stored_and_has_no_owner() {
     let api = prepared(server(authority(), None).await).await;
     let created = create(
         &api,
-        MAPS,
+        CONFIG_MAPS,
         json!({"metadata": {"generateName": ""}, "immutable": false}),
     )
     .await;
     assert!(!created.to_string().contains("generateName"), "{created}");
+    // `immutable` is a pointer in Go, so its zero value is kept.
     assert_eq!(created["immutable"], false);
 }
 
 #[tokio::test]
 async fn the_initial_generation_and_the_response_to_a_deletion_depend_on_the_kind() {
     let api = prepared(server(authority(), None).await).await;
-    // The columns are the collection, the generation that is sent, the one that is stored, and the
-    // kind of the response to a DELETE.
+    // The columns are the collection, the generation that is sent, the generation that is stored,
+    // and the kind of the response to a DELETE.
     for (collection, sent, generation, kind) in [
-        (MAPS, 7, json!(7), "Status"),
+        (CONFIG_MAPS, 7, json!(7), "Status"),
         (
             "/apis/storage.k8s.io/v1/csidrivers",
             0,
@@ -186,28 +198,28 @@ async fn a_refused_patch_quotes_the_object_only_to_users_who_may_read_it() {
 #[tokio::test]
 async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
     let api = prepared(server(authority(), None).await).await;
-    let (form, path) = ("apply-patch+yaml", format!("{SETS}/one"));
+    let (media_type, path) = ("apply-patch+yaml", format!("{REPLICA_SETS}/one"));
     let mut set = replica_set();
     set["spec"]["replica"] = 5.into();
-    let (_, warnings, _) = patch(&api, admin(), (form, &path), &set).await;
+    let (_, warnings, _) = patch(&api, admin(), (media_type, &path), &set).await;
     assert!(warnings.contains("spec.replica"), "{warnings}");
 
     let path = format!("{path}/scale");
     let scale = |spec| json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": spec});
-    let partly = scale(json!({"replicas": 3, "replica": 5}));
-    let (status, warnings, _) = patch(&api, admin(), (form, &path), &partly).await;
+    let partly_misspelt = scale(json!({"replicas": 3, "replica": 5}));
+    let (status, warnings, _) = patch(&api, admin(), (media_type, &path), &partly_misspelt).await;
     assert!(
         status == 200 && warnings.contains("unknown field"),
         "{warnings}"
     );
     let misspelt = scale(json!({"replica": 5}));
-    for (method, form, validation, body) in [
+    for (method, patch_prefix, validation, body) in [
         ("PATCH", "apply:", "Ignore", &misspelt),
         ("PATCH", "apply:", "Ignore", &replica_set()),
-        ("PATCH", "apply:", "Strict", &partly),
+        ("PATCH", "apply:", "Strict", &partly_misspelt),
         ("PUT", "", "Strict", &misspelt),
     ] {
-        let path = format!("{form}{path}?fieldManager=m&fieldValidation={validation}");
+        let path = format!("{patch_prefix}{path}?fieldManager=m&fieldValidation={validation}");
         let (status, _) = ask(&api, method, &path, &body.to_string()).await;
         assert_eq!(status, 400, "{path} {body}");
     }
@@ -215,7 +227,7 @@ async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
 }
 
 #[tokio::test]
-async fn no_subresource_of_a_pod_accepts_another_uid() {
+async fn pod_subresources_reject_a_wrong_uid() {
     let api = prepared(server(authority(), None).await).await;
     let spec = json!({"containers": [{"name": "a", "image": "b"}]});
     create(&api, PODS, json!({"spec": spec})).await;
@@ -242,7 +254,7 @@ async fn a_stale_put_does_not_bring_back_a_deleted_role() {
 }
 
 #[tokio::test]
-async fn finalizing_a_namespace_with_another_uid_is_a_conflict() {
+async fn finalizing_a_namespace_with_a_wrong_uid_is_a_conflict() {
     let api = prepared(server(authority(), None).await).await;
     let path = "/api/v1/namespaces/default/finalize";
     let body = r#"{"metadata":{"name":"default","uid":"other"}}"#;
@@ -265,6 +277,7 @@ async fn a_table_does_not_show_an_empty_reclaim_policy_as_delete() {
         .body(full_body(""));
     let body = api.handle(request.unwrap()).await.into_body();
     let table = read(&body.collect().await.unwrap().to_bytes());
+    // The third column is RECLAIMPOLICY.
     assert_eq!(table["rows"][0]["cells"][2], "");
 }
 
@@ -274,10 +287,10 @@ async fn equal_owner_references_are_merged() {
     let owner = |name| json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": "u"});
     let owned =
         |names: [&'static str; 3]| json!({"metadata": {"ownerReferences": names.map(owner)}});
-    let created = create(&api, MAPS, owned(["a", "a", "a"])).await;
+    let created = create(&api, CONFIG_MAPS, owned(["a", "a", "a"])).await;
     assert_eq!(created["metadata"]["ownerReferences"], json!([owner("a")]));
 
-    let target = ("merge-patch+json", &*format!("{MAPS}/one"));
+    let target = ("merge-patch+json", &*format!("{CONFIG_MAPS}/one"));
     let (_, warnings, patched) = patch(&api, admin(), target, &owned(["a", "b", "a"])).await;
     assert_eq!(
         patched["metadata"]["ownerReferences"],
@@ -347,8 +360,8 @@ async fn an_unchanged_service_without_a_status_keeps_its_version() {
 #[tokio::test]
 async fn a_scale_with_a_malformed_status_gets_a_warning() {
     let api = prepared(server(authority(), None).await).await;
-    create(&api, SETS, replica_set()).await;
-    let request = Request::put(format!("{SETS}/one/scale"));
+    create(&api, REPLICA_SETS, replica_set()).await;
+    let request = Request::put(format!("{REPLICA_SETS}/one/scale"));
     let scale = json!({"spec": {"replicas": 2}, "status": "Failure"});
     let (status, warnings, _) = send(&api, admin(), ("json", request), &scale).await;
     assert!(

@@ -1,4 +1,7 @@
 //! Tests of the fields that a write may omit, and of what the server fills in or allocates.
+//!
+//! `ask` sends a request as an administrator, and returns the status code and the body. A prefix of
+//! the path, such as `merge:`, selects the content type.
 
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::UserInfo;
@@ -27,10 +30,9 @@ fn shown(response: &Value, pointer: &str) -> String {
     }
 }
 
-/// Tests how creates and updates treat omitted or superfluous metadata.
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-async fn a_write_says_only_what_it_wants() {
+async fn creates_and_updates_handle_omitted_or_superfluous_metadata() {
     let api = server().await;
     let object = |kind: &str, name: &str, more: Value| {
         let mut object = json!({"kind": kind, "metadata": {"name": name}});
@@ -103,7 +105,7 @@ async fn a_write_says_only_what_it_wants() {
             "/metadata/namespace",
             "",
         ),
-        // Some kinds are created by a PUT.
+        // A PUT of a missing object creates it for some kinds, but not for Secrets.
         (
             "PUT",
             format!("{CORE}/secrets/new"),
@@ -188,11 +190,11 @@ async fn a_write_says_only_what_it_wants() {
         ),
     ];
     for (method, path, body, status, pointer, want) in rows {
-        let (got, answer) = ask(&api, method, &path, &body).await;
+        let (got, response) = ask(&api, method, &path, &body).await;
         assert_eq!(
-            (got, shown(&answer, pointer).as_str()),
+            (got, shown(&response, pointer).as_str()),
             (status, want),
-            "{method} {path}: {answer}"
+            "{method} {path}: {response}"
         );
     }
 }
@@ -207,14 +209,14 @@ async fn a_put_or_an_apply_that_creates_needs_the_create_permission() {
         "roleRef": {"kind": "ClusterRole", "name": "r"},
     });
     for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
-        let (status, answer) = ask(
+        let (status, response) = ask(
             &api,
             "POST",
             &format!("{RBAC}/{plural}"),
             &object.to_string(),
         )
         .await;
-        assert_eq!(status, 201, "{answer}");
+        assert_eq!(status, 201, "{response}");
     }
     let endpoints = r#"{"apiVersion":"v1","kind":"Endpoints","metadata":{"name":"e"}}"#;
     for exists in [false, true] {
@@ -251,17 +253,17 @@ async fn a_node_port_is_shared_by_tcp_and_udp_and_survives_an_update() {
             {"name": "udp", "port": port, "protocol": "UDP"}, {"name": "tcp", "port": port}]}})
         .to_string()
     };
-    let numbers = |answer: &Value| {
-        let ports = answer["spec"]["ports"].as_array().unwrap();
+    let node_ports = |response: &Value| {
+        let ports = response["spec"]["ports"].as_array().unwrap();
         [ports[0]["nodePort"].clone(), ports[1]["nodePort"].clone()]
     };
     let (status, created) = ask(&api, "POST", &format!("{CORE}/services"), &service(53)).await;
     assert_eq!(status, 201, "{created}");
-    assert_eq!(numbers(&created)[0], numbers(&created)[1]);
+    assert_eq!(node_ports(&created)[0], node_ports(&created)[1]);
     let (status, changed) = ask(&api, "PUT", &format!("{CORE}/services/dns"), &service(54)).await;
     assert_eq!(
-        (status, numbers(&changed)),
-        (200, numbers(&created)),
+        (status, node_ports(&changed)),
+        (200, node_ports(&created)),
         "{changed}"
     );
 }
@@ -279,8 +281,8 @@ async fn a_service_cidr_provides_cluster_ips_once_it_is_ready() {
     let (status, refused) = ask(&api, "POST", &services, &service("early")).await;
     assert_eq!(status, 422, "{refused}");
     let ready = r#"{"status":{"conditions":[{"type":"Ready","status":"True","reason":"","message":"","lastTransitionTime":"2026-01-01T00:00:00Z"}]}}"#;
-    let (status, answer) = ask(&api, "PATCH", &format!("merge:{cidrs}/more/status"), ready).await;
-    assert_eq!(status, 200, "{answer}");
+    let (status, response) = ask(&api, "PATCH", &format!("merge:{cidrs}/more/status"), ready).await;
+    assert_eq!(status, 200, "{response}");
     let (status, created) = ask(&api, "POST", &services, &service("s")).await;
     assert_eq!(
         (status, &created["spec"]["clusterIP"]),
@@ -290,7 +292,7 @@ async fn a_service_cidr_provides_cluster_ips_once_it_is_ready() {
 }
 
 /// The controller creates a namespace's default service account a moment after the namespace. A pod
-/// that arrives in between must wait for it instead of being refused.
+/// that arrives in between must wait for the account instead of being refused.
 #[tokio::test]
 async fn a_pod_waits_for_the_default_service_account() {
     let api = server().await;
@@ -301,7 +303,7 @@ async fn a_pod_waits_for_the_default_service_account() {
     );
     let pod = r#"{"metadata":{"name":"p"},"spec":{"containers":[{"name":"c","image":"i"}]}}"#;
     let account = r#"{"metadata":{"name":"default"}}"#;
-    let ((pod, answer), (account, _)) = tokio::join!(
+    let ((pod, response), (account, _)) = tokio::join!(
         ask(&api, "POST", "/api/v1/namespaces/new/pods", pod),
         ask(
             &api,
@@ -310,7 +312,7 @@ async fn a_pod_waits_for_the_default_service_account() {
             account
         ),
     );
-    assert_eq!((pod, account), (201, 201), "{answer}");
+    assert_eq!((pod, account), (201, 201), "{response}");
 }
 
 #[tokio::test]
@@ -397,6 +399,7 @@ async fn an_update_gets_the_default_tolerations_back() {
     .await;
     let patch = r#"{"spec":{"tolerations":[{"key":"a","operator":"Exists"}]}}"#;
     let (_, pod) = ask(&api, "PATCH", &format!("merge:{pods}/a"), patch).await;
+    // The pod has the patch's toleration, and the defaults for `not-ready` and `unreachable`.
     assert_eq!(
         pod["spec"]["tolerations"].as_array().map(Vec::len),
         Some(3),

@@ -1,4 +1,5 @@
-//! Evaluates a MutatingAdmissionPolicy: apply configurations and JSON patches, each on the result of the one before.
+//! Evaluates a MutatingAdmissionPolicy. Each of its mutations is an ApplyConfiguration or a JSON
+//! patch, and is applied to the result of the previous mutation.
 
 use super::{params, selected};
 use crate::admission::dynamic::cel::{self, Scope};
@@ -13,8 +14,9 @@ use caravel_schema::{TypeRef, managed};
 use serde_json::Value;
 use std::sync::Arc;
 
-/// Returns `None` if the policy was not invoked. Otherwise returns the objects in the policy's
-/// version, and whether it changed the new one.
+/// Runs the policy's mutations on `objects`, the request's new and old object. Returns `None` if
+/// the policy does not apply to the request. Otherwise returns the objects in the API version that
+/// the policy matches, and whether the policy changed the new object.
 pub(in crate::admission::dynamic) async fn mutate(
     request: &Request<'_>,
     policy: &Policy,
@@ -39,9 +41,10 @@ pub(in crate::admission::dynamic) async fn mutate(
         .or_else(|why| apply_failure_policy(why).map(|()| Vec::new()))?;
     let (mut current, mut invoked) = (original.clone(), false);
     for param in &params {
-        let holds = || Scope::new(request, &current, param, None).holds(&policy.conditions);
+        let conditions_hold =
+            || Scope::new(request, &current, param, None).holds(&policy.conditions);
         if !policy.conditions.is_empty()
-            && !cel::run(holds)
+            && !cel::run(conditions_hold)
                 .await
                 .or_else(|why| apply_failure_policy(why).map(|()| false))?
         {
@@ -73,6 +76,8 @@ pub(in crate::admission::dynamic) async fn mutate(
     Ok(invoked.then_some((current, changed)))
 }
 
+/// Evaluates one mutation's expression, and applies the result to `object`, whose schema is `ty`.
+/// `purpose` says which type of mutation it is.
 fn apply_mutation(
     scope: &Scope<'_>,
     purpose: Purpose,
@@ -99,7 +104,7 @@ fn json_patch(object: &Value, patch: &Value) -> Result<Value, String> {
     }
 }
 
-/// Merges as server-side apply does, without taking ownership.
+/// Merges as server-side apply does, but leaves the object's `managedFields` unchanged.
 fn merge(object: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, String> {
     if !patch.is_object() {
         return Err("an apply configuration must evaluate to an Object".to_owned());
@@ -113,7 +118,8 @@ fn merge(object: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, String
         scope: managed::Scope::ALL,
         now: caravel_api::time::now(),
     };
-    let mut merged = managed::apply(Some(object), patch, ty, &writer, true)
+    let force = true;
+    let mut merged = managed::apply(Some(object), patch, ty, &writer, force)
         .map_err(|error| format!("error applying patch: {error}"))?;
     if let Some(meta) = merged.get_mut("metadata").and_then(Value::as_object_mut) {
         match object["metadata"].get("managedFields") {

@@ -19,9 +19,11 @@ const MAX_AUDITED: usize = 50;
 
 /// A validation that is false or cannot be evaluated.
 struct Violation {
+    /// The position of the expression in the policy's list.
     index: usize,
     message: String,
     reason: Option<String>,
+    /// Whether the expression could not be evaluated.
     errored: bool,
 }
 
@@ -50,6 +52,7 @@ pub(in crate::admission::dynamic) async fn validate(
     let (mut denial, mut audited) = (None, Vec::new());
     let mut annotations = BTreeMap::<String, BTreeSet<String>>::new();
     for (policy, binding) in policies {
+        // Skip the policy unless both it and its binding match the request.
         let Some(objects) = selected(request, policy, binding, objects).await? else {
             continue;
         };
@@ -81,6 +84,7 @@ pub(in crate::admission::dynamic) async fn validate(
                     .or_default()
                     .insert(value);
             }
+            // An error that the `failurePolicy` ignores is only counted, with the action `Allow`.
             let allow = ["Allow".to_owned()];
             for violation in evaluation.violations {
                 let Violation {
@@ -147,6 +151,7 @@ fn deny(request: &Request<'_>, objects: &Objects, source: &str, violation: &Viol
 
 fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
     let mut evaluation = Evaluation::default();
+    // The policy applies only if all its `matchConditions` are true.
     match scope.holds(&policy.conditions) {
         Ok(true) => {}
         Ok(false) => return evaluation,
@@ -156,12 +161,14 @@ fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
         }
     }
     let budget = &mut Budget::default();
-    for (index, (validation, test, explanation)) in policy.validations.iter().enumerate() {
-        match scope.test(test, budget) {
+    for (index, (validation, condition, message_expression)) in
+        policy.validations.iter().enumerate()
+    {
+        match scope.test(condition, budget) {
             Ok(true) => {}
             Ok(false) => evaluation.violations.push(Violation {
                 index,
-                message: message(scope, validation, explanation.as_ref(), budget),
+                message: message(scope, validation, message_expression.as_ref(), budget),
                 reason: validation.reason.clone(),
                 errored: false,
             }),

@@ -1,6 +1,7 @@
-//! `/debug/webhooks`: whether this server can call each admission and conversion webhook. `caravel doctor` reads it.
+//! Serves `/debug/webhooks`, which tells `caravel doctor` whether this server can call each
+//! admission and conversion webhook.
 //!
-//! It opens a TLS connection to each webhook and sends no review. A webhook that accepts
+//! The handler opens a TLS connection to each webhook and sends no review. A webhook that accepts
 //! connections but fails its calls is reported with the error of its latest call.
 
 use crate::admission::dynamic::Dynamic;
@@ -15,7 +16,8 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const PARALLEL: usize = 64;
-/// How long a failed call is reported. An older one says little about the webhook's present state.
+/// How long after a failed call its error is still reported. An older error says little about the
+/// webhook's present state.
 const RECENT: Duration = Duration::from_secs(300);
 
 pub(crate) async fn report(dynamic: &Dynamic) -> Result<Value, ApiError> {
@@ -67,6 +69,8 @@ pub(crate) async fn report(dynamic: &Dynamic) -> Result<Value, ApiError> {
     Ok(json!({ "items": items }))
 }
 
+/// Connects to a webhook, and returns its report entry `item`. If the connection fails, that error
+/// replaces the entry's `error`.
 async fn probe(outbound: &Outbound, config: WebhookClientConfig, mut item: Value) -> Value {
     let connected = match Client::new(&config) {
         Ok(client) => client

@@ -1,4 +1,4 @@
-//! Decodes and checks the AdmissionReview that a webhook returns. Pure.
+//! Decodes and checks the AdmissionReview that a webhook returns. It does no I/O.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 const MAX_MESSAGE: usize = 32 << 10;
 /// The maximum number of a webhook's status causes that the client receives.
 const MAX_CAUSES: usize = 100;
+/// The standard `Status` reasons. A webhook's reason is passed on only if it is one of these.
 const REASONS: &[&str] = &[
     "AlreadyExists",
     "BadRequest",
@@ -83,7 +84,7 @@ pub(super) fn cut(text: &str) -> String {
 }
 
 /// Returns the response in an AdmissionReview, and the review's `apiVersion` and `kind`.
-fn review(body: &[u8]) -> Result<(Response, Option<String>, Option<String>), String> {
+fn parse_review(body: &[u8]) -> Result<(Response, Option<String>, Option<String>), String> {
     let review: Review = serde_json::from_slice(body)
         .map_err(|error| format!("not an AdmissionReview: {}", cut(&error.to_string())))?;
     Ok((
@@ -95,7 +96,7 @@ fn review(body: &[u8]) -> Result<(Response, Option<String>, Option<String>), Str
 
 /// Decodes a body that has already passed `verify`.
 pub(super) fn decode(body: &[u8]) -> Result<Response, String> {
-    review(body).map(|(response, ..)| response)
+    parse_review(body).map(|(response, ..)| response)
 }
 
 /// Decodes a response and checks it against the request. A `v1beta1` response is not checked,
@@ -106,7 +107,7 @@ pub(super) fn verify(
     uid: &str,
     mutating: bool,
 ) -> Result<Response, String> {
-    let (response, api_version, kind) = review(body)?;
+    let (response, api_version, kind) = parse_review(body)?;
     if version != "v1" {
         return Ok(response);
     }
@@ -158,6 +159,7 @@ impl Response {
         Ok(Some(patch).filter(|patch| !matches!(patch.trim_ascii(), b"" | b"[]" | b"null")))
     }
 
+    /// Builds the error that the client gets when the webhook denies its request.
     pub(super) fn denial(self, webhook: &str) -> ApiError {
         let status = self.status.unwrap_or_default();
         let denied = format!("admission webhook {webhook:?} denied the request");

@@ -1,4 +1,8 @@
-//! Allocates one cluster IP for each IP family of a Service, and frees those that it no longer has.
+//! Allocates one cluster IP for each IP family of a Service, and frees the IPs that the Service no
+//! longer has.
+//!
+//! An IPAddress object reserves each IP. It is created or deleted in the same transaction as the
+//! Service, by adding it to `write.changes`.
 
 use super::families;
 use crate::admission::Admission;
@@ -33,8 +37,10 @@ pub(super) fn allocate(
         (spec.cluster_ip, spec.cluster_ips) = (None, None);
         (spec.ip_families, spec.ip_family_policy) = (None, None);
     } else {
-        let (old, cluster) = (old.and_then(|old| old.spec.as_ref()), write.inputs.services);
-        let completed = families::complete(spec, old, &Vec::from_iter(cluster.families()));
+        let old = old.and_then(|old| old.spec.as_ref());
+        let service_cidrs = write.inputs.services;
+        // Fill in and check `ipFamilies` and `ipFamilyPolicy`.
+        let completed = families::complete(spec, old, &Vec::from_iter(service_cidrs.families()));
         errors.extend(
             completed
                 .and_then(|()| assign_ips(write, spec, old, &held))
@@ -105,6 +111,7 @@ fn check_requested_ip(write: &mut Admission<'_>, ip: IpAddr) -> Result<(), Strin
             "the provided IP ({ip}) is not in the valid range. The range of valid IPs is {valid}"
         ));
     };
+    // The commit must fail if the range's ServiceCIDR has changed, since it may be terminating.
     write.changes.extend(range.check());
     match write.snapshot.entry(&ip_key(ip)) {
         Some(_) => Err("provided IP is already allocated".to_owned()),

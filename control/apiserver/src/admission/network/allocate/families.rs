@@ -1,5 +1,5 @@
 //! Defaults and checks a Service's `ipFamilies` and `ipFamilyPolicy` against the cluster's IP
-//! families. Pure.
+//! families. This module does no I/O.
 //!
 //! Upstream: `initIPFamilyFields` in pkg/registry/core/service/storage/alloc.go.
 
@@ -49,6 +49,7 @@ pub(super) fn complete(
             )));
         }
     }
+    // Add the family of each cluster IP that `ipFamilies` does not list yet.
     let parsed = ips.iter().map_while(|ip| ip.parse::<IpAddr>().ok());
     for (index, family) in parsed.map(Family::of).enumerate().skip(families.len()) {
         if !cluster.contains(&family) {
@@ -79,7 +80,7 @@ pub(super) fn complete(
         families.extend(cluster.first().map(Family::to_string));
     }
     // A dual-stack policy adds the second family. The exception is an update that has just removed
-    // that family: the client must also change the policy, and validation reports it if not.
+    // that family. Such an update must also change the policy, and validation checks that later.
     let had_two = old.and_then(|old| old.ip_families.as_ref().map(Vec::len)) == Some(2);
     if let [only] = &families[..]
         && policy != SINGLE

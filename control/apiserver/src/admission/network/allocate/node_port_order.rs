@@ -8,14 +8,14 @@ use std::ops::RangeInclusive;
 
 use rand::{Rng, RngExt as _};
 
-/// Yields every port of the range once: first those above the static band, and then the static
+/// Yields every port of the range once: first the ports above the static band, and then the static
 /// band. Each of the two parts starts at a random port and wraps around.
 pub(super) fn candidates<R: Rng>(
     range: &RangeInclusive<u16>,
     random: &mut R,
 ) -> impl Iterator<Item = u16> + use<R> {
     let (first, size) = (usize::from(*range.start()), range.len());
-    let reserved = if size > 16 {
+    let static_size = if size > 16 {
         (size / 32).clamp(16, 128)
     } else {
         0
@@ -24,7 +24,7 @@ pub(super) fn candidates<R: Rng>(
         let start = random.random_range(0..size.max(1));
         (0..size).map(move |index| first + (start + index) % size)
     };
-    let ports = band(first + reserved, size - reserved).chain(band(first, reserved));
+    let ports = band(first + static_size, size - static_size).chain(band(first, static_size));
     ports.filter_map(|port| u16::try_from(port).ok())
 }
 

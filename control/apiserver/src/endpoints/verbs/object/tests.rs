@@ -74,9 +74,8 @@ impl Generator {
     }
 
     fn members(&mut self, ty: TypeRef<'_>, depth: usize) -> Vec<String> {
-        // These are the possible keys, about how many of them to set, and the probability of a
-        // null.
-        let (names, expected, nulls) = match ty.shape() {
+        // `names` are the possible keys, of which about `keys_to_set` get a value.
+        let (names, keys_to_set, null_probability) = match ty.shape() {
             Shape::Struct { fields, .. } => {
                 (fields.iter().map(|field| &*field.name).collect(), 4, 0.05)
             }
@@ -87,15 +86,16 @@ impl Generator {
             .iter()
             .filter(|name| depth > 0 || !matches!(**name, "apiVersion" | "kind"))
         {
-            let mut is_set = depth < 10 && self.random.random_range(0..=names.len()) < expected;
+            let mut is_set = depth < 10 && self.random.random_range(0..=names.len()) < keys_to_set;
             while is_set {
-                let value = if self.random.random_bool(nulls) {
+                let value = if self.random.random_bool(null_probability) {
                     "null".to_owned()
                 } else {
                     self.value(ty.child(name).unwrap(), depth + 1)
                 };
                 let at = self.random.random_range(0..=members.len());
                 members.insert(at, format!("\"{name}\":{value}"));
+                // Another iteration adds a duplicate of the key.
                 is_set = self.random.random_bool(self.flaws);
             }
         }
@@ -165,7 +165,7 @@ fn takes_one_pass(kind: &ResourceType, json: &str) -> [bool; 2] {
 fn every_kind_decodes_as_with_the_general_decoder() {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(40, |seeds| seeds.parse().unwrap());
     let mut differences = Vec::new();
-    let mut passes = Vec::new();
+    let mut took_one_pass = Vec::new();
     for (index, kind) in (0..).zip(KINDS.iter().filter(|kind| kind.is_stored())) {
         for seed in 0..seeds {
             let flaws = if seed % 2 == 0 { 0.0 } else { 0.02 };
@@ -174,11 +174,12 @@ fn every_kind_decodes_as_with_the_general_decoder() {
                 flaws,
             };
             let json = generator.body(kind);
-            passes.push(takes_one_pass(kind, &json));
+            took_one_pass.push(takes_one_pass(kind, &json));
             differences.extend(difference(kind, json.as_bytes(), [decode, decode_general]));
             let Ok(mut bytes) = caravel_protobuf::from_json(json.as_bytes()) else {
                 continue;
             };
+            // Compare the valid protobuf first, and then with one and two random bits flipped.
             for _ in 0..3 {
                 differences.extend(difference(kind, &bytes, [decode_protobuf, transcoded]));
                 let at = generator.random.random_range(0..bytes.len());
@@ -192,11 +193,11 @@ fn every_kind_decodes_as_with_the_general_decoder() {
     // The comparison means little unless the fast decoders accept a good part of the bodies, in
     // both JSON (0) and protobuf (1).
     for format in 0..2 {
-        let single = passes.iter().filter(|both| both[format]).count();
+        let single = took_one_pass.iter().filter(|both| both[format]).count();
         assert!(
-            4 * single > passes.len(),
+            4 * single > took_one_pass.len(),
             "{single} of {} in one pass",
-            passes.len()
+            took_one_pass.len()
         );
     }
 }
@@ -211,7 +212,7 @@ fn a_pod_from_a_go_client_takes_one_pass() {
 }
 
 #[test]
-fn the_limits_of_a_body_apply() {
+fn a_body_that_is_too_deep_or_has_too_many_items_is_rejected() {
     let raw =
         |json: String| format!(r#"{{"metadata":{{"managedFields":[{{"fieldsV1":{json}}}]}}}}"#);
     let objects = Vec::from_iter(

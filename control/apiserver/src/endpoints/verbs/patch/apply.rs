@@ -25,17 +25,18 @@ pub(super) async fn apply(
     let resource_type = &target.resource_type;
     check_applied(&patch.value, target)?;
     // Kubernetes always refuses unknown and duplicate fields in an apply. Earlier releases of
-    // Caravel accepted them, so they fail only under strict validation. Otherwise they get a
-    // warning, even with `fieldValidation=Ignore`.
+    // Caravel accepted such fields, so Caravel refuses them only under strict validation. Otherwise
+    // it warns about them, even with `fieldValidation=Ignore`.
     let unknown = caravel_registry::strict_violations(&target.version, &patch.bytes);
     if writer.options.validation == Validation::Strict && !unknown.is_empty() {
-        return Err(undeclared(target, &unknown));
+        return Err(undeclared_fields_error(target, &unknown));
     }
     // Convert to the kind's main API version, in which managedFields are recorded. A manager that
     // applies in an older version then owns the same fields under their current names.
     let applied = &version::typed(&target.version, patch.value.clone())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
 
+    // An apply that creates the object also needs the permission `create`.
     let authorize = || authorization::also(&writer.pipeline.store, context, "create");
     let mut request = Request::update(target).with_managed_fields();
     if target.subresource.is_empty() {
@@ -44,6 +45,8 @@ pub(super) async fn apply(
     let mut edit = |current: Option<&Current<'_>>| {
         let object = if let Some(current) = current {
             let mut live = current.old.to_value();
+            // Drop from managedFields the fields that an apply must neither delete nor conflict
+            // with.
             ownership::before_apply(resource_type, &mut live, applied);
             let object =
                 target
@@ -54,16 +57,19 @@ pub(super) async fn apply(
             let json = merged(writer, target, None, applied)?.to_string();
             decode(resource_type, json.as_bytes(), Validation::Ignore)?.0
         };
+        // `Tracked` tells the writer that the object's managedFields are already updated.
         Ok((object, Origin::Tracked))
     };
     let done = writer.write(request, &mut edit).await?;
     let mut warnings: Vec<_> = unknown.iter().map(ToString::to_string).collect();
-    warnings.extend(tolerated(resource_type, applied));
+    warnings.extend(compatibility_warning(resource_type, applied));
+    // Build the response.
     written(context, target, done, warnings)
 }
 
-/// A warning about a configuration that earlier releases accepted, although Kubernetes does not.
-fn tolerated(resource_type: &ResourceType, applied: &Value) -> Option<String> {
+/// Returns a warning if Kubernetes would refuse the applied configuration. Caravel accepts it,
+/// because earlier releases did.
+fn compatibility_warning(resource_type: &ResourceType, applied: &Value) -> Option<String> {
     let problem = match managed::ambiguous_list(applied, caravel_registry::types(resource_type)) {
         Some(path) => format!("{path}: an item lacks its key or repeats another's"),
         None if caravel_registry::drops_nulls(resource_type, applied) => {
@@ -75,7 +81,7 @@ fn tolerated(resource_type: &ResourceType, applied: &Value) -> Option<String> {
 }
 
 /// The error for unknown fields in an applied configuration, with the message of Kubernetes' field manager.
-fn undeclared(target: &Target, unknown: &[Violation]) -> ApiError {
+fn undeclared_fields_error(target: &Target, unknown: &[Violation]) -> ApiError {
     let fields = unknown.iter().map(|violation| match violation {
         Violation::Unknown(path) => format!(".{path}: field not declared in schema"),
         Violation::Duplicate(_) => violation.to_string(),
@@ -95,6 +101,7 @@ fn undeclared(target: &Target, unknown: &[Violation]) -> ApiError {
     ))
 }
 
+/// Merges `applied` into the `live` object, if there is one, and updates managedFields.
 fn merged(
     writer: &Writer<'_>,
     target: &Target,
@@ -118,6 +125,7 @@ pub(crate) fn apply_error(error: ApplyError) -> ApiError {
     }
 }
 
+/// Checks that the applied configuration has the API version, kind and name of the request's path.
 fn check_applied(applied: &Value, target: &Target) -> Result<(), ApiError> {
     let text = |pointer: &str| {
         applied

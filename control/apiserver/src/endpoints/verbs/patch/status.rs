@@ -1,8 +1,8 @@
 //! A fast path for patches of the status, as nodes send them. It decodes only the status, and
 //! within that only the fields that the patch names.
 //!
-//! It never returns an error or a warning. In any unusual case it returns `None`, and the caller patches the whole object, which
-//! produces the messages.
+//! The fast path never returns an error or a warning. In any unusual case it returns `None`. The
+//! caller then patches the whole object, and reports any errors and warnings.
 
 use std::collections::BTreeMap;
 
@@ -22,9 +22,10 @@ use crate::write::{Current, Target};
 
 /// The largest size of the object and the patch together. A larger result could exceed a limit that applies to the whole object.
 const MAX_BYTES: usize = 48 << 10;
-const ORDER: &str = "$setElementOrder/";
+const ORDER_DIRECTIVE: &str = "$setElementOrder/";
 
-/// A patched status: the fields that the patch does not name, as stored, and the patched ones.
+/// A patched status. `kept` has the stored JSON of the fields that the patch does not name, and
+/// `changed` has the patched fields.
 #[derive(Serialize)]
 struct Patched<'a> {
     #[serde(flatten)]
@@ -34,8 +35,8 @@ struct Patched<'a> {
 }
 
 impl Patch {
-    /// Returns the patched object, or `None` if the fast path does not apply. It needs a stored
-    /// object that equals its decoded form (`is_verbatim`), because it copies stored JSON.
+    /// Returns the patched object, or `None` if the fast path does not apply. The fast path copies
+    /// stored JSON, so that JSON must match the decoded object exactly (`is_verbatim`).
     pub(super) fn apply_to_status(
         &self,
         target: &Target,
@@ -78,23 +79,26 @@ impl Patch {
     fn patched_status<'a>(&self, stored: &'a [u8], ty: TypeRef<'_>) -> Option<Patched<'a>> {
         let patch = &self.value["status"];
         let mut kept: BTreeMap<&str, &RawValue> = serde_json::from_slice(stored).ok()?;
-        let mut named = Map::new();
+        // The old values of the fields that the patch merges into. A field that it replaces needs
+        // no old value.
+        let mut to_merge = Map::new();
         // Keys are sorted, so a `$setElementOrder/` directive comes before the list that it orders.
         for (key, value) in patch.as_object()? {
-            let ordered = key.strip_prefix(ORDER);
+            let ordered = key.strip_prefix(ORDER_DIRECTIVE);
             let name = ordered.unwrap_or(key);
-            // Any other directive, such as `$patch`, is not a field, so this gives up. Such a
-            // directive can affect fields that the patch does not name.
+            // Any other directive, such as `$patch`, is not a field, so the lookup fails and the
+            // fast path is abandoned. Such a directive can affect fields that the patch does not
+            // name.
             let field = ty.field(name)?;
             if let Some(old) = kept.remove(name)
                 && (field.merge || ordered.is_some() || value.is_object())
             {
-                named.insert(name.to_owned(), serde_json::from_str(old.get()).ok()?);
+                to_merge.insert(name.to_owned(), serde_json::from_str(old.get()).ok()?);
             }
         }
         let changed = match self.form {
-            Form::Merge => merge::apply_owned(named.into(), patch),
-            Form::Strategic => strategic::apply_owned(named.into(), patch.clone(), ty).ok()?,
+            Form::Merge => merge::apply_owned(to_merge.into(), patch),
+            Form::Strategic => strategic::apply_owned(to_merge.into(), patch.clone(), ty).ok()?,
             Form::Json | Form::Apply => return None,
         };
         Some(Patched { kept, changed })

@@ -1,4 +1,8 @@
-//! Watch events of custom resources that have a conversion webhook. A failed conversion ends the watch with an error.
+//! Converts the watch events of custom resources that have a conversion webhook. A failed
+//! conversion ends the watch with an error.
+//!
+//! A [`Stream`] is the state of one watch response. Its `selection` holds the request's selectors,
+//! and its `form` encodes each event as a *frame* in the format that the client has requested.
 
 use super::Stream;
 use crate::conversion;
@@ -8,7 +12,7 @@ use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_store::{Event, EventKind, Gone, WatchItem};
 
-/// The stored bytes of the initial objects that are converted in one call.
+/// The initial objects are converted in batches of about this many stored bytes.
 const BATCH_BYTES: usize = 256 * 1024;
 
 impl Stream {
@@ -32,6 +36,7 @@ impl Stream {
             stored.push(entry.json.clone());
         }
         let convert = conversion::read_all(&converter, &self.form.resource_type, stored);
+        // `offload` keeps the work on large objects from blocking the async runtime.
         match offload::run_future(bytes, convert).await {
             Err(error) => self.push_or_fail(Err(error)),
             Ok(objects) => {
@@ -72,21 +77,23 @@ impl Stream {
             EventKind::Modified => (event.previous.as_ref(), Some(&event.entry)),
             EventKind::Deleted => (Some(&event.entry), None),
         };
-        let mut now = None;
+        // `matches` tests the stored object, and `matches_converted` the selected fields that exist
+        // only after the conversion.
+        let mut after = None;
         if let Some(entry) = current.filter(|entry| selection.matches(entry)) {
-            now = Some(conversion::read(converter, resource_type, entry.json.clone()).await?)
+            after = Some(conversion::read(converter, resource_type, entry.json.clone()).await?)
                 .filter(|json| selection.matches_converted(json));
         }
         let mut before = previous
             .filter(|entry| selection.matches(entry))
             .map(|entry| entry.encoded().at(event.revision));
-        // The previous object is converted only if it is sent, in a DELETED event, or if the
+        // The previous object is converted only if a DELETED event will carry it, or if the
         // selector needs its converted fields.
-        if let Some(json) = before.take_if(|_| now.is_none() || selection.needs_conversion()) {
+        if let Some(json) = before.take_if(|_| after.is_none() || selection.needs_conversion()) {
             before = Some(conversion::read(converter, resource_type, json).await?)
                 .filter(|json| selection.matches_converted(json));
         }
-        let (kind, json) = match (before, now) {
+        let (kind, json) = match (before, after) {
             (None, None) => return Ok(None),
             (None, Some(json)) => (EventKind::Added, json),
             (Some(_), Some(json)) => (EventKind::Modified, json),

@@ -1,6 +1,8 @@
-//! Ends the watches of a custom resource when its CRD changes, since later objects might be served differently.
+//! Ends the watches of a custom resource when its CRD changes, because the objects might be served
+//! differently from then on.
 //!
-//! Clients resume from the same revision. Upstream: `updateCustomResourceDefinition` in `customresource_handler.go`.
+//! Clients then start a new watch from the revision that they had reached. Upstream:
+//! `updateCustomResourceDefinition` in `customresource_handler.go`.
 
 use caravel_api::definition::{CustomResourceInfo, DEFINITIONS};
 use caravel_api::kinds::by_resource;
@@ -19,8 +21,9 @@ impl CrdWatch {
     /// Starts to watch the CRD of `resource_type`. Returns `None` for a built-in kind.
     pub(super) async fn start(resource_type: &ResourceTypeRef, store: &Store) -> Option<CrdWatch> {
         let custom = resource_type.custom.as_ref()?;
-        let definitions = by_resource(DEFINITIONS.0, "v1", DEFINITIONS.1)?;
-        let range = KeyRange::one(&definitions.key("", &custom.definition.metadata.name));
+        let (crd_group, crd_plural) = DEFINITIONS;
+        let crd_type = by_resource(crd_group, "v1", crd_plural)?;
+        let range = KeyRange::one(&crd_type.key("", &custom.definition.metadata.name));
         let changes = store.watch(range, store.snapshot().revision()).await.ok()?;
         Some(CrdWatch {
             store: store.clone(),

@@ -17,8 +17,11 @@ use std::sync::Arc;
 pub(super) struct Form {
     pub resource_type: ResourceTypeRef,
     pub encoding: Encoding,
+    /// Whether events contain whole objects, Table rows or only metadata.
     shape: Shape,
+    /// How much of the object a Table row includes (`includeObject`).
     include: Include,
+    /// Whether the Table's column definitions have been sent, which only the first event has.
     columns_sent: bool,
 }
 
@@ -59,8 +62,9 @@ impl Form {
         }
     }
 
-    /// Whether this watch can use the frame that is cached in the event. It must want whole
-    /// objects, and the stored object must need no conversion (`shows_as_it_lies`).
+    /// Whether this watch can use the frame that is cached in the event. The watch must want whole
+    /// objects, and the stored object must need no conversion or defaulting, which
+    /// `shows_as_it_lies` checks.
     fn is_shared(&self, event: &Event) -> bool {
         self.shape == Shape::Object && self.resource_type.shows_as_it_lies(event.entry.revision)
     }
@@ -72,6 +76,7 @@ impl Form {
         json: &Bytes,
         written: Revision,
     ) -> Result<Bytes, ApiError> {
+        // Convert the object from its storage version to the requested version.
         let json = shape::versioned(&self.resource_type, json.clone(), written)?;
         let shown = match self.shape {
             Shape::Table => {
@@ -109,8 +114,8 @@ impl Form {
     }
 
     /// The frame of an event that is sent with its original type, because the object neither
-    /// entered nor left the watch's selection. All watchers share the frame if their format allows
-    /// that.
+    /// entered nor left the watch's selection. The frame is cached in the event and shared between
+    /// watchers if [`is_shared`](Self::is_shared) holds.
     pub(super) fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
         if self.is_shared(event) {
             let Entry { json, revision, .. } = &*event.entry;
@@ -126,7 +131,7 @@ impl Form {
         self.frame(event.kind, &event.entry.json, event.entry.revision)
     }
 
-    /// Encodes a bookmark. With `end`, it marks the end of the initial events.
+    /// Encodes a bookmark. If `end` is set, the bookmark marks the end of the initial events.
     pub(super) fn bookmark(&mut self, revision: Revision, end: bool) -> Result<Bytes, ApiError> {
         let mut metadata =
             json!({ "resourceVersion": revision.to_string(), "creationTimestamp": null });

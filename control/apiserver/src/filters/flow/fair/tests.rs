@@ -1,5 +1,6 @@
-//! Tests of the seat allocation of API Priority and Fairness. Most use 20 seats and three priority
-//! levels:
+//! Tests of the seat allocation of API Priority and Fairness. A *seat* is the capacity to run one
+//! request. A *flow* is the requests of one client, identified here by an arbitrary number, and its
+//! *hand* is the queues that it may use. Most tests use 20 seats and three priority levels:
 //!
 //! - `a` has 10 seats and lends half of them.
 //! - `b` has 8 seats and lends none.
@@ -40,7 +41,8 @@ const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
 
-/// Sends `count` requests of a flow, and returns the results as `runs/waits/refused`.
+/// Sends `count` requests of a flow, and returns the results as `runs/waits/refused`. The last
+/// argument of `arrive` says whether a request is for a further page of a list.
 fn send(pool: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> String {
     let (mut runs, mut waits, mut refused) = (0, 0, 0);
     for _ in 0..count {
@@ -59,10 +61,11 @@ fn send(pool: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> Stri
 #[test]
 fn a_level_borrows_what_others_lend_and_nothing_else() {
     for (level, want) in [
-        // Level a runs on all seats but the 8 and 2 that are reserved for b and c. The flow's two
-        // queues hold three requests each.
+        // Level `a` gets all seats except the 8 and 2 that are reserved for `b` and `c`. The flow's
+        // two queues hold three requests each.
         (A, "10/6/4"),
-        // Level b runs on its own 8 seats and the 5 that a lends. Its one queue holds two requests.
+        // Level `b` gets its own 8 seats and the 5 that `a` lends. Its one queue holds two
+        // requests.
         (B, "13/2/5"),
         (C, "7/0/13"),
     ] {
@@ -78,7 +81,7 @@ fn reserved_seats_are_available_under_any_load() {
     assert_eq!(
         send(&mut pool, A, 1, 6),
         "5/1/0",
-        "5 seats are reserved for a"
+        "5 seats are reserved for level a"
     );
     assert_eq!(send(&mut pool, C, 1, 3), "2/0/1");
     assert_eq!(pool.running, 20, "the total is never exceeded");
@@ -89,7 +92,8 @@ fn the_level_that_uses_the_least_of_its_share_is_next() {
     let mut pool = SeatPool::new(SMALL, 20);
     assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
     assert_eq!(send(&mut pool, A, 2, 8), "5/3/0");
-    // Level b uses 13 seats of a nominal 8, and a uses 5 of 10. So a gets the seat that b frees.
+    // Level `b` uses 13 seats of a nominal 8, and `a` uses 5 of 10. So `a` gets the seat that `b`
+    // frees.
     pool.leave(Ticket { level: B, queue: 0 });
     let (ticket, flow) = pool.next().unwrap();
     assert_eq!((ticket.level, flow), (A, 2));
@@ -100,7 +104,7 @@ fn the_level_that_uses_the_least_of_its_share_is_next() {
 fn a_flood_does_not_starve_other_flows_of_its_level() {
     let mut pool = SeatPool::new(SMALL, 20);
     assert_eq!(send(&mut pool, A, 7, 1000), "10/6/984");
-    // Finds a flow whose hand (the queues that it may use) shares no queue with that of flow 7.
+    // Find a flow whose hand (2 of the 8 queues) shares no queue with the hand of flow 7.
     let quiet = (0..200)
         .find(|flow| hand(*flow, 8, 2).all(|queue| !hand(7, 8, 2).any(|other| other == queue)))
         .unwrap();
@@ -143,7 +147,7 @@ fn further_pages_of_a_list_are_queued_when_new_requests_are_refused() {
 }
 
 #[test]
-fn hands_are_distinct_queues() {
+fn a_hand_contains_no_queue_twice() {
     for flow in [0, 1, 7, 12_345_678_901_234_567_890, u64::MAX] {
         for (queues, size) in [(128, 6), (64, 6), (16, 4), (2, 2), (1, 6)] {
             let mut drawn: Vec<usize> = hand(flow, queues, size).collect();
@@ -160,6 +164,7 @@ fn random_requests_never_exceed_the_seats() {
     let defaults = crate::filters::flow::config::Config::new(Vec::new(), Vec::new()).levels;
     let (mut pool, levels) = (SeatPool::new(&defaults, 600), defaults.len());
     let mut running_tickets: Vec<Ticket> = Vec::new();
+    // A xorshift generator with a fixed seed.
     let mut random = 88_172_645_463_325_252_u64;
     for _ in 0..50_000 {
         random ^= random << 13;

@@ -1,7 +1,7 @@
 //! Discovery of the *computed* API groups, such as `metrics.k8s.io`, whose objects are computed for
-//! each request instead of being stored. They are listed in `/apis` with the other groups, in the
-//! legacy and the aggregated format. Some groups' resources depend on the metrics that the leader
-//! has scraped, so a follower fetches their list from the leader.
+//! each request instead of being stored. These groups are listed in `/apis` with the other groups,
+//! in the legacy and the aggregated format. Some groups' resources depend on the metrics that the
+//! leader has scraped, so a follower fetches the list of those resources from the leader.
 //!
 //! Upstream: apiserver/pkg/endpoints/discovery/aggregated, kube-aggregator's discovery manager.
 
@@ -145,6 +145,7 @@ pub(crate) fn nested(group: &str, version: &str, resources: &[Value]) -> Vec<Val
     };
     let mut order = Vec::new();
     let mut found: BTreeMap<String, Value> = BTreeMap::new();
+    // Add the resources in a first pass, and their subresources in a second.
     for top_level in [true, false] {
         for resource in resources {
             let name = text(&resource["name"]);

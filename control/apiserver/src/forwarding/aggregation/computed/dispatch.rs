@@ -1,4 +1,6 @@
-//! Serves a request for a built-in metrics API on the leader, or forwards it there.
+//! Serves a request for a *computed* API group: a built-in metrics API, whose objects are computed
+//! for each request and are not stored. Only the leader computes them, so any other server forwards
+//! the request to the leader.
 
 use super::{ComputedApi, ComputedRequest, Groups, forward, render};
 use crate::connection::body::Body;
@@ -42,6 +44,8 @@ pub(crate) async fn answer(
         query: &context.query,
         info,
     };
+    // `offload::reserve` moves the request off the async workers if the given cost, in bytes, is
+    // high. A list across all namespaces is assumed to be costly.
     if info.verb == "list" && info.namespace.is_empty() {
         offload::reserve(offload::MEDIUM).await;
     }

@@ -2,7 +2,8 @@
 //! metrics.
 //!
 //! The request goes over HTTPS with its user in front-proxy headers. The leader trusts these
-//! headers only from the servers' own certificate, and authorizes the request again.
+//! headers only from a client with a control-plane server's certificate, and authorizes the
+//! request again.
 
 use crate::connection::body::{Body, empty, full};
 use crate::forwarding::aggregation::leader::{Leader, LeaderLocation};
@@ -112,7 +113,7 @@ fn headers(context: &RequestContext) -> Result<HeaderMap, ApiError> {
 }
 
 /// Encodes a user as front-proxy headers. Upstream: apiserver/pkg/util/proxy,
-/// transport.SetAuthProxyHeaders.
+/// transport.SetAuthProxyHeaders. It also sets `FORWARDED_HEADER`.
 pub(crate) fn of_user(user: &UserInfo) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     headers.insert(FORWARDED_HEADER, HeaderValue::from_static("1"));

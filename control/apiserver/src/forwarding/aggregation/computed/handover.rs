@@ -1,12 +1,12 @@
 //! Lets an add-on, such as metrics-server, take over a built-in metrics API.
 //!
-//! The server creates a local APIService for each built-in metrics API, which is called its
-//! *built-in entry* here. The add-on's APIService has the same name, so creating it deletes and
-//! replaces that entry.
+//! The server creates a local APIService for each built-in metrics API, which this module calls a
+//! *built-in entry*. The add-on's APIService has the same name, so a request to create the add-on's
+//! APIService first deletes the built-in entry.
 //!
-//! Helm needs more help. Before it installs a chart, it GETs each of the chart's objects, and fails
-//! if one exists without the release's labels. So Helm, and only Helm, gets NotFound for a built-in
-//! entry. See ADR 39.
+//! Helm is a special case. Before it installs a chart, it GETs each of the chart's objects, and
+//! fails if one exists without the release's labels. So Helm, and only Helm, gets NotFound for a
+//! built-in entry. See ADR 39.
 
 use crate::authorization;
 use crate::forwarding::aggregation::Aggregator;
@@ -26,6 +26,7 @@ fn built_in(aggregator: &Aggregator, name: &str) -> Option<Arc<APIService>> {
         .snapshot()
         .get::<APIService>(&ObjectName::cluster(name))
         .ok()??;
+    // `computed` lists the metrics APIs that this server implements itself.
     (is_managed(&found) && aggregator.computed.find(group_version(&found).0).is_some())
         .then_some(found)
 }
@@ -48,6 +49,7 @@ pub(crate) async fn hide_from_helm(
     match context.info.verb.as_str() {
         "get" => Err(ApiError::not_found(resource_type, &context.info.name)),
         "patch" if context.is_apply() => {
+            // The apply will create an object, so the user also needs the verb `create`.
             authorization::also(&aggregator.store, context, "create")?;
             remove(pipeline, context, &entry).await.map(drop)
         }
@@ -71,7 +73,7 @@ pub(crate) async fn make_way(
 }
 
 /// Deletes a built-in entry, and returns whether the create should be retried. A dry run deletes
-/// nothing, and only notes that the entry would be replaced.
+/// nothing. It only sets `context.would_replace`, and is retried once.
 ///
 /// The built-in API is still served without its entry, so nothing is lost if the create then fails.
 async fn remove(
@@ -87,6 +89,7 @@ async fn remove(
         ..DeleteOptions::default()
     };
     let user = UserInfo::apiserver();
+    // The empty strings are the namespace and the subresource.
     let entry = target(
         APIService::resource_type().into(),
         "",

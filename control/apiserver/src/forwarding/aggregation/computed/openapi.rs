@@ -1,4 +1,4 @@
-//! Builds the OpenAPI v3 documents of the built-in metrics APIs, for `kubectl explain`. These
+//! Builds the OpenAPI v3 documents of the built-in metrics APIs, for `kubectl explain`. These API
 //! groups are *computed*: their objects are not stored. The documents are built on the first
 //! request, and cached.
 
@@ -32,8 +32,8 @@ pub(crate) fn documents(groups: &Groups) -> &BTreeMap<String, Document> {
     })
 }
 
-/// Builds one document, or returns `None` if the group has no schemas. The document includes those
-/// of `core_schemas` that the group's schemas refer to.
+/// Builds one document, or returns `None` if the group has no schemas. The document also includes
+/// each schema in `core_schemas` that the group's schemas refer to.
 fn of_version(group: &dyn ComputedApi, version: &str, core_schemas: &Value) -> Option<Value> {
     let mut schemas = group.schemas(version);
     if schemas.is_empty() {
@@ -61,10 +61,10 @@ fn of_version(group: &dyn ComputedApi, version: &str, core_schemas: &Value) -> O
             ""
         };
         let kind = json!({"group": group.group(), "version": version, "kind": resource.kind});
-        let read = |action| json!({"get": {"x-kubernetes-action": action, "x-kubernetes-group-version-kind": kind, "responses": {"200": {"description": "OK"}}}});
+        let get_operation = |action| json!({"get": {"x-kubernetes-action": action, "x-kubernetes-group-version-kind": kind, "responses": {"200": {"description": "OK"}}}});
         let collection = format!("{root}{scope_path}/{}", resource.name);
-        paths.insert(format!("{collection}/{{name}}"), read("get"));
-        paths.insert(collection, read("list"));
+        paths.insert(format!("{collection}/{{name}}"), get_operation("get"));
+        paths.insert(collection, get_operation("list"));
     }
     Some(json!({
         "openapi": "3.0.0",

@@ -1,5 +1,8 @@
 //! Renders the response of a built-in metrics API in the form that the client accepts: objects, a
 //! Table, or metadata only.
+//!
+//! A `ComputedResponse` holds the API's result. Its flag `list` tells a list from a single object.
+//! The `json!({})` arguments are the empty metadata of a list.
 
 use super::ComputedResponse;
 use crate::connection::body::Body;

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// A longer tag is passed on without being rewritten.
+/// The maximum length of a tag in bytes. A longer tag is passed on without being rewritten.
 const TAG_MAX: usize = 8 * 1024;
 
 /// Attributes that hold one URL.
@@ -26,6 +26,7 @@ const URLS: &[&str] = &[
 /// The end tags of elements whose content is not markup.
 const RAW_TEXT: &[&str] = &["</script", "</style", "</textarea", "</title"];
 
+/// Returns the replacement for a URL, or `None` to keep it.
 type Replace<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 #[derive(Default)]
@@ -69,7 +70,8 @@ impl Scanner {
             },
             (_, [b'<', b'!', b'-', b'-', ..]) => {
                 self.until = Some("-->");
-                // Only `<!` is consumed, because the dashes of `<!-->` also end the comment.
+                // Only `<!` is consumed, so that the opening dashes can be part of `-->`. `<!-->`
+                // is a complete comment.
                 2
             }
             (_, [b'<', first, ..]) if first.is_ascii_alphabetic() => {
@@ -87,6 +89,7 @@ impl Scanner {
                     None => 0,
                 }
             }
+            // Wait for more input if this may be the start of `<!--`. Otherwise pass the `<` on.
             (_, [b'<', ..]) => usize::from(!b"<!--".starts_with(rest)),
             _ => rest.iter().take_while(|byte| **byte != b'<').count(),
         };
@@ -103,7 +106,7 @@ struct Tag {
 }
 
 impl Tag {
-    /// Parses the start tag at the beginning of `text`. Returns `None` if it does not end there.
+    /// Parses the start tag at the beginning of `text`. Returns `None` if the tag is incomplete.
     fn parse(text: &[u8]) -> Option<Self> {
         let find = |from: usize, stop: &dyn Fn(u8) -> bool| {
             Some(from + text.get(from..)?.iter().position(|byte| stop(*byte))?)
@@ -159,16 +162,16 @@ impl Tag {
 mod tests {
     use super::*;
 
-    /// In each case `@` marks where the prefix is inserted.
+    /// Each case is the expected output. The input is the same text without the `@` characters.
     #[test]
     fn urls_are_replaced_however_the_input_is_split() {
-        let endless = format!("<a title='{}<a href=@/a>", "x".repeat(TAG_MAX));
+        let too_long = format!("<a title='{}<a href=@/a>", "x".repeat(TAG_MAX));
         for case in [
             r#"<a href="@/a">/b</a> 1 < 2 <IMG alt='a > href=/b' SRC = @/c.png ismap><br/>"#,
             r#"<a href="relative" title="/a"><form action='@/post'><"#,
             r#"<!-- <a href="/a"> --><!--><script src="@/s.js">'<a href="/a">'</SCRIPT><link href=@/é>"#,
             r#"<a = ==href="/a" href><a href="/unfinished"#,
-            &endless,
+            &too_long,
         ] {
             for size in [1, 2, 3, 7, 100_000] {
                 let (mut scanner, input) = (Scanner::default(), case.replace('@', ""));

@@ -1,5 +1,5 @@
-//! The gRPC calls that read custom and external metrics. Each value is returned both as a
-//! Kubernetes quantity and as a number.
+//! The gRPC calls that read custom and external metrics. Each call is translated into a GET of the
+//! metrics API. Each value is returned both as a Kubernetes quantity and as a number.
 
 use crate::request::offload;
 use crate::transport::grpc::call::{Call, decode};
@@ -45,12 +45,13 @@ pub(super) async fn custom(
     if !request.name.is_empty() && !request.label_selector.is_empty() {
         return Err(invalid("label_selector", "must be empty with a name"));
     }
-    // Every metrics adapter serves `v1beta1`.
+    // The version `v1beta1` is used because every metrics adapter serves it.
     let custom_metrics_resource =
         |plural: &str| resource("custom.metrics.k8s.io", "v1beta1", plural);
     let url = match (&*request.resource, &*request.name) {
         ("", _) => return Err(invalid("resource", "required")),
         ("namespaces", "") => return Err(invalid("name", "required for a namespace's metric")),
+        // A namespace's own metric is at `namespaces/NAME/metrics/METRIC`.
         ("namespaces", name) => Url::collection(Some(&custom_metrics_resource("metrics")), name)?,
         (plural, name) => {
             let name = if name.is_empty() { "*" } else { name };
@@ -62,6 +63,7 @@ pub(super) async fn custom(
             )?
         }
     };
+    // `segment` appends a value to the path. Its first argument names the field in errors.
     let url = url.segment("metric", &request.metric)?.query(&[
         ("labelSelector", &request.label_selector),
         ("metricLabelSelector", &request.metric_label_selector),
@@ -82,6 +84,7 @@ pub(super) async fn external(
 
 async fn values(call: &Call, url: Url, metric: &str) -> Result<ListMetricValuesResponse, Status> {
     let json = call.get(url).await?;
+    // If the response is large, move its decoding off the async workers.
     offload::reserve(json.len()).await;
     let list: List = decode(&json)?;
     let mut values = Vec::new();

@@ -47,7 +47,8 @@ pub(super) async fn collection(
     let content = (JSON, options.to_string().into_bytes());
     let deleted = write::send(call, Method::DELETE, url, content).await?;
     let list = read::split(&deleted.object).await?;
-    // To stay within gRPC's size limit, the response lists only the first deleted objects.
+    // To stay within gRPC's size limit, the list may have only the first of the deleted objects.
+    // `remaining_item_count` is the number of the others.
     let omitted = usize::try_from(list.remaining_item_count.unwrap_or(0)).unwrap_or(0);
     let count = u32::try_from(list.objects.len().saturating_add(omitted)).unwrap_or(u32::MAX);
     Ok(DeleteCollectionResponse {

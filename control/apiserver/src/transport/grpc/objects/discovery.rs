@@ -1,4 +1,5 @@
-//! Lists the server's resources, from the aggregated discovery documents at `/api` and `/apis`.
+//! Lists the server's resources for a gRPC call. It sends internal HTTP requests for the aggregated
+//! discovery documents at `/api` and `/apis`, and converts the responses.
 
 use crate::request::offload;
 use crate::transport::grpc::call::{Call, decode, read_body};
@@ -26,6 +27,7 @@ pub(super) async fn discover(
         get.headers_mut().insert(header::ACCEPT, aggregated);
         let body = call.send(get).await?.into_body();
         let json = read_body(body).await?;
+        // Decoding a large document must not block the other tasks of this async worker.
         offload::reserve(json.len()).await;
         let document: Value = decode(&json)?;
         for group in items(&document["items"]) {

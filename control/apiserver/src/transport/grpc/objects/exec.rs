@@ -30,6 +30,7 @@ use tonic::{Status, Streaming};
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
+/// The channel of the final `meta::Status`, which has the exit code.
 const OUTCOME: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
@@ -116,21 +117,22 @@ fn upgrade_request(call: &Call, start: &ExecStart) -> Result<http::Request<Body>
         (header::CONNECTION, "Upgrade"),
         (header::UPGRADE, "websocket"),
         (header::SEC_WEBSOCKET_VERSION, "13"),
-        // The key is normally random to defeat caching proxies. There is no such proxy inside the
-        // TLS connection to a node, so a fixed key is enough.
+        // The WebSocket key is normally random, to defeat caching proxies. There is no such proxy
+        // inside the TLS connection to a node, so a fixed key is enough.
         (header::SEC_WEBSOCKET_KEY, "Y2FyYXZlbC1ncnBjLWtleQ=="),
         (header::SEC_WEBSOCKET_PROTOCOL, protocols),
     ] {
         let value = HeaderValue::from_static(value);
         request.headers_mut().insert(name, value);
     }
+    // This hands the upgraded connection to this process, instead of tunnelling it to a client.
     request.extensions_mut().insert(OwnWebSocket);
     Ok(request)
 }
 
 fn connection_lost(cause: impl std::fmt::Display) -> Status {
     let message = format!("the session with the node was cut off: {cause}");
-    // There is no retry delay, because the command may have run.
+    // The error suggests no retry delay to the client, because the command may already have run.
     status::of(&ApiError::new(503, "ServiceUnavailable", message))
 }
 
@@ -139,6 +141,7 @@ struct InputRelay {
     sink: SplitSink<Socket, Message>,
     has_stdin: bool,
     has_tty: bool,
+    /// Whether the negotiated protocol version can close standard input.
     can_close: bool,
 }
 

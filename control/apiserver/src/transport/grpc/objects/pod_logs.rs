@@ -1,5 +1,5 @@
 //! Streams a container's log over gRPC. The bytes of `pods/log` are read from the node only as fast
-//! as the client reads them.
+//! as the client reads them. The gRPC `Call` is served by an HTTP GET inside this server.
 
 use crate::transport::grpc::call::Call;
 use crate::transport::grpc::url::{Url, flag, resource};
@@ -13,9 +13,10 @@ type Logs = BoxStream<'static, Result<StreamPodLogsResponse, Status>>;
 
 pub(super) async fn stream(call: &Call, request: StreamPodLogsRequest) -> Result<Logs, Status> {
     let pods = resource("", "v1", "pods");
-    let pod = Url::object(Some(&pods), &request.namespace, &request.name, "")?;
+    let pod_url = Url::object(Some(&pods), &request.namespace, &request.name, "")?;
     let number = |value: Option<i64>| value.map(|number| number.to_string()).unwrap_or_default();
-    let url = pod.segment("subresource", "log")?.query(&[
+    // Append `/log` to the path. The word `subresource` is only used in error messages.
+    let url = pod_url.segment("subresource", "log")?.query(&[
         ("container", &request.container),
         ("follow", flag(request.follow)),
         ("previous", flag(request.previous)),

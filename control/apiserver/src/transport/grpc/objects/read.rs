@@ -85,12 +85,13 @@ pub(super) async fn list(
         ("resourceVersionMatch", &request.resource_version_match),
     ])?;
     let mut request = call.request(Method::GET, url, None)?;
+    // Ask the list handler to encode the gRPC response itself, if it can.
     request.extensions_mut().insert(AsListMessage);
     let response = call.send(request).await?;
     let media_type = response.headers().get(header::CONTENT_TYPE);
     if media_type.is_some_and(|media_type| media_type == GRPC) {
-        // The list is already encoded as a gRPC message. It is streamed in place of the empty
-        // response that is returned here.
+        // The list is already encoded as a gRPC message. `respond_with` streams that message to the
+        // client, and the empty value that this function returns is discarded.
         call.respond_with(response);
         return Ok(ListObjectsResponse::default());
     }
@@ -98,8 +99,11 @@ pub(super) async fn list(
     split(&json).await
 }
 
-/// Splits a list that was encoded as JSON, such as that of an aggregated API.
+/// Converts a JSON list, such as an aggregated API returns, to a gRPC response. Each item gets its
+/// own `apiVersion` and `kind`.
 pub(super) async fn split(json: &[u8]) -> Result<ListObjectsResponse, Status> {
+    // A large list must wait for a permit, which limits how much expensive work runs at once. The
+    // argument estimates the cost.
     offload::reserve(json.len() / 8).await;
     let list: List<'_> = decode(json)?;
     let items = list.items.unwrap_or_default().into_iter();

@@ -51,6 +51,7 @@ impl Quantities {
     }
 }
 
+/// Gets the metrics of the named object, or lists them if `name` is empty.
 async fn samples(
     call: &Call,
     (plural, namespace, name): (&str, &str, &str),
@@ -68,6 +69,7 @@ async fn samples(
     };
     let url = url.query(&[("labelSelector", selector)])?;
     let json = call.get(url).await?;
+    // Decoding a large list must not block the other tasks of this async worker.
     offload::reserve(json.len()).await;
     let sample: Sample = decode(&json)?;
     Ok(match name {

@@ -1,4 +1,7 @@
-//! Relays an HTTP watch as a gRPC stream, whose events carry the version to resume from, and whose status says why it ended.
+//! Relays an HTTP watch as a gRPC stream. Each event carries the resourceVersion to resume from,
+//! and the stream's final status says why the watch ended.
+//!
+//! `splice::find` returns the raw JSON at a path, without decoding the rest.
 
 use crate::connection::body::Body;
 use crate::filters::stack::Stack;
@@ -41,6 +44,7 @@ pub(super) async fn watch(
         ("resourceVersionMatch", version_match),
     ])?;
     let body = call.open(url).await?.into_body();
+    // With an empty or zero resourceVersion, the watch also begins with initial events.
     let is_version_zero = request.resource_version.bytes().all(|digit| digit == b'0');
     let events = relay(body, !request.send_initial_events && !is_version_zero);
     let stack = call.stack.clone();
@@ -50,10 +54,12 @@ pub(super) async fn watch(
     Ok(events.chain(end).boxed())
 }
 
-/// The error to end the stream with, if this server can no longer serve watches. The HTTP watch
-/// ends in the same way as after a timeout, so the reason must be looked up here.
+/// The error to end the stream with, if this server can no longer serve watches. An interrupted
+/// HTTP watch ends exactly like one that has timed out, so the reason must be read from the
+/// server's state.
 fn interruption(stack: &Stack) -> Option<ApiError> {
-    let (reason, message) = if stack.router.watches.ending.is_cancelled() {
+    let is_shutting_down = stack.router.watches.ending.is_cancelled();
+    let (reason, message) = if is_shutting_down {
         ("ServerStopping", "this server is shutting down")
     } else if !*stack.store.contact().borrow() {
         (

@@ -1,4 +1,5 @@
-//! Creates, replaces and patches objects and their subresources.
+//! The gRPC calls that create, replace and patch objects and their subresources. Each call is run
+//! as the equivalent HTTP request.
 
 use crate::encoding::respond;
 use crate::transport::grpc::call::{Call, JSON, read_body};

@@ -1,9 +1,10 @@
-//! Tests of the conversion from an HTTP error to a gRPC status: it keeps all information, and its
-//! metadata fits into a client's limit of 8 KiB.
+//! Tests of the conversion from an HTTP error to a gRPC status. The status keeps the error's
+//! details, and its metadata fits into a client's limit of 8 KiB.
 
 use super::*;
 use serde_json::json;
 
+/// Decodes the status's detail of the protobuf type `name`.
 fn detail<T: Message + Default>(status: &Status, name: &str) -> T {
     let sent = details::Status::decode(status.details()).unwrap();
     assert_eq!(sent.message, status.message());
@@ -13,7 +14,8 @@ fn detail<T: Message + Default>(status: &Status, name: &str) -> T {
     T::decode(&found.unwrap().value[..]).unwrap()
 }
 
-/// The size as Python's gRPC client counts it, with room for the content type and the date.
+/// The metadata's size as Python's gRPC client counts it, plus 256 bytes for the content type and
+/// the date.
 fn size(metadata: &HeaderMap) -> usize {
     let entries = metadata.iter();
     let sizes = entries.map(|(name, value)| name.as_str().len() + value.len() + 32);
@@ -60,6 +62,7 @@ fn a_status_keeps_the_details_of_the_http_error() {
 #[test]
 fn metadata_of_any_length_fits_into_8_kib() {
     for piece in ["a", " ", "%", "\"", "ü", "🦀", "a{ü"] {
+        // Each text repeats `piece` `length` times, and there are `count` causes and warnings.
         for (length, count) in [(0, 500), (1, 500), (300, 40), (1024, 32), (20_000, 3)] {
             let text = format!("start{}end", piece.repeat(length));
             let cause = json!({"reason": text, "field": text, "message": text});

@@ -1,4 +1,7 @@
-//! Random objects of any built-in type, and random edits of them.
+//! Generates random objects of any built-in type, and random edits of them, to test the encoder.
+//!
+//! A `TypeRef` is a type in the API schema. `ty.child(key)` is the type of an object's member, and
+//! `ty.item()` is the type of a list's items.
 
 use caravel_schema::tree::{Scalar, Shape};
 use caravel_schema::{Schema, TypeRef};
@@ -12,9 +15,10 @@ pub(super) const WORDS: [&str; 8] = ["a", "a\"", "a#", "a\n", "a\\", "é\u{1}", 
 
 pub(super) struct Generator {
     pub rng: StdRng,
-    /// The chance that a field is set. At 1, every list and map has one item.
+    /// The chance that an optional field is set. If it is 1, every list and map has one item.
     pub density: f64,
-    /// The structs that are being generated. A recursive occurrence of one is left empty.
+    /// The structs that are being generated. If a struct contains itself, the inner occurrence is
+    /// left empty.
     pub open: Vec<*const Shape>,
 }
 
@@ -64,11 +68,12 @@ impl Generator {
         match value {
             Value::Object(members) if !matches!(ty.shape(), Shape::Untyped { .. }) => {
                 members.retain(|name, member| {
-                    let Some(below) = ty.child(name).filter(|_| is_generated(ty, name)) else {
+                    let Some(member_type) = ty.child(name).filter(|_| is_generated(ty, name))
+                    else {
                         return true;
                     };
                     if self.rng.random_bool(0.6) {
-                        self.edit(member, below);
+                        self.edit(member, member_type);
                     }
                     name == "metadata" || self.rng.random_bool(0.9)
                 });
@@ -78,8 +83,10 @@ impl Generator {
                     }
                     _ => self.pick(&WORDS),
                 };
-                if let Some(below) = ty.child(name).filter(|_| is_generated(ty, name)) {
-                    members.entry(name).or_insert_with(|| self.value(below));
+                if let Some(member_type) = ty.child(name).filter(|_| is_generated(ty, name)) {
+                    members
+                        .entry(name)
+                        .or_insert_with(|| self.value(member_type));
                 }
             }
             Value::Array(items) => match self.rng.random_range(0..6) {
@@ -98,9 +105,10 @@ impl Generator {
 /// Whether the generator may set or edit the field `name` of `ty`.
 fn is_generated(ty: TypeRef<'_>, name: &str) -> bool {
     match name {
+        // These fields are generated in references, but not in objects, whose type they identify.
         "apiVersion" | "kind" => ty.field("metadata").is_none(),
-        // These fields of a CRD are floating-point numbers. The encoder's fast path declines those,
-        // so the test would not cover it for CRDs.
+        // These fields of a CRD are floating-point numbers. The encoder skips its fast path for an
+        // object with such numbers, so the test would not cover the fast path for CRDs.
         "maximum" | "minimum" | "multipleOf" => false,
         _ => name != "managedFields",
     }

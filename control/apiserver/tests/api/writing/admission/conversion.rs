@@ -1,5 +1,8 @@
 //! Tests of a CRD whose versions are converted by a webhook. A Site with `address: "a:1"` in v1 has
 //! `host: a` and `port: "1"` in v2.
+//!
+//! `ask` sends a request as an administrator, and returns the status code and the body. A prefix of
+//! the path, such as `merge:`, selects the kind of patch.
 
 use super::webhook_server::WebhookServer;
 use super::*;
@@ -11,8 +14,8 @@ const V1: &str = "/apis/example.com/v1/namespaces/default/sites";
 const V2: &str = "/apis/example.com/v2/namespaces/default/sites";
 const STORE_AS_V2: &str = r#"[{"op":"add","path":"/spec/versions/0/storage","value":false},{"op":"add","path":"/spec/versions/1/storage","value":true}]"#;
 
-/// An API server with the CRD, whose storage version is v1, and one Site named `a`. It also returns
-/// the webhook server.
+/// Starts an API server and a webhook server. The API server has the CRD, whose storage version is
+/// v1, and one Site named `a`.
 async fn cluster() -> (Arc<ApiServer>, Arc<WebhookServer>) {
     let (api, server) = (api().await, WebhookServer::start().await);
     let (text, names) = (
@@ -235,6 +238,8 @@ async fn quota_conflicts_do_not_call_webhooks_again() {
     .await;
     let only_v2 = json!({"rules": [rule_for("v2")]});
     super::webhooks::configure(&api, &server, "validating", &[("allow", only_v2)]).await;
+    // With a slow webhook the creates overlap, so their quota updates conflict and are retried.
+    // Each create must still be converted once and validated once.
     server.slow.store(true, Ordering::SeqCst);
     let creates = (0..20).map(|n| create(&api, V2, site(&format!("s{n}"), "1")));
     futures::future::join_all(creates).await;

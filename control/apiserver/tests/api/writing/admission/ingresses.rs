@@ -2,10 +2,10 @@
 //!
 //! Only one namespace may serve a host, and the earliest *claim* to it wins. The annotation
 //! `ANNOTATION` records when each of an Ingress's claims was made: `r7x1` is one claim from
-//! revision 7, `newx1` is one from the latest write, and `t0x1` would be one from 1970.
+//! revision 7, `newx1` is one from the latest write, and `t0x1` is one from the Unix time 0.
 //!
-//! Each namespace also has a *budget* for the size of its rules. If an Ingress exceeds it,
-//! `served::ANNOTATION` records how many of its rules are served.
+//! Each namespace also has a *budget* for the size of its rules. If an Ingress exceeds the budget,
+//! `served::ANNOTATION` records how many of that Ingress's rules are served.
 
 use super::*;
 use caravel_ingress_rules::claims::ANNOTATION;
@@ -51,7 +51,8 @@ async fn a_client_cannot_change_the_recorded_revision_of_a_claim() {
 #[tokio::test]
 async fn rules_beyond_a_namespaces_budget_are_accepted_with_a_warning() {
     let api = api().await;
-    // Each path segment counts against the budget, so long paths exhaust it with small objects.
+    // Each path segment counts against the budget, so long paths exhaust the budget even though the
+    // objects are small.
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let path = json!({"path": "/a".repeat(500), "pathType": "Prefix", "backend": backend});
     let costly = |name: &str| {
@@ -60,6 +61,7 @@ async fn rules_beyond_a_namespaces_budget_are_accepted_with_a_warning() {
             json!({"ingressClassName": "caravel", "rules": Vec::from_iter((0..600).map(rule))});
         json!({"metadata": {"name": name, "annotations": {served::ANNOTATION: "1"}}, "spec": spec})
     };
+    // Patches the Ingress, and returns how many of its rules are then served. `None` means all.
     let limit_after_write = async |name: &str| {
         let patch = json!({"metadata": {"annotations": null}}).to_string();
         let (_, patched) = ask(&api, "PATCH", &format!("merge:{INGRESSES}/{name}"), &patch).await;

@@ -1,4 +1,6 @@
 //! Tests of the admission of Nodes' pod CIDRs and addresses, and of Services' external IPs.
+//!
+//! `ask` sends a request as an administrator. The path prefix `merge:` makes it a JSON merge patch.
 
 use super::*;
 use caravel_net::node::{POD_CIDR_RANK, PROVIDED_NODE_IP};
@@ -7,7 +9,7 @@ const NODES: &str = "/api/v1/nodes";
 
 /// A node may not set its own pod CIDR. If a node's pod CIDR overlaps those of other nodes,
 /// admission sets the annotation `POD_CIDR_RANK` to one more than their highest rank. No client can
-/// set or change it.
+/// set or change that annotation.
 #[tokio::test]
 async fn a_pod_range_is_not_the_nodes_choice_and_an_overlap_is_recorded() {
     let api = api().await;
@@ -50,6 +52,7 @@ async fn a_cloud_controller_cannot_remove_the_nodes_internal_ip() {
     let metadata = json!({"name": "n", "annotations": {PROVIDED_NODE_IP: "192.0.2.1"}});
     create(&api, NODES, json!({"metadata": metadata})).await;
     let address = |kind: &str, address: &str| json!({"type": kind, "address": address});
+    // The node has provided this address in its annotation.
     let own = address("InternalIP", "192.0.2.1");
     let public = address("ExternalIP", "192.0.2.1");
     let private = address("InternalIP", "10.0.0.1");
@@ -74,6 +77,7 @@ async fn a_reserved_external_ip_is_accepted_with_a_warning() {
         json!({"metadata": {"name": "n"}, "status": status}),
     )
     .await;
+    // Each case has an external IP, a port, and a part of the expected warning.
     for (ip, port, expected) in [
         ("10.43.0.77", 8080, Some("range of pods or Services")),
         ("192.0.2.1", 10250, Some("belongs to node n")),

@@ -1,4 +1,8 @@
 //! Tests of ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
+//!
+//! `ask` sends a request as an administrator, and a path that starts with `merge:` makes the
+//! request a merge patch. `MAPS` is the path of the ConfigMaps in `default`, and `map(NAME)` is a
+//! ConfigMap with the data `a: "1"`.
 
 use super::*;
 use caravel_schema::patch::merge;
@@ -50,13 +54,15 @@ async fn validations() {
         {"name": "twice", "expression": "variables.a * 2"}],
         "validations": [{"expression": "variables.twice > 2", "messageExpression": "'got ' + string(variables.twice)", "reason": "Forbidden"}]});
     let costly = validation("lists.range(2000).all(a, lists.range(2000).all(b, a + b >= 0))");
+    // A policy that defines the variable `a` twice. `last` is the second definition.
     let repeated = |last: &str| {
         json!({"variables": [{"name": "a", "expression": "false"}, {"name": "a", "expression": last}],
         "validations": [{"expression": "variables.a"}]})
     };
     let none = || json!({});
-    // `code` and `text` are the expected status and a part of the expected message. Despite its
-    // name, `fails` only compares those, so it also checks the rows that expect 201.
+    // `code` and `text` are the expected status and a part of the expected message. The helper
+    // `fails` only compares these two with the response, so it also serves for the rows that expect
+    // 201.
     for (policy, binding, code, text) in [
         (
             validation("namespaceObject.metadata.name == 'default'"),
@@ -137,6 +143,7 @@ async fn validations() {
             text,
         );
     }
+    // A create with a resourceVersion is an error, but a denial by the policy takes precedence.
     let versioned = json!({"metadata": {"name": "a", "resourceVersion": "1"}});
     for (source, code, text) in [
         ("false", 422, "denied request"),
@@ -169,7 +176,8 @@ async fn mutations() {
             "Object{{spec: Object.spec{{containers: [Object.spec.containers{{{fields}}}]}}}}"
         ))
     };
-    // `expected` is a JSON pointer into the admitted pod with its value, or a part of the error.
+    // `expected` is either a JSON pointer into the admitted pod and the value there, or a part of
+    // the error message.
     for (policy, expected) in [
         (
             containers("name: 'c', workingDir: '/a'"),
@@ -280,6 +288,8 @@ async fn subresources_are_matched_and_defaulted_before_a_policy_sees_them() {
         )
         .await;
     }
+    // The policy allows only a token request with the default expiration. The malformed eviction is
+    // rejected before the policy is evaluated.
     for (method, path, body, code) in [
         (
             "PATCH",

@@ -108,6 +108,7 @@ impl WebhookServer {
             "deny" => {
                 json!({"allowed": false, "warnings": ["careful"], "status": {"code": 403, "message": "no"}})
             }
+            // Records how many keys the ConfigMap has at the time of this call.
             "count" => add(
                 "/data/count",
                 request["object"]["data"]

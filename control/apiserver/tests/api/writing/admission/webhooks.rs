@@ -1,5 +1,8 @@
 //! Tests of mutating and validating webhooks. The path of a webhook's URL, such as `allow` or
 //! `deny`, selects how the test's webhook server responds.
+//!
+//! `ask` sends a request and returns the status code and the body. `MAPS` is the URL of the
+//! ConfigMaps in the namespace `default`, and `map(name)` builds a ConfigMap.
 
 use super::webhook_server::WebhookServer;
 use super::*;
@@ -9,7 +12,8 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use std::sync::atomic::Ordering;
 
 /// Replaces the webhook configuration of `phase`, which is `mutating` or `validating`. Each of
-/// `hooks` is a path on the webhook server, and the fields that differ from a default webhook.
+/// `hooks` is a pair: a path on the webhook server, and the fields that override the defaults
+/// below.
 pub async fn configure(
     api: &Arc<ApiServer>,
     server: &WebhookServer,
@@ -36,7 +40,7 @@ pub async fn configure(
 
 /// The webhook `count` sets `data.count` to the number of keys, and `add` sets `data.added`.
 #[tokio::test]
-async fn mutations_are_reinvoked_validated_and_not_owned_by_the_writer() {
+async fn mutating_webhooks_are_reinvoked_before_validation_and_add_no_managed_fields() {
     let (api, server) = (api().await, WebhookServer::start().await);
     configure(
         &api,
@@ -65,7 +69,8 @@ async fn mutations_are_reinvoked_validated_and_not_owned_by_the_writer() {
             .contains("added")
     );
     let requests = server.requests();
-    // The three mutating calls come before the name is generated, and the validating one after.
+    // The three mutating calls (`count`, `add` and `count` again) come before the name is
+    // generated. The validating call comes after.
     let names: Vec<_> = requests
         .iter()
         .map(|request| request["name"].clone())
@@ -85,6 +90,8 @@ async fn mutations_are_reinvoked_validated_and_not_owned_by_the_writer() {
     );
 }
 
+/// The webhook `sidecar` adds a container, which must still get its defaults and the service
+/// account's volume mount. The webhook `status` sets the phase to Running, which must be reset.
 #[tokio::test]
 async fn built_in_plugins_and_strategies_run_after_a_mutation() {
     let (api, server) = (api().await, WebhookServer::start().await);
@@ -207,6 +214,7 @@ async fn node_leases_and_the_servers_own_writes_bypass_webhooks() {
     )
     .await;
     configure(&api, &server, "validating", &[("deny", json!({}))]).await;
+    // `post_as` returns the status code and the `Warning` header, which the webhook sets.
     assert_eq!(
         post_as(&api, admin(), MAPS, map("a")).await,
         (403, "299 - \"careful\"".to_owned())
@@ -307,8 +315,8 @@ async fn subresources_are_reviewed_with_their_own_kind() {
         r#"{"spec":{"replicas":2}}"#,
         r#"{"metadata":{"name":"a"},"target":{"name":"n"}}"#,
     );
-    // After the request, each row has what the webhook must receive: the operation, the kind, and a
-    // JSON pointer into the AdmissionRequest with its value.
+    // Each row has a request's method, path and body. The other columns are what the webhook must
+    // receive: the operation, the kind, a JSON pointer into the AdmissionRequest, and its value.
     for (method, path, body, operation, kind, pointer, expected) in [
         (
             "PUT",
@@ -397,6 +405,7 @@ async fn subresources_are_reviewed_with_their_own_kind() {
         assert_eq!(seen, json!([operation, kind, expected]), "{path}");
     }
     configure(&api, &server, "validating", &[]).await;
+    // The webhook `replicas` sets `spec.replicas` to 7.
     configure(&api, &server, "mutating", &[("replicas", json!({}))]).await;
     let scaled = ask(
         &api,
@@ -443,6 +452,7 @@ async fn calls_show_in_the_audit_log_and_the_metrics() {
     }
 }
 
+/// Defaulting sets a Namespace's name label, even if the client omits it or sends a false value.
 #[tokio::test]
 async fn selectors_see_the_defaults_of_a_new_object() {
     let (api, server) = (api().await, WebhookServer::start().await);
