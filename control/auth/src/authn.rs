@@ -87,6 +87,7 @@ pub struct Authenticated {
 }
 
 pub struct Authenticator {
+    /// The cluster's CAs and token signing keys.
     authority: Arc<Authority>,
 }
 
@@ -106,8 +107,9 @@ impl Authenticator {
     }
 
     /// Returns the request's identity. `peer` is the TLS peer's certificate chain, leaf first, and
-    /// is empty if it sent none. The result is `None` if the request has neither a certificate nor
-    /// a token. The caller then continues as [`UserInfo::anonymous`], or refuses the request.
+    /// is empty if the peer sent no certificate. The result is `None` if the request has neither a
+    /// certificate nor a token. The caller then continues as [`UserInfo::anonymous`], or refuses
+    /// the request.
     pub fn authenticate(
         &self,
         headers: &HeaderMap,
@@ -148,7 +150,8 @@ impl Authenticator {
         refused.map_or(Ok(None), Err)
     }
 
-    /// Authenticates a token for the given audiences, as a TokenReview does. Empty means the API server's audiences.
+    /// Authenticates a token for the given audiences, as a TokenReview does. An empty list stands
+    /// for the API server's own audiences.
     pub fn authenticate_token(
         &self,
         token: &str,
@@ -197,6 +200,7 @@ impl Authenticator {
         claims: &Claims,
         view: &dyn IdentityView,
     ) -> Result<(), AuthnError> {
+        // These are the token's private claims, under the key `kubernetes.io`.
         let private = &claims.kubernetes;
         let (ns, account) = (&private.namespace, &private.serviceaccount);
         if claims.sub != crate::user::service_account_name(ns, &account.name) {
@@ -248,8 +252,8 @@ impl Authenticator {
         }
     }
 
-    /// The user of a certificate that was issued by the cluster that this one was migrated from.
-    /// Certificates of that cluster's nodes and control plane are not accepted.
+    /// If this cluster was migrated from another, returns the user of a certificate that the old
+    /// cluster issued. Certificates of the old cluster's nodes and control plane are not accepted.
     fn inherited_user(
         &self,
         leaf: &CertificateDer<'_>,
@@ -332,6 +336,8 @@ pub fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnErro
         .into(),
         ..UserInfo::default()
     };
+    // The certificate of a node, or of its DNS server or Ingress proxy, may also carry the
+    // machine's UID, by which the machine can be revoked.
     if Machine::of(&user).is_some() {
         let uid = cert.subject().iter_attributes().find(|attribute| {
             let arcs = attribute.attr_type().iter();

@@ -1,13 +1,17 @@
 //! A cluster's signing keys, together called its [`Authority`]: the cluster CA, the front proxy CA,
 //! and the key that signs service account tokens.
 //!
-//! The first server generates them at its first start. They are one *record* in the datastore
-//! ([`AuthorityPem`]), encrypted at rest. The CAs are separate because a front proxy's certificate
-//! may act as any user, and a client's may not.
+//! The first server generates the keys at its first start. They are one *record* in the datastore
+//! ([`AuthorityPem`]), encrypted at rest. The two CAs are separate because a certificate from the
+//! front proxy CA may act as any user, and an ordinary client certificate must not.
 //!
-//! A *rotation* replaces both CAs. The previous ones stay trusted until the rotation is finished.
-//! This happens while the server runs, so hold on to the [`Authority`], and never cache what it
-//! returns.
+//! A *rotation* replaces both CAs. The previous CAs stay trusted until the rotation is finished.
+//! A rotation happens while the server runs, so callers must keep the [`Authority`] itself, and
+//! never cache what it returns.
+//!
+//! A [`Lineage`] is a CA together with the certificates of the CAs that it has replaced. Each CA is
+//! cross-signed by its predecessor, and `chain` and `chained` append these cross-certificates to a
+//! new certificate.
 
 mod lineage;
 
@@ -31,7 +35,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 
-/// Issuer of service-account tokens unless configured otherwise, as kubeadm's.
+/// The default issuer of service account tokens. It is the same as kubeadm's.
 pub const DEFAULT_ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
 
 #[derive(Debug, thiserror::Error)]
@@ -74,7 +78,7 @@ impl AuthorityPem {
         self.cluster_predecessors.trusted.is_some()
     }
 
-    /// The record that finishes a rotation: the previous CAs are no longer trusted.
+    /// Returns the record that finishes a rotation: the previous CAs are no longer trusted.
     #[must_use]
     pub fn finished(mut self) -> Self {
         self.cluster_predecessors.trusted = None;
@@ -89,7 +93,7 @@ pub struct Authority {
     cas: watch::Sender<Arc<Cas>>,
 }
 
-/// Both CAs and the token key at one moment.
+/// A snapshot of both CAs and the token key.
 #[derive(Debug)]
 pub struct Cas {
     /// The cluster CA, with the certificates of the CAs that it has replaced.
@@ -179,6 +183,8 @@ impl Authority {
     /// Creates the authority of a cluster that is migrated from another distribution. The old
     /// cluster's server CA cross-signs the new cluster CA, so that existing clients trust it. The
     /// old CA's key is not kept (ADR 103).
+    ///
+    /// The method is named for the new CA, which *succeeds* the old one.
     pub fn succeed(
         old_cert: &str,
         old_key: &str,
@@ -227,7 +233,8 @@ impl Authority {
         }
     }
 
-    /// The record that starts a rotation: new CAs sign, and the present ones stay trusted.
+    /// Returns the record that starts a rotation. It has new CAs that sign all further
+    /// certificates, and the current CAs stay trusted.
     pub fn rotated(&self) -> Result<AuthorityPem, CertificateError> {
         let (cas, now) = (self.cas(), signing_time::now());
         let (cluster, cluster_predecessors) = cas.cluster.successor(CLUSTER_CA, now)?;
@@ -245,7 +252,7 @@ impl Authority {
         })
     }
 
-    /// The record in which both CAs have new certificates for their present keys.
+    /// Returns a record in which both CAs have new certificates for their current keys.
     pub fn renewed(&self, now: SystemTime) -> Result<AuthorityPem, CertificateError> {
         let cas = self.cas();
         let (cluster_cert, cluster_predecessors) = cas.cluster.renewed(now)?;
@@ -259,7 +266,8 @@ impl Authority {
         })
     }
 
-    /// The record in which a new key signs tokens, and the present one still verifies them. `now` is Unix time.
+    /// Returns a record with a new key for signing tokens. Tokens that the current key has signed
+    /// stay valid. `now` is Unix time.
     pub fn with_new_token_key(&self, now: i64) -> Result<AuthorityPem, TokenError> {
         let tokens = self.tokens().successor(now)?;
         Ok(AuthorityPem {
@@ -297,7 +305,8 @@ impl Authority {
         self.cas.subscribe()
     }
 
-    /// Resolves when a rotation stops trusting the CA of a valid client chain. For any other chain it stays pending.
+    /// Resolves when a rotation makes the client certificate `chain` invalid, by ending the trust
+    /// in its CA. The future stays pending for a chain that is empty or was never valid.
     pub fn revoked(
         &self,
         chain: Arc<[CertificateDer<'static>]>,
@@ -390,14 +399,15 @@ impl Authority {
             ips: ips.to_vec(),
         };
         let leaf = self.issue(&profile)?;
-        // The chain carries the CA itself, so that a joining node can compare its hash with its token's.
+        // The chain carries the CA itself, so that a joining node can compare the CA's hash with
+        // the hash in its join token.
         Ok(Issued {
             cert_pem: format!("{}{}", leaf.cert_pem, self.ca_pem()),
             key_pem: leaf.key_pem,
         })
     }
 
-    /// A user's certificate: CN = name, O = group.
+    /// Issues a user's certificate, with `name` as its CN and `group` as its O.
     pub fn issue_client(
         &self,
         name: &str,
@@ -433,7 +443,8 @@ impl Authority {
         Ok(proxy.chained(issued))
     }
 
-    /// Signs a server's peer certificate, which it uses both as client and as server on the Raft port.
+    /// Signs a server's peer certificate, which is both its TLS client certificate and its serving
+    /// certificate on the Raft port.
     pub fn sign_peer(&self, server: u64, csr_pem: &str) -> Result<String, CertificateError> {
         self.sign(csr_pem, &peer(server), NotBefore::Epoch)
     }
@@ -443,7 +454,8 @@ impl Authority {
         self.issue(&peer(server))
     }
 
-    /// Signs a node's client certificate, for the user `system:node:<name>`.
+    /// Signs a node's client certificate, for the user `system:node:<name>`. `machine` is the
+    /// node's name, with a UID that tells it from an earlier, revoked machine of that name.
     pub fn sign_node_client(
         &self,
         machine: &Machine,

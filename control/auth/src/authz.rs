@@ -44,6 +44,7 @@ impl Authorizer {
         request: &Attributes<'_>,
         view: &V,
     ) -> Decision {
+        // The group `system:masters` may do everything.
         if request.user.is_master() {
             return Decision::Allow(String::new());
         }

@@ -24,6 +24,7 @@ pub const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 pub const LEAF_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The attribute of a subject in which Kubernetes expects the user's UID.
 pub(crate) const UID_ATTRIBUTE: [u64; 8] = [1, 3, 6, 1, 4, 1, 57683, 2];
+/// How far a `NotBefore::Recent` certificate is backdated, to allow for clock skew.
 const SKEW: Duration = Duration::from_secs(300);
 
 #[derive(Debug, thiserror::Error)]
@@ -55,9 +56,10 @@ pub struct Issued {
 /// When a new certificate becomes valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotBefore {
-    /// In 1970, so that no clock is too far behind for it.
+    /// In 1970, so that even a machine whose clock is far behind accepts the certificate.
     Epoch,
-    /// Five minutes ago, for clients that renew after a fraction of the validity period.
+    /// Five minutes ago. This is for clients that renew after a fraction of the validity period,
+    /// and would renew at once if that period began in 1970.
     Recent,
 }
 
@@ -67,7 +69,7 @@ pub enum Profile {
     /// A user: CN = name, O = group.
     Client { name: String, group: Option<String> },
     /// A client certificate for a node, its DNS server or its Ingress proxy. If `uid` is not empty,
-    /// it is put in the subject. It distinguishes this machine from a revoked one of the same name.
+    /// it is put in the subject, to distinguish this machine from a revoked one of the same name.
     Machine {
         name: String,
         group: Option<String>,
@@ -113,13 +115,14 @@ impl Ca {
         Self::load(&cert.pem(), &key.serialize_pem())
     }
 
-    /// A new CA, and its cross-certificate: the same name and key, signed by this CA.
+    /// Creates a new CA and its cross-certificate. The cross-certificate has the new CA's name and
+    /// key, but is signed by this CA.
     pub(crate) fn successor(
         &self,
         name: &str,
         now: SystemTime,
     ) -> Result<(Self, String), CertificateError> {
-        // Verifiers find an issuer by its name, so every CA gets a unique one.
+        // Verifiers find an issuer by its name, so every CA gets a unique name.
         let name = format!("{name}-{:08x}", caravel_host::random::value::<u32>());
         let next = Self::create(&name, now)?;
         let mut params = ca_params(&name, now);
@@ -182,6 +185,8 @@ impl Ca {
         let cert = params(profile, NotBefore::Epoch, now, ttl)?
             .signed_by(&key, &self.issuer)
             .map_err(failed_to("sign a certificate"))?;
+        // A client's key is encoded as client-go does it, because some clients assume that every
+        // PKCS #8 key is an RSA key.
         let key_pem = match profile {
             Profile::Client { .. } | Profile::Machine { .. } => {
                 ec_private_key(&key).map_err(failed_to("encode a key"))?
@@ -194,7 +199,8 @@ impl Ca {
         })
     }
 
-    /// Signs the public key of a CSR, after verifying the CSR's signature. Its subject and extensions are ignored.
+    /// Signs the public key of a CSR, after verifying the CSR's signature. The CSR's subject and
+    /// extensions are ignored.
     pub fn sign_request(
         &self,
         csr_pem: &str,
@@ -324,18 +330,19 @@ fn subject(name: &str, group: Option<&str>) -> DistinguishedName {
 fn validity(params: &mut CertificateParams, start: NotBefore, now: SystemTime, ttl: Duration) {
     params.not_before = match start {
         NotBefore::Epoch => SystemTime::UNIX_EPOCH.into(),
-        // After the wall clock was set back, the caller's `now` can stay ahead of it for a while.
-        // The certificate must be valid at once even then.
+        // After the wall clock was set back, the caller's `now` can stay ahead of that clock for a
+        // while. The certificate must still be valid immediately, so use the earlier of the two.
         NotBefore::Recent => (now.min(caravel_api::clock::system()) - SKEW).into(),
     };
     params.not_after = (now + ttl).into();
     let mut serial: [u8; 16] = caravel_host::random::value();
+    // A serial number must be positive.
     serial[0] &= 0x7f;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
 }
 
 /// The SHA-256 of the first certificate of a PEM text, in hex. Join tokens identify the cluster CA
-/// by it.
+/// by this hash.
 pub fn hash_of_first(pem: &str) -> Option<String> {
     hashes(pem).into_iter().next()
 }
@@ -351,8 +358,8 @@ pub fn hashes(pem: &str) -> Vec<String> {
 /// A Node annotation with the comma-separated [`hashes`] of the CAs that the node trusts. The first
 /// CA signed the node's certificates. Nodes set it only in a cluster whose CA was rotated.
 pub const TRUSTED_CAS: &str = "caravel.io/trusted-cas";
-/// A Node annotation with the expiry of the node's current client certificate, in Unix time. A node
-/// may renew an expired certificate only if it is not older than that one.
+/// A Node annotation with the expiry of the node's current client certificate, in Unix time. An
+/// expired certificate can be renewed only if its expiry is not earlier than the annotation's.
 pub const CERTIFICATE_EXPIRY: &str = "caravel.io/certificate-expiry";
 /// The signer of the ClusterTrustBundle with the cluster's CAs.
 pub const SERVING_SIGNER: &str = "kubernetes.io/kube-apiserver-serving";
@@ -362,7 +369,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signing_time_in_the_future_does_not_delay_the_start() {
+    fn a_certificate_is_valid_at_once_even_if_the_signing_time_is_in_the_future() {
         let mut params = CertificateParams::default();
         let ahead = caravel_host::clock::machine() + CA_VALIDITY;
         validity(&mut params, NotBefore::Recent, ahead, LEAF_VALIDITY);

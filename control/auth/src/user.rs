@@ -1,4 +1,5 @@
-//! The identity behind a request. It carries no permissions: authorizers decide those.
+//! The identity of the user who makes a request. An identity carries no permissions, because the
+//! authorizers decide those.
 //!
 //! Follows upstream's `apiserver/pkg/authentication/user`.
 
@@ -70,7 +71,8 @@ impl UserInfo {
         Self::new(name, &[AUTHENTICATED])
     }
 
-    /// The identity of a built-in controller, as upstream names it: `replicaset-controller`.
+    /// The identity of a built-in controller. `name` is upstream's name for it, such as
+    /// `replicaset-controller`.
     pub fn controller(name: &str) -> Self {
         Self::service_account("kube-system", name, "")
     }
@@ -151,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_stand_for_nodes_and_service_accounts() {
+    fn nodes_and_service_accounts_are_recognized_by_their_user_names() {
         assert_eq!(UserInfo::node("n1").as_node(), Some("n1"));
         assert_eq!(
             UserInfo::new("system:node:n1", &["dev"]).as_node(),

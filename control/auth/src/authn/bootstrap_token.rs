@@ -21,8 +21,8 @@ pub const USER_PREFIX: &str = "system:bootstrap:";
 /// The group to which kubeadm's roles are bound.
 pub const KUBEADM_GROUP: &str = "system:bootstrappers:kubeadm:default-node-token";
 /// The annotation without which a token is not valid. Admission sets it to `true` on a new token.
-/// Earlier releases stored token Secrets and ignored them, and an upgrade must not make those
-/// valid.
+/// Earlier releases accepted token Secrets but never honoured them. Those Secrets lack the
+/// annotation, so an upgrade does not make them valid.
 pub const ENABLED: &str = "caravel.io/bootstrap-token-enabled";
 /// The namespace and the name of the ConfigMap that tokens sign.
 pub const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
@@ -192,6 +192,7 @@ mod tests {
     fn only_a_wellformed_and_current_token_authenticates_or_signs() {
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().unwrap();
         for (key, value, authenticates, signs) in [
+            // Each case sets one field of the Secret to a value.
             ("description", "", true, true),
             ("expiration", "2026-01-01T00:00:01Z", true, true),
             ("expiration", "2026-01-01T01:00:00+01:00", false, false),

@@ -28,7 +28,7 @@ pub enum ImpersonationError {
 /// The identity that the headers request, if any.
 pub fn requested(headers: &HeaderMap) -> Result<Option<UserInfo>, ImpersonationError> {
     let mut wanted = UserInfo::default();
-    let mut others = Vec::new();
+    let mut non_user_headers = Vec::new();
     for (key, value) in headers {
         let key = key.as_str();
         if !key.starts_with("impersonate-") {
@@ -41,16 +41,16 @@ pub fn requested(headers: &HeaderMap) -> Result<Option<UserInfo>, ImpersonationE
         match key {
             "impersonate-user" => wanted.name = value,
             "impersonate-group" => {
-                others.push(format!("group {value:?}"));
+                non_user_headers.push(format!("group {value:?}"));
                 wanted.groups.push(value);
             }
             "impersonate-uid" => {
-                others.push(format!("uid {value:?}"));
+                non_user_headers.push(format!("uid {value:?}"));
                 wanted.uid = value;
             }
             _ => {
                 if let Some(extra) = key.strip_prefix(EXTRA) {
-                    others.push(format!("extra {extra:?}"));
+                    non_user_headers.push(format!("extra {extra:?}"));
                     wanted
                         .extra
                         .entry(percent::decode(extra).into_owned())
@@ -60,15 +60,16 @@ pub fn requested(headers: &HeaderMap) -> Result<Option<UserInfo>, ImpersonationE
             }
         }
     }
-    match (wanted.name.is_empty(), others.is_empty()) {
+    match (wanted.name.is_empty(), non_user_headers.is_empty()) {
         (true, true) => Ok(None),
-        (true, false) => Err(ImpersonationError::NoUser(others.join(", "))),
+        (true, false) => Err(ImpersonationError::NoUser(non_user_headers.join(", "))),
         (false, _) => Ok(Some(wanted)),
     }
 }
 
-/// The identity that `real` assumes. It needs the `impersonate` verb for the user or service account, for every group,
-/// for the UID and for every extra value.
+/// Authorizes the user `real` to act as `wanted`, and returns `wanted` with its implicit groups.
+/// `real` needs the `impersonate` verb for the user or service account, for every group, for the
+/// UID and for every extra value.
 pub fn impersonate<V: RbacView + NodeView + ?Sized>(
     real: &UserInfo,
     mut wanted: UserInfo,
@@ -102,8 +103,10 @@ pub fn impersonate<V: RbacView + NodeView + ?Sized>(
         }
     }
     if let (Some((namespace, _)), true) = (wanted.as_service_account(), wanted.groups.is_empty()) {
-        let own = format!("{SERVICE_ACCOUNTS}:{namespace}");
-        wanted.groups.extend([SERVICE_ACCOUNTS.to_owned(), own]);
+        let namespace_group = format!("{SERVICE_ACCOUNTS}:{namespace}");
+        wanted
+            .groups
+            .extend([SERVICE_ACCOUNTS.to_owned(), namespace_group]);
     }
     let implicit_group = if wanted.name == ANONYMOUS {
         UNAUTHENTICATED

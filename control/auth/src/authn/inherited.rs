@@ -23,8 +23,9 @@ pub struct Inherited {
     /// The CA of users' certificates, in PEM.
     pub client_ca: String,
     pub token_keys: Vec<RsaKey>,
-    /// The UID of the Secret that held each long-lived token, by the token's SHA-256. The token
-    /// names its Secret but not the UID, so a recreated Secret would otherwise make it valid again.
+    /// The UID of the Secret that held each long-lived token, by the token's SHA-256. A token names
+    /// its Secret but not the Secret's UID. Without this map, recreating a deleted Secret would
+    /// make its token valid again.
     pub secret_tokens: BTreeMap<String, String>,
 }
 
@@ -101,7 +102,7 @@ mod tests {
         secret: String,
     }
 
-    /// A cluster with one Secret, which has this UID.
+    /// A fake cluster with one Secret. The field is the Secret's UID.
     struct View(&'static str);
 
     impl IdentityView for View {
@@ -143,6 +144,7 @@ mod tests {
             ..Inherited::default()
         };
         inherited.add_secret_token(samples().secret.as_bytes(), "first");
+        // `succeed` creates the new cluster's keys as the successor of the old server CA.
         let migrated = Authority::succeed(server.cert_pem(), &key, inherited).unwrap();
         let rotating = migrated.rotated().unwrap();
         let finished = rotating.clone().finished();

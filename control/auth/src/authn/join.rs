@@ -24,7 +24,7 @@ pub const CHOSEN_ID: &str = "(chosen)";
 pub const SECRET_TYPE: &str = "caravel.dev/join-token";
 pub const SECRET_NAMESPACE: &str = "kube-system";
 const SECRET_KEY: &str = "token.json";
-/// The maximum length of a description, in bytes.
+/// The maximum length of a token's description, in bytes.
 pub const DESCRIPTION: usize = 256;
 /// The default lifetime of a token, as in kubeadm.
 pub const TTL_HOURS: u64 = 24;
@@ -90,8 +90,8 @@ impl FromStr for JoinToken {
             .and_then(|t| t.split_once("::"))
             .ok_or(MalformedToken)?;
         let (id, secret) = rest.split_once(':').ok_or(MalformedToken)?;
-        let hex = ca_hash.len() == 64 && ca_hash.bytes().all(|b| b.is_ascii_hexdigit());
-        if !hex || id.is_empty() || secret.is_empty() {
+        let is_sha256 = ca_hash.len() == 64 && ca_hash.bytes().all(|b| b.is_ascii_hexdigit());
+        if !is_sha256 || id.is_empty() || secret.is_empty() {
             return Err(MalformedToken);
         }
         Ok(Self {
@@ -134,8 +134,9 @@ impl fmt::Display for Scope {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredToken {
     pub id: String,
-    /// `salt` and `hash` are in hex, and `hash` is SHA-256(salt || secret). The secret has 128 random bits, so one
-    /// round is enough. A chosen secret may be weak, so its hash is stored where the API does not serve it.
+    /// `salt` and `hash` are in hex, and `hash` is SHA-256(salt || secret). A generated secret has
+    /// 128 random bits, so one round of hashing is enough. A chosen secret may be weak, so its hash
+    /// is stored where the API does not serve it.
     pub salt: String,
     pub hash: String,
     /// The expiry in Unix time. `None` if the token does not expire.
@@ -185,7 +186,7 @@ impl StoredToken {
     }
 }
 
-/// Generates a token. The first value is printed once, and the second is stored.
+/// Generates a token. The `JoinToken` is printed once, and only the `StoredToken` is stored.
 pub fn create(
     ca_hash: &str,
     scope: Scope,

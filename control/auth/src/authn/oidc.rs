@@ -1,6 +1,6 @@
 //! The OIDC discovery document and the key set, with which other services verify service account
-//! tokens. Both are public. This file also has the flags that make the API server trust the tokens
-//! of another issuer.
+//! tokens. Both are public, and are built from `Tokens`, which issues those tokens. This file also
+//! has the flags that make the API server trust the tokens of another issuer.
 //!
 //! Follows upstream's `pkg/serviceaccount/openidmetadata.go`.
 

@@ -1,9 +1,9 @@
 //! Decides whether a credential belongs to a revoked machine (ADR 74). This module does no I/O.
 //!
 //! An administrator revokes a node by its name, which stores a random *machine UID* for that name.
-//! From then on, a credential for that name is valid only if it carries this UID, which the revoked
-//! machine's credentials do not. A machine gets the UID by joining with a token that is newer than
-//! the revocation. The credentials that it then requests carry the UID too.
+//! From then on, a credential for that name is valid only if it carries this UID. The revoked
+//! machine's credentials lack the UID. A machine gets the UID by joining with a token that is newer
+//! than the revocation. The credentials that the machine requests later carry the UID too.
 
 use crate::user::{DNS_SERVER, INGRESS_PROXY, UserInfo};
 use caravel_api::Key;
@@ -31,8 +31,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// The machine behind a user: a node, its DNS server, its Ingress proxy, or a token that is bound to the node or to
-    /// one of its pods. `None` for any other user.
+    /// Returns the machine of a user that is a node, a node's DNS server or Ingress proxy, or a
+    /// token that is bound to a node or to one of its pods. Returns `None` for any other user.
     pub fn of(user: &UserInfo) -> Option<Self> {
         let extra = |key: &str| user.extra.get(key)?.first().cloned();
         let node = (user.as_node())
@@ -50,7 +50,8 @@ impl Machine {
         })
     }
 
-    /// Fails if this machine is revoked. `required` is the UID in the revocation of its node name, if there is one.
+    /// Fails if this machine is revoked. `required` is the machine UID that is stored for the node
+    /// name, or `None` if that name has no revocation.
     pub fn check(&self, required: Option<&str>) -> Result<(), Revoked> {
         if required.is_some_and(|uid| uid != self.uid) {
             return Err(Revoked(self.node.clone()));

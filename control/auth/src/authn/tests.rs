@@ -3,8 +3,8 @@
 use super::*;
 use crate::authn::token::{Bound, TokenSpec};
 
-/// A cluster with the service account `sa` and one pod. The fields are the pod's UID, which is
-/// empty if there is no pod, and its deletion timestamp.
+/// A cluster with the service account `sa` and one pod. The fields are the pod's UID and its
+/// deletion timestamp. An empty UID means that the pod does not exist.
 struct View(&'static str, Option<u64>);
 impl IdentityView for View {
     fn service_account_uid(&self, _: &str, name: &str) -> Option<String> {
@@ -35,7 +35,7 @@ fn now() -> u64 {
 }
 
 #[test]
-fn certificates_name_users_and_foreign_ones_are_refused() {
+fn a_client_certificate_identifies_a_user_unless_another_ca_signed_it() {
     let authority = Arc::new(Authority::create(crate::authority::DEFAULT_ISSUER).unwrap());
     let other = Authority::create(crate::authority::DEFAULT_ISSUER).unwrap();
     let authenticator = Authenticator::new(authority.clone()).unwrap();
@@ -118,6 +118,7 @@ fn tokens_are_invalid_once_their_bound_object_is_deleted() {
     let token = authority.tokens().issue(&spec, now()).unwrap().token;
     let mut headers = HeaderMap::new();
     headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
+    // A token stays valid for 60 s after its pod's deletion timestamp.
     let cases = [
         (View("pu", None), true),
         (View("pu", Some(now() - 10)), true),
@@ -176,11 +177,12 @@ fn tokens_stay_valid_when_the_issuer_changes() {
             jwks_uri: None,
         };
         authority.set_issuer(&config).unwrap();
+        // Reloading the keys must keep the issuer settings.
         authority.replace(&authority.to_pem()).unwrap();
     };
     // A token is requested for `audiences` while the configured issuers are `before`, and is used
-    // once they are `after`. `issuer` is its expected `iss` claim, and `accepted` the audiences for
-    // which the API server accepts it. Lists are separated by spaces.
+    // once they are `after`. `issuer` is the token's expected `iss` claim. `accepted` lists the
+    // audiences for which the API server accepts the token. Lists are separated by spaces.
     for (before, audiences, after, issuer, accepted) in [
         ("", "", "a", "default", Some("default")),
         ("a", "", "b", "a", Some("a")),

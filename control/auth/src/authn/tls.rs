@@ -1,7 +1,9 @@
-//! The TLS side of authentication: requests a client certificate, and completes the handshake with any or none.
+//! The TLS side of authentication: the server requests a client certificate, but completes the
+//! handshake even if the certificate is invalid or missing.
 //!
 //! [`crate::authn`] verifies the certificate later, so that an invalid one is rejected with a 401
-//! that `kubectl` can show, not with a broken connection. The handshake still proves that the peer owns its key.
+//! that `kubectl` can show, not with a broken connection. The handshake still proves that the
+//! client has the certificate's private key.
 
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::CryptoProvider;
@@ -46,7 +48,8 @@ impl rustls::time_provider::TimeProvider for ClusterTime {
     }
 }
 
-/// TLS 1.2 and 1.3, HTTP/2 and HTTP/1.1, client certificates requested but not required.
+/// Returns a configuration for TLS 1.2 and 1.3, with HTTP/2 and HTTP/1.1. Client certificates are
+/// requested, but not required.
 pub fn server_config(cert_pem: &str, key_pem: &str) -> Result<Arc<ServerConfig>, TlsError> {
     use rustls::pki_types::pem::PemObject as _;
     let chain = crate::certificate::parse_pem(cert_pem);

@@ -1,4 +1,5 @@
-//! Service-account tokens: ES256 JWTs bound to a service account and, mostly, to the pod that holds them.
+//! Service-account tokens: ES256 JWTs that are bound to a service account, and usually also to a
+//! pod.
 //!
 //! A valid signature is not enough: [`crate::authn`] also checks that the account and the bound object still
 //! exist with the same uid. Claims are upstream's (`pkg/serviceaccount/claims.go`), so any OIDC client can read them.
@@ -17,8 +18,8 @@ use verified::Verified;
 /// The limits of `expirationSeconds`, as upstream's: at least 10 minutes and at most 2^32 seconds.
 pub const MIN_TTL: u64 = 600;
 pub const MAX_TTL: u64 = 1 << 32;
-/// The lifetime that every pod's default token volume requests. As upstream, such a token is really valid for
-/// [`EXTENDED_TTL`], for clients that do not reload it.
+/// The lifetime that every pod's default token volume requests. As in upstream, such a token is
+/// really valid for [`EXTENDED_TTL`], because some clients never reload their token.
 pub const POD_VOLUME_TTL: u64 = 3607;
 pub const EXTENDED_TTL: u64 = 365 * 24 * 3600;
 
@@ -71,7 +72,8 @@ pub struct TokenSpec {
 #[derive(Clone, Debug)]
 pub struct IssuedToken {
     pub token: String,
-    /// `status.expirationTimestamp` in Unix time. It may be earlier than the token's `exp`, so that clients rotate.
+    /// `status.expirationTimestamp` in Unix time. It may be earlier than the token's `exp`, so that
+    /// clients renew it early.
     pub expires: u64,
 }
 
@@ -124,8 +126,8 @@ pub struct Claims {
 /// The values of `--service-account-issuer` and `--service-account-jwks-uri`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IssuerConfig {
-    /// The first is the issuer of new tokens, and all of them are the default audiences. If this is
-    /// empty, the default issuer is used.
+    /// The first entry is the issuer of new tokens. All entries together are the default audiences.
+    /// If the list is empty, the default issuer is used.
     pub issuers: Vec<String>,
     pub jwks_uri: Option<String>,
 }
@@ -137,9 +139,12 @@ pub struct Tokens {
     pub(crate) config: IssuerConfig,
     public: PublicKey,
     pub(crate) rotation: Option<KeyRotation>,
+    /// The public keys of the k3s or kubeadm cluster that this cluster was migrated from. The
+    /// tokens that they signed are still accepted.
     pub(crate) inherited: Option<Inherited>,
     encoding: EncodingKey,
     decoding: DecodingKey,
+    /// Caches the claims of tokens whose signature has been verified.
     verified: Verified<Claims>,
 }
 
@@ -213,7 +218,7 @@ impl Tokens {
         self.rotation.as_ref().map(|_| self.key_id())
     }
 
-    /// The keys that verify tokens, the signing one first.
+    /// The keys that verify tokens, starting with the current signing key.
     pub fn public_keys(&self) -> impl Iterator<Item = &PublicKey> {
         std::iter::once(&self.public).chain(self.previous())
     }
@@ -222,7 +227,7 @@ impl Tokens {
         self.rotation.as_ref()?.previous.as_ref()
     }
 
-    /// Creates the next signing key. The result still accepts the tokens of this key.
+    /// Returns a `Tokens` with a new signing key. It still accepts tokens that `self` has signed.
     pub(crate) fn successor(&self, started: i64) -> Result<Self, TokenError> {
         let previous = Some(self.public.clone());
         Ok(Self {
@@ -305,9 +310,10 @@ impl Tokens {
 
     /// Checks the signature and the times, but neither the audience nor the bound objects.
     ///
-    /// The issuer is not checked either. Only this cluster has the key, so the issuer in a validly
-    /// signed token is one that a server is or was configured with.
+    /// The issuer is not checked either. Only this cluster has the key, so a validly signed token
+    /// always names a current or former issuer of this cluster.
     pub fn verify(&self, token: &str, now: u64) -> Result<Claims, TokenError> {
+        // Use the previous key if the token's header names it, and otherwise the current key.
         let is_named = |key: &&PublicKey| key_id_of(token.as_bytes()).as_ref() == Some(&key.kid);
         let previous = self.previous().filter(is_named);
         let key_id = &previous.unwrap_or(&self.public).kid;

@@ -2,9 +2,10 @@
 //! (docs/adr/029). A *rotation* replaces the CA and its key. A *renewal* gives the CA a new
 //! certificate for the same key.
 //!
-//! A new CA is cross-signed by the old one, and every certificate that it issues carries that cross-certificate. A
-//! client that still trusts only the old CA therefore accepts it. The reverse never holds: once the old CA is dropped,
-//! its certificates are rejected. After a rotation from CA 1 to CA 2:
+//! A new CA is cross-signed by the old one, and every certificate from the new CA is sent together
+//! with that cross-certificate. A client that still trusts only the old CA therefore accepts the
+//! new certificates. The old CA is not cross-signed in turn, so its certificates are rejected once
+//! it is dropped from the trust bundle. After a rotation from CA 1 to CA 2:
 //!
 //! ```text
 //! issued chain:   leaf (signed by CA 2), CA 2 (signed by CA 1)
@@ -23,7 +24,7 @@ use std::time::SystemTime;
 /// never reloads its CA bundle keeps working for this many rotations.
 const CROSS_CERTIFICATES: usize = 3;
 
-/// The certificates that are kept of a CA's predecessors, in PEM. Their keys are never kept.
+/// The certificates of a CA's predecessors, in PEM. The predecessors' keys are never kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Predecessors {
     /// The previous CA, trusted until the rotation is finished.
@@ -59,7 +60,7 @@ impl Lineage {
         })
     }
 
-    /// A new CA, and what it inherits from this one.
+    /// Creates the CA that replaces this one, and returns it with its predecessors.
     pub(super) fn successor(
         &self,
         name: &str,
@@ -75,8 +76,8 @@ impl Lineage {
         Ok((ca, predecessors))
     }
 
-    /// Returns a new certificate for this CA. The present one stays in every chain, because join
-    /// tokens, and nodes that are offline now, recognize the CA by that certificate's hash.
+    /// Returns a new certificate for this CA. The current certificate stays in every chain, because
+    /// join tokens, and nodes that are offline now, recognize the CA by that certificate's hash.
     pub(super) fn renewed(
         &self,
         now: SystemTime,
@@ -84,7 +85,8 @@ impl Lineage {
         let mut predecessors = self.predecessors.clone();
         let chain = &mut predecessors.cross_certificates;
         chain.truncate(CROSS_CERTIFICATES - 1);
-        // It comes last, because OpenSSL stops building a chain at the first self-signed issuer.
+        // The current certificate comes last, because OpenSSL stops building a chain at the first
+        // self-signed issuer.
         chain.push(self.ca.cert_pem().to_owned());
         Ok((self.ca.renewed(now)?, predecessors))
     }
@@ -95,7 +97,7 @@ impl Lineage {
         format!("{}{previous}", self.ca.cert_pem())
     }
 
-    /// A certificate of this CA, followed by the cross-certificates.
+    /// Appends the cross-certificates to `leaf`, a certificate that this CA has issued.
     pub(super) fn chain(&self, leaf: String) -> String {
         leaf + &self.predecessors.cross_certificates.concat()
     }
@@ -157,11 +159,12 @@ mod tests {
     fn a_cluster_that_never_rotated_stores_no_rotation_fields() {
         let pem = Authority::create(DEFAULT_ISSUER).unwrap().to_pem();
         let stored = serde_json::to_value(pem).unwrap();
+        // The record has only its five basic fields, and none for predecessors.
         assert_eq!(stored.as_object().unwrap().len(), 5);
     }
 
     #[test]
-    fn a_renewal_locks_nobody_out_and_a_later_rotation_still_revokes() {
+    fn old_certificates_survive_renewals_but_not_a_later_rotation() {
         let load = |pem| Authority::load(&pem, DEFAULT_ISSUER).unwrap();
         let accepts = |verifier: &Authority, issuer: &Authority| {
             let admin = parse_pem(&issuer.issue_admin().unwrap().cert_pem);

@@ -1,4 +1,5 @@
-//! The attributes of a request that authorizers decide on, and the message of the 403 that denies it.
+//! The attributes of a request that authorizers decide on, and the message of the 403 response
+//! for a denied request.
 //!
 //! Follows upstream's `apiserver/pkg/authorization/authorizer` and `endpoints/handlers/responsewriters/errors.go`.
 

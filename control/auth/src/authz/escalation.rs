@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Escalation {
-    /// A 403 for the object that was to be written. The text follows `is forbidden: ` in the
-    /// response.
+    /// 403: the write would escalate privileges. In the response, this text follows `is forbidden:
+    /// `.
     #[error("{0}")]
     Forbidden(String),
     /// 404: the role that the binding names does not exist, and the user lacks the `bind` verb for it.
@@ -117,7 +117,8 @@ fn confirm_no_escalation<V: RbacView + ?Sized>(
     Err(Escalation::Forbidden(message))
 }
 
-/// Splits `wanted` into atoms, rules with one verb and one target, and returns those that `held` does not cover.
+/// Splits `wanted` into *atoms*, which are rules with one verb and one resource or URL. Returns the
+/// atoms that `held` does not cover.
 fn lacking(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     wanted
         .iter()
@@ -160,28 +161,30 @@ fn atoms(rule: &PolicyRule) -> Vec<PolicyRule> {
 }
 
 fn covers(held: &PolicyRule, atom: &PolicyRule) -> bool {
-    let one = |list: &Option<Vec<String>>| list.iter().flatten().next().cloned();
+    let only_item = |list: &Option<Vec<String>>| list.iter().flatten().next().cloned();
     let has = |list: &[String], value: &str| list.iter().any(|item| item == "*" || item == value);
     let verb = &atom.verbs[0];
     if !has(&held.verbs, verb) {
         return false;
     }
-    if let Some(url) = one(&atom.non_resource_urls) {
+    if let Some(url) = only_item(&atom.non_resource_urls) {
         return held
             .non_resource_urls
             .iter()
             .flatten()
             .any(|rule| url_covers(rule, &url));
     }
-    let (Some(group), Some(resource)) = (one(&atom.api_groups), one(&atom.resources)) else {
+    let (Some(group), Some(resource)) = (only_item(&atom.api_groups), only_item(&atom.resources))
+    else {
         return false;
     };
+    // A rule such as `*/scale` covers that subresource of every resource.
     let resource_held = held.resources.iter().flatten().any(|rule| {
         rule == "*" || *rule == resource || matches!((rule.strip_prefix("*/"), resource.split_once('/')), (Some(a), Some((_, b))) if a == b)
     });
     let names = held.resource_names.as_deref().unwrap_or_default();
-    let name_held =
-        names.is_empty() || one(&atom.resource_names).is_some_and(|name| names.contains(&name));
+    let name_held = names.is_empty()
+        || only_item(&atom.resource_names).is_some_and(|name| names.contains(&name));
     has(held.api_groups.as_deref().unwrap_or_default(), &group) && resource_held && name_held
 }
 
@@ -254,6 +257,7 @@ mod tests {
 
     #[test]
     fn the_error_lists_the_missing_permissions() {
+        // The arguments of `rule` are the API groups, resources, resource names and verbs.
         let held = [
             rule(&[""], &["pods"], &[], &["*"]),
             rule(&["apps"], &["*/scale"], &[], &["get"]),

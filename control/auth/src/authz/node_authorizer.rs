@@ -1,7 +1,7 @@
 //! The Node authorizer: a node may access its own Node, its pods, and the Secrets, ConfigMaps and PVCs they use.
 //!
-//! Follows upstream's `plugin/pkg/auth/authorizer/node` (with selectors). It is first in the chain and never denies:
-//! what it does not allow may still be allowed by RBAC.
+//! Follows upstream's `plugin/pkg/auth/authorizer/node` (with selectors). This authorizer is first
+//! in the chain and never denies a request, so RBAC may still allow any other request.
 
 mod assigned;
 pub(crate) mod csi;
@@ -41,11 +41,12 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             namespace == request.namespace && !is_mirror(pod) && uses(pod)
         })
     };
-    let own = |verbs: &[&str]| match assigned::check(request, node, verbs, || view.node_of(request))
-    {
-        Ok(()) => Decision::Allow(String::new()),
-        Err(why) => Decision::NoOpinion(why),
-    };
+    // Allows `verbs` on the objects that are assigned to this node, as by their `spec.nodeName`.
+    let allow_if_assigned =
+        |verbs: &[&str]| match assigned::check(request, node, verbs, || view.node_of(request)) {
+            Ok(()) => Decision::Allow(String::new()),
+            Err(why) => Decision::NoOpinion(why),
+        };
     match (request.group, request.resource) {
         ("", resource @ ("secrets" | "configmaps")) => {
             if !request.is_read_only() {
@@ -105,11 +106,11 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         })),
         ("coordination.k8s.io", "leases") => authorize_lease(request, node),
         ("storage.k8s.io", "csinodes") => authorize_csi_node(request, node),
-        ("storage.k8s.io", "volumeattachments") => own(&["get"]),
+        ("storage.k8s.io", "volumeattachments") => allow_if_assigned(&["get"]),
         ("certificates.k8s.io", "podcertificaterequests") => {
-            own(&["create", "get", "list", "watch"])
+            allow_if_assigned(&["create", "get", "list", "watch"])
         }
-        ("resource.k8s.io", "resourceslices") => own(assigned::EVERY_VERB),
+        ("resource.k8s.io", "resourceslices") => allow_if_assigned(assigned::EVERY_VERB),
         ("resource.k8s.io", "resourceclaims") => match (request.verb, request.subresource) {
             ("get", "") => allow_if(used_in_namespace(&|pod| {
                 assigned::uses_claim(pod, request.name)
@@ -170,7 +171,8 @@ fn authorize_csi_node(request: &Attributes<'_>, node: &str) -> Decision {
 
 fn authorize_node(request: &Attributes<'_>, node: &str) -> Decision {
     match (request.verb, request.subresource) {
-        // NodeRestriction admission checks which Node is written, because a create has no name yet at this point.
+        // Writes are allowed for any name, because the name of a create is not known at this point.
+        // The NodeRestriction admission plugin later checks which Node is written.
         ("create" | "update" | "patch", "") | ("update" | "patch", "status") => {
             Decision::Allow(String::new())
         }
@@ -189,16 +191,17 @@ fn authorize_node(request: &Attributes<'_>, node: &str) -> Decision {
 fn authorize_pod<V: NodeView + ?Sized>(request: &Attributes<'_>, node: &str, view: &V) -> Decision {
     let is_own_pod = || view.pod_on(node, request.namespace, request.name).is_some();
     match (request.verb, request.subresource) {
+        // The NodeRestriction admission plugin limits these writes to the node's own pods.
         ("create" | "delete", "") | ("update" | "patch", "status") | ("create", "eviction") => {
             Decision::Allow(String::new())
         }
         ("get", "" | "status") => allow_if_related(node, is_own_pod()),
         ("list" | "watch", "") => {
-            let own = request
+            let selects_own_node = request
                 .fields
                 .iter()
                 .any(|field| field.equal && field.path == "spec.nodeName" && field.value == node);
-            if own || is_own_pod() {
+            if selects_own_node || is_own_pod() {
                 Decision::Allow(String::new())
             } else {
                 no_opinion("can only list/watch pods with spec.nodeName field selector")
@@ -239,21 +242,21 @@ fn refers(pod: &Pod, kind: Reference, name: &str) -> bool {
     match kind {
         Reference::Claim => claims_of(pod).any(|claim| claim == name),
         Reference::Secret | Reference::ConfigMap => {
-            pod_names(spec, kind).into_iter().any(|n| n == name)
+            referenced_names(spec, kind).into_iter().any(|n| n == name)
         }
     }
 }
 
 /// The names of all Secrets in a pod's spec: in pull secrets, the environment and volumes.
 pub fn secret_names(spec: &PodSpec) -> Vec<&str> {
-    pod_names(spec, Reference::Secret)
+    referenced_names(spec, Reference::Secret)
 }
 
 pub(crate) fn config_map_names(spec: &PodSpec) -> Vec<&str> {
-    pod_names(spec, Reference::ConfigMap)
+    referenced_names(spec, Reference::ConfigMap)
 }
 
-fn pod_names(spec: &PodSpec, kind: Reference) -> Vec<&str> {
+fn referenced_names(spec: &PodSpec, kind: Reference) -> Vec<&str> {
     let secrets = matches!(kind, Reference::Secret);
     let mut names: Vec<&str> = Vec::new();
     if secrets {
@@ -332,6 +335,7 @@ fn pod_names(spec: &PodSpec, kind: Reference) -> Vec<&str> {
     names
 }
 
+/// Adds to `names` the Secrets (or, unless `secrets`, the ConfigMaps) in a container's environment.
 fn environment<'a>(
     env: Option<&'a [k8s_openapi::api::core::v1::EnvVar]>,
     from: Option<&'a [k8s_openapi::api::core::v1::EnvFromSource]>,
@@ -399,6 +403,7 @@ mod tests {
 
     #[test]
     fn a_mirror_pod_gives_its_node_no_access_to_the_objects_that_it_references() {
+        // The pod's ephemeral volume `0` has the claim `p-0`.
         for mirror in [false, true] {
             let annotations = serde_json::json!({if mirror { MIRROR } else { "other" }: "x"});
             let view = View(vec![serde_json::from_value(serde_json::json!({

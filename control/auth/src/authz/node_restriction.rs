@@ -1,7 +1,8 @@
-//! NodeRestriction admission: a node changes only its own objects, and only the fields that a kubelet needs to.
+//! NodeRestriction admission: a node changes only its own objects, and only the fields that a
+//! kubelet needs to change.
 //!
-//! Follows upstream's `plugin/pkg/admission/noderestriction`, with one rule for each resource. The text of an error
-//! follows `is forbidden: ` in the response.
+//! Follows upstream's `plugin/pkg/admission/noderestriction`, with one rule for each resource. In
+//! the response, a rule's error text appears after `is forbidden: `.
 
 mod change;
 mod claim;
@@ -21,6 +22,7 @@ use x509_parser::prelude::{FromDer as _, X509CertificationRequest};
 pub use change::{Change, Operation};
 pub use node::can_match_itself;
 
+/// Checks one change. The `Request` has the change, and the name of the node that makes it.
 type Rule = fn(&Request<'_>) -> Result<(), String>;
 
 /// Group, resource and rule. Writes to other resources are left to authorization.

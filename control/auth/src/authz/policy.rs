@@ -1,10 +1,10 @@
 //! The default roles and bindings that every cluster starts with, and the aggregation of
 //! ClusterRoles.
 //!
-//! The tables follow upstream's `plugin/pkg/auth/authorizer/rbac/bootstrappolicy`, and are built
-//! into objects on demand. At start-up the server creates what is missing and adds rules and
-//! subjects that were removed, unless an object carries
-//! `rbac.authorization.kubernetes.io/autoupdate: "false"`.
+//! The submodules have the roles as tables, which follow upstream's
+//! `plugin/pkg/auth/authorizer/rbac/bootstrappolicy`. At start-up the server creates the missing
+//! objects. It also restores the rules and subjects that were removed from an object, unless that
+//! object has the annotation `rbac.authorization.kubernetes.io/autoupdate: "false"`.
 
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding};
 
@@ -26,7 +26,8 @@ pub struct Bootstrap {
     pub role_bindings: Vec<RoleBinding>,
 }
 
-/// Aggregated roles (admin, edit, view) come with their rules already filled in.
+/// Builds the default roles and bindings. The aggregated roles (admin, edit, view) already have
+/// their rules filled in.
 pub fn bootstrap() -> Bootstrap {
     let mut all = roles::bootstrap();
     let (roles, bindings) = controllers::bootstrap();

@@ -1,7 +1,8 @@
 //! The RBAC authorizer: finds the rules that apply to a user, and checks whether one of them allows the request.
 //!
-//! Reads roles and bindings through [`RbacView`] at every request, so a change applies at once. Follows upstream's
-//! `plugin/pkg/auth/authorizer/rbac` and `pkg/registry/rbac/validation/rule.go`, reasons included.
+//! Reads roles and bindings through [`RbacView`] at every request, so a change applies at once.
+//! Follows upstream's `plugin/pkg/auth/authorizer/rbac` and `pkg/registry/rbac/validation/rule.go`,
+//! including the text of the reasons.
 
 use crate::authz::Decision;
 use crate::authz::attributes::Attributes;
@@ -20,13 +21,15 @@ pub const GROUP: &str = "rbac.authorization.k8s.io";
 pub trait RbacView {
     fn cluster_role(&self, name: &str) -> Option<Arc<ClusterRole>>;
     fn role(&self, namespace: &str, name: &str) -> Option<Arc<Role>>;
-    /// The bindings that have a subject among [`user_terms`], ordered by name. Other bindings may be included.
+    /// The bindings that may apply to `user`, ordered by name. The result must include every
+    /// binding that is indexed under one of the [`user_terms`], and may include others.
     fn cluster_role_bindings(&self, user: &UserInfo) -> Vec<Arc<ClusterRoleBinding>>;
     fn role_bindings(&self, namespace: &str, user: &UserInfo) -> Vec<Arc<RoleBinding>>;
 }
 
-/// The keys under which a binding in `namespace` is indexed, one for each subject, such as `group
-/// dev`. A binding can apply to a user only if one of them is among the [`user_terms`].
+/// The keys under which a binding in `namespace` is indexed, one for each subject, such as
+/// `group dev`. A binding can apply to a user only if one of these keys is among the
+/// [`user_terms`].
 pub fn subject_terms(subjects: &[Subject], namespace: &str) -> Vec<String> {
     let term = |subject: &Subject| match subject.kind.as_str() {
         "User" => Some(format!("user {}", subject.name)),
@@ -47,7 +50,8 @@ pub fn user_terms(user: &UserInfo) -> impl Iterator<Item = String> {
     std::iter::once(format!("user {}", user.name)).chain(groups)
 }
 
-/// One step of [`visit_rules`]: a rule with a description of its source, or a missing role.
+/// One step of [`visit_rules`]: either a rule, with a description of the binding that grants it, or
+/// the error message for a missing role.
 pub enum VisitedRule<'a> {
     Rule {
         rule: &'a PolicyRule,
@@ -85,7 +89,8 @@ pub fn authorize<V: RbacView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
     }
 }
 
-/// All rules that apply to `user` in `namespace` ("" = cluster-wide only), and an error for each missing role.
+/// All rules that apply to `user` in `namespace`, and an error for each missing role. With an empty
+/// `namespace`, only cluster-wide rules are returned.
 pub fn rules_for<V: RbacView + ?Sized>(
     user: &UserInfo,
     namespace: &str,
@@ -182,21 +187,21 @@ fn visit_role<V: RbacView + ?Sized>(
     source: &dyn Fn() -> String,
     visit: &mut dyn FnMut(VisitedRule<'_>) -> ControlFlow<()>,
 ) -> ControlFlow<()> {
-    let mut each = |rules: &[PolicyRule]| {
+    let mut visit_all = |rules: &[PolicyRule]| {
         rules
             .iter()
             .try_for_each(|rule| visit(VisitedRule::Rule { rule, source }))
     };
     match role.kind.as_str() {
         "ClusterRole" => match view.cluster_role(&role.name) {
-            Some(found) => each(found.rules.as_deref().unwrap_or_default()),
+            Some(found) => visit_all(found.rules.as_deref().unwrap_or_default()),
             None => visit(VisitedRule::Missing(format!(
                 "clusterrole.{GROUP} {:?} not found",
                 role.name
             ))),
         },
         "Role" if !namespace.is_empty() => match view.role(namespace, &role.name) {
-            Some(found) => each(found.rules.as_deref().unwrap_or_default()),
+            Some(found) => visit_all(found.rules.as_deref().unwrap_or_default()),
             None => visit(VisitedRule::Missing(format!(
                 "role.{GROUP} {:?} not found",
                 role.name

@@ -1,6 +1,6 @@
 //! Computes the status of SubjectAccessReviews and SelfSubjectRulesReviews.
 //!
-//! Follows upstream's `pkg/registry/authorization`. Decides only; nothing is stored.
+//! Follows upstream's `pkg/registry/authorization`. A review is never stored.
 
 use crate::authz::attributes::Attributes;
 use crate::authz::node_authorizer::NodeView;
@@ -23,33 +23,42 @@ pub fn access<V: RbacView + NodeView + ?Sized>(
     fn text(value: &Option<String>) -> &str {
         value.as_deref().unwrap_or_default()
     }
+    // Only the field requirements that pin a field to a single value are passed to the authorizers.
     let fields: Vec<FieldRequirement> = resource
-        .and_then(|r| r.field_selector.as_ref())
-        .and_then(|s| s.requirements.as_ref())
+        .and_then(|attributes| attributes.field_selector.as_ref())
+        .and_then(|selector| selector.requirements.as_ref())
         .into_iter()
         .flatten()
-        .filter(|r| r.operator == "In" && r.values.as_ref().is_some_and(|v| v.len() == 1))
-        .map(|r| FieldRequirement {
-            path: r.key.clone(),
+        .filter(|requirement| {
+            requirement.operator == "In"
+                && requirement
+                    .values
+                    .as_ref()
+                    .is_some_and(|values| values.len() == 1)
+        })
+        .map(|requirement| FieldRequirement {
+            path: requirement.key.clone(),
             equal: true,
-            value: r.values.iter().flatten().cloned().collect(),
+            value: requirement.values.iter().flatten().cloned().collect(),
         })
         .collect();
     let request = match (resource, path) {
-        (Some(r), _) => Attributes {
-            version: text(&r.version),
-            subresource: text(&r.subresource),
-            name: text(&r.name),
+        (Some(attributes), _) => Attributes {
+            version: text(&attributes.version),
+            subresource: text(&attributes.subresource),
+            name: text(&attributes.name),
             fields: &fields,
             ..Attributes::resource(
                 user,
-                text(&r.verb),
-                text(&r.group),
-                text(&r.resource),
-                text(&r.namespace),
+                text(&attributes.verb),
+                text(&attributes.group),
+                text(&attributes.resource),
+                text(&attributes.namespace),
             )
         },
-        (None, Some(p)) => Attributes::path(user, text(&p.verb), text(&p.path)),
+        (None, Some(attributes)) => {
+            Attributes::path(user, text(&attributes.verb), text(&attributes.path))
+        }
         (None, None) => Attributes::path(user, "", ""),
     };
     let decision = Authorizer.authorize(&request, view);

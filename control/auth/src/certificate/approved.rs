@@ -1,7 +1,8 @@
 //! Signs a certificate for an approved CertificateSigningRequest. The caller has checked subject, names and usages.
 //!
-//! rcgen keeps one value per subject attribute, and a user may be in several groups. So the certificate is built with
-//! a placeholder subject, which is replaced by the request's own before the CA signs.
+//! rcgen keeps only one value per subject attribute, but a user in several groups needs several `O`
+//! values. So rcgen builds a draft with a placeholder subject. The request's subject is then put in
+//! its place, and the CA signs the result again.
 
 use super::{Ca, CertificateError, NotBefore, failed_to, subject, validity};
 use base64::Engine as _;
@@ -45,6 +46,7 @@ impl Ca {
         let malformed =
             || CertificateError::Request("its certificate cannot be encoded".to_owned());
         let mut params = params(approved).map_err(failed_to("copy the requested names"))?;
+        // This sets `not_before` and `not_after`.
         validity(&mut params, NotBefore::Recent, now, ttl);
         let (_, ca) = x509_parser::parse_x509_certificate(&self.der).map_err(|_| malformed())?;
         params.not_after = params.not_after.min(ca.validity().not_after.to_datetime());
@@ -65,6 +67,7 @@ impl Ca {
             .key()
             .sign(&body)
             .map_err(failed_to("sign a request"))?;
+        // A bit string's first byte is its number of unused bits.
         let signature = encoded(BIT_STRING, &[&[0], &signature]);
         Ok(pem(&encoded(SEQUENCE, &[&body, algorithm, &signature])))
     }
@@ -111,6 +114,7 @@ fn elements(sequence: &[u8]) -> Option<Vec<&[u8]>> {
     Some(elements)
 }
 
+/// Encodes a DER element whose content is the concatenation of `parts`.
 fn encoded(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let content = parts.concat();
     let length = content.len().to_be_bytes();
@@ -139,7 +143,8 @@ mod tests {
 
     #[test]
     fn the_certificate_has_every_group_and_does_not_outlive_the_ca() {
-        // Encodes one attribute of a subject. The OID 2.5.4.10 is O, and 2.5.4.3 is CN.
+        // Encodes one attribute of a subject. `oid` is the last number of its OID: 2.5.4.10 is O,
+        // and 2.5.4.3 is CN. The tag 0x0c is UTF8String, and 0x31 is SET.
         let attribute = |oid: u8, text: &str| {
             let pair = encoded(
                 SEQUENCE,

@@ -22,17 +22,18 @@ pub(crate) fn pem(label: &str, der: &[u8]) -> String {
     format!("-----BEGIN {label}-----\n{lines}-----END {label}-----\n")
 }
 
-/// Encodes a P-256 key as client-go writes it (RFC 5915). PKCS #8 would not work for clients,
-/// because the Java client fabric8 assumes that every PKCS #8 key is an RSA key.
+/// Encodes a client's P-256 key as client-go writes it (RFC 5915). PKCS #8 would not work, because
+/// the Java client fabric8 assumes that every PKCS #8 key is an RSA key.
 ///
 /// The CAs' keys and the token key stay in PKCS #8, the only form that rcgen loads.
 pub(crate) fn ec_private_key(key: &KeyPair) -> Result<String, rcgen::Error> {
     const VERSION: &[u8] = &[2, 1, 1];
-    /// `[0]` with the curve's OID, which Go and Java require.
+    /// The ASN.1 field `[0]`, with the curve's OID, which Go and Java require.
     const P256: &[u8] = &[0xa0, 10, 6, 8, 0x2a, 0x86, 0x48, 0xce, 0x3d, 3, 1, 7];
-    /// `[1]` with a bit string of 65 bytes.
+    /// The header of the ASN.1 field `[1]`, a bit string with the 65 bytes of the public key.
     const PUBLIC_KEY: &[u8] = &[0xa1, 68, 3, 66, 0];
     let encode = || {
+        // The third member of PKCS #8 wraps the EC key, whose second member is the private scalar.
         let wrapped = member(key.serialized_der(), 2)?;
         let scalar = der(Tag::OctetString, &[member(wrapped, 1)?]).ok()?;
         der(

@@ -1,9 +1,10 @@
 //! The *signing time*, from which a server computes the expiry of the cluster's own certificates
-//! (docs/adr/048). It is the wall clock's time, unless that clock went backwards. Then it continues
-//! from the latest trusted time, so that new certificates do not expire too early.
+//! (docs/adr/048). It is the wall clock's time, unless that clock went backwards. In that case the
+//! signing time continues from the latest trusted time, so that new certificates do not expire too
+//! early.
 //!
-//! Never use it to verify a certificate. If the clock was once wrongly ahead, valid certificates
-//! would seem to have expired, and users would be locked out.
+//! Never use the signing time to verify a certificate. If the clock was once wrongly ahead, valid
+//! certificates would seem to have expired, and users would be locked out.
 
 use caravel_api::clock;
 use caravel_host::PerHost;
@@ -24,7 +25,8 @@ pub fn now() -> SystemTime {
     observe(clock::system())
 }
 
-/// Records a reading of the wall clock, from this run or an earlier one, and returns the signing time.
+/// Records a reading of the wall clock, taken by this process or stored by an earlier one, and
+/// returns the signing time.
 pub fn observe(time: SystemTime) -> SystemTime {
     let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
     let age = latest.1.elapsed();
@@ -35,7 +37,8 @@ pub fn observe(time: SystemTime) -> SystemTime {
     time
 }
 
-/// Sets the signing time back to `time`, discarding a later time that a majority of the servers has never seen.
+/// Sets the signing time back to `time`. This is for a signing time that is later than any time
+/// that a majority of the servers has seen.
 pub fn reset(time: SystemTime) {
     *LATEST.lock().unwrap_or_else(PoisonError::into_inner) = (time, Instant::now());
 }
@@ -50,9 +53,9 @@ pub fn is_due(issued: SystemTime) -> bool {
     is_due_at(issued, now())
 }
 
-/// A certificate is due at half its lifetime. The remaining six months are a margin for copies of
-/// the kubeconfig that has it, and for clients whose clock is ahead. It is also due if it was
-/// issued more than a day in the future.
+/// A certificate is due for renewal at half its lifetime. During the remaining six months it still
+/// works in copied kubeconfigs, and for clients whose clock is ahead. A certificate is also due if
+/// it was issued more than a day in the future.
 fn is_due_at(issued: SystemTime, now: SystemTime) -> bool {
     now >= issued + crate::certificate::LEAF_VALIDITY / 2 || issued > now + DAY
 }
@@ -62,6 +65,8 @@ pub fn is_impossible(time: SystemTime) -> bool {
     time < SystemTime::UNIX_EPOCH + EARLIEST
 }
 
+/// Whether to accept the clock reading `time`. `latest` is the latest trusted time, which was seen
+/// `age` ago.
 fn is_trusted(time: SystemTime, latest: SystemTime, age: Duration) -> bool {
     time >= latest || (age >= DISTRUST && !is_impossible(time))
 }
@@ -76,6 +81,8 @@ mod tests {
 
     #[test]
     fn a_clock_that_went_back_is_trusted_after_a_day_unless_it_is_before_the_first_release() {
+        // Times are in days since 1970. The latest trusted time is day 25,000, and was seen
+        // `days_since` days ago.
         for (time, days_since, trusted) in [
             (25_000, 0, true),
             (30_000, 0, true),
@@ -90,6 +97,7 @@ mod tests {
 
     #[test]
     fn a_certificate_is_due_at_half_its_life_or_if_it_is_from_the_future() {
+        // The certificate was issued on day 1000, and is valid for a year.
         for (now, due) in [
             (998, true),
             (999, false),

@@ -1,6 +1,7 @@
 //! A certificate signing request for a user with any number of groups (RFC 2986).
 //!
-//! It is encoded here because rcgen's subjects hold only one attribute of each type, and so one group.
+//! This module encodes the DER itself. A subject in `rcgen` holds only one attribute of each type,
+//! so it could name only one group.
 
 use crate::certificate::encoding::{der, ec_private_key, pem};
 use rcgen::{KeyPair, PublicKeyData as _, SigningKey as _};
@@ -8,6 +9,7 @@ use x509_parser::asn1_rs::Tag;
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
+// The DER encodings of three object identifiers, and of an empty set of attributes.
 const COMMON_NAME: &[u8] = &[0x55, 4, 3];
 const ORGANIZATION: &[u8] = &[0x55, 4, 10];
 const ECDSA_WITH_SHA256: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 4, 3, 2];

@@ -9,7 +9,8 @@ use std::time::{Duration, SystemTime};
 pub struct Validity {
     pub not_before: SystemTime,
     pub not_after: SystemTime,
-    /// Spreads renewals over time. It comes from the serial number, so that a restart does not change it.
+    /// Spreads renewals over time. The value comes from the serial number, so that it stays the
+    /// same across restarts.
     jitter: u8,
 }
 
@@ -29,7 +30,9 @@ impl Validity {
         })
     }
 
-    /// The validity of a client's chain, leaf first, if one of the CAs in `ca_pem` signed it. It need not be valid now.
+    /// The validity of a client certificate, if one of the CAs in `ca_pem` signed it. `chain`
+    /// starts with that certificate. The chain is verified as of the time of issue, so it may have
+    /// expired since.
     pub fn of_signed(chain: &[CertificateDer<'_>], ca_pem: &str) -> Option<Self> {
         let (leaf, rest) = chain.split_first()?;
         let validity = Self::of_der(leaf)?;
@@ -40,8 +43,8 @@ impl Validity {
         Some(validity)
     }
 
-    /// When a leaf certificate was signed. `not_before` may be backdated to 1970, so in that case
-    /// the time is computed from the expiry.
+    /// When a leaf certificate was signed. `not_before` may be backdated to 1970, and the time is
+    /// then computed as the expiry minus the standard lifetime.
     pub fn issued(&self) -> SystemTime {
         self.not_before.max(self.not_after - LEAF_VALIDITY)
     }
@@ -73,7 +76,7 @@ mod tests {
     #[test]
     fn renewal_is_due_between_seven_and_nine_tenths() {
         // The times are in days. The certificate was issued on day 1000, and expires on day 1365.
-        for (start, jitter, now, due) in [
+        for (not_before, jitter, now, due) in [
             (0, 0, 1, false),
             (0, 0, 1255, false),
             (0, 0, 1256, true),
@@ -83,11 +86,15 @@ mod tests {
             (1000, 0, 999, true),
         ] {
             let validity = Validity {
-                not_before: day(start),
+                not_before: day(not_before),
                 not_after: day(1365),
                 jitter,
             };
-            assert_eq!(validity.is_due(day(now)), due, "{start} {jitter} {now}");
+            assert_eq!(
+                validity.is_due(day(now)),
+                due,
+                "{not_before} {jitter} {now}"
+            );
         }
         assert_eq!(Validity::of_pem("nonsense"), None);
     }
@@ -105,6 +112,7 @@ mod tests {
             dns: Vec::new(),
             ips: Vec::new(),
         };
+        // The expected value is the certificate's `not_before` and its time of issue.
         for (ca, profile, expected) in [
             (&ours, &client, Some((day(0), day(1000)))),
             (&ours, &server, None),

@@ -16,7 +16,8 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Must precede the first use of `jsonwebtoken`. Later calls change nothing.
+/// Installs this provider. Call it before the first use of `jsonwebtoken`. Later calls change
+/// nothing.
 pub(super) fn install() {
     let _ = PROVIDER.install_default();
 }

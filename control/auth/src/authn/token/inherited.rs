@@ -1,5 +1,6 @@
-//! Reads the service account tokens that were signed by the cluster that this one was migrated from
-//! (ADR 103).
+//! Reads the service account tokens of the *old cluster*, the Kubernetes cluster from which this
+//! one was migrated (ADR 103). [`Inherited`] has the old cluster's public keys, and knows which of
+//! its Secrets held which token.
 
 use super::{Claims, MAX_TTL, ObjectRef, PrivateClaims};
 use crate::authn::inherited::Inherited;
@@ -30,6 +31,7 @@ pub(super) fn claims(old: &Inherited, token: &str, audiences: &[String]) -> Opti
     let legacy: LegacyClaims = serde_json::from_slice(&payload).ok()?;
     Some(Claims {
         aud: audiences.to_vec(),
+        // A token from a Secret does not expire. As a Unix time, this is in the year 2106.
         exp: MAX_TTL,
         iat: 0,
         iss: legacy.iss,

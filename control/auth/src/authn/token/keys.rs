@@ -1,4 +1,5 @@
-//! The public keys that verify service account tokens, and what a rotation of the signing key stores (docs/adr/049).
+//! The public keys that verify service account tokens, and the stored state of a rotation of the
+//! signing key (docs/adr/049).
 
 use super::TokenError;
 use base64::Engine as _;
@@ -8,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 /// An annotation with the ID of the signing key. It is set on the cluster's ClusterTrustBundle once
-/// the key has been rotated. Nodes renew their pods' tokens when it changes.
+/// the key has been rotated. Nodes renew their pods' tokens when the annotation changes.
 pub const KEY_ID: &str = "caravel.io/token-key-id";
 
 /// A P-256 key, in the fields of a JWK.

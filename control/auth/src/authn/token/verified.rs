@@ -7,7 +7,7 @@ use std::sync::{Mutex, PoisonError};
 
 use sha2::{Digest as _, Sha256};
 
-/// The most entries. A full cache is emptied.
+/// The maximum number of entries. A full cache is emptied.
 const MAX_ENTRIES: usize = 1024;
 /// The length in bytes above which a token is not cached.
 const MAX_TOKEN: usize = 2 << 10;
@@ -20,7 +20,8 @@ impl<C: Clone> Verified<C> {
         Self(Mutex::default())
     }
 
-    /// Calls `verify` unless it has accepted this token with the same key before.
+    /// Returns the token's claims. They come from the cache if this token was verified with the
+    /// same signing key before, and otherwise from `verify`.
     pub(super) fn get<E>(
         &self,
         key_id: &str,

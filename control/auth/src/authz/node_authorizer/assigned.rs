@@ -14,8 +14,8 @@ pub(super) const EVERY_VERB: &[&str] = &[
     "watch",
 ];
 
-/// Allows `verbs` on the node's own objects. For a create, it is NodeRestriction admission that
-/// checks the `spec.nodeName` of the new object.
+/// Allows `verbs` on the node's own objects. `node_of` returns the `spec.nodeName` of the requested
+/// object. For a create, that field is checked later, by NodeRestriction admission.
 pub(super) fn check(
     request: &Attributes<'_>,
     node: &str,
@@ -44,8 +44,8 @@ pub(super) fn check(
     })
 }
 
-/// Whether the pod uses the ResourceClaim `name`. Generated claims are named in the pod's status, in fields that
-/// NodeRestriction keeps a node from changing.
+/// Whether the pod uses the ResourceClaim `name`. Generated claims are named in the pod's status,
+/// in fields that NodeRestriction does not let a node change.
 pub(super) fn uses_claim(pod: &Pod, name: &str) -> bool {
     let (spec, status) = (pod.spec.iter(), pod.status.iter());
     let named = spec.flat_map(|spec| &spec.resource_claims).flatten();

@@ -1,4 +1,5 @@
-//! The secrets and token audiences that a pod's CSI volumes need on its node.
+//! Finds the Secrets and token audiences that a pod's CSI volumes need on the pod's node, so that
+//! the node authorizer can allow them. A [`NodeView`] looks up the cluster's objects.
 
 use caravel_api::ObjectMetaExt;
 use caravel_api::storage::claims_of;

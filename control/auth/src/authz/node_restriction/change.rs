@@ -30,7 +30,7 @@ pub(super) trait View: NodeView + RbacView {}
 
 impl<V: NodeView + RbacView> View for V {}
 
-/// A change by the node named `node`.
+/// A change by the node named `node`, with the `view` of the cluster's objects that rules consult.
 pub(super) struct Request<'a> {
     pub node: &'a str,
     pub change: &'a Change<'a>,

@@ -6,6 +6,7 @@ use caravel_api::Selector;
 use k8s_openapi::api::core::v1::{Node, Taint};
 use std::collections::BTreeMap;
 
+/// Checks a write to a Node. `request.node` is the name of the node that sent the request.
 pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     let Request { node, change, .. } = request;
     if change.name != *node {
@@ -27,7 +28,7 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
         ));
     }
     let labels = |of: &Node| of.metadata.labels.clone().unwrap_or_default();
-    let mut forbidden = changed(&old.map(labels).unwrap_or_default(), &labels(new));
+    let mut forbidden = changed_keys(&old.map(labels).unwrap_or_default(), &labels(new));
     forbidden.retain(|label| !may_label(label));
     let forbidden = forbidden.join(", ");
     let owners = |of: &Node| of.metadata.owner_references.clone().unwrap_or_default();
@@ -51,7 +52,7 @@ fn taints(node: &Node) -> &[Taint] {
     taints.unwrap_or_default()
 }
 
-fn changed(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Vec<String> {
+fn changed_keys(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Vec<String> {
     let mut keys: Vec<String> = old
         .keys()
         .chain(new.keys())
@@ -63,15 +64,15 @@ fn changed(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Ve
     keys
 }
 
-/// Whether a node can make itself match `selector`. It can set the labels that `may_label` allows, and can remove any
-/// other label by deleting its Node and registering again.
+/// Whether a node can make itself match `selector`. A node can set the labels that `may_label`
+/// allows, and can remove any other label by deleting its Node and registering again.
 pub fn can_match_itself(selector: &Selector) -> bool {
     let mut requirements = selector.requirements.iter();
     requirements.all(|term| may_label(&term.key) || term.matches(&BTreeMap::new()))
 }
 
-/// Whether a node may set this label on itself. Within `kubernetes.io` and `k8s.io` it may set only the kubelet's
-/// labels, and never one under `node-restriction.kubernetes.io`.
+/// Whether a node may set this label on itself. Within `kubernetes.io` and `k8s.io` it may set only
+/// the kubelet's labels, and never a label under `node-restriction.kubernetes.io`.
 pub(super) fn may_label(label: &str) -> bool {
     const KUBELET_LABELS: &[&str] = &[
         "beta.kubernetes.io/arch",

@@ -6,7 +6,9 @@ use crate::authz::node_authorizer::{MIRROR, config_map_names, is_mirror, secret_
 use k8s_openapi::api::core::v1::{Pod, PodSpec, Volume};
 use serde_json::Value;
 
-/// Volume sources that a node mounts without the API. Any other source is refused, so a new one is safe by default.
+/// The volume sources that a node mounts without reading an API object, unless they have a
+/// `secretRef`. Any other source is refused, so a source that Kubernetes adds later is safe by
+/// default.
 const LOCAL_VOLUMES: &str = "awsElasticBlockStore azureDisk cephfs cinder downwardAPI emptyDir fc flexVolume flocker gcePersistentDisk \
     gitRepo hostPath image iscsi nfs photonPersistentDisk portworxVolume quobyte rbd scaleIO storageos vsphereVolume";
 
@@ -111,7 +113,8 @@ fn create(request: &Request<'_>, pod: &Pod) -> Result<(), String> {
     }
 }
 
-/// The first kind of API object that the pod references. Upstream: `HasAPIObjectReference`.
+/// The first kind of API object that the pod references. This follows upstream's
+/// `HasAPIObjectReference`.
 fn api_reference(spec: &PodSpec) -> Option<&'static str> {
     let account = spec.service_account_name.as_deref().unwrap_or_default();
     let claims = spec.resource_claims.as_deref().unwrap_or_default();
@@ -121,7 +124,7 @@ fn api_reference(spec: &PodSpec) -> Option<&'static str> {
         (config_map_names(spec).is_empty(), "configmaps"),
         (claims.is_empty(), "resourceclaims"),
     ];
-    let direct = direct.into_iter().find(|(none, _)| !none);
+    let direct = direct.into_iter().find(|(is_unused, _)| !is_unused);
     let by_volume = || spec.volumes.iter().flatten().find_map(volume_reference);
     direct.map(|(_, what)| what).or_else(by_volume)
 }

@@ -1,10 +1,11 @@
 //! NodeRestriction for PodCertificateRequests: a node may request a certificate only for a pod that
-//! runs on it, and only from a signer that one of the pod's volumes names.
+//! runs on that node, and only from a signer that one of the pod's volumes names.
 
 use super::change::{Operation, Request};
 use crate::authz::node_authorizer::is_mirror;
 use k8s_openapi::api::certificates::v1::PodCertificateRequest;
 
+/// `request` is the node's API request, and `request.view` looks up the cluster's objects.
 pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     if request.change.operation != Operation::Create {
         return Err(request.unexpected_operation());

@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use std::any::Any;
 use std::sync::Arc;
 
-/// A cluster with one pod on `n1`, and one role that allows requesting tokens for the audience `vault`.
+/// A fake cluster with one pod on `n1`, and one role that allows requesting tokens for the audience
+/// `vault`.
 struct View(Arc<Pod>);
 
 fn object<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {
@@ -32,6 +33,7 @@ impl NodeView for View {
         Some(format!("uid-{name}"))
     }
     fn node_of(&self, request: &crate::Attributes<'_>) -> Option<String> {
+        // An object named `on-NODE` belongs to the node `NODE`.
         request.name.strip_prefix("on-").map(str::to_owned)
     }
     fn uid_of_node(&self, node: &str) -> Option<String> {
@@ -67,12 +69,12 @@ fn tokens_a_node_may_request() {
         "spec": {"nodeName": "n1", "containers": [], "volumes": [{"name": "v", "projected": {"sources": [
             {"serviceAccountToken": {"path": "token"}}, {"serviceAccountToken": {"path": "b", "audience": "bank"}}]}}]}
     })));
-    let other = "is not authorized to request tokens for audience \"shop\"";
-    for (node, uid, audiences, refusal) in [
+    let wrong_audience = "is not authorized to request tokens for audience \"shop\"";
+    for (node, pod_uid, audiences, refusal) in [
         ("n1", "u", json!([]), None),
         ("n1", "u", json!(["bank"]), None),
         ("n1", "u", json!(["vault"]), None),
-        ("n1", "u", json!(["shop"]), Some(other)),
+        ("n1", "u", json!(["shop"]), Some(wrong_audience)),
         (
             "n1",
             "u",
@@ -94,7 +96,7 @@ fn tokens_a_node_may_request() {
     ] {
         let user = UserInfo::node(node);
         let request: TokenRequest = object(json!({"spec": {"audiences": audiences,
-                "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": uid}}}));
+                "boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": pod_uid}}}));
         let change = Change {
             user: &user,
             operation: Operation::Create,
@@ -109,7 +111,7 @@ fn tokens_a_node_may_request() {
         match (admit(&change, &view), refusal) {
             (Ok(()), None) => {}
             (Err(Denied(why)), Some(end)) => assert!(why.ends_with(end), "{why}"),
-            (got, _) => panic!("{node} {uid} {audiences}: {got:?}"),
+            (got, _) => panic!("{node} {pod_uid} {audiences}: {got:?}"),
         }
     }
 }
@@ -120,6 +122,7 @@ fn certificates_a_node_may_request_for_a_pod() {
         "metadata": {"name": "p", "namespace": "ns", "uid": "u"},
         "spec": {"serviceAccountName": "s", "volumes": [{"projected": {"sources": [{"podCertificate": {"signerName": "e.com/s"}}]}}]}
     })));
+    // Each case sets one field of a valid request. An empty `refusal` means that it is admitted.
     for (field, value, refusal) in [
         ("podName", "p", ""),
         ("nodeName", "n2", "requesting node"),
@@ -156,7 +159,7 @@ fn certificates_a_node_may_request_for_a_pod() {
 
 #[test]
 fn labels_a_node_may_give_itself() {
-    for (label, may) in [
+    for (label, is_allowed) in [
         ("disk", true),
         ("example.com/x", true),
         ("kubernetes.io/hostname", true),
@@ -168,7 +171,7 @@ fn labels_a_node_may_give_itself() {
         ("kubernetes.io/other", false),
         ("x.k8s.io/y", false),
     ] {
-        assert_eq!(may_label(label), may, "{label}");
+        assert_eq!(may_label(label), is_allowed, "{label}");
     }
 }
 
@@ -193,6 +196,7 @@ fn sample(resource: &str, edits: &Value) -> Box<dyn Any> {
     }
 }
 
+/// The edits that give a CertificateSigningRequest this signer and common name.
 fn csr(signer: &str, name: &str) -> Value {
     let mut parameters = rcgen::CertificateParams::default();
     parameters
@@ -206,7 +210,7 @@ fn csr(signer: &str, name: &str) -> Value {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-fn each_rule_admits_and_refuses() {
+fn each_rule_admits_valid_writes_and_refuses_the_others() {
     use Operation::{Create, Delete, Update};
     let volume = |volume: Value| json!({"/spec/volumes": [volume]});
     let projected =
@@ -216,8 +220,8 @@ fn each_rule_admits_and_refuses() {
     let (same, foreign) = (json!({}), json!({"/spec/nodeName": "n2"}));
     let serving = "kubernetes.io/kubelet-serving";
     // The columns: the operation, `NAMESPACE/RESOURCE/NAME[/SUBRESOURCE]`, the edits to the new
-    // object, and a part of the expected error, which is empty if the write is admitted. The edit
-    // `foreign` assigns the object to another node, and also applies to the old object.
+    // object, and a part of the expected error, which is empty if the write is admitted. `same`
+    // edits nothing. `foreign` assigns both the new and the old object to another node.
     #[rustfmt::skip]
     let cases = [
         (Create, "ns/pods/p", same.clone(), ""),
@@ -301,6 +305,7 @@ fn each_rule_admits_and_refuses() {
             let change = Change {
                 user,
                 operation,
+                // Each entry of `RULES` starts with a group and a resource.
                 group: RULES.iter().find(|rule| rule.1 == resource).unwrap().0,
                 resource,
                 subresource: parts.get(3).unwrap_or(&""),
@@ -330,7 +335,7 @@ fn each_rule_admits_and_refuses() {
 }
 
 #[test]
-fn only_a_required_reserved_label_keeps_a_node_out_of_a_selector() {
+fn a_node_can_label_itself_to_match_a_selector_unless_it_requires_a_reserved_label() {
     for (selector, expected) in [
         ("ingress=true", true),
         ("kubernetes.io/hostname in (a,b)", true),

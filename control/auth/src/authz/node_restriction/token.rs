@@ -7,6 +7,7 @@ use crate::authz::attributes::Attributes;
 use k8s_openapi::api::authentication::v1::TokenRequest;
 use k8s_openapi::api::core::v1::Pod;
 
+/// Checks a write (`change`) by `node`. `view` gives access to the cluster's objects.
 pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     let Request { node, change, view } = *request;
     if (change.operation, change.subresource) != (Operation::Create, "token") {
@@ -38,8 +39,8 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     }
 }
 
-/// A node may request only an audience that the pod's volumes need or that RBAC grants it, so that a compromised node
-/// cannot act as its pods towards other services.
+/// A node may request only an audience that the pod's volumes need or that RBAC grants to the
+/// node. This keeps a compromised node from impersonating its pods to other services.
 fn admit_audience(
     change: &Change<'_>,
     request: &TokenRequest,
@@ -53,11 +54,12 @@ fn admit_audience(
         _ => return Err("node may only request 0 or 1 audiences".into()),
     };
     let volumes = pod.spec.iter().flat_map(|s| s.volumes.iter().flatten());
-    let named = volumes
+    let is_projected = volumes
         .filter_map(|v| v.projected.as_ref()?.sources.as_ref())
         .flatten()
         .filter_map(|source| source.service_account_token.as_ref())
         .any(|token| token.audience.as_deref().unwrap_or_default() == audience);
+    // As in upstream, the audience takes the place of the resource in this RBAC check.
     let audience_request = Attributes::resource(
         change.user,
         "request-serviceaccounts-token-audience",
@@ -65,7 +67,7 @@ fn admit_audience(
         audience,
         change.namespace,
     );
-    if named
+    if is_projected
         || crate::authz::node_authorizer::csi::needs_audience(pod, audience, view)
         || Authorizer
             .authorize(&audience_request.named(change.name), view)

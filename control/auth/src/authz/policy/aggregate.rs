@@ -6,7 +6,8 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use std::collections::BTreeMap;
 
-/// The rules that `role` must have, or `None` if it does not aggregate. `all` may include `role` itself.
+/// The rules that `role` must have, or `None` if it does not aggregate. `all` is every ClusterRole,
+/// and may include `role` itself.
 pub fn aggregate<'a>(
     role: &ClusterRole,
     all: impl Iterator<Item = &'a ClusterRole>,

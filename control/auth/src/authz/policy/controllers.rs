@@ -1,9 +1,9 @@
-//! One ClusterRole per built-in controller, `system:controller:<name>`, bound to the service
-//! account `kube-system/<name>`, as which the controller acts. Follows upstream's
+//! Defines the ClusterRole `system:controller:<name>` for each built-in controller. The role is
+//! bound to the controller's service account, `kube-system/<name>`. Follows upstream's
 //! `bootstrappolicy/controller_policy.go`.
 //!
 //! A rule is (verbs, API groups, resources). The verb `R` stands for get, list and watch, and a
-//! word in brackets is a resource name.
+//! word in brackets is a resource name. `EVENTS` is the rule that allows writing Events.
 
 use super::table::{EVENTS, RuleSpec, cluster_binding, cluster_role};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};

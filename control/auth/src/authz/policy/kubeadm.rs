@@ -1,5 +1,8 @@
 //! The roles and bindings that `kubeadm join` needs, under kubeadm's names. They are not part of
 //! the default policy, and are only created once a bootstrap token for kubeadm exists (ADR 107).
+//!
+//! A rule is (verbs, API groups, resources), and a word in brackets is a resource name. The
+//! arguments of `cluster_binding` are the binding's name, its role and its subjects.
 
 use super::Bootstrap;
 use super::table::{binding, cluster_binding, cluster_role, role};
@@ -8,9 +11,9 @@ use crate::authn::bootstrap_token::KUBEADM_GROUP;
 const REQUESTS: &str = "system:certificates.k8s.io:certificatesigningrequests";
 
 pub fn policy() -> Bootstrap {
-    let tokens = format!("group:{KUBEADM_GROUP}");
+    let token_users = format!("group:{KUBEADM_GROUP}");
     let nodes = "group:system:nodes";
-    let tokens_and_nodes = format!("{tokens} {nodes}");
+    let tokens_and_nodes = format!("{token_users} {nodes}");
     // The Roles that allow reading one ConfigMap: namespace, name, the ConfigMap, and subjects.
     #[rustfmt::skip] // a table
     let readers = [
@@ -20,9 +23,9 @@ pub fn policy() -> Bootstrap {
     ];
     #[rustfmt::skip] // a table
     let cluster_role_bindings = vec![
-        cluster_binding("kubeadm:get-nodes", "kubeadm:get-nodes", &tokens),
-        cluster_binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", &tokens),
-        cluster_binding("kubeadm:node-autoapprove-bootstrap", &format!("{REQUESTS}:nodeclient"), &tokens),
+        cluster_binding("kubeadm:get-nodes", "kubeadm:get-nodes", &token_users),
+        cluster_binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", &token_users),
+        cluster_binding("kubeadm:node-autoapprove-bootstrap", &format!("{REQUESTS}:nodeclient"), &token_users),
         cluster_binding("kubeadm:node-autoapprove-certificate-rotation", &format!("{REQUESTS}:selfnodeclient"), nodes),
     ];
     Bootstrap {

@@ -1,13 +1,13 @@
 //! The default roles for people, nodes and components, and their bindings.
 //!
 //! The tables follow upstream's `bootstrappolicy/policy.go` and `namespace_policy.go`, with
-//! Caravel's own entries at the end of each. A Caravel node also does the work of kube-proxy, so
+//! Caravel's own entries at the end of each table. A node also does the work of kube-proxy, so
 //! nodes have `system:node-proxier` and `caravel:node`. A node's DNS server and Ingress proxy have
 //! narrower roles of their own.
 //!
-//! A rule is (verbs, API groups, resources). The verb `R` stands for get, list and watch, and `W`
-//! for all verbs that write. A word in brackets is a resource name. With the group `url`, the
-//! resources are non-resource URLs.
+//! A rule is (verbs, API groups, resources). The verb `R` (or `READ`) stands for get, list and
+//! watch, and `W` for all verbs that write. A word in brackets is a resource name. With the group
+//! `url`, the resources are non-resource URLs. The rule `EVENTS` allows writing Events.
 
 use super::Bootstrap;
 use super::table::{
@@ -121,7 +121,7 @@ const ROLES: &[(&str, Labels, &[RuleSpec])] = &[
     ]),
     // The same role as in metrics-server's manifests.
     ("system:aggregated-metrics-reader", &[TO_VIEW, TO_EDIT, TO_ADMIN], &[(READ, "metrics.k8s.io", "pods nodes")]),
-    // Uninstalling metrics-server deletes the role above. This one remains.
+    // Uninstalling metrics-server deletes the role above, so this copy keeps metrics readable.
     ("caravel:metrics-reader", &[TO_VIEW], &[(READ, "metrics.k8s.io", "pods nodes")]),
     ("caravel:node", &[], &[(READ, "core", "namespaces"), (READ, "networking.k8s.io", "networkpolicies"), ("get", "url", "/caravel/v1/network-policy"), (READ, "networking.k8s.io", "ingresses ingressclasses"), ("get", "url", "/caravel/v1/ingress-certificates"), ("get", "url", "/caravel/v1/tunnel")]),
     ("caravel:dns-server", &[], &[("list watch", "core", "nodes services"), ("list watch", "discovery.k8s.io", "endpointslices")]),
@@ -198,7 +198,8 @@ const NAMESPACED_BINDINGS: &[(&str, &str, &str, &str)] = &[
     ("kube-system", "caravel:ingress-proxy", "caravel:ingress-proxy", "group:system:node-ingress"),
 ];
 
-/// What the node authorizer allows any node, beside its rules about particular objects.
+/// The rules that the node authorizer applies to every node, in addition to its checks for
+/// particular objects.
 pub fn node_rules() -> Vec<PolicyRule> {
     rules(NODE)
 }

@@ -1,4 +1,5 @@
-//! The notation of the default policy's tables, and its conversion to RBAC objects.
+//! Builds RBAC objects from the short notation in which the default roles and bindings are written.
+//! For example, the first line below stands for the rule on the second line.
 //!
 //! ```text
 //! ("R delete", "core apps", "pods [web]")
@@ -13,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// A rule as (verbs, API groups, resources), each a list of words. The verb `R` stands for get,
 /// list and watch, and `W` for create, delete, deletecollection, patch and update. The group `core`
-/// stands for "". A resource in brackets is a resource name. With the group `url`, the resources
+/// stands for "". A word in brackets goes to `resourceNames`. With the group `url`, the resources
 /// are non-resource URLs.
 pub(crate) type RuleSpec = (&'static str, &'static str, &'static str);
 
@@ -111,7 +112,7 @@ pub(crate) fn role(namespace: &str, name: &str, rows: &[RuleSpec]) -> Role {
     }
 }
 
-/// `subjects`: `group:NAME`, `user:NAME`, `sa:NAMESPACE/NAME`, separated by spaces.
+/// `subjects` is a space-separated list of `group:NAME`, `user:NAME` and `sa:NAMESPACE/NAME`.
 pub(crate) fn cluster_binding(name: &str, role: &str, subjects: &str) -> ClusterRoleBinding {
     ClusterRoleBinding {
         metadata: meta(None, name, &[]),
