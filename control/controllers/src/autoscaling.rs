@@ -1,9 +1,9 @@
 //! The HorizontalPodAutoscaler controller. Follows `pkg/controller/podautoscaler`.
 //!
-//! An *evaluation* is one reconcile of one autoscaler, and has three steps. `observe` reads its
-//! target's scale, pods and metrics. [`decide`] is pure, and computes the new size, status and
-//! Events. [`runner`] writes them. Metrics and scales are read through the API, so it does not
-//! matter which server provides them.
+//! An *evaluation* is one reconcile of one autoscaler, and has three steps. First, the scale, pods
+//! and metrics of the autoscaler's target are read. Then [`decide`], which is pure, computes the
+//! new replica count, status and Events. Finally [`runner`] writes these results. Metrics and
+//! scales are read through the API, so it does not matter which server provides them.
 
 mod api;
 mod decide;
@@ -31,7 +31,8 @@ use std::time::Duration;
 /// The service account that the controller acts as, and the source of its Events.
 pub const IDENTITY: &str = "horizontal-pod-autoscaler";
 
-/// The settings that are the flags `--horizontal-pod-autoscaler-*` of upstream's controller manager.
+/// The controller's settings. They correspond to the flags `--horizontal-pod-autoscaler-*` of
+/// upstream's controller manager.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Tuning {
     /// The interval between two evaluations of an autoscaler (`sync-period`).

@@ -1,9 +1,10 @@
 //! The cluster's state as controllers may read it: by name, owner, index or view.
 //!
-//! There is no way to list a kind that can have many objects, so the cost of a reconcile depends only on the objects
-//! that it concerns. An [`Index`] finds objects by *terms*, strings that are computed from each object. A [`View`] is a
-//! value that the store derives from all objects of a kind, and keeps up to date. A controller declares either beside
-//! the code that reads it.
+//! There is no way to list a kind that can have many objects, so the cost of a reconcile depends
+//! only on the objects that it concerns. An [`Index`] finds objects by *terms*, strings that are
+//! computed from each object. A [`View`] is a value that the store derives from all objects of a
+//! kind, and keeps up to date. A controller declares its indexes and views beside the code that
+//! reads them.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -56,13 +57,14 @@ impl Cluster {
         self.0.get(name)
     }
 
-    /// Finds an object of any kind and namespace by its UID. For owners, use [`crate::query::ownership`].
+    /// Finds an object of any kind and namespace by its UID. To resolve an owner reference, use
+    /// [`crate::query::ownership`].
     pub fn by_uid(&self, uid: &str) -> Option<Arc<Entry>> {
         self.0.by_uid(uid)
     }
 
-    /// The objects of any kind and namespace that refer to this owner UID. If the owner exists, use
-    /// [`crate::query::ownership`].
+    /// The objects of any kind and namespace that have an owner reference with this UID. For the
+    /// dependents of an owner that exists, use [`crate::query::ownership`] instead.
     pub fn owned_by(&self, uid: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         self.0.owned_by(uid)
     }
@@ -72,7 +74,8 @@ impl Cluster {
         self.0.on_node(node)
     }
 
-    /// The objects that have `term` in `index`, of one namespace or all, in key order.
+    /// The objects that have `term` in `index`, in key order. If `namespace` is `None`, all
+    /// namespaces are searched.
     pub fn lookup<'a, K: Kind>(
         &'a self,
         index: &'static Index<K>,
@@ -91,8 +94,9 @@ impl Cluster {
         self.0.lookup_range(index, terms)
     }
 
-    /// As [`Cluster::lookup`], for a kind that is known only at run time. `name` identifies the index, so it must
-    /// always be passed with the same `terms`.
+    /// As [`Cluster::lookup`], for a kind that is known only at run time. `terms` computes an
+    /// object's terms. `name` identifies the index, so one name must always be passed with the same
+    /// `terms`.
     pub fn search<'a, F>(
         &'a self,
         resource_type: &ResourceType,
@@ -117,7 +121,7 @@ impl Cluster {
             .select(&K::resource_type().prefix(Some(namespace)), selector)
     }
 
-    /// As [`Cluster::select`], among the objects without a controller.
+    /// As [`Cluster::select`], among the objects without a controlling owner.
     pub fn select_orphans<'a, 's, K: Kind>(
         &'a self,
         namespace: &str,
@@ -149,7 +153,7 @@ impl Cluster {
         self.0.view()
     }
 
-    /// How many objects of a kind there are, in one namespace or all.
+    /// How many objects of a kind there are, in one namespace or in all namespaces.
     pub fn count_of(&self, resource_type: &ResourceType, namespace: Option<&str>) -> usize {
         match namespace {
             Some(namespace) => self.0.count_in(resource_type, namespace),
@@ -157,7 +161,7 @@ impl Cluster {
         }
     }
 
-    /// All decodable objects of a small kind, in one namespace or all.
+    /// All decodable objects of a [`Small`] kind, in one namespace or in all namespaces.
     pub fn small<K: Small>(
         &self,
         namespace: Option<&str>,
@@ -165,8 +169,8 @@ impl Cluster {
         decoded(self.0.list(&K::resource_type().prefix(namespace)))
     }
 
-    /// The names of all `K` in a namespace. Use it only to enqueue them after a change to the
-    /// Namespace itself.
+    /// The names of all `K` in a namespace. Use this method only to enqueue those objects after a
+    /// change to the Namespace itself.
     pub(crate) fn names_to_wake<K: Kind>(&self, namespace: &str) -> Vec<ObjectName> {
         let entries = self.0.list(&K::resource_type().prefix(Some(namespace)));
         entries.map(|entry| entry.key.object()).collect()
@@ -181,8 +185,8 @@ impl Cluster {
     }
 }
 
-/// The `group/kind` of each owner. Only groups with a dot, as custom groups have, are included, so that the index stays
-/// small.
+/// The `group/kind` of each owner. To keep the index small, it includes only API groups with a dot
+/// in their name, which all CRDs' groups have.
 fn owner_kinds(entry: &Arc<Entry>) -> Vec<String> {
     let owners = entry.meta.owners.iter();
     owners

@@ -1,6 +1,7 @@
 //! The machinery that all controllers share.
 //!
-//! - A *key* is the namespace and name that a controller reconciles, usually those of one object.
+//! - A *key* is the namespace and name that a controller reconciles. It usually identifies one
+//!   object.
 //! - A *wake* maps a changed object to the keys to reconcile, as an informer's event handler does
 //!   in client-go.
 //! - A *plan* is the result of one reconcile: a list of *actions* (writes), and an optional time to
@@ -11,9 +12,9 @@
 //!
 //! ```text
 //! pod web-x is deleted
-//!   -> wakes:      its ReplicaSet's key, default/web, is added to that controller's queue
+//!   -> wakes:      its ReplicaSet's key, default/web, is queued for the ReplicaSet controller
 //!   -> reconciler: reconcile(snapshot, default/web) returns the plan [create pod web-*, update status]
-//!   -> execution:  the executor applies both, and the key stays busy until a snapshot contains them
+//!   -> executor:   applies both actions; the key's next reconcile waits until a snapshot has them
 //! ```
 
 pub mod controller;

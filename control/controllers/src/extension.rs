@@ -1,5 +1,5 @@
-//! The controllers of CustomResourceDefinitions: one accepts a CRD's names, and one deletes its objects when the CRD is
-//! deleted.
+//! The controllers of CustomResourceDefinitions: one accepts a CRD's names, and the other deletes
+//! the custom resources of a CRD that is being deleted.
 //!
 //! Both edit the CRD as JSON, because a CRD can be large and they need none of its schemas.
 

@@ -1,7 +1,7 @@
-//! A fake of the executor, which applies the writes (*actions*) of controllers through the API
-//! server. The fake writes to an in-memory store instead. Like the API server, it generates names,
-//! checks UIDs and preconditions, refuses stale updates, writes status and spec separately, and
-//! lets finalizers delay a deletion.
+//! A fake executor for tests. The real *executor* applies the writes (*actions*) of controllers
+//! through the API server. The fake writes directly to an in-memory store. Like the API server, it
+//! generates names, checks UIDs and preconditions, refuses stale updates, writes status and spec
+//! separately, and lets finalizers delay a deletion.
 //!
 //! It has no admission and no validation.
 
@@ -17,7 +17,7 @@ use crate::engine::writes::executor::{Applied, Executor};
 
 pub struct FakeExecutor {
     store: Store,
-    /// Every action that was attempted, in order, as it is displayed.
+    /// The `Display` text of every action that was attempted, in order.
     pub log: Mutex<Vec<String>>,
     /// A prefix and an error: actions whose displayed text starts with the prefix are refused with the error.
     pub refuse: Mutex<Option<(String, ApiError)>>,
@@ -329,6 +329,7 @@ impl Executor for FakeExecutor {
                 object["spec"]["nodeName"] = node.as_str().into();
                 self.replace(resource_type, &pod, object, false).await
             }
+            // The real executor has a node create the directory. The fake only makes up its path.
             Action::Provision { mut volume, .. } => {
                 let directory = volume["spec"]["local"]["path"].take();
                 let path = format!("/volumes/{}", directory.as_str().unwrap_or_default());
@@ -343,6 +344,7 @@ impl Executor for FakeExecutor {
                 };
                 self.apply(epoch, identity, create).await
             }
+            // These actions affect only nodes and extension API servers, which the fake lacks.
             Action::Discard { .. } | Action::SharedDirectory { .. } | Action::Extensions(_) => {
                 Ok(Applied {
                     revision: Revision(0),

@@ -2,11 +2,12 @@
 //! workloads, Jobs, garbage collection, namespaces, CRDs, endpoints, service accounts, nodes,
 //! storage and more. The HorizontalPodAutoscaler has its own loop ([`autoscaling`]).
 //!
-//! One engine runs every controller, and only on the leader. Each write carries the leader's term
-//! (its *epoch*), so it is refused once another server has become the leader. A controller is an
-//! entry in [`CONTROLLERS`] and a pure function `reconcile(&Cluster, key, context) -> Plan`, where
-//! the plan lists the writes to make. Behaviour, messages and reasons are those of
-//! kube-controller-manager.
+//! One engine runs every controller, and only on the leader. Each write carries the leader's Raft
+//! term (the *epoch*), so the write is refused once another server has become the leader.
+//!
+//! A controller is an entry in [`CONTROLLERS`] and a pure function
+//! `reconcile(&Cluster, key, context) -> Plan`, where the plan lists the writes to make. Behaviour,
+//! messages and reasons are those of kube-controller-manager.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod autoscaling;

@@ -27,12 +27,13 @@ use crate::cluster::Cluster;
 /// The service account of the node health controller.
 const IDENTITY: &str = "node-controller";
 
+/// Returns the stored pods that are bound to `node`.
 pub(crate) fn pods_on<'a>(
     cluster: &'a Cluster,
     node: &str,
 ) -> impl Iterator<Item = &'a Arc<Entry>> + use<'a> {
-    let pods = Pod::resource_type().prefix(None);
+    let pod_keys = Pod::resource_type().prefix(None);
     cluster
         .on_node(node)
-        .filter(move |entry| pods.contains(&entry.key))
+        .filter(move |entry| pod_keys.contains(&entry.key))
 }

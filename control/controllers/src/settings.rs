@@ -19,7 +19,7 @@ use ipnet::{IpNet, Ipv4Net};
 pub struct Settings {
     /// PEM of the cluster CA, published as `kube-root-ca.crt` in each namespace.
     pub root_ca: String,
-    /// Signs service account tokens. Without it, token Secrets stay empty.
+    /// Signs service account tokens. Without a signer, token Secrets stay empty.
     pub signer: Option<Signer>,
     /// The ID of the signer's key, if the key was ever rotated. Tokens that other keys signed are then replaced.
     pub token_key_id: Option<String>,
@@ -33,7 +33,7 @@ pub struct Settings {
     pub service_cidr: Cidrs,
     pub cluster_domain: String,
     pub api_address: Option<IpAddr>,
-    /// Prefix length of one node's IPv4 pod CIDR. Its IPv6 one is a /64.
+    /// Prefix length of one node's IPv4 pod CIDR. A node's IPv6 pod CIDR is always a /64.
     pub node_mask: u8,
     /// A node that has not renewed its Lease for this long is unreachable (`--node-monitor-grace-period`).
     pub node_grace_seconds: i64,
@@ -43,9 +43,10 @@ pub struct Settings {
     pub terminated_pod_threshold: usize,
     /// How long Events are kept (`--event-ttl`).
     pub event_ttl_seconds: i64,
-    /// The `kubernetes` Service and the servers behind it. If it is `None`, that Service is not maintained.
+    /// The `kubernetes` Service and the servers behind it. If this field is `None`, that Service is
+    /// not maintained.
     pub api: Option<ApiService>,
-    /// Whether the built-in Ingress controller is enabled (no `--disable ingress`).
+    /// Whether the built-in Ingress controller is enabled (`--disable ingress` turns it off).
     pub ingress: bool,
     /// The nodes that serve Ingresses (`--ingress-node-selector`).
     pub ingress_nodes: Selector,
@@ -53,15 +54,16 @@ pub struct Settings {
     pub acme: bool,
     /// The built-in load balancer's settings. They are `None` with `--disable load-balancer`.
     pub load_balancer: Option<LoadBalancer>,
-    /// Whether the built-in local-path provisioner is enabled (no `--disable local-storage`).
+    /// Whether the built-in local-path provisioner is enabled (`--disable local-storage` turns it
+    /// off).
     pub local_storage: bool,
     /// The group versions that the API server serves without storing objects: the metrics APIs.
     pub answered: Vec<(&'static str, &'static str)>,
     /// The metrics of the work queues.
     pub queues: QueueMetrics,
     pub metrics: Arc<Metrics>,
-    /// The pods that the autoscaler knows to be busy, which a scale-down deletes last. They affect
-    /// only which pods are deleted, and not how many, so a change needs no reconcile.
+    /// The pods that the autoscaler knows to be busy, which a scale-down deletes last. This set
+    /// affects only which pods are deleted, and not how many, so a change to it needs no reconcile.
     pub busy_pods: Arc<BusyPods>,
 }
 
@@ -70,7 +72,8 @@ pub struct Settings {
 pub struct LoadBalancer {
     /// The address pools. A Service gets the nodes' addresses if no pool has its IP family.
     pub pools: Vec<Pool>,
-    /// The API's address. Like the addresses of nodes and servers, it is never allocated from a pool.
+    /// The API's address. Like the addresses of nodes and servers, this address is never allocated
+    /// from a pool.
     pub api_address: Option<IpAddr>,
     /// The ports that no Service gets on the nodes' addresses, each with a description of what uses it.
     pub reserved_ports: Vec<(Port, &'static str)>,
@@ -81,8 +84,8 @@ impl Settings {
     pub const TERMINATED_POD_THRESHOLD: usize = 12_500;
 
     /// How long the leader must remember the time at which it first saw each revision of the store.
-    /// It measures the age of a node's last heartbeat by those times, so this is the longest node
-    /// timeout, plus a margin.
+    /// The leader uses those times to measure the age of a node's last heartbeat. So the window is
+    /// the longest timeout that can apply to a node, plus a margin.
     pub(crate) fn observation_window(&self) -> Duration {
         let longest = self
             .node_grace_seconds

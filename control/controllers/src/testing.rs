@@ -39,6 +39,7 @@ pub async fn cluster(objects: &[impl AsRef<str>]) -> (Store, Arc<FakeExecutor>) 
     (store, executor)
 }
 
+/// Parses `namespace/name`, or the name of a cluster-scoped object.
 pub fn name(text: &str) -> ObjectName {
     text.split_once('/').map_or_else(
         || ObjectName::cluster(text),
@@ -51,26 +52,26 @@ pub fn decide(controller: &Controller, cluster: &Snapshot, key: &str, settings: 
     decide_after(0, &Outcomes::default(), controller, cluster, key, settings)
 }
 
-/// As [`decide`], `seconds` after the controller first saw the cluster's objects. `last` holds the
-/// results of the key's previous reconcile.
+/// As [`decide`], `seconds` after the controller first saw the cluster's objects. `last_outcomes`
+/// holds the results of the key's previous reconcile.
 fn decide_after(
     seconds: i64,
-    last: &Outcomes,
+    last_outcomes: &Outcomes,
     controller: &Controller,
     cluster: &Snapshot,
     key: &str,
     settings: &Settings,
 ) -> Plan {
-    let mut plan = decide_deferred(seconds, last, controller, cluster, key, settings);
+    let mut plan = decide_deferred(seconds, last_outcomes, controller, cluster, key, settings);
     plan.actions = plan.actions.into_iter().map(Action::built).collect();
     plan
 }
 
-/// As [`decide_after`], but deferred actions, which build their object only when they are sent, are
-/// left unbuilt.
+/// As [`decide_after`], but leaves deferred actions unbuilt. A *deferred* action builds its object
+/// only when it is sent.
 pub fn decide_deferred(
     seconds: i64,
-    last: &Outcomes,
+    last_outcomes: &Outcomes,
     controller: &Controller,
     cluster: &Snapshot,
     key: &str,
@@ -80,14 +81,17 @@ pub fn decide_deferred(
         &cluster.clone().into(),
         &name(key),
         &ReconcileContext {
-            last,
+            last: last_outcomes,
             now: now(),
             settings,
+            // `since` is when this server became the leader, and `seen` returns when it first saw a
+            // revision.
             since: "2025-12-31T00:00:00Z".parse().expect("a time"),
             seen: &|_| time::after(now(), -seconds),
         },
     )
     .expect("readable objects");
+    // Replace each group of actions by its members.
     plan.actions = flattened(plan.actions);
     plan
 }
@@ -106,10 +110,10 @@ pub async fn plan_after(
 ) -> String {
     let (store, _) = cluster(objects).await;
     let settings = Settings::default();
-    let last = Outcomes::default();
+    let last_outcomes = Outcomes::default();
     decide_after(
         seconds,
-        &last,
+        &last_outcomes,
         controller,
         &store.snapshot(),
         key,
@@ -118,7 +122,9 @@ pub async fn plan_after(
     .to_string()
 }
 
-/// As [`plan`], for a second reconcile of the same cluster, `seconds` after the first.
+/// As [`plan`], for a second reconcile of the same cluster, `seconds` after the first. The second
+/// reconcile is told that each condition that the first plan waits for has been awaited for that
+/// long.
 pub async fn plan_waited(
     seconds: u64,
     controller: &Controller,
@@ -129,14 +135,14 @@ pub async fn plan_waited(
     let (snapshot, settings) = (store.snapshot(), Settings::default());
     let first = decide(controller, &snapshot, key, &settings);
     let waited = Duration::from_secs(seconds);
-    let last = Outcomes {
+    let last_outcomes = Outcomes {
         waited: first.waits.into_iter().map(|what| (what, waited)).collect(),
         ..Outcomes::default()
     };
-    decide_after(0, &last, controller, &snapshot, key, &settings).to_string()
+    decide_after(0, &last_outcomes, controller, &snapshot, key, &settings).to_string()
 }
 
-/// Polls until `holds`, with a deadline.
+/// Waits until `holds` is true of the store. Panics after 20 s.
 pub async fn eventually(store: &Store, what: &str, holds: impl Fn(&Snapshot) -> bool) {
     let deadline = Instant::now() + Duration::from_secs(20);
     let mut revisions = store.revisions();

@@ -26,8 +26,8 @@ use super::inputs::pods::{Sample, Samples};
 pub trait Api: Send + Sync + 'static {
     /// Returns the JSON at a path, which may have a query.
     async fn get(&self, path: &str) -> Result<Value, ApiError>;
-    /// Replaces the object at a path. `epoch` is the leader's term: the write is refused once
-    /// another leader has begun.
+    /// Replaces the object at a path. `epoch` is the term of the leader that runs the autoscaler.
+    /// The write is refused once a newer leader has taken over.
     async fn put(&self, epoch: Epoch, path: &str, object: &Value) -> Result<(), ApiError>;
 }
 
@@ -35,7 +35,7 @@ const RESOURCE: &str = "/apis/metrics.k8s.io/v1beta1";
 const CUSTOM: &str = "custom.metrics.k8s.io";
 const EXTERNAL: &str = "/apis/external.metrics.k8s.io/v1beta1";
 /// The window that is assumed for a custom pod metric that does not state one.
-const WINDOW: Duration = Duration::from_secs(60);
+const DEFAULT_WINDOW: Duration = Duration::from_secs(60);
 
 /// The path of the target's scale, such as `/apis/apps/v1/namespaces/n/deployments/d/scale`.
 pub async fn scale_path(
@@ -76,7 +76,7 @@ async fn discover(
         .map_err(|_| unknown())?;
     let mut versions = vec![version.to_owned()];
     let served = found["versions"].as_array().into_iter().flatten();
-    versions.extend(served.filter_map(|one| Some(one["version"].as_str()?.to_owned())));
+    versions.extend(served.filter_map(|entry| Some(entry["version"].as_str()?.to_owned())));
     for version in versions.iter().filter(|version| !version.is_empty()) {
         let root = root(group, version);
         let Ok(list) = api.get(&root).await else {
@@ -84,8 +84,9 @@ async fn discover(
         };
         let resources = list["resources"].as_array().into_iter().flatten();
         let names = resources
-            .filter(|one| one["kind"] == kind)
-            .filter_map(|one| one["name"].as_str());
+            .filter(|resource| resource["kind"] == kind)
+            .filter_map(|resource| resource["name"].as_str());
+        // A name with a slash is a subresource.
         if let Some(plural) = names.into_iter().find(|name| !name.contains('/')) {
             return Ok((root, plural.to_owned()));
         }
@@ -118,8 +119,9 @@ pub async fn scale(api: &dyn Api, path: &str) -> Result<Scale, ApiError> {
     })
 }
 
-/// Sets a target's replica count. For zero, it also sets the annotation [`AUTOSCALED_TO_ZERO`],
-/// which shows that an autoscaler did this and not a user. `resource_version` is a precondition.
+/// Sets a target's replica count. When scaling to zero, it also sets the annotation
+/// [`AUTOSCALED_TO_ZERO`], which shows that an autoscaler, and not a user, stopped the target.
+/// `resource_version` is a precondition of the write.
 pub async fn rescale(
     api: &dyn Api,
     epoch: Epoch,
@@ -143,7 +145,8 @@ pub async fn rescale(
     api.put(epoch, path, &scale).await
 }
 
-/// Reads one metric of an autoscaler in `namespace` whose target selects pods by `selector`.
+/// Reads the metric that `spec` describes. `namespace` is the autoscaler's, and `selector` selects
+/// the pods of its target.
 pub async fn read(
     api: &dyn Api,
     namespace: &str,
@@ -171,12 +174,19 @@ pub async fn read(
             .map_err(|error| format!("unable to get metric {}: {error}", metric.name));
     }
     if let Some(source) = &spec.object {
-        let (metric, of) = (&source.metric, &source.described_object);
-        let found = object(api, namespace, of, &metric.name, metric.selector.as_ref()).await;
+        let (metric, described) = (&source.metric, &source.described_object);
+        let found = object(
+            api,
+            namespace,
+            described,
+            &metric.name,
+            metric.selector.as_ref(),
+        )
+        .await;
         return found.map_err(|error| {
             format!(
                 "unable to get metric {} on {} {namespace}/{}: {error}",
-                metric.name, of.kind, of.name
+                metric.name, described.kind, described.name
             )
         });
     }
@@ -219,18 +229,18 @@ fn usage(items: &[Value], resource: &str, container: Option<&str>) -> Result<Rea
     for item in items {
         let all = item["containers"].as_array().into_iter().flatten();
         let containers: Vec<&Value> = all
-            .filter(|one| container.is_none_or(|container| one["name"] == container))
+            .filter(|entry| container.is_none_or(|name| entry["name"] == name))
             .collect();
         if containers.is_empty()
             || containers
                 .iter()
-                .any(|one| one["usage"][resource].is_null())
+                .any(|entry| entry["usage"][resource].is_null())
         {
             continue;
         }
         let mut sum = 0i64;
-        for one in containers {
-            sum = sum.saturating_add(milli(&one["usage"][resource])?);
+        for entry in containers {
+            sum = sum.saturating_add(milli(&entry["usage"][resource])?);
         }
         let window = item["window"]
             .as_str()
@@ -256,7 +266,7 @@ fn pod_samples(items: &[Value]) -> Result<Reading, String> {
         let sample = Sample {
             value: milli(&item["value"])?,
             at: timestamp(item)?,
-            window: window.map_or(WINDOW, Duration::from_secs),
+            window: window.map_or(DEFAULT_WINDOW, Duration::from_secs),
         };
         Ok((name.unwrap_or_default().to_owned(), sample))
     };
@@ -267,20 +277,23 @@ fn pod_samples(items: &[Value]) -> Result<Reading, String> {
         .map(Reading::Pods)
 }
 
+/// Reads the custom metric of one object.
 async fn object(
     api: &dyn Api,
     namespace: &str,
-    of: &CrossVersionObjectReference,
+    described: &CrossVersionObjectReference,
     metric: &str,
     selector: Option<&LabelSelector>,
 ) -> Result<Reading, String> {
-    let (group, version) = kinds::split_api_version(of.api_version.as_deref().unwrap_or_default());
+    let (group, version) =
+        kinds::split_api_version(described.api_version.as_deref().unwrap_or_default());
     let (labels, metric) = (labels(selector)?, percent::encode(metric));
-    let path = if (group, of.kind.as_str()) == ("", "Namespace") {
-        // An autoscaler may read only the metrics of its own namespace, whichever one it names.
+    let path = if (group, described.kind.as_str()) == ("", "Namespace") {
+        // An autoscaler may read only the metrics of its own namespace, so the name of the
+        // described Namespace is ignored.
         format!("/namespaces/{namespace}/metrics/{metric}?metricLabelSelector={labels}")
     } else {
-        let (_, plural) = discover(api, group, version, &of.kind).await?;
+        let (_, plural) = discover(api, group, version, &described.kind).await?;
         let resource = if group.is_empty() {
             plural
         } else {
@@ -288,7 +301,7 @@ async fn object(
         };
         format!(
             "/namespaces/{namespace}/{resource}/{}/{metric}?metricLabelSelector={labels}",
-            percent::encode(&of.name)
+            percent::encode(&described.name)
         )
     };
     match custom(api, &path).await?.as_slice() {
@@ -320,8 +333,8 @@ fn fetch_error(api_name: &str, why: impl std::fmt::Display) -> String {
     format!("unable to fetch metrics from {api_name} metrics API: {why}")
 }
 
-/// The items of a metrics list, which must not be empty. `resource` is the name that client-go would put in an error
-/// message.
+/// Fetches a list of metrics and returns its items. An empty list is an error. `api_name` and
+/// `resource` appear only in error messages, which are worded like client-go's.
 async fn items(
     api: &dyn Api,
     path: &str,

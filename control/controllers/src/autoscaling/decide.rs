@@ -7,8 +7,8 @@
 //! Unlike in upstream, a target with `minReplicas: 0` can be scaled up from zero by HTTP requests:
 //!
 //! - The target is *asleep* while the built-in Ingress proxies hold the requests for its Services,
-//!   because it has no pod or is about to lose its last. An annotation of the autoscaler stores
-//!   this.
+//!   because the target has no pod or is about to lose its last pod. An annotation of the
+//!   autoscaler stores this state.
 //! - The *drain* is a short wait between falling asleep and scaling to zero. It gives the proxies
 //!   time to report requests that are already in flight.
 //! - A *wake-up* scales a sleeping target to one replica, because a proxy has reported a request.
@@ -44,7 +44,7 @@ pub struct Scale {
     pub status_replicas: i32,
     pub selector: String,
     /// Whether the target has the annotation `caravel.io/autoscaled-to-zero`, which shows that an
-    /// autoscaler scaled it to zero and not a user.
+    /// autoscaler, and not a user, scaled the target to zero.
     pub is_autoscaled_to_zero: bool,
     pub resource_version: Option<String>,
 }
@@ -89,18 +89,23 @@ pub struct Rescale {
     pub why: String,
 }
 
-/// The result of an evaluation. If it has a rescale, [`Decision::record_rescale`] completes it once that has been
-/// attempted.
+/// The result of an evaluation. If `rescale` is set, the caller attempts the rescale, and then
+/// completes the decision with [`Decision::record_rescale`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
     pub rescale: Option<Rescale>,
     pub notes: Vec<Note>,
+    /// The annotation to store: the target's Services, and whether the target is asleep.
     pub sleep: Sleep,
-    /// The names of the pods that have load by any metric.
+    /// The names of the pods that have load according to any metric. A scale-down should delete
+    /// them last.
     pub loaded: BTreeSet<String>,
-    /// Whether the target is at zero replicas, but still has a pod that its controller is about to
-    /// delete. That pod must get no request, so the target stays asleep until the pod is gone.
+    /// Whether the target is at zero replicas, but still has a pod that the workload's controller
+    /// is about to delete. That pod must get no request, so the target stays asleep until the pod
+    /// is gone.
     has_doomed_pod: bool,
+    /// The status that is being built. `Draft::found` sets its current replica count, its desired
+    /// replica count if one was decided, and its metrics.
     draft: Draft,
     metrics: Vec<MetricStatus>,
 }
@@ -140,7 +145,8 @@ pub fn first(seen: &Observed, scale: &Scale) -> First {
 }
 
 /// Makes the decision. `memory` holds the autoscaler's recent recommendations and rescales. `at` is
-/// the monotonic time for it, and `now` is the wall-clock time for the status and the age of pods.
+/// the monotonic time that `memory` uses, and `now` is the wall-clock time for the status and the
+/// age of pods.
 pub fn decide(
     seen: &Observed,
     memory: &mut Memory,
@@ -186,8 +192,8 @@ pub fn decide(
     let mut pods = seen.pods.iter().flatten();
     decision.has_doomed_pod = scale.asked == 0 && pods.any(|pod| is_active(pod));
     // If another autoscaler selects the same pods, not even `minReplicas` and `maxReplicas` are
-    // enforced: two autoscalers with different bounds would undo each other for ever. Measuring
-    // fails in that case, and reports the conflict.
+    // enforced: two autoscalers with different bounds would undo each other's changes forever.
+    // Measuring fails in that case, and reports the conflict.
     let first = match &seen.pods {
         Err(why) if why.reason == AMBIGUOUS => First::Measure,
         _ => first(seen, scale),
@@ -209,7 +215,8 @@ pub fn decide(
         }
         First::Measure => match decision.measure(seen, scale, tuning, now) {
             Ok((wanted, metric)) => {
-                // Pods on unreachable nodes serve nothing, so any demand needs one pod more.
+                // Pods on unreachable nodes serve nothing, so if there is any demand, the target
+                // needs at least one pod besides those.
                 let wanted = if wanted > 0 || seen.is_in_use {
                     wanted.max(seen.stranded + 1)
                 } else {
@@ -228,8 +235,8 @@ pub fn decide(
         },
     };
     if to == 0 && scale.asked > 0 && !seen.services.is_empty() {
-        // The proxies hold requests only once the autoscaler's annotation says that it is asleep.
-        // Until that is stored, each evaluation restarts the drain.
+        // The proxies hold requests only once the autoscaler's annotation says that the target is
+        // asleep. Until the annotation is stored, each evaluation restarts the drain.
         let since = draining.filter(|_| was_asleep).unwrap_or(at);
         decision.sleep = sleep(true);
         if at < since + DRAIN {
@@ -315,8 +322,8 @@ impl Decision {
         let specs = seen.hpa.spec.metrics.as_deref().unwrap_or_default();
         let unread = Err("the metric was not read".to_owned());
         let (mut largest, mut failed) = (None::<(i32, String)>, Vec::new());
-        // Whether something prevents scaling to zero: `minReplicas`, a metric that has reached its
-        // target, or one that proposes more pods than it would for an idle workload.
+        // Scaling to zero is prevented by a nonzero `minReplicas`, by a metric that has reached its
+        // target value, or by a metric that proposes more pods than it would for an idle workload.
         let mut needs_pod = seen.hpa.spec.min_replicas != Some(0);
         for (index, spec) in specs.iter().enumerate() {
             match measure(
@@ -408,7 +415,7 @@ impl Decision {
 /// to zero.
 ///
 /// An idle pod still uses memory and a little CPU. Memory is always disregarded. CPU is disregarded
-/// only if requests can wake the target, because it is otherwise the only sign of work.
+/// only if requests can wake the target, because CPU usage is otherwise the only sign of work.
 fn measures_idle_pods(spec: &MetricSpec, seen: &Observed) -> bool {
     let of_pod = spec.resource.as_ref().map(|resource| &resource.name);
     let of_container = spec

@@ -1,5 +1,5 @@
-//! An [`Api`] for tests over an in-memory store. Scales come from the stored objects, and metrics
-//! from responses that the test sets.
+//! A fake of the autoscaler's [`Api`] for tests, backed by an in-memory store. It computes `scale`
+//! subresources from the stored objects, and serves metrics from responses that the test sets.
 //!
 //! A request for a metric named `hanging` never returns.
 
@@ -17,6 +17,7 @@ use crate::fake::FakeExecutor;
 
 pub struct FakeApi {
     store: Store,
+    /// Writes objects to `store`.
     executor: Arc<FakeExecutor>,
     /// The responses by path prefix. The longest matching prefix wins.
     pub responses: Mutex<BTreeMap<String, Value>>,

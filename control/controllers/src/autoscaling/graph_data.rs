@@ -3,7 +3,7 @@
 
 use caravel_api::quantity::Quantity;
 use k8s_openapi::api::autoscaling::v2::{HorizontalPodAutoscalerStatus, MetricSpec, MetricStatus};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 
 use super::limits::STABILIZED;
 
@@ -21,6 +21,7 @@ pub(super) struct Plotted {
 }
 
 pub(super) fn metric(spec: &MetricSpec, status: Option<&MetricStatus>) -> Option<Plotted> {
+    // `name` is the label of the plot. `resource` is empty unless this is a resource metric.
     let (name, resource, target) = if let Some(source) = &spec.resource {
         (source.name.clone(), &*source.name, &source.target)
     } else if let Some(source) = &spec.container_resource {
@@ -83,13 +84,14 @@ pub(super) fn metric(spec: &MetricSpec, status: Option<&MetricStatus>) -> Option
     })
 }
 
-fn number(text: &Text) -> Option<f32> {
+fn number(text: &QuantityText) -> Option<f32> {
     Some((Quantity::parse(&text.0).ok()?.nanos() as f64 / 1e9) as f32)
 }
 
 /// Returns a sentence that explains a decision. `why` is the reason for the rescale, if there was
-/// one. Without it, the sentence says why the size did not change.
+/// one. If `why` is `None`, the sentence says why the size did not change.
 pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) -> String {
+    // Returns the message of the condition `kind`, if its status and reason satisfy `holds`.
     let message = |kind: &str, holds: &dyn Fn(&str, &str) -> bool| {
         let mut conditions = status.conditions.iter().flatten();
         let found = conditions.find(|condition| condition.type_ == kind)?;
@@ -123,6 +125,7 @@ mod tests {
     fn each_target_is_plotted_against_the_value_of_its_type() {
         let current = json!({"averageUtilization": 80, "averageValue": "250m", "value": "2k"});
         let object = json!({"kind": "Service", "name": "web"});
+        // `expected` has the plot's name, its unit, the current value and the target.
         for (kind, target, expected) in [
             (
                 "resource",
@@ -166,6 +169,7 @@ mod tests {
 
     #[test]
     fn the_most_specific_condition_is_the_reason() {
+        // Each condition is a type, a status and a reason. The reason also serves as its message.
         let limited = ("ScalingLimited", "True", "TooManyReplicas");
         let stabilized = ("AbleToScale", "True", "ScaleDownStabilized");
         let inactive = ("ScalingActive", "False", "FailedGetResourceMetric");

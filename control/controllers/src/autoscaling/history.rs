@@ -1,8 +1,9 @@
-//! A HorizontalPodAutoscaler's recent rescales. They are stored in its annotation
+//! A HorizontalPodAutoscaler's recent rescales. They are stored in the autoscaler's annotation
 //! `caravel.io/scaling-history`, so that its scaling policies still hold after a change of leader.
 //!
-//! The value is like `2026-01-01T00:00:00Z=+2,2026-01-01T00:05:00Z=-1`, oldest first. It is written
-//! together with the status, and only for autoscalers that have `spec.behavior`.
+//! The value is like `2026-01-01T00:00:00Z=+2,2026-01-01T00:05:00Z=-1`, with the oldest entry
+//! first. The annotation is written together with the status, and only for autoscalers that have
+//! `spec.behavior`.
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -39,7 +40,7 @@ impl History {
         self.0.push((now, by));
     }
 
-    /// Writes the annotation, and returns whether that changed it.
+    /// Writes the annotation, and returns whether its value changed.
     pub fn store(&self, hpa: &mut HorizontalPodAutoscaler) -> bool {
         if hpa.spec.behavior.is_none() || self.0.is_empty() {
             return false;
@@ -79,6 +80,7 @@ mod tests {
             Some("2026-01-01T00:00:00Z=+2,2026-01-01T00:01:00Z=-1")
         );
         assert_eq!(History::of(&hpa), history);
+        // An earlier release stored this autoscaler, and its annotation must still be readable.
         let stored_by_a_release = include_str!("../../../../tests/upgrade/timers/autoscaler.json");
         assert_eq!(
             History::of(&serde_json::from_str(stored_by_a_release).unwrap()),

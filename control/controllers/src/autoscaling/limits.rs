@@ -58,7 +58,8 @@ const TOO_FAST_DOWN: (&str, &str) = (
 );
 
 /// Limits the recommendation `wanted`, and records it in `memory`, which holds the recent
-/// recommendations and rescales. `window` is the default stabilization window for scaling in.
+/// recommendations and rescales. `at` is the current time, and `window` is the default
+/// stabilization window for scaling in.
 pub fn limit(
     behavior: Option<&HorizontalPodAutoscalerBehavior>,
     bounds: &Bounds,
@@ -126,7 +127,8 @@ pub fn limit(
     }
 }
 
-/// Without `spec.behavior`, one step at most doubles the target, or raises it to four replicas if that is more.
+/// Without `spec.behavior`, one step may raise the size to at most twice the current size, or to
+/// four replicas if that is more.
 fn default_limits(
     bounds: &Bounds,
     current: i32,
@@ -162,7 +164,8 @@ fn seconds(seconds: i32) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-/// The furthest size that the policies allow now. Each policy counts from the size at the start of its period.
+/// The highest size that the policies allow now if `up`, and otherwise the lowest. Each policy
+/// counts from the size at the start of its period.
 fn rate_limit(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, at: Moment) -> i32 {
     let choice = rules.select_policy.as_deref().unwrap_or("Max");
     if choice == "Disabled" {
@@ -170,7 +173,8 @@ fn rate_limit(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, 
     }
     let allowed = rules.policies.iter().flatten().map(|policy| {
         let before = current.saturating_sub(memory.change(at, seconds(policy.period_seconds)));
-        // Use integers: with floating-point error, ten percent of 100 would round up to 11.
+        // Use integers: with floating-point error, ten percent of 100 would round up to 11. The
+        // result is in hundredths of a replica.
         let percent = |percent: i64| i64::from(before) * percent;
         match (policy.type_.as_str(), up) {
             // Round away from the previous size, so that some change is always allowed.
@@ -190,7 +194,7 @@ fn rate_limit(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, 
     } else {
         allowed.max()
     };
-    // Always allow a first pod, which no percentage of zero would.
+    // When scaling out, always allow one pod. Any percentage of zero replicas would be zero.
     found.unwrap_or(current).max(i32::from(up))
 }
 

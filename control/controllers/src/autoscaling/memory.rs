@@ -1,9 +1,11 @@
 //! An autoscaler's recent recommendations and rescales, which stabilization windows and scaling
 //! policies are computed from.
 //!
-//! They are kept in the leader's memory. A new leader treats the current replica count as just
-//! recommended, so that it does not scale in early. It reads past rescales from the [`History`], an
-//! annotation of the autoscaler. Times are monotonic.
+//! Both are kept only in the leader's memory. A new leader acts as if the current replica count had
+//! just been recommended, so that it does not scale down too early. The new leader reads past
+//! rescales from the [`History`], which is an annotation of the autoscaler.
+//!
+//! In this file, `at` is the current monotonic time, and `now` is the current wall-clock time.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -24,18 +26,18 @@ pub type Moment = Duration;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Memory {
-    /// The sizes that the metrics recommended, before any limit.
+    /// The sizes that the metrics recommended, before any limit was applied.
     recommended: VecDeque<(Moment, i32)>,
     /// The rescales, each as the number of replicas added, which is negative for a scale-down.
     changes: VecDeque<(Moment, i32)>,
-    /// The same changes by the wall clock, for the next leader.
+    /// The same rescales with wall-clock times, which are stored for the next leader.
     pub history: History,
-    /// When the drain before a scale to zero began. During the drain, the Ingress proxies hold new
-    /// requests, so that the last pods can be stopped safely.
+    /// The time at which draining began. A target is drained before it is scaled to zero: the
+    /// Ingress proxies hold new requests, so that the last pods can be stopped safely.
     pub draining: Option<Moment>,
-    /// Whether the annotation `caravel.io/autoscaled-to-zero` was written to a target at zero that
-    /// lacked it, and has not been read back since. Some targets, such as custom resources, may not
-    /// store it, so it is not written a second time.
+    /// Whether the controller has added the annotation `caravel.io/autoscaled-to-zero` to a target
+    /// with zero replicas, and has not yet seen the annotation there. Some targets, such as custom
+    /// resources, may drop the annotation, so it is not written a second time.
     pub has_annotated: bool,
 }
 
@@ -75,8 +77,8 @@ impl Memory {
     }
 
     pub fn recommend(&mut self, at: Moment, replicas: i32) {
-        // Of consecutive equal recommendations only the last is needed, since it is in every window that the others are
-        // in.
+        // If the previous recommendation was the same, replace it. Every window that contains the
+        // older entry also contains the newer one.
         if self
             .recommended
             .back()
@@ -150,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_knows_the_last_change() {
+    fn a_new_leader_infers_the_last_rescale_from_the_status() {
         let status = |current, desired| HorizontalPodAutoscalerStatus {
             current_replicas: Some(current),
             desired_replicas: desired,

@@ -15,10 +15,11 @@ use super::inputs::pods::{self, Sample, Samples};
 use crate::query::outline::Outline;
 use crate::workload::pods::{is_ready, phase};
 
-/// A scale-down deletes *loaded* pods last. If even the busiest pod is below this fraction of the
-/// target, the differences between pods are noise, and none counts as loaded.
+/// A pod is *loaded* if it is doing work, and a scale-down deletes loaded pods last. If even the
+/// busiest pod is below this fraction of the target, the differences between pods are noise, and
+/// none counts as loaded.
 const LOADED_FRACTION: f64 = 0.5;
-/// A pod is idle below this fraction of the busiest pod's load.
+/// A pod does not count as loaded if its load is below this fraction of the busiest pod's load.
 const IDLE_FRACTION: f64 = 0.25;
 
 /// How far the ratio of usage to target may be below or above 1 without causing a rescale.
@@ -122,6 +123,8 @@ impl ReplicaCalculator<'_> {
         } else {
             loaded_pods(&samples, &usage)
         };
+        // Classify the pods as ready, unready, without a sample (`missing`), or terminating or
+        // terminated (`ignored`).
         let groups = pods::grouped(
             self.pods,
             &samples,
@@ -146,6 +149,7 @@ impl ReplicaCalculator<'_> {
             ratio,
             loaded,
         };
+        // When scaling out, the unready pods are assumed to be idle.
         let idle = (ratio > 1.0).then_some(&groups.unready);
         let idle = idle.filter(|unready| !unready.is_empty());
         if idle.is_none() && groups.missing.is_empty() {
@@ -196,8 +200,9 @@ impl ReplicaCalculator<'_> {
                 .contains(ratio * measured / f64::from(self.spec_replicas))
     }
 
-    /// Keeps the size from moving against the metric. During a rollout, more or fewer pods run than `spec.replicas`,
-    /// which must not cause a scale-up below the metric's target or a scale-down above it.
+    /// Clamps `replicas`, so that a metric below its target never scales up, and a metric above its
+    /// target never scales down. That could otherwise happen during a rollout, when more or fewer
+    /// pods run than `spec.replicas`.
     fn in_direction(&self, ratio: f64, replicas: i32) -> i32 {
         if ratio < 1.0 {
             replicas.min(self.spec_replicas)
@@ -237,7 +242,8 @@ impl ReplicaCalculator<'_> {
         })
     }
 
-    /// Calculates for an `AverageValue` target of an object or external metric, which is divided among the pods.
+    /// Calculates for an `AverageValue` target of an object or external metric. The metric's value
+    /// is divided among the pods.
     pub fn by_share(&self, usage: i64, target: i64) -> Proposal {
         let ratio = usage as f64 / (target as f64 * f64::from(self.status_replicas));
         // The tolerance is applied to `spec.replicas`, because `status.replicas` fluctuates during
@@ -249,7 +255,8 @@ impl ReplicaCalculator<'_> {
             round_up(usage as f64 / target as f64)
         };
         // A metric above its target must not scale in. The exception is a `status.replicas` of
-        // zero, which makes `ratio` infinite: some custom resources never report that field.
+        // zero, which makes `ratio` infinite. Some custom resources never report that field, and
+        // could otherwise never scale in.
         let replicas = if ratio > 1.0 && self.status_replicas > 0 {
             replicas.max(self.spec_replicas)
         } else {
@@ -269,9 +276,9 @@ impl ReplicaCalculator<'_> {
     }
 }
 
-/// Returns the pods that count as loaded, which a scale-down deletes last. Under even load, these
-/// are all pods or none, so the usual order of deletion applies, which keeps pods spread over
-/// nodes.
+/// Returns the pods that count as loaded, which a scale-down deletes last. Under even load, either
+/// all pods count or none does. The usual order of deletion then applies, which keeps pods spread
+/// over nodes.
 fn loaded_pods(
     samples: &Samples,
     usage: &impl Fn(&Samples) -> Result<Usage, String>,

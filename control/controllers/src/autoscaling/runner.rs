@@ -2,10 +2,12 @@
 //! whenever newer metrics can be available. That is normally every 15 seconds, and at once when a
 //! node reports a change of load.
 //!
-//! An *evaluation* is one reconcile of one autoscaler. A target with `minReplicas: 0` can be
-//! *asleep*: the Ingress proxies hold its requests while it has no pod, and a request *wakes* it,
-//! which means that it is scaled to one replica. The *drain* is a short wait before the last pod is
-//! stopped.
+//! An *evaluation* is one reconcile of one autoscaler. An autoscaler's `Memory` holds its recent
+//! recommendations and rescales between evaluations.
+//!
+//! With `minReplicas: 0`, the target can be *asleep*, which means scaled to zero. The Ingress
+//! proxies then hold its requests, and the first request *wakes* the target by scaling it to one
+//! replica. The *drain* is a short wait before the last pod is stopped.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -51,7 +53,8 @@ const SIGNAL_GAP: Duration = Duration::from_secs(1);
 /// How long a new leader waits before its first evaluations, so that it has scraped metrics by
 /// then.
 const WARM_UP: Duration = Duration::from_secs(4);
-/// The first evaluations are spread over this time multiplied by the number of autoscalers.
+/// A new leader spreads its first evaluations over a period, which is this long for each
+/// autoscaler.
 const SPREAD_EACH: Duration = Duration::from_millis(20);
 
 struct Shared {
@@ -68,8 +71,8 @@ struct Shared {
 }
 
 /// Clears the timelines and signals when the future of [`Autoscaler::run`] is dropped. A spawned
-/// task must not own it: an aborted task may be dropped after this server has become the leader
-/// again, and would then clear the new state.
+/// task must not own this guard, because an aborted task may be dropped after this server has
+/// become the leader again, and would then clear the new state.
 struct ClearOnDrop {
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
@@ -89,7 +92,9 @@ pub struct Autoscaler {
     pub executor: Arc<dyn Executor>,
     pub api: Arc<dyn Api>,
     pub tuning: Tuning,
+    /// The last hour of each autoscaler's decisions, for the web UI.
     pub timelines: Arc<Timelines>,
+    /// The nodes' reports of load, which trigger immediate evaluations.
     pub signals: Arc<Signals>,
 }
 
@@ -145,6 +150,7 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
         }
         drop(snapshot);
         loop {
+            // Move the delayed keys that are due into the queue.
             queue.wake(Instant::now());
             while let Some(name) = queue.take(WORKERS) {
                 workers.spawn(evaluate_guarded(
@@ -166,6 +172,8 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
                     Err(_) => break,
                 },
                 names = shared.signals.next() => {
+                    // Evaluate now, or `SIGNAL_GAP` after the last evaluation that a report
+                    // triggered.
                     let now = Instant::now();
                     signalled.retain(|_, at| *at + SIGNAL_GAP > now);
                     for name in names {
@@ -177,6 +185,7 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
                 Some(ended) = workers.join_next(), if !workers.is_empty() => match ended {
                     Ok((name, Some(evaluated))) => {
                         let next = Instant::now() + evaluated.next;
+                        // `true` means success, so the queue adds no back-off.
                         queue.done(&name, true, Some(next), Instant::now());
                         memories.extend(evaluated.memory.map(|memory| (name, memory)));
                     }
@@ -243,6 +252,8 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
             return Some(Evaluated { memory, next });
         }
     };
+    // `path` is the URL path of the target's `scale` subresource. `seen` has the observed scale,
+    // pods and metrics. A scale's `asked` is its `spec.replicas`.
     let (path, seen) = observe(
         &*shared.api,
         &snapshot,
@@ -253,14 +264,15 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     )
     .await;
     drop(snapshot);
-    // The monotonic clock starts at the longest stabilization window and not at zero, so that the
-    // rescales of earlier leaders still have times that are not negative.
+    // `at` is the monotonic time. It starts at `LONGEST`, the longest stabilization window, instead
+    // of at zero, so that the rescales of earlier leaders do not get negative times.
     let (at, now) = (LONGEST + shared.began.elapsed(), time::now());
     let mut memory = memory.or_else(|| {
         let asked = seen.scale.as_ref().ok()?.asked;
         let memory = Memory::begin(hpa.status.as_ref(), asked, at, now);
         Some(memory.with_history(History::of(&hpa), at, now))
     });
+    // A memory cannot be created until the scale has been read. Use a temporary one until then.
     let mut unused = Memory::default();
     let kept = memory.as_mut().unwrap_or(&mut unused);
     let mut decision = decide(&seen, kept, &shared.tuning, at, now);
@@ -272,12 +284,13 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         if let Ok(pods) = &seen.pods
             && rescale.to < rescale.from
         {
+            // Record which pods have load, so that the scale-down deletes idle pods first.
             shared.signals.busy_pods.record_load(pods, &decision.loaded);
         }
-        // Before scaling to zero, write the `ScaledToZero` condition. If the leader failed between
-        // the two writes, the next one could otherwise assume that a user had scaled the target to
-        // zero, and would never wake it. The target's own annotation is not enough, because some
-        // kinds of target do not store it.
+        // Before scaling to zero, write the `ScaledToZero` condition. In the opposite order, if the
+        // leader failed between the two writes, the next leader could assume that a user had scaled
+        // the target to zero, and would never wake the target. `rescale` also annotates the target,
+        // but some kinds of target do not store that annotation.
         let result = match rescale.to {
             0 => write_status(shared, &hpa, &decision, &kept.history).await,
             _ => Ok(()),
@@ -296,7 +309,8 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         decision.record_rescale(result.map_err(|error| error.to_string()));
     } else if let (Some(path), Ok(scale)) = (&path, &seen.scale) {
         // Restore the target's `caravel.io/autoscaled-to-zero` annotation if it is missing. Release
-        // 0.4 did not write it, and `kubectl replace` removes it.
+        // 0.4 did not write it, and `kubectl replace` removes it. `has_annotated` limits this to
+        // one successful write, because some targets drop the annotation.
         let lacks_annotation =
             scale.asked == 0 && !scale.is_autoscaled_to_zero && status::is_scaled_to_zero(&hpa);
         kept.has_annotated &= lacks_annotation;
@@ -312,6 +326,7 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         .rescale
         .as_ref()
         .is_some_and(|rescale| rescale.to > 0);
+    // A sleeping target that has requests waiting, or is being scaled up, is checked again soon.
     let next = if kept.draining.is_some() {
         DRAIN
     } else if decision.sleep.is_asleep && (shared.signals.is_in_use(name) || is_growing) {
@@ -367,6 +382,7 @@ async fn write_status(
         ));
     };
     let mut new = (*newest).clone();
+    // Each `store` writes one annotation, and returns whether that changed it.
     let annotations_changed = history.store(&mut new) | decision.sleep.store(&mut new);
     if !annotations_changed && status::has_status(&newest, decision.status()) {
         return Ok(());
@@ -381,9 +397,10 @@ async fn write_status(
     written.map(|_| ())
 }
 
-/// The delay until the next evaluation. It aims for just after the oldest pod sample is renewed, so that a new sample
-/// is used at once and not up to a period later. Nodes measure at different times, so the delay is at least a third of
-/// a period. Without pod samples it is one period. Jitter keeps autoscalers out of step.
+/// The delay until the next evaluation. The evaluation is timed for just after the oldest pod
+/// sample is renewed, so that a new sample is used at once and not up to a period later. Nodes
+/// measure at different times, so the delay is at least a third of a period. Without pod samples it
+/// is one period. Jitter keeps the autoscalers from being evaluated all at once.
 fn next_delay(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
     let samples = seen.readings.iter().filter_map(|reading| match reading {
         Ok(Reading::Pods(samples)) => Some(samples.values()),

@@ -1,9 +1,9 @@
-//! Lets an autoscaler scale its target to zero, and back when a request arrives at the built-in
+//! Lets an autoscaler scale its target to zero, and back up when a request arrives at the built-in
 //! Ingress proxy.
 //!
 //! An autoscaler's Services are those that route only to its target's pods. They are *asleep* while
-//! the proxies must hold their requests, because the target has no pod or is about to lose its
-//! last, and *awake* otherwise. The state and the Services are stored in the autoscaler's
+//! the proxies must hold their requests, because the target has no pod or is about to lose its last
+//! pod. Otherwise they are *awake*. The state and the Services are stored in the autoscaler's
 //! annotation `caravel.io/scale-to-zero`. The state is copied to those Services' EndpointSlices,
 //! where the proxies read it. For a Service `web`, the annotation changes like this:
 //!
@@ -33,14 +33,14 @@ use crate::query::summary::versions;
 use crate::workload::pods::is_active;
 
 /// The time from telling the proxies to hold new requests until the last pods are stopped. It lets
-/// the nodes report requests that are already in flight, which cancels the scale-down.
+/// the nodes report requests that are already in flight. Such a report cancels the scale-down.
 pub const DRAIN: Duration = Duration::from_secs(2);
 const MAX_SERVICES: usize = 100;
 
 pub(super) static BY_SERVICE: Index<HorizontalPodAutoscaler> =
     Index::new(|hpa| Sleep::of(hpa).services);
 
-/// The parsed annotation. The default value means that there is none.
+/// The parsed annotation. The default value means that there is no annotation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Sleep {
     pub services: Vec<String>,
@@ -65,7 +65,7 @@ impl Sleep {
         }
     }
 
-    /// Writes the annotation, and returns whether that changed it.
+    /// Writes the annotation, and returns whether its value has changed.
     pub fn store(&self, hpa: &mut HorizontalPodAutoscaler) -> bool {
         if *self == Self::of(hpa) {
             return false;
@@ -83,7 +83,7 @@ impl Sleep {
 }
 
 /// The value of the scale-to-zero annotation for a Service's EndpointSlices. If several autoscalers
-/// list the Service, it is asleep only if all of them are.
+/// list the Service, the Service is asleep only if all of those autoscalers say so.
 pub fn state_of(cluster: &Cluster, service: &ObjectName) -> Option<&'static str> {
     let autoscalers = cluster.lookup(&BY_SERVICE, Some(&service.namespace), &service.name);
     let states =
@@ -107,8 +107,8 @@ pub fn changed_services(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 /// The Services that route to the target's pods and no others, if the autoscaler may scale to zero
-/// and back. `selector` is the pod selector from the target's scale, or `None` if that could not be
-/// read.
+/// and back. `selector` is the pod selector from the target's scale, or `None` if the scale could
+/// not be read.
 pub(super) fn services(
     cluster: &Cluster,
     hpa: &HorizontalPodAutoscaler,
@@ -132,6 +132,7 @@ pub(super) fn services(
     let template = target.and_then(|target| {
         serde_json::from_value(target.pointer("/spec/template/metadata/labels")?.clone()).ok()
     });
+    // The metadata that a pod of the target would have. The target may have no pod right now.
     let pod = Meta {
         labels: template.unwrap_or_else(|| required_labels(selector)).into(),
         namespace,
@@ -172,6 +173,7 @@ fn target(cluster: &Cluster, namespace: &str, hpa: &HorizontalPodAutoscaler) -> 
 /// The labels that a selector requires. They stand in for the template's labels if a custom resource has no pod
 /// template.
 fn required_labels(selector: &Selector) -> BTreeMap<String, String> {
+    // Each requirement yields the `key=value` terms that satisfy it. Keep those with one choice.
     let terms = required_terms(selector)
         .into_iter()
         .filter(|terms| terms.len() == 1)

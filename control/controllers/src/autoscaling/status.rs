@@ -1,4 +1,5 @@
-//! Builds an autoscaler's status. As in upstream, a condition's `lastTransitionTime` changes only with its status.
+//! Builds an autoscaler's status. As in upstream, a condition's `lastTransitionTime` changes only
+//! when the condition changes between True and False.
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -9,7 +10,7 @@ use k8s_openapi::api::autoscaling::v2::{
 
 use super::sleep::Sleep;
 
-/// The condition that distinguishes a target that its autoscaler scaled to zero from one that a user did.
+/// The condition that is True if the autoscaler, and not a user, scaled the target to zero.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 /// Whether this autoscaler has scaled its target to zero.
@@ -21,9 +22,10 @@ pub fn is_scaled_to_zero(hpa: &HorizontalPodAutoscaler) -> bool {
         .flatten()
         .peekable();
     if conditions.peek().is_none() {
-        // The autoscaler was restored from a backup without its status, so use its annotation
-        // `caravel.io/scale-to-zero`, which says whether the target is asleep (at zero and waiting
-        // for a request). If release 0.4 made the backup, there is no other record of that.
+        // An autoscaler has no conditions if it was restored from a backup without its status.
+        // `Sleep::of` reads its annotation `caravel.io/scale-to-zero`, which says whether the
+        // target is at zero replicas and waiting for a request. In a backup made by release 0.4,
+        // the annotation is the only record of that state.
         return Sleep::of(hpa).is_asleep;
     }
     conditions.any(|condition| condition.type_ == SCALED_TO_ZERO && condition.status == "True")
@@ -87,7 +89,8 @@ impl Draft {
         self.condition(SCALED_TO_ZERO, is_true, reason, message);
     }
 
-    /// Records the observed size and metrics. `to` is the desired size, if one was decided and applied.
+    /// Records the current replica count and metrics. `to` is the desired replica count, or `None`
+    /// if no count was decided and applied.
     pub fn found(&mut self, current: i32, to: Option<i32>, metrics: Vec<MetricStatus>) {
         self.status.current_replicas = (current != 0).then_some(current);
         self.status.current_metrics = (!metrics.is_empty()).then_some(metrics);

@@ -16,12 +16,14 @@ use crate::engine::writes::action::name_of;
 
 /// The resolution in seconds: one point is kept for each step.
 const STEP: u32 = 15;
+/// The number of steps in an hour.
 const POINTS: usize = 240;
 const HOUR: u32 = 3600;
 const MAX_METRICS: usize = 8;
 const MAX_REASONS: usize = 120;
 const MAX_REASON_CHARS: usize = 300;
 
+/// The timeline of each autoscaler.
 #[derive(Default)]
 pub struct Timelines(Mutex<HashMap<ObjectName, Timeline>>);
 
@@ -36,7 +38,7 @@ pub struct Timeline {
     decisions: VecDeque<Reason>,
 }
 
-/// Each point is a Unix time in seconds, a value and a target.
+/// A time series. Each point is a Unix time in seconds, a value and a target.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Points(VecDeque<(u32, f32, f32)>);
 
@@ -47,6 +49,7 @@ struct Metric {
     points: Points,
 }
 
+/// A decision to scale `from` one number of replicas `to` another, or to keep the number.
 #[derive(Clone, Debug, Serialize)]
 struct Reason {
     at: u32,
@@ -56,6 +59,7 @@ struct Reason {
 }
 
 impl Points {
+    /// Adds a point, which replaces any point of the same step or a later one.
     fn push(&mut self, at: u32, value: f32, target: f32) {
         while self.0.back().is_some_and(|last| last.0 / STEP >= at / STEP) {
             self.0.pop_back();
@@ -68,7 +72,7 @@ impl Points {
 }
 
 impl Timelines {
-    /// The autoscaler's timeline, which is empty until it has been evaluated.
+    /// The autoscaler's timeline, which is empty until the autoscaler has been evaluated.
     #[must_use]
     pub fn of(&self, hpa: &HorizontalPodAutoscaler) -> Timeline {
         let all = self.0.lock();
@@ -87,7 +91,8 @@ impl Timelines {
         let at = u32::try_from(now).unwrap_or(0);
         timeline.record(hpa, decision.status(), at);
         let from = decision.status().current_replicas.unwrap_or(0);
-        // Ignore a rescale that failed. It can be recognized by an unchanged `desiredReplicas`.
+        // Ignore a rescale that failed. In that case, the status's `desiredReplicas` was not set to
+        // the new number.
         let rescale = (decision.rescale.as_ref())
             .filter(|rescale| rescale.to == decision.status().desired_replicas);
         let reason = graph_data::reason(
@@ -123,21 +128,23 @@ impl Timeline {
         let desired = Some(status.desired_replicas).filter(|desired| *desired > 0);
         self.replicas
             .push(at, current as f32, desired.unwrap_or(current) as f32);
-        let mut before = std::mem::take(&mut self.metrics);
+        let mut previous_metrics = std::mem::take(&mut self.metrics);
         let specs = hpa.spec.metrics.iter().flatten().take(MAX_METRICS);
         for (index, spec) in specs.enumerate() {
             let measured = status
                 .current_metrics
                 .as_ref()
                 .and_then(|all| all.get(index));
+            // Convert the metric to the name, unit, value and target that the graph shows.
             let Some(plotted) = graph_data::metric(spec, measured) else {
                 continue;
             };
-            let known = before
+            let known = previous_metrics
                 .iter()
                 .position(|metric| metric.name == plotted.name && metric.unit == plotted.unit);
-            let mut points =
-                known.map_or_else(Points::default, |position| before.remove(position).points);
+            let mut points = known.map_or_else(Points::default, |position| {
+                previous_metrics.remove(position).points
+            });
             if let Some(value) = plotted.value {
                 points.push(at, value, plotted.target);
             }
@@ -157,7 +164,8 @@ impl Timeline {
                 reason,
             });
         }
-        // Keep the newest entry that is older than an hour, because it explains the start of the graph.
+        // Drop the entries that are older than an hour, except the newest of them, which explains
+        // the start of the graph.
         while self.decisions.len() > MAX_REASONS
             || (self.decisions.get(1)).is_some_and(|next| next.at.saturating_add(HOUR) < at)
         {

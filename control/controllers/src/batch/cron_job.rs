@@ -36,6 +36,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "cronjob",
     identity: IDENTITY,
     workers: 5,
+    // A CronJob is reconciled when it changes, when its namespace becomes active or inactive, and
+    // when one of its Jobs changes.
     wakes: &[
         on::<CronJob>(itself),
         namespaces::on_activity::<CronJob>(),
@@ -47,8 +49,9 @@ pub const CONTROLLER: Controller = Controller {
 const IDENTITY: &str = "cronjob-controller";
 /// This many missed runs cause a `TooManyMissedTimes` warning.
 const TOO_MANY_MISSED_RUNS: i64 = 100;
-/// If a stored time, such as `lastScheduleTime`, is more than this many seconds in the future, then
-/// a clock was or is wrong, and the time is ignored. Upstream would start no Job until that time.
+/// If a stored time, such as `lastScheduleTime`, is more than this many seconds in the future, the
+/// time is ignored: either the clock that wrote it or this server's clock is wrong. Upstream would
+/// start no Job until that time.
 const MAX_FUTURE_SECONDS: i64 = 86_400;
 
 /// A CronJob, its Jobs, and the status and plan that this reconcile builds.
@@ -114,7 +117,8 @@ fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Outline<Job>> {
         .collect()
 }
 
-/// A stand-in for an undecodable Job in `status.active`: it counts as running, so that the concurrency policy holds.
+/// Returns a stand-in for a Job that cannot be decoded, if `status.active` lists the Job. The
+/// stand-in counts as running, so that the concurrency policy still holds.
 fn stand_in_if_active(cron: &CronJob, entry: &Entry) -> Option<Outline<Job>> {
     let mut active = cron.status.as_ref()?.active.iter().flatten();
     let listed = active.find(|listed| listed.uid.as_deref() == Some(entry.meta.uid.as_str()))?;
@@ -134,12 +138,14 @@ fn uid(job: &Job) -> &str {
     job.metadata.uid()
 }
 
-/// The time for which this controller scheduled the Job, or `None` if something else created it.
+/// The time for which this controller scheduled the Job, from the annotation `DUE`. It is `None` if
+/// something else created the Job.
 fn scheduled_time(job: &Job) -> Option<Timestamp> {
     job.metadata.annotations.as_ref()?.get(DUE)?.parse().ok()
 }
 
 impl Cron<'_> {
+    /// Adds an Event about the CronJob to the plan.
     fn emit(&mut self, warning: bool, reason: &str, message: String) {
         let about = reference(self.object);
         self.plan.push(Action::Emit(EventRecord {
@@ -173,9 +179,9 @@ impl Cron<'_> {
     fn sync_status(&mut self) {
         let (active, mut finished_uids) = (self.active_uids(), BTreeSet::new());
         let latest_plausible = time::after(self.now, MAX_FUTURE_SECONDS);
-        // An `@every` schedule counts from the last run, so it would never fire while that is far
-        // in the future. The time is therefore reset. Other schedules keep it, in case this
-        // server's clock is the wrong one.
+        // An `@every` schedule counts from the last run, so it would never fire while
+        // `lastScheduleTime` is far in the future. Reset that time. Other schedules leave it as it
+        // is, in case this server's clock is the wrong one.
         if self.object.spec.schedule.contains("@every")
             && self.last_run_or_creation() > latest_plausible
         {
@@ -264,6 +270,7 @@ impl Cron<'_> {
                 .filter(|job| job.metadata.deletion_timestamp.is_none())
                 .map(|job| self.delete(job));
             let deletes: Vec<Action> = deletes.collect();
+            // A refused deletion must not stop the later actions of the plan.
             self.plan.isolate(deletes);
         }
     }
@@ -281,6 +288,7 @@ impl Cron<'_> {
         };
         delete.noted(Note {
             about: reference(self.object),
+            // The Events for success and failure. `{name}` and `{error}` are filled in later.
             done: ("SuccessfulDelete", "Deleted job {name}".to_owned()),
             failed: ("FailedDelete", "Deleted job: {error}".to_owned()),
         })
@@ -317,6 +325,7 @@ impl Cron<'_> {
             let message = format!("invalid schedule: {} : it never fires", spec.schedule);
             return self.emit(true, "InvalidSchedule", message);
         };
+        // Reconcile again at the next run.
         self.plan.again(next);
         if let Some(due) = self.latest_due_run(&schedule) {
             self.start_due(cluster, due);
@@ -351,7 +360,8 @@ impl Cron<'_> {
             .entry(&Job::resource_type().key(&name.namespace, &name.name))
             .is_some()
         {
-            // The Job with this name has another owner, or was started for another second of the same minute.
+            // The name is taken, either by a Job with another owner, or by a Job that was scheduled
+            // for another second of the same minute.
             return;
         }
         let active = self.status.active.clone().unwrap_or_default();
@@ -415,8 +425,8 @@ impl Cron<'_> {
         if self.object.status.as_ref() != Some(&self.status) {
             let mut object = self.object.clone();
             object.status = Some(self.status);
-            // The status is written first. It describes only what has already happened, so it does
-            // not depend on the other writes.
+            // The status is written before the plan's other writes. It describes only what has
+            // already happened, so it does not depend on them.
             self.plan.actions.insert(0, Action::update_status(&object));
         }
         self.plan

@@ -2,11 +2,13 @@
 //!
 //! Follows `pkg/controller/job`. A crash at any point neither loses a completion nor counts it
 //! twice. Each pod keeps a tracking finalizer until the Job's status lists it in
-//! `uncountedTerminatedPods` or `completedIndexes`, and is counted once the finalizer is removed.
+//! `uncountedTerminatedPods` or `completedIndexes`, and is added to the Job's counters once the
+//! finalizer is removed. Removing the finalizer is called *releasing* the pod.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
 //! write that fails stops the rest of the plan, unless it was added as *isolated*. `Work` is the
-//! Job with its pods, as one reconcile sees them.
+//! Job with its pods, as one reconcile sees them, and a `Tally` counts the pods that have succeeded
+//! or failed.
 
 use std::collections::BTreeMap;
 
@@ -46,6 +48,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "job",
     identity: IDENTITY,
     workers: 5,
+    // Reconcile a Job when it changes, when its namespace starts or stops being active, and when a
+    // pod changes that it controls or could adopt.
     wakes: &[
         on::<Job>(itself),
         namespaces::on_activity::<Job>(),
@@ -66,9 +70,9 @@ fn selects_its_template(job: &Job) -> bool {
         .matches(labels.unwrap_or(&Default::default()))
 }
 
-/// Whether the finalizer of the Job's pod with these labels will be removed by this controller, or
-/// by the external controller in `spec.managedBy`. If not, the controller in the module `untracked`
-/// removes it.
+/// Whether a controller still tracks the Job's pod that has these labels, and so will remove its
+/// finalizer. That may be this controller or the external one in `spec.managedBy`. The finalizer of
+/// an untracked pod is removed by the controller in the module `untracked`.
 pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
     if work::is_managed_elsewhere(job) {
         return true;
@@ -76,8 +80,9 @@ pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
     if conditions::is_finished(job) {
         return false;
     }
-    // A terminating Job releases no pods, and counts only those that it selects. It counts none if
-    // its selector is invalid. Any other pod would keep its finalizer for ever.
+    // A terminating Job does not disown pods, and counts only the pods that it selects. It counts
+    // none if its selector is invalid. A pod that it does not count must be reported as untracked,
+    // or that pod would keep its finalizer for ever.
     job.metadata.deletion_timestamp.is_none()
         || (selects_its_template(job) && job.selector().matches(labels))
 }
@@ -101,6 +106,8 @@ fn reconcile(
         let event = EventRecord::warning(reference(&*job), IDENTITY, "InvalidSelector", message);
         return Ok(Plan::of(vec![Action::Emit(event)]));
     }
+    // Adopt the matching orphans, and disown the pods that no longer match. Any such write ends
+    // this reconcile.
     let candidates = adoption::candidates::<Pod, _>(cluster, &*job, &selector);
     let claimed = adoption::claim_with_finalizer(
         candidates,
@@ -122,6 +129,8 @@ fn reconcile(
 fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
     let mut plan = Plan::nothing();
     let tally = Tally::of(work);
+    // `result` is the Job's success or failure, once the pods that still run can no longer change
+    // it.
     let mut result = completion::decided_result(work, &tally, &mut plan);
     let pod_changes = match &result {
         Some(result) => PodChanges::stop(work, result.success),
@@ -152,7 +161,7 @@ fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
         }
         None => {}
     }
-    let emits = events.into_iter().map(|(warning, reason, message)| {
+    let event_actions = events.into_iter().map(|(warning, reason, message)| {
         Action::Emit(EventRecord {
             warning,
             ..EventRecord::normal(reference(work.job), IDENTITY, &reason, message)
@@ -164,13 +173,13 @@ fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
     if work.job.status.as_ref() != Some(&status) {
         status_writes.push(with_status(work.job, status));
     }
-    status_writes.extend(emits);
+    status_writes.extend(event_actions);
     // Finalizers are removed after the status is written: a pod must keep its finalizer until the status lists it.
     status_writes.extend(to_release.iter().map(member::release));
     if last_plan_failed {
-        // A write of the previous plan failed, and may fail again. The status is then written
-        // first, so that the failure does not block it. That is safe, because in this case it
-        // counts only the creations and deletions that have already happened.
+        // A write of the previous plan failed, and may fail again. So write the status first, where
+        // that failure cannot block it. This is safe, because in this case the status counts only
+        // the creations and deletions that have already happened.
         plan.isolate(status_writes);
         for group in deletions {
             plan.isolate(group);

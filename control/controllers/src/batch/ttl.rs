@@ -16,6 +16,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "ttl-after-finished",
     identity: "ttl-after-finished-controller",
     workers: 5,
+    // A change of a Job queues that same Job.
     wakes: &[on::<Job>(itself)],
     reconcile,
 };

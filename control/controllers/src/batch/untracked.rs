@@ -1,6 +1,9 @@
 //! Removes the finalizer `batch.kubernetes.io/job-tracking` from pods that no Job will count,
 //! because the Job was deleted, no longer owns them, or has finished.
 //!
+//! `job::tracks` says whether a Job's own controller will remove the finalizer from a pod with
+//! given labels.
+//!
 //! Follows `syncOrphanPod` of `pkg/controller/job/job_controller.go`.
 
 use caravel_api::{Kind, ObjectName};
@@ -67,6 +70,7 @@ fn reconcile(
     let Some(entry) = cluster.entry(&Pod::resource_type().key(&key.namespace, &key.name)) else {
         return Ok(Plan::nothing());
     };
+    // An outline is the pod decoded without its large fields.
     let pod = Outline::<Pod>::of(&entry)?;
     if let Some(owner) = controller_of(&pod.metadata) {
         if owner.kind != Job::resource_type().kind
@@ -88,7 +92,8 @@ fn reconcile(
     if !member::has_finalizer(&pod) {
         return Ok(Plan::nothing());
     }
-    Ok(Plan::of(vec![member::release(&pod)]))
+    let remove_finalizer = member::release(&pod);
+    Ok(Plan::of(vec![remove_finalizer]))
 }
 
 #[cfg(test)]

@@ -21,13 +21,14 @@ pub const CONTROLLER: Controller = Controller {
     // This identity is exempt from webhooks and policies, which could otherwise keep Events for ever.
     identity: "system:apiserver",
     workers: 1,
-    // A Namespace always exists, so watching Namespaces enqueues the key when the controller
-    // starts.
+    // This watch serves to enqueue the key when the controller starts. That works because at least
+    // one Namespace always exists.
     wakes: &[on::<Namespace>(|_| vec![ObjectName::cluster("events")])],
     reconcile,
 };
 
-/// Events, sorted by creation time.
+/// Events, sorted by creation time. The first argument of the `time_index` functions is a prefix
+/// for grouping, which this index leaves empty.
 static BY_CREATION: Index<Event> =
     Index::of_meta(|meta| vec![time_index::term("", meta.created.unwrap_or(Timestamp::MIN))]);
 
@@ -40,14 +41,14 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let cutoff = time::after(context.now, -context.settings.event_ttl_seconds);
-    let expired = |entry: &&Arc<Entry>| last_seen(entry).is_none_or(|seen| seen <= cutoff);
+    let is_expired = |entry: &&Arc<Entry>| last_seen(entry).is_none_or(|seen| seen <= cutoff);
     let created_before_cutoff = time_index::until("", cutoff);
     let expired = cluster
         .lookup_range(
             &BY_CREATION,
             &created_before_cutoff.start..&created_before_cutoff.end,
         )
-        .filter(expired)
+        .filter(is_expired)
         .take(MAX_DELETIONS)
         .map(|entry| Action::Delete {
             resource_type: Event::resource_type().into(),
@@ -60,6 +61,7 @@ fn reconcile(
             note: None,
         });
     let mut plan = Plan::of(expired.collect());
+    // Reconcile again in a second if the batch was full, because more Events may have expired.
     plan.again(time::after(
         context.now,
         if plan.actions.len() == MAX_DELETIONS {
@@ -71,8 +73,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// When the Event last occurred. It is `None` for one that has no such time or cannot be decoded, which expires by its
-/// creation time.
+/// When the Event last occurred. Returns `None` if the Event has no such time or cannot be decoded.
+/// Such an Event expires by its creation time.
 fn last_seen(entry: &Arc<Entry>) -> Option<Timestamp> {
     let event = entry.decode::<Event>().ok()?;
     let series = event
@@ -97,9 +99,10 @@ mod tests {
                 "{{apiVersion: v1, kind: Event, metadata: {{name: {name}, namespace: a, uid: {name}, creationTimestamp: {created}}}, involvedObject: {{}}, lastTimestamp: {last}}}"
             )
         };
+        // The test's clock shows 2026-01-01T00:01:00Z, and the TTL is one hour.
         let objects = [
             event("old", "2025-12-31T22:00:00Z", "2025-12-31T23:00:59Z"),
-            event("counting", "2025-12-31T22:00:00Z", "2025-12-31T23:30:00Z"),
+            event("repeated", "2025-12-31T22:00:00Z", "2025-12-31T23:30:00Z"),
             event("new", "2026-01-01T00:00:00Z", "2026-01-01T00:00:00Z"),
         ];
         assert_eq!(

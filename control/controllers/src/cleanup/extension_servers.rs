@@ -1,5 +1,5 @@
-//! Triggers garbage collection in extension API servers. Their objects are not watched, so they are
-//! swept periodically.
+//! Triggers garbage collection in extension API servers. The controllers do not watch the objects
+//! of those servers, so a periodic *sweep* deletes the objects whose owners no longer exist.
 
 use caravel_api::{ObjectName, time};
 use caravel_registry::aggregation::{group_version, service};
@@ -14,14 +14,15 @@ pub const CONTROLLER: Controller = Controller {
     name: "extension-garbage",
     identity: "generic-garbage-collector",
     workers: 1,
+    // Any change of an APIService queues the controller's only key.
     wakes: &[on::<APIService>(|_| vec![ObjectName::cluster("all")])],
     reconcile,
 };
 
 const SWEEP_SECONDS: i64 = 15;
 
-/// Returns the action that runs a cleanup in the extension API servers, or `None` if the cluster
-/// has no such server that may store objects. Servers of the metrics APIs store none.
+/// Returns the action that runs a cleanup in the extension API servers, or `None` if there is
+/// nothing to clean up. Servers of the metrics APIs store no objects, and so do not count.
 pub(crate) fn operation(
     cluster: &Cluster,
     context: &ReconcileContext<'_>,
@@ -35,6 +36,8 @@ pub(crate) fn operation(
             .iter()
             .any(|(metrics_group, _)| *metrics_group == group)
     };
+    // `small` lists all objects of a kind that has few. An APIService belongs to an extension
+    // server if it names a Service.
     let mut api_services = cluster.small::<APIService>(None);
     api_services
         .any(|api| service(&api).is_some() && !is_metrics(group_version(&api).0))

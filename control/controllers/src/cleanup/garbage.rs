@@ -1,10 +1,10 @@
 //! The garbage collector: deletes objects whose owners no longer exist, and carries out foreground and orphan deletion.
 //!
-//! Follows `pkg/controller/garbagecollector`. A work queue key holds a UID in place of a name. An
-//! owner is absent only if no object has its UID, since names are reused. As in upstream, an owner
-//! is *solid* if it keeps its dependent alive. An owner of an unknown kind counts as solid. A
-//! cluster-scoped object with a namespaced owner is never deleted, because that owner cannot be
-//! looked up.
+//! Follows `pkg/controller/garbagecollector`. Names are reused, so owners are looked up by UID, and
+//! a work queue key holds a UID in place of a name. As in upstream, an owner is *solid* if it
+//! exists and is not being deleted in the foreground. A dependent with a solid owner is kept. An
+//! owner of an unknown kind counts as solid. A cluster-scoped object with a namespaced owner is
+//! never deleted, because that owner cannot be looked up.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
 //! write that fails stops the rest of the plan, unless it was added as *isolated*.
@@ -31,6 +31,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "garbage",
     identity: "generic-garbage-collector",
     workers: 8,
+    // These functions map a changed object to the keys to enqueue.
     wakes: &[
         on_any(affected_keys),
         on::<CustomResourceDefinition>(dependents_of_new_kind),
@@ -42,14 +43,16 @@ const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 /// The maximum number of dependents that one plan handles.
 const BATCH: usize = 200;
-/// The name of a counter that `Plan::tried` carries to the key's next reconcile. It is the number
-/// of dependents to skip, because the writes to them failed in earlier batches.
+/// The name of the counter of dependents to skip, because the writes to them failed in earlier
+/// batches. A reconcile stores the counter in `plan.tried`, and the key's next reconcile finds it
+/// in `context.last.tried`.
 const SKIPPED: &str = "skipped";
 const RETRY_SKIPPED_SECONDS: i64 = 30;
 /// The maximum number of objects that the search for an ownership cycle visits.
 const MAX_CYCLE_SEARCH: usize = 1000;
 
-/// The key for a UID. It has the object's namespace, so that the queue is fair between namespaces.
+/// The work queue key for a UID. The key also has the object's namespace, so that the queue is fair
+/// between namespaces.
 fn key(changed: &Changed<'_>, uid: &str) -> ObjectName {
     let found = changed.cluster.by_uid(uid);
     let meta = found.as_ref().map_or(changed.meta(), |entry| &entry.meta);
@@ -63,7 +66,7 @@ fn affected_keys(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     // A dependent whose owners all exist needs no reconcile. If an owner is deleted later, the
-    // reconcile of the owner's key handles its dependents.
+    // reconcile of that owner handles the dependent.
     let is_alive = |owner: &Owner| {
         let found = changed.cluster.by_uid(&owner.uid);
         found.is_some_and(|found| {
@@ -101,11 +104,12 @@ fn affected_keys(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// When a CRD changes, enqueues the objects that refer to a missing owner of the CRD's kind. They
-/// were not collected while the kind was unknown.
+/// When a CRD changes, enqueues the objects that refer to a missing owner of the CRD's kind. These
+/// objects were not collected while the kind was unknown.
 fn dependents_of_new_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
-    // A new kind becomes known through an update of its CRD, so creations are ignored. They include
-    // the initial list when the controller starts, at which every dependent is enqueued anyway.
+    // A new kind becomes known through an update of its CRD, so ignore the creation of a CRD. That
+    // also skips the initial list when the controller starts, which enqueues every dependent
+    // anyway.
     if changed.deleted || changed.previous.is_none() {
         return Vec::new();
     }
@@ -144,8 +148,8 @@ fn reconcile(
     let mut plan = Plan::nothing();
     match cluster.by_uid(&key.name) {
         None => {
-            // The object is gone and its namespace is unknown, so each object that refers to its UID is checked
-            // individually.
+            // The object has been deleted, and its namespace is unknown. So check every object in
+            // the cluster that names this UID as an owner.
             collect_all(cluster, cluster.owned_by(&key.name), context, &mut plan);
         }
         Some(entry) if entry.meta.is_terminating() && has_finalizer(&entry, ORPHAN) => {
@@ -226,6 +230,8 @@ fn collect_all<'a>(
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
+    // Skip as many dependents as the previous reconcile did, plus those whose writes it failed to
+    // make (`refused`).
     let skipped = context.last.tried.get(SKIPPED).map_or(0, |before| {
         before.times as usize + context.last.refused.len()
     });
@@ -250,22 +256,24 @@ fn collect_all<'a>(
     plan.isolate_each(batch.into_iter().flatten());
 }
 
-/// Deletes a dependent that has no solid owner. If it has one, removes its references to absent and waiting owners.
+/// Deletes a dependent that has no solid owner. If the dependent has a solid owner, only removes
+/// its references to absent owners and to owners that wait for their dependents.
 fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     if entry.meta.owners.is_empty() || entry.meta.is_terminating() {
         return;
     }
-    let (mut solid, mut waiting, mut is_unresolvable, mut absent) = (0, 0, false, BTreeSet::new());
+    let (mut solid, mut waiting, mut is_unresolvable, mut stale_uids) =
+        (0, 0, false, BTreeSet::new());
     for owner in &entry.meta.owners {
         match owner_state(cluster, entry, owner) {
             OwnerState::Solid => solid += 1,
             OwnerState::Absent => {
-                absent.insert(owner.uid.to_string());
+                stale_uids.insert(owner.uid.to_string());
             }
             OwnerState::InOtherNamespace => {
                 plan.actions
                     .extend(invalid_namespace_event(cluster, entry, owner));
-                absent.insert(owner.uid.to_string());
+                stale_uids.insert(owner.uid.to_string());
             }
             OwnerState::Unresolvable => {
                 plan.actions
@@ -274,14 +282,14 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
             }
             OwnerState::WaitsForDependents => {
                 waiting += 1;
-                absent.insert(owner.uid.to_string());
+                stale_uids.insert(owner.uid.to_string());
             }
         }
     }
     if is_unresolvable {
         return;
     }
-    let action = match (solid, absent.is_empty()) {
+    let action = match (solid, stale_uids.is_empty()) {
         (_, true) => None,
         (0, _) => {
             let propagation = if has_finalizer(entry, ORPHAN) {
@@ -300,7 +308,7 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
             delete(cluster, entry, propagation)
         }
         _ => edit(cluster, entry, move |metadata| {
-            remove_owners(metadata, &absent)
+            remove_owners(metadata, &stale_uids)
         }),
     };
     plan.actions.extend(action);
@@ -323,6 +331,7 @@ fn orphan_dependents(
         })
     }));
     if plan.actions.len() < BATCH {
+        // This is the last batch. Also orphan the dependents that extension API servers store.
         let orphan = Operation::Orphan {
             owner: owner.meta.uid.clone(),
         };
@@ -336,8 +345,8 @@ fn orphan_dependents(
     }
 }
 
-/// Foreground deletion: deletes the dependents, and removes the owner's finalizer once none with `blockOwnerDeletion`
-/// is left.
+/// Foreground deletion: deletes the dependents, and removes the owner's finalizer once no dependent
+/// with `blockOwnerDeletion` is left.
 fn wait_for_dependents(
     cluster: &Cluster,
     owner: &Arc<Entry>,
@@ -355,6 +364,7 @@ fn wait_for_dependents(
             remove_finalizer(metadata, FOREGROUND)
         }));
     } else if waits_for_itself(cluster, owner) {
+        // Break the cycle: this object stops blocking its own owners.
         plan.isolate(edit(cluster, owner, clear_block_owner_deletion));
     }
     collect_all(cluster, dependents(), context, plan);

@@ -4,7 +4,7 @@
 //! in extension API servers, and the finalizer `kubernetes` last. Conditions report what remains.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails stops the rest of the plan, unless it was added as *isolated*.
+//! write that fails stops the rest of the plan, unless that write was added as *isolated*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,10 +103,13 @@ fn reconcile(
             content.push((resource_type, entries));
         }
     }
+    // `extensions` is the action that deletes the namespace's objects in extension API servers, if
+    // the cluster has such servers.
     let empty = Operation::Empty {
         namespace: key.name.clone(),
     };
     let extensions = extension_servers::operation(cluster, context, empty);
+    // The error of a deletion in the previous reconcile, if there is still something to delete.
     let failure = context
         .last
         .refusal(Verb::EmptyExtensions)
@@ -124,7 +127,7 @@ fn reconcile(
     let has_other_finalizers = others.next().is_some() || !finalizers.clone().all(is_own_finalizer);
     // Conditions are written only if the Namespace will still exist after this reconcile.
     let will_remain = !content.is_empty() || failure.is_some() || has_other_finalizers;
-    // The error message of a failed write may differ each time. Writing each one to the status
+    // The error message of a failed write may differ each time. Writing each message to the status
     // would enqueue the Namespace again at once, and so bypass the back-off.
     let repeats_failure =
         failure.is_some() && reported_failure_recently(cluster, &namespace, context);
@@ -153,7 +156,7 @@ fn reconcile(
             .map(|entry| delete(resource_type, entry))
     }));
     // The objects in extension API servers are deleted in the same reconcile, and not afterwards,
-    // because the finalizer of an object that is stored here may wait for one of them.
+    // because the finalizer of an ordinary object may be waiting for their deletion.
     plan.actions.extend(extensions);
     Ok(plan)
 }
@@ -173,6 +176,7 @@ fn reported_failure_recently(
         .flatten();
     conditions.any(|condition| condition.reason.as_deref() == Some(DELETION_FAILED))
         && entry.is_some_and(|entry| {
+            // `seen` returns when this server first saw a revision.
             context.now < time::after((context.seen)(entry.revision), PAUSE_SECONDS)
         })
 }
@@ -234,13 +238,12 @@ fn remaining_finalizers(content: &Content<'_>) -> Vec<String> {
         .collect()
 }
 
-/// Returns the conditions that this controller owns: for each its type, whether it is true, its
-/// reason and its message.
+/// Returns the conditions that this controller owns. Each has its type, whether its status is
+/// `True`, its reason and its message.
 fn own_conditions(
     content: &Content<'_>,
     failure: Option<&ApiError>,
 ) -> [(&'static str, bool, &'static str, String); 5] {
-    // Each condition has a type, whether its status is `True`, a reason and a message.
     let remaining = remaining_resources(content);
     let held = remaining_finalizers(content);
     [
@@ -364,11 +367,13 @@ mod tests {
         );
         let snapshot = cluster(&[&namespace, CONFIG_MAP]).await.0.snapshot();
         let settings = &Settings::default();
+        // Pretend that the previous reconcile's deletion of the ConfigMap was refused.
         let deletion = Attempt::of(&decide(&CONTROLLER, &snapshot, "a", settings).actions[1]);
         let last = Outcomes {
             refused: vec![(deletion, ApiError::bad_request("protected"))],
             ..Outcomes::default()
         };
+        // `decide_deferred` reconciles with the outcomes `last`, the given number of seconds later.
         let plan = decide_deferred(0, &last, &CONTROLLER, &snapshot, "a", settings);
         let Action::UpdateStatus { object, .. } = &plan.actions[0] else {
             panic!("{plan}")
@@ -388,6 +393,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_namespace_is_emptied_before_it_is_finalized() {
+        // The test's clock is at 2026-01-01T00:01:00Z. `expected` is the plan as text.
         let active = NAMESPACE.replace(", deletionTimestamp: 2026-01-01T00:00:00Z", "");
         let recent = NAMESPACE.replace("00:00:00Z", "00:00:55Z");
         let future = NAMESPACE.replace("2026", "2027");

@@ -19,12 +19,12 @@ use crate::query::mentions;
 use crate::workload::adoption::{controller_of, controller_reference};
 use crate::workload::pods;
 
-/// Protects a claim that the scheduler has allocated from deletion.
+/// The finalizer that delays the deletion of a claim that the scheduler has allocated.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// The limit of `status.reservedFor`.
 pub const MAX_CONSUMERS: usize = 256;
-/// The maximum number of generated or unallocated claims of one pod. It bounds what a pod adds to the store, and the
-/// depth of the scheduler's search.
+/// The maximum number of generated or unallocated claims of one pod. The limit bounds the objects
+/// that a pod adds to the store, and the depth of the scheduler's search.
 pub const MAX_CLAIMS: usize = 128;
 
 /// The pod's *entries*: the items of `spec.resourceClaims`, each of which names a claim or a template.
@@ -88,7 +88,8 @@ pub(super) fn has_claims(pod: &Pod) -> bool {
     !entries(pod).is_empty() || extended_name(pod).is_some()
 }
 
-/// Decodes the pod, unless a search of its JSON shows that it has no ResourceClaim.
+/// Decodes a stored pod. Returns `None` without decoding if a text search of the JSON shows that
+/// the pod has no claim. (`Entry` is an object in the store, not one of the pod's entries.)
 pub(super) fn claiming_pod(entry: &Arc<Entry>) -> Option<Arc<Pod>> {
     mentions::resource_claim(entry).then(|| entry.decode().ok())?
 }
@@ -168,7 +169,7 @@ pub fn is_owned_by(claim: &ResourceClaim, pod: &Pod) -> bool {
 }
 
 /// Builds the metadata of a new claim that a pod owns. Its `generateName` is `<pod>-<purpose>-`. If
-/// that is too long, both parts are shortened in proportion, so that they stay recognizable.
+/// that prefix is too long, both parts are shortened in proportion, so that they stay recognizable.
 pub fn generated(pod: &Pod, purpose: &str) -> ObjectMeta {
     /// The length to shorten to. It leaves room for a hyphen and five random characters within the
     /// 63 characters of a DNS label.

@@ -35,9 +35,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Indexes each allocated claim under every way in which a DeviceTaintRule can select one of its
-/// devices: by driver, pool or device name, or by an empty selector (the empty string). These index
-/// keys are called *terms*.
+/// Indexes each allocated claim by the driver, the pool and the name of each of its devices,
+/// because a DeviceTaintRule can select by any of these. The index keys are called *terms*. Every
+/// allocated claim also has the empty term, for a rule with an empty selector.
 static CLAIMS_BY_DEVICE: Index<ResourceClaim> = Index::new(|claim| {
     let results = claims::allocation(claim)
         .into_iter()
@@ -93,7 +93,7 @@ fn of_new_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// Enqueues the claims with a device from the changed slice's pool, if the pool has or had a
 /// NoExecute taint. Even a slice without taints matters: only the pool's newest generation counts,
-/// and any slice can change which that is.
+/// and a change to any slice can change which generation is the newest.
 fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
     let slices = versions::<ResourceSlice>(changed).into_iter().flatten();
     let tainted = slices.filter(|slice| {
@@ -200,15 +200,16 @@ fn eviction_time(
     node: Option<&str>,
     now: Timestamp,
 ) -> Option<Timestamp> {
+    // `small` lists all objects of a kind whose objects are small.
     let rules: Vec<_> = cluster.small::<DeviceTaintRule>(None).collect();
     let times = claims::results(allocation).iter().filter_map(|result| {
         let term = pool_term(&result.driver, &result.pool);
         let slices =
             is_tainted(cluster, &term).then(|| cluster.lookup(&SLICES_BY_POOL, None, &term));
         let slices = slices.into_iter().flatten();
-        let reachable =
+        let on_this_or_no_node =
             slices.filter(|slice| slice.meta.node.is_none() || slice.meta.node.as_deref() == node);
-        let slices: Vec<Arc<ResourceSlice>> = decoded(reachable).collect();
+        let slices: Vec<Arc<ResourceSlice>> = decoded(on_this_or_no_node).collect();
         let pool = slices.iter();
         let newest = pool.clone().map(|slice| slice.spec.pool.generation).max();
         let current = pool.filter(|slice| Some(slice.spec.pool.generation) == newest);
@@ -235,7 +236,8 @@ fn tolerated_until(
         .iter()
         .flatten()
         .filter(|toleration| taints::tolerates(toleration, taint));
-    // `None` sorts first, so a toleration without a limit wins.
+    // `None` sorts first, so a toleration without a limit wins. If no toleration matches, the taint
+    // is tolerated for zero seconds.
     let seconds = matching
         .map(|toleration| toleration.toleration_seconds)
         .min()
@@ -262,6 +264,7 @@ fn evict(pod: &Pod, now: Timestamp, plan: &mut Plan) {
             "DeviceTaintManagerEviction",
             "Marking for deletion".to_owned(),
         ),
+        // An empty reason means that a failed deletion emits no Event.
         failed: ("", String::new()),
     }));
 }

@@ -3,8 +3,8 @@
 //! Follows `pkg/controller/resourceclaim`.
 //!
 //! In this file, a *claim* is a ResourceClaim, and an *entry* of a pod is an item of its
-//! `spec.resourceClaims`. A reconcile writes nothing itself. It returns a *plan*: the API writes to
-//! make, in order.
+//! `spec.resourceClaims`. (`caravel_store::Entry` is unrelated: it is an object as the store holds
+//! it.) A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,10 +26,11 @@ pub const CONTROLLER: Controller = Controller {
     name: "resource-claim",
     identity: "resource-claim-controller",
     workers: 16,
+    // For each watched kind, the function that maps a changed object to the pods to reconcile.
     wakes: &[
-        on::<Pod>(with_claims),
-        on::<ResourceClaim>(users),
-        on::<ResourceClaimTemplate>(of_template),
+        on::<Pod>(pod_with_claims),
+        on::<ResourceClaim>(pods_of_claim),
+        on::<ResourceClaimTemplate>(pods_of_template),
     ],
     reconcile,
 };
@@ -37,22 +38,24 @@ pub const CONTROLLER: Controller = Controller {
 /// The annotation on a generated claim that names its entry in the pod's `spec.resourceClaims`.
 const ENTRY_ANNOTATION: &str = "resource.kubernetes.io/pod-claim-name";
 const FAILED: &str = "FailedResourceClaimCreation";
-/// The maximum number of claims that one plan creates. It is small, because each is a copy of its template.
+/// The maximum number of claims that one plan creates. The limit is low, because the plan holds a
+/// copy of the template for each claim.
 const MAX_CREATES: usize = 8;
 
 /// The pods that are bound to a node, by the names of their claims.
-static BOUND_BY_CLAIM: Index<Pod> = Index::of_entry(|entry| {
-    let pod = entry
+static BOUND_BY_CLAIM: Index<Pod> = Index::of_entry(|stored| {
+    let pod = stored
         .meta
         .node
         .as_ref()
-        .and_then(|_| claims::claiming_pod(entry));
+        .and_then(|_| claims::claiming_pod(stored));
     let names = pod.iter().flat_map(|pod| claims::names(pod));
     names.map(str::to_owned).collect()
 });
 
-static BY_TEMPLATE: Index<Pod> = Index::of_entry(|entry| {
-    let pod = claims::claiming_pod(entry);
+/// The pods by the names of the ResourceClaimTemplates that they use.
+static BY_TEMPLATE: Index<Pod> = Index::of_entry(|stored| {
+    let pod = claims::claiming_pod(stored);
     let entries = pod.iter().flat_map(|pod| claims::entries(pod));
     entries
         .filter_map(|entry| entry.resource_claim_template_name.clone())
@@ -60,7 +63,7 @@ static BY_TEMPLATE: Index<Pod> = Index::of_entry(|entry| {
 });
 
 /// Enqueues the changed pod if it has claims.
-fn with_claims(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn pod_with_claims(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted
         && claims::claiming_pod(changed.entry).is_some_and(|pod| claims::has_claims(&pod))
     {
@@ -72,7 +75,7 @@ fn with_claims(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// When a template is created, enqueues the pods that may have waited for it. Updates are ignored,
 /// because the spec of a template is immutable.
-fn of_template(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn pods_of_template(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted || changed.previous.is_some() {
         return Vec::new();
     }
@@ -81,18 +84,18 @@ fn of_template(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// Enqueues the pod that owns the changed claim. If the claim has just become able to take another
 /// reservation, also enqueues the bound pods that name it.
-fn users(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn pods_of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let owners = its_controller::<Pod>(changed);
-    let can_be_reserved = |entry: &Arc<caravel_store::Entry>| {
-        entry.decode::<ResourceClaim>().is_ok_and(|claim| {
+    let can_be_reserved = |stored: &Arc<caravel_store::Entry>| {
+        stored.decode::<ResourceClaim>().is_ok_and(|claim| {
             claims::allocation(&claim).is_some() && claims::consumers(&claim).len() < MAX_CONSUMERS
         })
     };
     if !can_be_reserved(changed.entry) || changed.previous.is_some_and(can_be_reserved) {
         return owners;
     }
-    // The scheduler allocates a claim and reserves it in one write. If a pod owns such a claim, no
-    // other pod usually uses it, so the search for other pods is skipped.
+    // The scheduler allocates a claim and reserves it in one write. If such a reserved claim is
+    // owned by a pod, other pods rarely use it, so the search for them is skipped.
     let is_reserved = (changed.entry.decode::<ResourceClaim>())
         .is_ok_and(|claim| !claims::consumers(&claim).is_empty());
     if is_reserved && !owners.is_empty() {
@@ -122,6 +125,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let mut plan = Plan::nothing();
+    // The failure of an isolated group of writes does not stop the rest of the plan.
     plan.isolate(generate(cluster, &pod)?.actions);
     if !claims::is_bound(&pod) {
         return Ok(plan);
@@ -146,6 +150,7 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
     let namespace = name_of(pod).namespace;
     let in_namespace = |name: &str| ObjectName::new(namespace.clone(), name);
     let (recorded, owned) = (claims::generated_names(pod), owned(cluster, pod));
+    // `found` will hold the claims that already exist but that the status does not record yet.
     let (mut plan, mut found) = (Plan::nothing(), HashMap::new());
     let failed = |message| {
         let event =
@@ -170,6 +175,7 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
         let needs_no_new_claim = match recorded.get(entry.name.as_str()) {
             Some(Some(name)) => (cluster.get(&in_namespace(name))?)
                 .is_some_and(|claim| claims::is_owned_by(&claim, pod)),
+            // The status says that this entry needs no claim.
             Some(None) => true,
             None => false,
         };
@@ -212,7 +218,8 @@ fn owned(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
     let range = ResourceClaim::resource_type().prefix(pod.metadata.namespace.as_deref());
     let dependents = cluster.owned_by(pod.metadata.uid());
     let mut all = HashMap::new();
-    for claim in decoded::<ResourceClaim, _>(dependents.filter(|entry| range.contains(&entry.key)))
+    for claim in
+        decoded::<ResourceClaim, _>(dependents.filter(|stored| range.contains(&stored.key)))
     {
         let entry = claim
             .metadata
@@ -242,6 +249,8 @@ fn create(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Action {
         spec: template.spec,
         status: None,
     };
+    // Emit an Event only on failure: an empty reason in `done` emits none. `{error}` is filled in
+    // when the write fails.
     Action::create(&claim).noted(Note {
         about: reference(pod),
         done: ("", String::new()),

@@ -1,5 +1,6 @@
-//! Releases a ResourceClaim when its pods are done. It removes their reservations, then the allocation, then the
-//! finalizer, and deletes the claim if it was generated for a pod.
+//! Releases a ResourceClaim when its pods are done. The controller removes the pods' reservations,
+//! then the allocation, and then the finalizer. It also deletes the claim if the claim was
+//! generated for a pod.
 //!
 //! Follows `pkg/controller/resourceclaim`. The built-in scheduler adds a finalizer to each claim
 //! that it allocates. An allocation without that finalizer belongs to another controller, and is
@@ -21,17 +22,18 @@ pub const CONTROLLER: Controller = Controller {
     identity: "resource-claim-controller",
     workers: 16,
     wakes: &[
+        // A changed claim is reconciled. A changed pod reconciles its claims, if any claim exists.
         on::<ResourceClaim>(itself),
         on::<Pod>(claims::of_changed_pod).if_any::<ResourceClaim>(),
     ],
     reconcile,
 };
 
-/// A marker that tells the next reconcile that this one removed the allocation. It is set in
-/// `Plan::waits`, and read from `context.last.waited`.
+/// A marker that tells the next reconcile that the previous reconcile removed the allocation. It is
+/// set in `Plan::waits`, and read from `context.last.waited`.
 const DEALLOCATED: &str = "deallocated";
 /// How long an unallocated claim keeps the finalizer. The scheduler adds the finalizer first and
-/// allocates in a second write, so it must not be removed in between.
+/// allocates in a second write, so the finalizer must not be removed in between.
 const ALLOCATION_SECONDS: i64 = 30;
 
 fn reconcile(
@@ -75,7 +77,8 @@ fn reconcile(
         return Ok(plan);
     }
     if has_finalizer && !is_allocated {
-        let due = time::after((context.seen)(entry.revision), ALLOCATION_SECONDS);
+        let last_change_seen_at = (context.seen)(entry.revision);
+        let due = time::after(last_change_seen_at, ALLOCATION_SECONDS);
         if is_terminating || context.last.waited.contains_key(DEALLOCATED) || due <= context.now {
             claim
                 .metadata

@@ -2,7 +2,7 @@
 //! device taints.
 //!
 //! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
-//! for a requeue.
+//! for a requeue. A `status` line is a status update. The current time is 2026-01-01T00:01:00Z.
 
 use super::{eviction, pod_claims, release};
 use crate::testing::{plan, plan_after};
@@ -32,6 +32,8 @@ fn claim(metadata: &str, status: &str) -> String {
 #[rustfmt::skip]
 async fn claims_are_generated_recorded_and_reserved() {
     let (template, create) = (TEMPLATE.to_owned(), "create resourceclaim ns/p-e-*");
+    // The arguments of `pod` are extra spec fields and the status. Those of `claim` are extra
+    // metadata and the status.
     for (objects, expected) in [
         (vec![pod("", ""), template.clone()], create),
         (vec![pod("", "phase: Failed"), template.clone()], ""),
@@ -73,7 +75,7 @@ async fn claims_are_released() {
 
 #[tokio::test]
 #[rustfmt::skip]
-async fn a_taint_evicts_when_its_toleration_expires() {
+async fn a_device_taint_evicts_the_pod_once_it_is_not_tolerated() {
     let evicted = "status pod ns/p\ndelete pod ns/p";
     // Each case has the tainted device, the taint's effect, the claim's tolerations, and the
     // expected plan. The claim has device `a`, and the taint was added 60 seconds ago.

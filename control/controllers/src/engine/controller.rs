@@ -22,15 +22,16 @@ pub struct ReconcileContext<'a> {
     /// The current time, in whole seconds.
     pub now: Timestamp,
     pub settings: &'a Settings,
-    /// When this server became the leader. It observed nothing before then, so no grace period starts earlier.
+    /// When this server became the leader. It observed nothing before then, so a grace period must
+    /// not be counted from an earlier time.
     pub since: Timestamp,
-    /// Returns when this leader first saw a revision. It uses only this server's clock, so it can be compared with
-    /// `now` even if that clock is wrong.
+    /// Returns when this leader first saw a revision. The result comes from this server's clock,
+    /// so it can be compared with `now` even if that clock is wrong.
     pub seen: &'a dyn Fn(Revision) -> Timestamp,
 }
 
-/// A change to one object, which is the input of a [`Wake`]. `cluster` is the newest state, and may contain later
-/// changes.
+/// The input of a [`Wake`]: a change to one object. `cluster` is the newest state, and may contain
+/// later changes.
 pub struct Changed<'a> {
     pub entry: &'a Arc<Entry>,
     pub previous: Option<&'a Arc<Entry>>,
@@ -51,8 +52,8 @@ impl Changed<'_> {
     }
 }
 
-/// An event handler: it maps a change to an object of one kind to the keys to reconcile. If `kind` returns `None`, it
-/// handles every kind.
+/// An event handler: it maps a change to an object of one kind to the keys to reconcile. If `kind`
+/// returns `None`, the handler runs for every kind.
 pub struct Wake {
     pub kind: fn() -> Option<&'static caravel_api::ResourceType>,
     pub keys: fn(&Changed<'_>) -> Vec<ObjectName>,
@@ -61,9 +62,9 @@ pub struct Wake {
 }
 
 impl Wake {
-    /// Skips this wake while the cluster has no object of kind `K`. Use it if the wake returns the
-    /// keys of `K` objects: there is nothing to reconcile until one is created, and that creation
-    /// enqueues its key anyway.
+    /// Skips this wake while the cluster has no object of kind `K`. Use this if the wake returns
+    /// the keys of `K` objects. There is nothing to reconcile until such an object is created, and
+    /// its creation enqueues its key anyway.
     pub const fn if_any<K: Kind>(self) -> Wake {
         Wake {
             needs: || Some(K::resource_type()),
@@ -99,8 +100,8 @@ pub fn itself(changed: &Changed<'_>) -> Vec<ObjectName> {
     vec![changed.name()]
 }
 
-/// Returns the keys of the changed object's current and previous controller of kind `K`. As in upstream, the owner
-/// reference may have any `apiVersion`.
+/// Returns the key of the changed object's controlling owner, if that is of kind `K`, both before
+/// and after the change. As in upstream, the owner reference may have any `apiVersion`.
 pub fn its_controller<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut owners = Vec::new();
     for meta in [
@@ -128,8 +129,8 @@ pub struct Controller {
     pub name: &'static str,
     /// The service account in kube-system that the controller writes as. It is also the `source` of its Events.
     pub identity: &'static str,
-    /// The number of keys that are processed concurrently. The work queue may exceed it, so that
-    /// the slow keys of one namespace do not block the others.
+    /// The number of keys that are processed concurrently. The work queue may exceed this number,
+    /// so that the slow keys of one namespace do not block other namespaces.
     pub workers: usize,
     pub wakes: &'static [Wake],
     pub reconcile: fn(&Cluster, &ObjectName, &ReconcileContext<'_>) -> Result<Plan, Undecodable>,
@@ -137,11 +138,12 @@ pub struct Controller {
 
 impl Controller {
     /// Whether `key` names a [large](Entry::is_large) object of a kind that this controller reads.
+    /// The engine limits how many such keys are reconciled at once, to bound its memory.
     pub(crate) fn has_large_object(&self, cluster: &Cluster, key: &ObjectName) -> bool {
         let kinds = self.wakes.iter().filter_map(|wake| (wake.kind)());
         let mut entries =
             kinds.filter_map(|kind| cluster.entry(&kind.key(&key.namespace, &key.name)));
-        // The limit on large objects guards against tenants. Cluster-scoped objects are exempt,
+        // The limit protects the leader from tenants' objects. Cluster-scoped objects are exempt,
         // because only administrators write them.
         !key.namespace.is_empty() && entries.any(|entry| entry.is_large())
     }

@@ -1,8 +1,11 @@
 //! Correlates Events: deduplication, aggregation of similar ones, and the spam filter.
 //!
-//! Follows `k8s.io/client-go/tools/record/events_cache.go`: a repeated event increments a count;
-//! ten similar ones in ten minutes are combined; one source may emit a burst of 25 of each type for one object,
-//! and then one in 5 minutes.
+//! Follows `k8s.io/client-go/tools/record/events_cache.go`:
+//!
+//! - A repeated event increments a count.
+//! - Ten *similar* events in ten minutes are combined. Similar events differ only in their message.
+//! - For each object and event type, a source may emit a burst of 25 events, and then one event
+//!   every 5 minutes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -68,7 +71,7 @@ impl EventRecord {
         if self.warning { "Warning" } else { "Normal" }
     }
 
-    /// The reporter and the involved object, which together are the spam filter's key.
+    /// The reporter and the involved object. With the event type, they are the spam filter's key.
     fn source_and_object(&self) -> impl Hash {
         let about = &self.about;
         let object = [
@@ -124,7 +127,7 @@ struct RecordedEvent {
 
 impl RecordedEvent {
     /// Returns the Event's name, which is normally `<object>.<nonce>`. A generated name without a
-    /// dot is a random UUID, and is stored so that repeats of the Event get the same one.
+    /// dot is a random UUID. That UUID is stored, so that repeats of the Event get the same name.
     fn name(&mut self, object: &str) -> String {
         let name = generate::event_name(object, self.nonce);
         if name.contains('.') {
@@ -138,6 +141,7 @@ impl RecordedEvent {
 #[derive(Debug, Default)]
 struct Messages {
     hashes: [Option<NonZeroU32>; AGGREGATE_FROM - 1],
+    /// The Unix time of the latest message.
     last_second: i64,
 }
 
@@ -153,20 +157,23 @@ impl Messages {
         if self.hashes.contains(&Some(hash)) {
             return false;
         }
+        // The oldest slot moves to the front. If it was occupied, all slots were in use.
         self.hashes.rotate_right(1);
         self.hashes[0].replace(hash).is_some()
     }
 }
 
-/// Remembers recent events. Its entries outlive their objects, so they hold no names or messages.
+/// Remembers recent events. Its entries outlive the objects that the events are about, so they
+/// hold only hashes of names and messages.
 #[derive(Debug, Default)]
 pub struct Correlator {
     /// The spam filter's bucket for each source, object and event type.
     buckets: BoundedMap<Bucket>,
     /// The recent messages for each source, object, event type and reason.
     similar: BoundedMap<Messages>,
+    /// The Events that were written, by message, or by reason if they are combined.
     seen: BoundedMap<RecordedEvent>,
-    /// The maps store only hashes. They are randomly keyed, so that a user cannot cause a collision.
+    /// Computes the maps' keys. It has a random seed, so that a user cannot cause a collision.
     hasher: RandomState,
 }
 
@@ -341,7 +348,7 @@ mod tests {
         assert_eq!(
             correlated(&mut correlator, "z", 2000),
             "new z",
-            "ten minutes later"
+            "more than ten minutes later"
         );
     }
 

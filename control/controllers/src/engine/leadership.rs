@@ -37,12 +37,14 @@ pub(super) struct Leadership {
     pub epoch: Epoch,
     /// When this server became the leader.
     pub since: Timestamp,
-    /// When this leader first saw each revision. It measures how long ago a node renewed its Lease.
+    /// When this leader first saw each revision. Controllers use these times to measure how long
+    /// ago a node renewed its Lease.
     pub observations: RevisionClock,
+    /// Limits how many blocking threads the controllers use.
     pub offload: Offload,
     /// When each namespace stops being marked as slow. Several reconciles normally run one after
-    /// another on one thread. Those of a slow namespace get a thread of their own, so that they
-    /// delay no other namespace.
+    /// another on one thread. The reconciles of a slow namespace get a thread of their own, so that
+    /// they delay no other namespace.
     pub slow: Mutex<BTreeMap<String, Instant>>,
     pub events: mpsc::Sender<EventRecord>,
     /// Signals that the system clock has jumped, which invalidates the delays of all requeued keys.
@@ -77,7 +79,8 @@ impl Leadership {
     }
 
     /// Runs a controller's reconcile function for the object named `key`, and returns the writes
-    /// that it plans. Returns `None` if the reconcile fails or panics.
+    /// that it plans. Returns `None` if the reconcile fails or panics. `last` holds the outcomes of
+    /// the previous writes for `key`.
     pub fn decide(
         &self,
         controller: &Controller,
@@ -85,22 +88,23 @@ impl Leadership {
         key: &ObjectName,
         last: &Outcomes,
     ) -> Option<Plan> {
-        let (at, now) = (Instant::now(), time::now());
-        self.observations.note(cluster.revision(), at);
+        let (started, now) = (Instant::now(), time::now());
+        self.observations.note(cluster.revision(), started);
         let context = ReconcileContext {
             last,
             now,
             settings: &self.settings,
             since: self.since,
+            // Returns the wall-clock time at which this leader first saw a revision.
             seen: &|revision| {
-                let age = self.observations.age(revision, at).as_secs();
+                let age = self.observations.age(revision, started).as_secs();
                 time::after(now, -i64::try_from(age).unwrap_or(i64::MAX))
             },
         };
         let result = catch_unwind(AssertUnwindSafe(|| {
             (controller.reconcile)(cluster, key, &context)
         }));
-        if at.elapsed() >= SLOW {
+        if started.elapsed() >= SLOW {
             self.slow
                 .lock()
                 .insert(key.namespace.clone(), Instant::now() + SLOW_FOR);

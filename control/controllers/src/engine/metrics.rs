@@ -1,5 +1,6 @@
-//! The stable metrics of kube-controller-manager. A reconcile has no side effects and only returns
-//! the actions (writes) to apply, so the metrics are derived from those actions and their results.
+//! Exports the stable metrics of kube-controller-manager. A reconcile has no side effects and only
+//! returns the actions (writes) to apply, so the metrics are derived from those actions and their
+//! results.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -106,6 +107,8 @@ pub(crate) fn job_sync(
         .then_some([completion_mode(&job), action])
 }
 
+/// Whether any action, including those in a nested group, is of the `wanted` type, such as a create
+/// or a delete.
 fn contains(actions: &[Action], wanted: Batching) -> bool {
     actions.iter().any(|action| match action {
         Action::Isolated(group) => contains(group, wanted),
@@ -131,8 +134,9 @@ fn final_condition(status: &JobStatus) -> Option<&JobCondition> {
     })
 }
 
-/// Returns the reason if it is one that the Job controller sets, and otherwise an empty string. Anyone who may write a
-/// Job's status can choose the reason, and must not be able to add label values.
+/// Returns the reason if it is one that the Job controller sets, and otherwise an empty string.
+/// Anyone who may write a Job's status can choose the reason, and could otherwise create any number
+/// of label values.
 fn known_reason(condition: &JobCondition) -> &'static str {
     let known = [
         "BackoffLimitExceeded",
@@ -190,8 +194,8 @@ impl Metrics {
             } if resource_type.kind == "Node" => {
                 let old = store.snapshot().get::<Node>(name).ok()??;
                 let new = object.typed::<Node>()?;
-                let starts = !is_evicting(&old) && is_evicting(new);
-                starts.then(|| vec![(self.evictions_in_zone(new), 1)])
+                let starts_evicting = !is_evicting(&old) && is_evicting(new);
+                starts_evicting.then(|| vec![(self.evictions_in_zone(new), 1)])
             }
             _ => None,
         }
@@ -294,7 +298,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_change_counts_once_and_only_if_it_is_written() {
+    async fn a_change_is_counted_once_and_only_if_its_write_succeeds() {
         let job = |status: &str| {
             format!(
                 "{{apiVersion: batch/v1, kind: Job, metadata: {{name: j, namespace: a}}, status: {{{status}}}}}"
@@ -305,7 +309,7 @@ mod tests {
                 "{{apiVersion: v1, kind: Node, metadata: {{name: n1}}, spec: {{taints: [{taint}]}}}}"
             )
         };
-        let (store, fake) = cluster(&[job("failed: 1"), node("")]).await;
+        let (store, fake_executor) = cluster(&[job("failed: 1"), node("")]).await;
         let epoch = store.leadership().borrow().unwrap();
         let failed = job(
             "failed: 3, conditions: [{type: Failed, status: 'True', reason: DeadlineExceeded}]",
@@ -321,7 +325,7 @@ mod tests {
         assert_eq!(sync(), Some(["NonIndexed", "pods_created"]));
         let metrics = Arc::<Metrics>::default();
         let executor = MeteredExecutor {
-            inner: fake.clone(),
+            inner: fake_executor.clone(),
             store: store.clone(),
             metrics: metrics.clone(),
         };
@@ -329,7 +333,7 @@ mod tests {
         // repeats the same writes, which must not count again.
         for (refuses, expected) in [(true, [0; 4]), (false, [2, 1, 1, 1]), (false, [2, 1, 1, 1])] {
             for action in &actions {
-                *fake.refuse.lock() =
+                *fake_executor.refuse.lock() =
                     refuses.then(|| (action.to_string(), ApiError::internal("no")));
                 let _ = executor.apply(epoch, "test", action.clone()).await;
             }

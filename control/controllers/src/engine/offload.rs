@@ -6,7 +6,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use caravel_host::fair::FairSemaphore;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// Even on one core, a few slow reconciles must not hold up all others.
+/// The lowest limit on busy threads. Even on one core, a few slow reconciles must not hold up all
+/// others.
 const MIN_THREADS: usize = 4;
 
 /// The work panicked.

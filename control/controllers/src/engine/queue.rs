@@ -2,7 +2,8 @@
 //! never reconciled concurrently, and retried with exponential back-off.
 //!
 //! - A key is *waiting* from when it is added until a worker takes it.
-//! - It is then *busy* until [`Queue::done`]. After a second, it also counts as *stalled*.
+//! - It is then *busy* until [`Queue::done`]. Once it has been busy for one second, it also counts
+//!   as *stalled*.
 //! - A busy key that is added again is *dirty*, and waits again as soon as it is done.
 //! - A *delayed* key is added at a later time, for a retry or because its reconcile asked to be
 //!   requeued.
@@ -16,9 +17,9 @@
 //! done(a, failure)   a is delayed by 5 ms, and by 10 ms if that retry fails too
 //! ```
 //!
-//! The queue is pure: the caller passes the time. It follows client-go's rate-limiting work queue,
-//! with a lower maximum delay. Its size is bounded by the number of objects. Namespaces are served
-//! round-robin, so a backlog in one does not delay the others.
+//! The queue reads no clock: the caller passes the time. The queue follows client-go's
+//! rate-limiting work queue, with a lower maximum delay. Its size is bounded by the number of
+//! objects. Namespaces are served round-robin, so a backlog in one does not delay the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -60,7 +61,7 @@ pub struct Queue {
     adds: u64,
     /// The number of failures since the metrics were last published.
     retries: u64,
-    /// The time that the caller passed last. Only the metrics use it.
+    /// The time that the caller passed most recently. Only the metrics use it.
     now: Option<Instant>,
     /// When each key began to wait, or became busy. Only the metrics use it.
     since: BTreeMap<ObjectName, Instant>,
@@ -100,8 +101,8 @@ impl Queue {
         accepts: impl FnOnce(&str) -> bool,
     ) -> Option<ObjectName> {
         // All cluster-scoped keys share the empty namespace, but they may belong to different
-        // tenants, as Namespaces do. A stalled one is therefore ignored here, so that it does not
-        // block the rest.
+        // tenants, as Namespaces do. A stalled cluster-scoped key therefore does not count as
+        // occupying that namespace, so that it does not block the other cluster-scoped keys.
         let occupies_its_namespace =
             |key: &&ObjectName| !(key.namespace.is_empty() && self.stalled.contains(*key));
         let is_idle = |namespace: &String| {
@@ -165,8 +166,8 @@ impl Queue {
             }
             self.retries += 1;
             self.later(key, now + delay);
-            // The requested requeue time also applies after a failure. It is ignored if it has
-            // already passed, because an immediate retry would defeat the back-off.
+            // The requested requeue time also applies after a failure. That time is ignored if it
+            // has already passed, because an immediate retry would defeat the back-off.
             if let Some(at) = again.filter(|at| *at > now) {
                 self.later(key, at);
             }
@@ -181,7 +182,7 @@ impl Queue {
         self.failures.remove(key);
     }
 
-    /// Adds the key at `at`, unless it is due sooner.
+    /// Delays the key until `at`, unless it is already due sooner.
     pub fn later(&mut self, key: &ObjectName, at: Instant) {
         if let Some(before) = self.delays.get(key) {
             if *before <= at {
@@ -263,6 +264,8 @@ mod tests {
     fn a_failed_key_is_due_at_its_requeue_time_if_that_is_before_the_retry() {
         let now = Instant::now();
         let half = FIRST_DELAY / 2;
+        // Columns: the delay that the reconcile requested, and the delay after which the key is
+        // due.
         for (timer, due) in [
             (half, half),
             (LONGEST_DELAY, FIRST_DELAY),
@@ -275,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_worked_on_once_at_a_time_and_not_lost() {
+    fn a_key_that_is_added_while_busy_is_taken_again_only_after_it_is_done() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         queue.add(key("a"));
         queue.add(key("a"));
@@ -345,6 +348,7 @@ mod tests {
         for namespace in ["a", "b", "c", "d", "quiet"] {
             queue.add(ObjectName::new(namespace, "0"));
         }
+        // Two regular and two spare workers take the first four keys.
         assert_eq!(std::iter::from_fn(|| queue.take(2)).count(), 4);
         let due = queue.note_stalls(now).unwrap();
         assert_eq!(queue.take(2), None);
@@ -364,7 +368,11 @@ mod tests {
         assert_eq!(take(&mut queue, 1), None, "one worker has no spare");
         assert_eq!(take(&mut queue, 2).as_deref(), Some("busy/1"));
         queue.add(ObjectName::new("quiet", "1"));
-        assert_eq!(take(&mut queue, 2).as_deref(), Some("quiet/0"), "a spare");
+        assert_eq!(
+            take(&mut queue, 2).as_deref(),
+            Some("quiet/0"),
+            "a spare worker takes it"
+        );
         assert_eq!(take(&mut queue, 2), None);
         let rest: Vec<_> = (0..3).filter_map(|_| take(&mut queue, 9)).collect();
         assert_eq!(rest, ["busy/2", "quiet/1", "busy/3"]);
@@ -388,6 +396,8 @@ mod tests {
         }
         queue.wake(start + Duration::from_secs(6));
         queue.tell(&metric);
+        // At 6 s, `a` has been busy for 4 s and `b` for 1 s. The metrics are the sum and the
+        // maximum.
         let text = String::from_utf8(registry.text().unwrap()).unwrap();
         assert!(
             text.contains("unfinished_work_seconds{name=\"q\"} 5\n"),

@@ -2,11 +2,11 @@
 //! plans. A key is the namespace and name of an object, and a plan is the list of writes that a
 //! reconcile returns.
 //!
-//! - A *batch* reconciles keys one after another on a blocking thread. A batch that overruns its
-//!   time takes no further key, and another batch starts beside it.
-//! - A plan with writes is executed in a task of its own. Its key stays *busy*, which means that
-//!   the queue does not hand it out again, until those writes are visible in a snapshot of the
-//!   store, so that the next reconcile does not repeat them.
+//! - A *batch* reconciles keys one after another on a blocking thread. A batch that runs longer
+//!   than `BATCH_TIME` takes no further key, and another batch starts concurrently.
+//! - A key is *busy* while the queue will not hand it out again. A plan with writes is executed in
+//!   a task of its own. Its key stays busy until the writes are visible in a snapshot of the store,
+//!   so that the next reconcile does not repeat them.
 //! - A *turn* is a permit to hold large objects in memory. A reconcile and its plan hold several
 //!   copies of their object, so the key of a large object leaves its batch and waits for a turn.
 //!
@@ -45,14 +45,14 @@ use crate::engine::writes::outcomes::Outcomes;
 
 /// How long to wait for a plan's writes to appear in this replica's snapshot.
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The requeue delay after a plan stopped because an update returned 404. It is not zero, because a
-/// webhook that always returns 404 would then cause a busy loop.
+/// The requeue delay after a plan stopped because an update returned 404. Without a delay, a
+/// webhook that always returns 404 would cause a hot loop.
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of keys in a batch.
 const BATCH_KEYS: usize = 256;
 /// The time after which a batch takes no further key.
 const BATCH_TIME: Duration = Duration::from_millis(10);
-/// How long a plan may hold a large-object turn. It then stops, and its key is reconciled again.
+/// How long a plan may hold a turn. The plan then stops, and its key is reconciled again.
 const TURN: Duration = Duration::from_secs(1);
 /// How often the ages of running reconciles are published as metrics.
 const REFRESH: Duration = Duration::from_secs(1);
@@ -60,8 +60,9 @@ const REFRESH: Duration = Duration::from_secs(1);
 /// The state that is kept for a key from one reconcile to the next.
 #[derive(Default)]
 struct Carryover {
+    /// The writes of the previous plan that were refused, and the plan's attempt counters.
     outcomes: Outcomes,
-    /// A plan can name conditions that it waits for (`waits`). This is when each wait began.
+    /// When the wait began, for each condition that the plan waits for (`Plan::waits`).
     since: BTreeMap<String, Instant>,
 }
 
@@ -98,7 +99,7 @@ struct Planned {
     again: Option<Instant>,
     /// The revision of the snapshot that was reconciled.
     revision: Revision,
-    /// The metric labels for this reconcile, if it is that of an unfinished Job.
+    /// The labels of the Job sync metrics. `None` unless the key is an unfinished Job.
     job_sync: Option<[&'static str; 2]>,
     turn: Option<Turn>,
 }
@@ -115,6 +116,8 @@ struct State {
 
 pub(super) struct Reconciler {
     controller: &'static Controller,
+    /// The store, the executor and the settings that all controllers share while this server is the
+    /// leader.
     leader: Arc<Leadership>,
     metric: QueueMetric,
     state: Mutex<State>,
@@ -134,7 +137,8 @@ impl Reconciler {
         let mut batches = JoinSet::new();
         let mut writes = JoinSet::new();
         let mut clock_jumped = self.leader.clock_jumped.subscribe();
-        // No further batch starts before this time, because the newest one still takes the waiting keys.
+        // No further batch starts before this time, because until then the newest batch still takes
+        // keys from the queue.
         let mut next_batch = Instant::now();
         loop {
             let now = Instant::now();
@@ -152,10 +156,11 @@ impl Reconciler {
                 for taken in state.large.drain(..) {
                     writes.spawn(self.clone().reconcile_in_turn(taken));
                 }
+                // Enqueue the delayed keys that are due, and publish the queue's metrics.
                 state.queue.wake(now);
                 state.queue.tell(&self.metric);
-                // Poll while a batch runs: if it is stuck on one key, the plans and timers of its earlier keys must
-                // still be handled.
+                // Wake up periodically while a batch runs. Even if the batch is stuck on one key,
+                // the plans and timers of its earlier keys must be handled.
                 let check = if next_batch > now {
                     next_batch
                 } else {
@@ -188,6 +193,7 @@ impl Reconciler {
         }
     }
 
+    /// Takes the next key from the queue, if `accepts` returns true for its namespace.
     fn take(&self, accepts: impl FnOnce(&str) -> bool) -> Option<TakenKey> {
         let mut state = self.state.lock();
         let began = Instant::now();
@@ -198,10 +204,10 @@ impl Reconciler {
         Some(TakenKey { key, last, began })
     }
 
-    /// Runs a batch on a blocking thread. The supervisor reports a stall if `_busy` is held for too
-    /// long. It is not held during the writes, because waiting for webhooks or a quorum is not a
-    /// stall.
-    async fn offload_batch(self: Arc<Self>, first: TakenKey, _busy: Busy) {
+    /// Runs a batch on a blocking thread. `_stall_guard` is unrelated to busy keys: the supervisor
+    /// reports a stall if it is held for too long. The guard is not held during the writes, because
+    /// waiting for webhooks or a quorum is not a stall.
+    async fn offload_batch(self: Arc<Self>, first: TakenKey, _stall_guard: Busy) {
         let leader = self.leader.clone();
         let namespace = first.key.namespace.clone();
         let ended = leader
@@ -214,8 +220,9 @@ impl Reconciler {
     }
 
     /// Reconciles `first`, and then further keys until the batch's time is up. Threads are shared
-    /// fairly among namespaces, and this one was granted to the first key's. A key of another
-    /// namespace may therefore join only if that namespace has had no slow reconcile recently.
+    /// fairly among namespaces, and this thread was granted to the namespace of `first`. A key of
+    /// another namespace may therefore join only if its namespace has had no slow reconcile
+    /// recently.
     fn batch(&self, first: TakenKey) {
         let until = Instant::now() + BATCH_TIME;
         let own = first.key.namespace.clone();
@@ -233,7 +240,7 @@ impl Reconciler {
         let leader = self.leader.clone();
         let namespace = taken.key.namespace.clone();
         let turn = large_object_turn("controllers", &namespace).await;
-        let _busy = busy();
+        let _stall_guard = busy();
         let reconcile = move || self.reconcile(taken, Some(turn));
         let ended = leader.offload.run(&namespace, reconcile).await;
         assert!(ended.is_ok(), "a reconcile panicked outside its controller");
@@ -246,6 +253,7 @@ impl Reconciler {
         if turn.is_none() && self.controller.has_large_object(&cluster, key) {
             return self.state.lock().large.push(taken);
         }
+        // `decide` calls the controller, and returns `None` if that fails or panics.
         let Some(plan) = self
             .leader
             .decide(self.controller, &cluster, key, &last.outcomes(*began))
@@ -285,7 +293,7 @@ impl Reconciler {
         self.release(planned.taken, false, None);
     }
 
-    /// Executes a plan's actions, and waits until this replica shows their results.
+    /// Executes a plan's actions, and waits until their results are visible in this server's store.
     async fn write(&self, actions: Vec<Action>, turn: Option<Turn>, namespace: &str) -> Done {
         let leader = &self.leader;
         let execution = Execution {
@@ -351,6 +359,8 @@ impl Reconciler {
             tried: plan.tried,
             ..done.outcomes
         };
+        // Requeue a plan that stopped early: at once if its turn expired, and after a delay if an
+        // object to update had been deleted.
         let replan = if done.is_interrupted {
             Some(Instant::now())
         } else {

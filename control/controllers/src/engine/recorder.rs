@@ -1,6 +1,6 @@
 //! The event recorder. Controllers send it *records*, which are events that have not been written
-//! yet. It deduplicates, aggregates and rate-limits them as client-go's correlator does, and then
-//! creates an Event or increments the count of an existing one.
+//! yet. The recorder deduplicates, aggregates and rate-limits the records as client-go's correlator
+//! does, and then creates an Event or increments the count of an existing one.
 //!
 //! Events are best effort: a failed write is never retried, and never delays a controller.
 
@@ -25,10 +25,12 @@ use crate::engine::writes::executor::Executor;
 pub const WAITING: usize = 1024;
 /// The maximum number of namespaces with a write in flight.
 const NAMESPACES: usize = 64;
-/// The maximum number of a namespace's records that are written concurrently, and so share a Raft entry.
+/// The maximum number of a namespace's records that are written concurrently, so that they can
+/// share a Raft entry.
 const BATCH: usize = 16;
 
-/// Starts a recorder as one of `tasks`.
+/// Starts a recorder as one of `tasks`. `epoch` is the leader's term, after which the recorder's
+/// writes are refused.
 pub fn start(
     tasks: &mut Tasks,
     store: &Store,
@@ -36,11 +38,11 @@ pub fn start(
     epoch: Epoch,
 ) -> mpsc::Sender<EventRecord> {
     let (events, records) = mpsc::channel(WAITING);
-    let recording = record(store.clone(), executor, epoch, records);
+    let recording = write_records(store.clone(), executor, epoch, records);
     tasks.spawn("events", async {
         recording.await;
         // The sender is dropped only if the task that held it has failed. The first of `tasks` to
-        // end is reported as the cause, so this one must not end.
+        // end is reported as the cause of the failure, so the recorder's task must not end first.
         std::future::pending::<()>().await;
     });
     events
@@ -48,7 +50,7 @@ pub fn start(
 
 /// Writes records until all senders are dropped. Each namespace has its own queue and writes one batch at a time, so
 /// that a slow webhook delays no other namespace.
-async fn record(
+async fn write_records(
     store: Store,
     executor: Arc<dyn Executor>,
     epoch: Epoch,
@@ -134,7 +136,7 @@ async fn write(store: &Store, executor: &dyn Executor, epoch: Epoch, event: Even
     }
 }
 
-/// An update of the stored Event for a repeat, and otherwise a create.
+/// Returns an update if the event is a repeat of a stored Event, and otherwise a create.
 fn action(store: &Store, name: &ObjectName, event: Event) -> Action {
     if event.count > Some(1)
         && let Ok(Some(old)) = store.snapshot().get::<Event>(name)
@@ -155,8 +157,8 @@ mod tests {
     use crate::engine::writes::executor::Applied;
     use k8s_openapi::api::core::v1::ObjectReference;
 
-    /// Never finishes a write of the component `stuck`, and sends the names of all other writing
-    /// components to the channel.
+    /// An executor that never finishes a write of the component `stuck`. For every other write, it
+    /// sends the component's name to the channel.
     struct Stuck(mpsc::UnboundedSender<String>);
 
     #[async_trait::async_trait]
@@ -217,7 +219,7 @@ mod tests {
         }
         let both = async { [seen.recv().await.unwrap(), seen.recv().await.unwrap()] };
         tokio::select! {
-            () = record(store.clone(), Arc::new(Stuck(written)), epoch, records) => unreachable!(),
+            () = write_records(store.clone(), Arc::new(Stuck(written)), epoch, records) => unreachable!(),
             both = tokio::time::timeout(std::time::Duration::from_secs(30), both) => assert_eq!(both.unwrap(), ["first", "second"]),
         }
     }

@@ -1,12 +1,13 @@
-//! Records when this leader first saw each revision of the datastore.
+//! Records when this server, the leader, first saw each revision of the datastore.
 //!
 //! Clocks differ between machines and may jump, so the timestamps that a node writes cannot show
-//! how old its last heartbeat is. Instead, the age is measured from when the leader first saw the
-//! revision of that write. Upstream's node lifecycle controller likewise counts from when it saw a
-//! Lease change.
+//! how old the node's last heartbeat is. Instead, the age is measured from when the leader first
+//! saw the revision of that write. Upstream's node lifecycle controller likewise counts from when
+//! it saw a Lease change.
 //!
 //! An *observation* is the newest revision that was seen during one second. A revision's age counts
-//! from the end of the first observation that includes it, so it is never overestimated.
+//! from the end of the first observation that includes the revision, so the age is never
+//! overestimated.
 //!
 //! ```text
 //! observations:   revision 100 at 0 s, revision 107 at 1 s, revision 120 at 2 s
@@ -22,8 +23,8 @@ use tokio::time::Instant;
 
 /// Revisions that are seen within this time are merged into one observation.
 const RESOLUTION: Duration = Duration::from_secs(1);
-/// After a longer gap between two calls of `note`, this server was paused and may have missed heartbeats. All ages are
-/// then reset.
+/// If two calls of `note` are further apart than this, the server is assumed to have been paused,
+/// and may have missed heartbeats. All ages are then reset.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
 /// The newest revision of a short interval, and the times of the interval's first and last new revision.
@@ -34,7 +35,7 @@ struct Observation {
     last: Instant,
 }
 
-/// Keeps about one observation for each second of the last `keep`.
+/// Keeps about one observation per second, for the duration `keep`.
 pub(crate) struct RevisionClock {
     keep: Duration,
     known: Mutex<Observations>,
@@ -67,8 +68,8 @@ impl RevisionClock {
         }
     }
 
-    /// Resets all ages to zero. It is called while the store accepts no writes, because nodes
-    /// cannot send heartbeats then, and must not be considered unhealthy for that.
+    /// Resets all ages to zero. The caller does this while the store accepts no writes. Nodes
+    /// cannot write heartbeats during that time, and must not be considered unhealthy as a result.
     pub fn reset_ages(&self, now: Instant) {
         let mut known = self.known.lock();
         known.last_noted = Some(now);
@@ -104,7 +105,8 @@ impl RevisionClock {
         }
     }
 
-    /// How long ago `revision` was first seen, or zero if it has not been. The result is never too large.
+    /// How long ago `revision` was first seen, or zero if it has not been seen yet. The result is
+    /// never too large.
     pub fn age(&self, revision: Revision, now: Instant) -> Duration {
         let known = &self.known.lock().observations;
         let first = known.partition_point(|observation| observation.revision < revision);

@@ -1,5 +1,5 @@
-//! Starts the loops of all controllers on the server that is the leader. Their writes carry its
-//! epoch (its term as leader), so they are refused once another leader has begun.
+//! Starts the loops of all controllers on the server that is the leader. Each write carries the
+//! leader's Raft term (the *epoch*), so it is refused once another server has become the leader.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ use crate::engine::writes::executor::Executor;
 use crate::settings::Settings;
 
 /// Runs every controller for as long as this server is the leader. Returns only if one of the loops
-/// has failed.
+/// has failed. `executor` applies the controllers' writes through the API server.
 pub async fn run(
     store: Store,
     executor: Arc<dyn Executor>,
@@ -46,9 +46,10 @@ pub async fn run_controllers(
         "this server is the leader: starting the controllers"
     );
     // If the controllers were restarted under the same leader, writes of their earlier run may
-    // still be in flight. Wait until each has been committed or has failed.
+    // still be in flight. Wait until each write has been committed or has failed.
     store.await_undecided_writes().await;
     let mut tasks = Tasks::default();
+    // All controllers share this state.
     let leader = Arc::new(Leadership {
         store: store.clone(),
         events: recorder::start(&mut tasks, &store, executor.clone(), epoch),
@@ -57,15 +58,20 @@ pub async fn run_controllers(
             store: store.clone(),
             metrics: settings.metrics.clone(),
         }),
+        // This records when each revision was first seen, to measure the age of Lease renewals.
         observations: RevisionClock::new(settings.observation_window()),
         settings,
         epoch,
         since: time::now(),
+        // This limits the controllers' blocking threads.
         offload: Offload::new(),
+        // These are the namespaces whose reconciles are slow, and so get a thread of their own.
         slow: Default::default(),
         clock_jumped: watch::Sender::new(()),
     });
     tasks.spawn("clocks", leader.clone().watch_clocks());
+    // A *wake* is a controller's event handler. The task "wakes" follows the store's changes, and
+    // puts the keys to reconcile into each controller's inbox.
     let mut wakes = Wakes::default();
     for controller in controllers {
         let inbox = wakes.subscribe(controller);
@@ -74,8 +80,8 @@ pub async fn run_controllers(
             Reconciler::new(controller, leader.clone()).run(inbox),
         );
     }
-    let seen = move |revision| leader.observations.note(revision, Instant::now());
-    tasks.spawn("wakes", wakes.follow(store, seen));
+    let on_revision = move |revision| leader.observations.note(revision, Instant::now());
+    tasks.spawn("wakes", wakes.follow(store, on_revision));
     tasks.first_end().await
 }
 

@@ -1,8 +1,9 @@
-//! Watches the whole store once for all controllers, and tells each which objects to reconcile.
+//! Watches the whole store once for all controllers, and tells each controller which objects to
+//! reconcile.
 //!
 //! A *wake* is a controller's event handler: it maps a changed object to the keys (namespaces and
 //! names) to reconcile. Each change is passed to the wakes for its kind, and the keys that they
-//! return are put into their controller's *inbox*, from which its loop collects them.
+//! return are put into their controller's *inbox*, from which the controller's loop collects them.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,7 +22,7 @@ use crate::engine::pacer::Pacer;
 
 /// The maximum number of watch events that one call on a blocking thread handles.
 const BATCH: usize = 256;
-/// Under sustained load, changes are collected for this long.
+/// Under sustained load, changes are collected for this long before they are dispatched together.
 const INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
@@ -71,6 +72,8 @@ impl Wakes {
                 continue;
             };
             let all = wakes.clone();
+            // `busy` lets the supervisor detect a stall. `offload.run` uses a blocking thread, and
+            // its empty argument means that the work belongs to no namespace.
             let everything = async {
                 let _busy = caravel_supervisor::busy();
                 offload.run("", move || all.dispatch_all(&snapshot)).await
@@ -124,8 +127,8 @@ impl Wakes {
         }));
     }
 
-    /// Runs the wakes for changes that share one cluster state. Each wake locks its inbox once for all changes of a
-    /// kind.
+    /// Runs the wakes for changes that share one cluster state. The keys are collected first, so
+    /// that each wake's inbox is locked only once for all changes of a kind.
     fn dispatch<'a>(&self, changes: impl Iterator<Item = Changed<'a>>) {
         let mut by_kind = BTreeMap::<&str, Vec<Changed<'a>>>::new();
         for changed in changes {
@@ -139,6 +142,7 @@ impl Wakes {
                 .into_iter()
                 .filter_map(|kind| self.0.get(kind))
                 .flatten();
+            // A wake can ask to be skipped while the cluster has no objects that it would enqueue.
             let wakes = wakes.filter(|(wake, _)| wake.applies(changes[0].cluster));
             let mut woken: Vec<_> = wakes
                 .map(|(wake, inbox)| (wake, inbox, BTreeSet::new()))

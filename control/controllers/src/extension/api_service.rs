@@ -24,7 +24,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "autoregister",
     identity: "system:apiserver",
     workers: 1,
-    // Namespaces trigger the first reconcile, because a new cluster has neither of the other kinds.
+    // `wakes` lists the kinds whose changes trigger a reconcile. Namespaces are included for the
+    // first reconcile, because a new cluster has no APIService and no CRD.
     wakes: &[
         on::<APIService>(single_key),
         on::<CustomResourceDefinition>(single_key),
@@ -34,7 +35,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 /// How long the controller waits before it recreates the deleted APIService of a metrics API. The
-/// delay lets an add-on, such as metrics-server, create its own.
+/// delay lets an add-on, such as metrics-server, create its own APIService.
 const RECREATE_DELAY: Duration = Duration::from_secs(30);
 
 /// Returns this controller's only work queue key. One reconcile handles all APIServices.
@@ -51,7 +52,9 @@ fn reconcile(
     // The group versions of the built-in metrics APIs, which have no stored objects.
     let metrics_apis = &context.settings.answered;
     let mut plan = Plan::nothing();
+    // `small` lists all objects of a kind that can be decoded. `None` means all namespaces.
     let existing: Vec<_> = cluster.small::<APIService>(None).collect();
+    // Each group version with stored objects gets a priority, which is lower for a CRD's group.
     let stored = catalog.resource_types().map(|resource_type| {
         (
             (resource_type.group.as_str(), resource_type.version.as_str()),
@@ -70,13 +73,16 @@ fn reconcile(
     }
     for api in &existing {
         // Releases up to 0.4.0 left the "automanaged" label on an APIService after an add-on had
-        // pointed it to its own Service. The label is removed here.
+        // pointed the APIService to the add-on's Service. Remove that label. `is_managed` is true
+        // only for an APIService that has the label and names no Service.
         if metrics_apis.contains(&group_version(api)) && has_managed_label(api) && !is_managed(api)
         {
             let mut repaired = (**api).clone();
             remove_managed_label(&mut repaired);
+            // `isolate` lets the rest of the plan continue if this update fails.
             plan.isolate([Action::update(&repaired)]);
         }
+        // Delete a managed APIService whose group version is no longer served.
         if missing.remove(&group_version(api)).is_none() && is_managed(api) {
             let revision = api
                 .metadata
@@ -104,6 +110,7 @@ fn reconcile(
         {
             continue;
         }
+        // Delay the APIService of a metrics API, except in a new cluster, which has none at all.
         if !existing.is_empty()
             && metrics_apis.contains(&(group, version))
             && context
@@ -112,7 +119,8 @@ fn reconcile(
                 .get(&name)
                 .is_none_or(|waited| *waited < RECREATE_DELAY)
         {
-            // The next reconcile finds the time that has passed in `context.last.waited`.
+            // Listing the name in `waits` keeps a timer running, whose elapsed time the next
+            // reconcile finds in `context.last.waited`. Reconcile again in five seconds.
             plan.waits.insert(name);
             plan.again(time::after(context.now, 5));
             continue;

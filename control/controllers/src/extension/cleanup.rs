@@ -1,8 +1,9 @@
-//! Deletes the custom resources of a terminating CRD, and then removes its finalizer.
+//! Deletes the custom resources of a terminating CRD, and then removes the CRD's finalizer.
 //!
 //! Follows `apiextensions-apiserver/pkg/controller/finalizer`. The finalizer also stays until the
-//! dependents of those resources are deleted. Once the CRD is gone, its kind is unknown, and the
-//! garbage collector never deletes an object whose owner has an unknown kind.
+//! dependents of those resources are deleted. They would otherwise remain for ever: once the CRD is
+//! gone, its kind is unknown, and the garbage collector never deletes an object whose owner has an
+//! unknown kind.
 
 use caravel_api::definition::Definition;
 use caravel_api::{Kind, ObjectName, ResourceTypeRef, time};
@@ -30,7 +31,7 @@ const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 /// The maximum number of objects that one reconcile deletes.
 const BATCH: usize = 500;
 
-/// When a custom resource is deleted, enqueues its CRD if that is terminating.
+/// When a custom resource is deleted, enqueues its CRD if the CRD is terminating.
 fn terminating_crd_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
@@ -85,8 +86,8 @@ fn reconcile(
                     .take(BATCH)
                     .map(|entry| delete(&resource_type, entry)),
             );
-            // Requeue for the next batch. Objects with finalizers remain after their deletion, and
-            // only an object's removal enqueues the CRD.
+            // Requeue explicitly for the next batch. The CRD is otherwise enqueued only when an
+            // object is removed, and objects with finalizers are not removed at once.
             if plan.actions.len() >= BATCH {
                 plan.again(time::after(context.now, 1));
             }
@@ -114,14 +115,15 @@ fn delete(resource_type: &ResourceTypeRef, entry: &Entry) -> Action {
     }
 }
 
-/// Whether the garbage collector has yet to delete an object whose owners are all deleted resources of this kind.
+/// Whether an object remains whose owners are all deleted custom resources of this CRD. The garbage
+/// collector has yet to delete such an object.
 fn has_orphans(cluster: &Cluster, definition: &Definition) -> bool {
     let (group, kind) = (
         &definition.spec.group,
         &definition.status.accepted_names.kind,
     );
-    let is_ours = |version: &str| {
-        let rest = version.strip_prefix(group.as_str());
+    let is_in_group = |api_version: &str| {
+        let rest = api_version.strip_prefix(group.as_str());
         rest.is_some_and(|rest| rest.starts_with('/'))
     };
     cluster.owned_by_kind(group, kind).into_iter().any(|entry| {
@@ -129,7 +131,7 @@ fn has_orphans(cluster: &Cluster, definition: &Definition) -> bool {
         !entry.meta.is_terminating()
             && owners.all(|owner| {
                 owner.kind == *kind
-                    && is_ours(&owner.api_version)
+                    && is_in_group(&owner.api_version)
                     && cluster.by_uid(&owner.uid).is_none()
             })
     })
@@ -165,7 +167,7 @@ mod tests {
     const DEPENDENT: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, namespace: a, uid: m, ownerReferences: [{apiVersion: e.com/v1, kind: X, name: o, uid: o}]}}";
 
     #[tokio::test]
-    async fn a_crd_is_deleted_after_its_objects() {
+    async fn the_finalizer_stays_until_the_dependents_of_custom_resources_are_deleted() {
         let finalizer_removed = "update customresourcedefinition xs.e.com\n";
         for (objects, expected) in [
             (vec![definition("False")], finalizer_removed),

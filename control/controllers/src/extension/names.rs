@@ -1,5 +1,5 @@
-//! Accepts those of a CRD's names that no other resource in its API group uses. The CRD is established, and so served,
-//! once all are accepted.
+//! Accepts each of a CRD's names unless another resource in its API group uses that name. The CRD
+//! is established, and so served, once all its names are accepted. A `Definition` is a parsed CRD.
 //!
 //! Follows `apiextensions-apiserver/pkg/controller/{status,establish,apiapproval}`. The names of built-in kinds count
 //! as used too, so that their objects cannot be read or deleted through a CRD.
@@ -157,7 +157,8 @@ fn accept_names(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCo
     let has_established_condition = old_conditions
         .into_iter()
         .any(|condition| condition.kind == "Established");
-    if !definition.has("Established") && conflict.is_none() {
+    let is_established = definition.has("Established");
+    if !is_established && conflict.is_none() {
         let why = "the initial names have been accepted";
         conditions.push(CrdCondition::new(
             "Established",
@@ -231,8 +232,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// A CRD with the `requested` names in its spec, and the `accepted` names in its status if it
-    /// is established. Each array has the singular, a short name and the kind.
+    /// A CRD with the `requested` names in its spec, and the `accepted` names in its status if the
+    /// CRD is established. Each array has the singular, a short name and the kind.
     fn definition(
         plural: &str,
         requested: [&str; 3],
@@ -262,7 +263,7 @@ mod tests {
         let new = |plural, requested| definition(plural, requested, [""; 3], false);
         let old = |plural, requested, accepted| definition(plural, requested, accepted, true);
         // Each case has a description, the CRD, the kind that is accepted, the reason of
-        // `NamesAccepted`, and the new status of `Established` if that is written.
+        // `NamesAccepted`, and the new status of `Established` if that condition is written.
         for (case, definition, accepted_kind, reason, established) in [
             (
                 "all names are unused",

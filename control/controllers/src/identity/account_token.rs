@@ -1,8 +1,8 @@
 //! Fills Secrets of type `kubernetes.io/service-account-token` with a long-lived token, and deletes them when their
 //! ServiceAccount is deleted.
 //!
-//! Follows `pkg/controller/serviceaccount/tokens_controller.go`. The token is not meant to expire: it is bound to its
-//! Secret, and is refused once that is deleted.
+//! Follows Kubernetes' `pkg/controller/serviceaccount/tokens_controller.go`. The token is not meant
+//! to expire. Instead it is bound to its Secret, and is refused once the Secret is deleted.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +24,11 @@ pub const CONTROLLER: Controller = Controller {
     name: "serviceaccount-token",
     identity: "tokens-controller",
     workers: 2,
-    wakes: &[on::<Secret>(if_token), on::<ServiceAccount>(its_tokens)],
+    // The watches, each with the function that maps a changed object to the Secrets to reconcile.
+    wakes: &[
+        on::<Secret>(enqueue_if_token),
+        on::<ServiceAccount>(enqueue_tokens_of_account),
+    ],
     reconcile,
 };
 
@@ -68,12 +72,12 @@ fn account_of(secret: &Entry) -> Option<String> {
 }
 
 /// Enqueues the changed Secret if it is a token Secret.
-fn if_token(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn enqueue_if_token(changed: &Changed<'_>) -> Vec<ObjectName> {
     account_of(changed.entry).map_or_else(Vec::new, |_| itself(changed))
 }
 
 /// Enqueues the token Secrets of the changed ServiceAccount.
-fn its_tokens(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn enqueue_tokens_of_account(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let secrets = changed
         .cluster
@@ -114,6 +118,7 @@ fn reconcile(
     };
     put("ca.crt", &context.settings.root_ca);
     put("namespace", &key.namespace);
+    // A token is replaced if the key that signed it has been rotated since.
     let is_of_old_key = |token: &[u8]| {
         let current = context.settings.token_key_id.as_ref();
         current.is_some_and(|current| key_id_of(token).is_some_and(|id| id != *current))
@@ -154,7 +159,7 @@ mod tests {
     use crate::testing::{cluster, decide};
 
     #[tokio::test]
-    async fn a_secret_gets_its_accounts_token_and_is_deleted_with_it() {
+    async fn a_secret_gets_a_token_and_is_deleted_with_its_service_account() {
         let settings = Settings {
             root_ca: "CA".to_owned(),
             signer: Some(Signer(Arc::new(|spec| {
@@ -172,6 +177,7 @@ mod tests {
         let with_name = "kubernetes.io/service-account.name: ci";
         let with_name_and_uid = format!("{with_name}, kubernetes.io/service-account.uid: u1");
         let data = "ca.crt: Q0E=, namespace: YQ==, token: dA==";
+        // Columns: the cluster's objects, and the expected writes of the reconcile as text.
         for (objects, expected) in [
             (
                 vec![secret(TOKEN_TYPE, with_name, ""), account.into()],

@@ -1,6 +1,7 @@
 //! Signs the ConfigMap `cluster-info` with each bootstrap token, and deletes the tokens that have expired.
 //!
-//! Follows `pkg/controller/bootstrap`.
+//! A controller's `wakes` are its event handlers, which map a changed object to the keys to
+//! reconcile. `plan.again(at)` requeues the key for that time. Follows `pkg/controller/bootstrap`.
 
 use caravel_api::{Meta, ObjectName};
 use caravel_auth::bootstrap_token::{
@@ -137,8 +138,8 @@ pub(crate) mod tests {
             data: {kubeconfig: text, jws-kubeconfig-former: stale}}";
         let signature =
             "eyJhbGciOiJIUzI1NiIsImtpZCI6ImFiY2RlZiJ9..v28Ea_KqmHOtFWksJ_4tbV6AFRNzMkrRUG_jsuLJz-4";
-        // Each case has the token's expiration, the data of `cluster-info` after signing, and what
-        // the token cleaner does. The time is 00:01 on 1 January.
+        // Each case has the token's expiration, the data of `cluster-info` after signing, and the
+        // token cleaner's plan as text. The current time is 2026-01-01T00:01.
         for (expiration, data, cleaned) in [
             (
                 "2026-01-02T00:00:00Z",

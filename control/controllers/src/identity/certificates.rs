@@ -1,4 +1,4 @@
-//! Controllers of certificate requests. Follows `pkg/controller/certificates`.
+//! The controllers for CertificateSigningRequests. Follows `pkg/controller/certificates`.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,19 +10,21 @@ mod bootstrap;
 pub mod cleaner;
 pub mod signing;
 
-/// The cluster's CA and its authorizer.
+/// What these controllers need from the server: the cluster's CA, and the API server's authorizer.
 pub trait Issuer: Send + Sync {
-    /// Signs a request that its signer has accepted. Returns the certificate in PEM, or the reason
-    /// for the failure.
+    /// Signs a certificate request that has passed its signer's checks.
+    ///
+    /// Returns the certificate in PEM, or the reason for the failure.
     fn sign(
         &self,
         request: &Request,
         usages: &[String],
         lifetime: Duration,
     ) -> Result<String, String>;
-    /// Whether the authorizer allows a request with these attributes.
+    /// Whether the authorizer allows an API request with these attributes.
     fn allows(&self, attributes: &Attributes<'_>) -> bool;
-    /// Whether no joining machine may have this node name, for example because it is a server's.
+    /// Whether this node name is reserved, so that no joining machine may use it. The name of a
+    /// server is an example.
     fn reserves(&self, node: &str) -> bool;
 }
 

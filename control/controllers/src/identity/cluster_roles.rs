@@ -19,7 +19,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",
     identity: "clusterrole-aggregation-controller",
     workers: 1,
-    wakes: &[on::<ClusterRole>(aggregating)],
+    wakes: &[on::<ClusterRole>(roles_to_reconcile)],
     reconcile,
 };
 
@@ -33,9 +33,9 @@ fn selectors(role: &ClusterRole) -> impl Iterator<Item = Selector> {
     label_selectors.filter_map(|selector| Selector::from_label_selector(Some(selector)).ok())
 }
 
-/// Enqueues the changed role if it has an aggregation rule, and the aggregated roles that select it
-/// now or selected it before.
-fn aggregating(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Enqueues the changed role if it has an aggregation rule, and the aggregated roles whose
+/// selectors match the changed role now or matched it before.
+fn roles_to_reconcile(changed: &Changed<'_>) -> Vec<ObjectName> {
     let selects = |selector: Selector| {
         let mut versions = entries(changed).into_iter().flatten();
         versions.any(|role| selector.matches(&role.meta.labels))
@@ -75,7 +75,7 @@ mod tests {
     use crate::testing::plan;
 
     #[tokio::test]
-    async fn a_role_has_the_rules_of_those_it_selects() {
+    async fn an_aggregated_role_gets_the_rules_of_the_roles_that_it_selects() {
         let view = |rules: &str| {
             format!(
                 "{{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {{name: view, uid: v}}, aggregationRule: {{clusterRoleSelectors: [{{matchLabels: {{view: 'yes'}}}}]}}, rules: [{rules}]}}"

@@ -1,5 +1,5 @@
-//! Creates the objects that `kubeadm join` reads, once a bootstrap token of kubeadm's group exists
-//! (ADR 107). There are three steps:
+//! Creates the objects that `kubeadm join` reads, once there is a bootstrap token that
+//! authenticates as a member of kubeadm's group (ADR 107). The objects are created in three steps:
 //!
 //! ```text
 //! 1. the roles, their bindings, and the ConfigMap kubelet-config
@@ -7,9 +7,9 @@
 //! 3. the ConfigMap cluster-info, with the API's address and the CA
 //! ```
 //!
-//! `kubeadm-config` marks step 1 as done. While it exists, an administrator may change or delete
-//! the objects of step 1, and they are not restored. `cluster-info` is kept up to date while it has
-//! the label `app.kubernetes.io/managed-by: caravel`.
+//! `kubeadm-config` marks step 1 as done. While that ConfigMap exists, an administrator may change
+//! or delete the objects of step 1, and they are not restored. `cluster-info` is kept up to date
+//! while it has the label `app.kubernetes.io/managed-by: caravel`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -29,10 +29,12 @@ use crate::settings::Settings;
 
 pub const CONTROLLER: Controller = Controller {
     name: "kubeadm-objects",
-    // RBAC lets a user grant only the permissions that it has, and no controller's service account
-    // has those of kubeadm's roles.
+    // The controller acts as the API server. RBAC lets users grant only the permissions that they
+    // have, and no controller's service account has the permissions in kubeadm's roles.
     identity: "system:apiserver",
     workers: 1,
+    // The event handlers. They all enqueue the same work queue key, the name of `cluster-info`.
+    // `cluster_info_if` does so if its argument is true.
     wakes: &[
         on::<Secret>(of_token),
         on::<Endpoints>(|changed| cluster_info_if(changed.name() == api_service())),
@@ -53,7 +55,7 @@ fn api_service() -> ObjectName {
     ObjectName::new("default", "kubernetes")
 }
 
-/// Enqueues this controller's only key when one of the objects that it creates changes.
+/// Enqueues this controller's only key if the changed object is one that the controller creates.
 fn of_object(changed: &Changed<'_>) -> Vec<ObjectName> {
     let name = changed.meta().name.as_str();
     let is_configuration = [KUBEADM_CONFIG, KUBELET_CONFIG].contains(&name);
@@ -71,12 +73,12 @@ fn reconcile(
     let Some(address) = address(cluster, settings)? else {
         return Ok(plan);
     };
-    let is_requested = tokens(cluster).iter().any(|token| {
+    let has_kubeadm_token = tokens(cluster).iter().any(|token| {
         let user = token.user(context.now);
         user.is_some_and(|user| user.in_group(KUBEADM_GROUP))
     });
     let [kubeadm, kubelet] = configurations(settings, address);
-    if is_requested && let Some(create_kubeadm_config) = create(cluster, &kubeadm) {
+    if has_kubeadm_token && let Some(create_kubeadm_config) = create(cluster, &kubeadm) {
         let policy = caravel_auth::policy::kubeadm::policy();
         let mut missing = Vec::from_iter(create(cluster, &kubelet));
         missing.extend(create_policy(cluster, policy.cluster_roles));
@@ -86,11 +88,12 @@ fn reconcile(
         if missing.is_empty() {
             plan.push(create_kubeadm_config);
         } else {
+            // If one of these writes is refused, the others are still attempted.
             plan.isolate_each(missing);
         }
         return Ok(plan);
     }
-    // During a CA rotation, `root_ca` has two certificates. Only the first, which signs new
+    // During a CA rotation, `root_ca` has two certificates. Only the first CA, which signs new
     // certificates, is published, so that a joining kubelet never trusts the old CA.
     let mut cas = settings
         .root_ca
@@ -98,15 +101,15 @@ fn reconcile(
     let text = discovery_kubeconfig(&address.to_string(), cas.next().unwrap_or_default());
     let mut wanted = config_map(key, KUBECONFIG_KEY, text);
     match cluster.get::<ConfigMap>(key)? {
-        None if is_requested => {
+        None if has_kubeadm_token => {
             let label = (MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
             wanted.metadata.labels = Some([label].into());
             plan.push(Action::create(&wanted));
         }
         Some(old) if is_managed(&old) && kubeconfig(&old) != kubeconfig(&wanted) => {
             // The update drops the bootstrap tokens' signatures of the old kubeconfig, and another
-            // controller signs the new one. kubeadm waits for a missing signature, but fails on a
-            // wrong one.
+            // controller signs the new kubeconfig. kubeadm waits while a signature is missing, but
+            // fails if the signature is wrong.
             wanted.metadata = old.metadata.clone();
             plan.push(Action::update(&wanted));
         }
@@ -115,7 +118,7 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The API address that a joined kubelet will use from then on: the setting `api-address`, or else
+/// The API address that a joined kubelet will use permanently: the setting `api-address`, or else
 /// the address of a live server.
 fn address(cluster: &Cluster, settings: &Settings) -> Result<Option<SocketAddr>, Undecodable> {
     let endpoints = cluster.get::<Endpoints>(&api_service())?;
@@ -172,7 +175,7 @@ fn config_map(name: &ObjectName, key: &str, text: String) -> ConfigMap {
     }
 }
 
-/// Creates the object, unless one of its name exists.
+/// Returns the action that creates the object, unless an object of that name exists.
 fn create<K: Kind>(cluster: &Cluster, object: &K) -> Option<Action> {
     let metadata = object.metadata();
     let key = K::resource_type().key(metadata.namespace(), metadata.name());
@@ -213,8 +216,8 @@ mod tests {
         };
         let imported = "{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: 'kubeadm:get-nodes'}}";
         // Each case has the existing objects, the expected number of writes, and the start of the
-        // first write. `token` takes an expiration time. The second token has expired, and the
-        // third is not enabled.
+        // first write. `token` takes an expiration time, or "" for none. In the second case the
+        // token has expired, and in the third case it is not enabled.
         for (mut objects, writes, first) in [
             (vec![], 0, ""),
             (vec![token("2026-01-01T00:00:00Z")], 0, ""),

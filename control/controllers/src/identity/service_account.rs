@@ -14,6 +14,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "serviceaccount",
     identity: "service-account-controller",
     workers: 2,
+    // For each watched kind, the function that maps a change to the namespaces to reconcile.
     wakes: &[
         on::<Namespace>(itself),
         on::<ServiceAccount>(if_default_deleted),

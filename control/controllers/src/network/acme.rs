@@ -1,6 +1,8 @@
 //! Collects the certificates that a namespace's Ingresses and Gateways request from the ACME CA,
 //! with the annotation `caravel.io/acme`. It also finds the namespaces that own a host, because
 //! only they may get a certificate for it. The crate in `control/acme` orders the certificates.
+//!
+//! [`Routes`] wraps the routing table of all Ingresses that the built-in proxy serves.
 
 use std::sync::Arc;
 
@@ -26,8 +28,8 @@ pub fn ranges() -> [KeyRange; 2] {
     ]
 }
 
-/// Whether the object's JSON contains the name `caravel.io/acme`. It decodes nothing, so it also
-/// holds for an object that merely quotes the name.
+/// Whether the object's JSON contains the name `caravel.io/acme`. The JSON is not decoded, so this
+/// is also true for an object that merely quotes the name.
 pub fn may_request(entry: &Entry) -> bool {
     str::from_utf8(&entry.json).is_ok_and(|json| json.contains(ANNOTATION))
 }
@@ -57,16 +59,18 @@ pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
     routes.0.namespace_of(host).map(str::to_owned)
 }
 
-/// Returns the namespaces that own a host through the Gateway API: that of the Gateway or route
-/// that named the host first, and those of that route's Gateways. The list is empty if no Gateway
-/// or route names the host, or if an Ingress had it earlier.
+/// Returns the namespaces that own a host through the Gateway API. These are the namespace of the
+/// Gateway or route that named the host first, and for a route also the namespaces of its Gateways.
+/// The list is empty if no Gateway or route names the host, or if an Ingress named it earlier.
 pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
     let routes = cluster.view::<Routes>();
     let owner = routes.0.namespace_of(host);
-    // A rank is the time at which a host was first named, usually as a revision. The lowest wins.
+    // A *rank* says when a host was first named, usually as a revision. The lowest rank wins.
+    // `inherited` returns the rank that the namespace's Ingresses have for the host.
     let ingress_rank = owner.and_then(|owner| routes.0.inherited(owner, Claim::Host(host)));
     let named = gateway::claims::first(cluster, host)
         .filter(|(revision, _)| ingress_rank.is_none_or(|rank| Rank::Revision(*revision) < rank));
+    // A Gateway also owns the host if it serves it on the ports that it shares with Ingresses.
     let served = gateway::claims::on_shared_ports(cluster, &routes.0, host);
     let first = named.into_iter().chain(served).min();
     first.map(|(_, owners)| owners).unwrap_or_default()
@@ -78,6 +82,8 @@ fn of_ingress(cluster: &Cluster, ingress: &Ingress) -> Option<Requester> {
     requester.is_served = cluster.view::<Routes>().0.get(&name_of(ingress)).is_some();
     let status = ingress.status.as_ref();
     let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
+    // The frontend is the proxy that responds to the ACME challenges. They cannot reach the Ingress
+    // proxy while a Gateway has the nodes' port 80 to itself.
     requester.frontend = match addresses {
         _ if gateway::acme::has_port_alone(cluster) => Err(Unreachable(gateway::acme::NOT_SHARED)),
         Some(addresses) if !addresses.is_empty() => Ok(Frontend::Ingress),

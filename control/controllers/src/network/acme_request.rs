@@ -17,6 +17,7 @@ const CERT_MANAGER: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/clus
 #[error("{0}")]
 pub struct Unreachable(pub &'static str);
 
+/// An Ingress or a Gateway that requests certificates.
 #[derive(Clone, Debug)]
 pub struct Requester {
     pub object: ObjectReference,
@@ -26,7 +27,8 @@ pub struct Requester {
     pub retry: String,
     /// Whether the built-in proxy serves the object.
     pub is_served: bool,
-    /// The proxy that responds to its ACME challenges, or the reason why there is none yet.
+    /// The listeners that serve the object's ACME challenges: those of the Ingresses, or those of
+    /// one Gateway. The error says why no listener does so yet.
     pub frontend: Result<Frontend, Unreachable>,
     /// The names of the Secrets in the object's namespace that are to hold the certificates, each
     /// with its hosts. Neither the names nor the hosts have been validated.
@@ -37,7 +39,7 @@ pub struct Requester {
 
 impl Requester {
     /// Returns `None` if the annotation is missing or `false`. An invalid value gives a requester
-    /// with a `refusal`.
+    /// with a `refusal`. The caller then fills in `is_served`, `frontend` and `secrets`.
     pub fn new(object: ObjectReference, annotations: &BTreeMap<String, String>) -> Option<Self> {
         let issuer = CERT_MANAGER
             .iter()

@@ -2,11 +2,8 @@
 //! into ConfigMaps for the nodes' proxies, gives each Gateway a Service, and reports the standard
 //! conditions.
 //!
-//! - A *config* is the resolved form of one Gateway or route. To *publish* it is to write it into
-//!   its ConfigMap.
-//! - A namespace's *budget* limits the memory that its configs take in the proxies.
-//! - A *closed* route is what is published for a route that is not accepted. Requests that match
-//!   its redirects or its rules without backends fail, instead of reaching a broader rule.
+//! Each namespace has a *budget*, which limits the memory that its Gateways and routes take in the
+//! proxies.
 //!
 //! All kinds share one work queue, so an object's key has the name `KIND/NAME`:
 //!
@@ -55,6 +52,7 @@ pub const CONTROLLER: Controller = Controller {
     identity: "gateway-controller",
     // With several workers, two objects could each be granted the same unused part of a budget.
     workers: 1,
+    // Each handler returns the keys to enqueue when an object of that kind changes.
     wakes: &[
         on_any(wakes::of_custom_resource),
         on::<CustomResourceDefinition>(wakes::of_crd),

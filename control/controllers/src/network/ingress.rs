@@ -1,15 +1,21 @@
-//! The leader's part of the built-in Ingress controller: it maintains the IngressClass, and the
-//! addresses in the status of its Ingresses. It reconciles either the class or one Ingress.
+//! The leader's part of the built-in Ingress controller: it maintains the built-in IngressClass,
+//! and the addresses in the status of that class's Ingresses. Each reconcile handles either the
+//! class or one Ingress.
 //!
-//! At each write of an Ingress, including one of its status, the API server updates annotations on
-//! it that the proxies read:
+//! Whenever an Ingress or its status is written, the API server updates these annotations of the
+//! Ingress, which the nodes' proxies read:
 //!
-//! - Its *claims* record when it first named each host. The earliest namespace owns the host.
-//! - Its *limit* is the number of its rules that fit into the namespace's memory *budget* in the
-//!   proxies. Snippets and server aliases (*extras*) have a separate budget.
-//! - Its class *alias* records that its class is another IngressClass with the built-in controller.
+//! - The *claims* record when the Ingress first named each host. The namespace with the earliest
+//!   claim owns the host.
+//! - The *limit* is the number of the Ingress's rules that fit into the namespace's memory *budget*
+//!   in the proxies. Snippets and server aliases (*extras*) have a separate budget.
+//! - The *alias* records that the Ingress's class is another IngressClass that names the built-in
+//!   controller.
 //!
 //! If these annotations are outdated, this controller writes the status just to have them updated.
+//!
+//! `is_ours` tells from an Ingress alone whether it has the built-in class or a recorded alias.
+//! `is_served` tells from the current IngressClasses whether a class should be served.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -45,6 +51,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "ingress",
     identity: "ingress-controller",
     workers: 4,
+    // For each watched kind, the function that maps a change to the keys to reconcile.
     wakes: &[
         // This namespace always exists, so it triggers the first reconcile.
         on::<Namespace>(|changed| Vec::from_iter((changed.meta().name == "default").then(key))),
@@ -65,8 +72,9 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// While the class has this annotation, the controller decides whether it is the default class. It
-/// is the default unless another class is, or a class of another controller exists.
+/// While the class has this annotation, the controller decides whether it is the default class. The
+/// class is the default unless another class is marked as the default, or a class of another
+/// controller exists.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
 
 /// The work queue key of the class.
@@ -76,11 +84,13 @@ fn key() -> ObjectName {
 
 /// The Ingresses of the built-in class, in key order.
 pub(super) fn built_in(cluster: &Cluster) -> impl Iterator<Item = &Arc<Entry>> {
+    // The index only marks a subset, so all its Ingresses are stored under the empty term.
     static BUILT_IN: Index<Ingress> =
         Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
     cluster.lookup(&BUILT_IN, None, "")
 }
 
+/// Enqueues the built-in class, and the Ingresses that a change of an IngressClass affects.
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     static OF_OTHER_CLASS: Index<Ingress> = Index::new(|ingress| {
         let other = class_name(ingress).filter(|name| *name != CLASS);
@@ -92,7 +102,7 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
     // An alias works only while the built-in class exists, so a change to that class affects the
     // Ingresses of all aliases. The same holds for the class `traefik`, which is served while no
-    // IngressClass has that name.
+    // IngressClass has that name. (`small` lists all objects of a kind that has only few.)
     let classes = changed.cluster.small::<IngressClass>(None);
     let aliases = classes.filter(|class| name == CLASS && has_our_controller(class));
     let aliases = aliases.filter_map(|class| class.metadata.name.clone());
@@ -104,6 +114,8 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
+/// Reacts to the LoadBalancer Service that gives all built-in Ingresses one address. The module
+/// `ingress_address` maintains that Service.
 fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.name() != ingress_address::name() {
         return Vec::new();
@@ -111,8 +123,8 @@ fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     [vec![key()], outdated(changed.cluster)].concat()
 }
 
-/// Enqueues the Ingress. If it has freed some of its namespace's budget, also enqueues the
-/// Ingresses there that did not fit into it.
+/// Enqueues the Ingress. If the change has freed some of the namespace's budget, also enqueues the
+/// namespace's Ingresses that did not fit into the budget.
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     static LIMITED: Index<Ingress> = Index::new(|ingress| {
         let is_limited = served::limit(ingress).is_some() || served::extras_are_disabled(ingress);
@@ -148,8 +160,9 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     let selected = nodes
         .iter()
         .filter(|(_, node)| selector.matches(&node.labels));
-    // A status lists only the first `MAX_NODES` nodes by name, so a change to a later one does not
-    // matter. That is not certain if one of the first may be behind NAT, since it may be left out.
+    // A status lists only the first `MAX_NODES` nodes by name, so a change to a later node does not
+    // matter. But a node behind NAT may be left out, which makes room for a later node. So the
+    // change is ignored only if none of the first nodes may be behind NAT.
     let last_listed = selected
         .take_while(|(_, node)| !node.may_be_behind_nat)
         .nth(MAX_NODES - 1);
@@ -168,7 +181,8 @@ fn outdated(cluster: &Cluster) -> Vec<ObjectName> {
         return Vec::new();
     };
     let current = digest(&addresses(cluster, &selector));
-    // The two ranges cover every hexadecimal digest except `current`.
+    // The two ranges cover every hexadecimal digest except `current`: `after` sorts directly after
+    // it, and "g" after all digests.
     let after = format!("{current}0");
     let lower = cluster.lookup_range(&BY_ADDRESSES, ""..current.as_str());
     let higher = cluster.lookup_range(&BY_ADDRESSES, after.as_str().."g");
@@ -210,7 +224,8 @@ fn reconcile(
     };
     let find = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
     if !is_served(class_name(&ingress).unwrap_or_default(), find)? {
-        // Its class was an alias of the built-in one, and has been deleted or given to another controller.
+        // If the Ingress is still recorded as ours, its alias class has been deleted or given to
+        // another controller. Clear its addresses.
         let update = is_ours(&ingress).then(|| with_addresses(&ingress, &[]));
         return Ok(Plan::of(Vec::from_iter(update)));
     }
@@ -221,6 +236,7 @@ fn reconcile(
     let other_extras = cluster.view::<Routes>().0.extras_of_others(key);
     let is_outdated = budget::limit(&ingress, Some(&ingress), others) != served::limit(&ingress)
         || extras::exceed_budget(&ingress, other_extras) != served::extras_are_disabled(&ingress)
+        // A claim is new until a later write has recorded its revision.
         || claims::has_new(&ingress)
         || !is_ours(&ingress)
         || status_addresses(&ingress) != addresses;
@@ -236,6 +252,7 @@ fn reconcile_class(
     let mut plan = Plan::nothing();
     let stored = cluster.get::<IngressClass>(&key())?;
     let settings = stored.as_deref().filter(|_| is_enabled).map(Settings::of);
+    // The class can request a LoadBalancer Service with one address for all proxies.
     let address = settings.and_then(|(settings, _)| settings.address);
     let summaries = cluster.view::<Summaries<ProxyAddresses>>();
     let proxies = summaries
@@ -344,7 +361,7 @@ mod tests {
     use crate::testing::{cluster, decide};
 
     #[tokio::test]
-    async fn the_class_is_the_default_only_while_alone_and_only_its_ingresses_get_addresses() {
+    async fn the_class_is_maintained_and_only_its_ingresses_get_addresses() {
         let class = |name: &str, controller: &str| {
             let annotations = format!(
                 "{{{}: 'true', {}: 'true'}}",
@@ -371,6 +388,9 @@ mod tests {
             let record = "annotations: {caravel.io/ingress-class-alias: nginx}, namespace";
             ingress("nginx").replace("namespace", record)
         };
+        // `recorded` is an Ingress of the class `nginx` that already has the alias annotation.
+        // Columns: whether the controller is enabled, the cluster's objects, and the planned
+        // writes.
         for (enabled, objects, expected) in [
             (true, vec![], "create ingressclass caravel\n"),
             (true, vec![ours()], ""),
@@ -406,7 +426,10 @@ mod tests {
             (true, vec![ours(), recorded()], "status ingress a/nginx\n"),
             (
                 true,
-                vec![ours().replace("ns: {", "ns: {ingress.caravel.io/address: auto, ")],
+                vec![ours().replace(
+                    "annotations: {",
+                    "annotations: {ingress.caravel.io/address: auto, ",
+                )],
                 "create service kube-system/caravel-ingress\n",
             ),
             (
@@ -454,7 +477,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_ingress_is_written_again_when_its_part_of_the_budget_is_wrong() {
+    async fn an_ingress_is_rewritten_when_its_budget_annotations_are_outdated() {
         let class = "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: caravel}, spec: {controller: caravel.io/ingress}}";
         let ingress = |name: &str, annotation: &str, path: &str| {
             let rule = format!(
@@ -468,6 +491,7 @@ mod tests {
             ingress: true,
             ..Settings::default()
         };
+        // `admitted` has recorded claims and no limit, so the whole Ingress is served.
         let (admitted, limited) = (
             "caravel.io/ingress-claims: r1x1",
             "caravel.io/ingress-served-rules: '0'",

@@ -1,5 +1,5 @@
-//! Maintains the Service of type LoadBalancer that gives all built-in Ingresses one address with failover. It exists
-//! only if the IngressClass requests it.
+//! Maintains the Service of type LoadBalancer that gives all Ingresses of the built-in class one
+//! address with failover. The Service exists only if the IngressClass requests it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use crate::engine::writes::action::Action;
 
 const MANAGER: &str = "ingress.caravel.io";
 const MANAGED_BY: &str = "app.kubernetes.io/managed-by";
+/// The annotation with which a Service requests particular load balancer addresses.
 const REQUESTED: &str = "caravel.io/load-balancer-ips";
 
 pub fn name() -> ObjectName {
@@ -44,7 +45,8 @@ pub fn assigned(cluster: &Cluster) -> Vec<IpAddr> {
 }
 
 /// Creates or updates the Service, or deletes it if `requested` is `None`. An empty `requested`
-/// means any address. `nodes` has the name and the addresses of each node that runs the proxy.
+/// means any address. `nodes` has the name and the addresses of each node that runs the
+/// Ingress proxy.
 pub fn reconcile(
     cluster: &Cluster,
     requested: Option<&[IpAddr]>,
@@ -62,6 +64,7 @@ pub fn reconcile(
             vec![Action::create(&with_requested_addresses(new(), requested))]
         }
         (Some(stored), Some(requested)) => {
+            // The Service has no selector. Its EndpointSlices are written here, and list the nodes.
             let proxies = Proxies {
                 manager: MANAGER,
                 port: |port| Some(port.port),

@@ -1,4 +1,5 @@
-//! The nodes that serve Ingresses, and which of their addresses an Ingress's status lists.
+//! Determines the nodes that serve Ingresses, and which of their addresses an Ingress's status
+//! lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +20,8 @@ pub(super) struct ProxyAddresses {
     /// Whether the node has an external IP or a public IPv4 address. A public IPv6 address does not count, since home
     /// networks have those too.
     is_public: bool,
-    /// Whether the node is not public and uses WireGuard, which nodes behind NAT need.
+    /// Whether the node is not public and uses WireGuard. A node behind NAT must use WireGuard, so
+    /// a node without it is not behind NAT.
     pub may_be_behind_nat: bool,
     pub internal: Vec<IpAddr>,
     pub labels: BTreeMap<String, String>,
@@ -55,8 +57,8 @@ fn is_public_ipv4(ip: IpAddr) -> bool {
     !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_carrier_grade_nat)
 }
 
-/// The addresses for an Ingress's status. DNS records point at them, so nodes that may be behind NAT are listed only
-/// while no node is public.
+/// Returns the addresses for an Ingress's status, from at most `MAX_NODES` nodes. DNS records point
+/// at them, so nodes that may be behind NAT are listed only while no node is public.
 pub(super) fn listed<'a, Nodes: Iterator<Item = &'a ProxyAddresses>>(
     nodes: impl Fn() -> Nodes,
 ) -> BTreeSet<&'a IpAddr> {
@@ -91,6 +93,7 @@ mod tests {
     #[test]
     fn nodes_behind_nat_are_not_listed_beside_a_public_one() {
         let many = "192.168.1.2 ".repeat(MAX_NODES) + "203.0.113.1";
+        // Nodes are separated by spaces. `expected` has the addresses that the status lists.
         for (nodes, has_wireguard, expected) in [
             ("192.168.1.2 10.0.0.1,+203.0.113.1", true, "203.0.113.1"),
             ("100.64.0.2,2001:db8::2 203.0.113.1", true, "203.0.113.1"),

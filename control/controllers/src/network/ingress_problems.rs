@@ -1,8 +1,12 @@
-//! Reports, as Events, the parts of built-in Ingresses that are not served: conflicts, missing
-//! backends and unusable certificates.
+//! Reports, as Events, the parts of an Ingress that the built-in Ingress proxy does not serve:
+//! conflicts, missing backends and unusable certificates.
 //!
 //! The controller reconciles each Ingress, and the special key [`SECRET_LIMITS`]. Events expire, so
 //! the `doctor` command and the web UI compute the same problems with the public functions here.
+//!
+//! The controller reads two *views*, which the store updates at each change. `Routes` holds the
+//! routing table of all Ingresses of the built-in class, in which `Rules` is one compiled Ingress.
+//! `Records` holds the ports and hosts that Gateways share with the Ingresses.
 
 mod secret_limits;
 #[cfg(test)]
@@ -41,6 +45,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "ingress-problems",
     identity: "ingress-controller",
     workers: 1,
+    // For each changed object, these functions return the keys to reconcile.
     wakes: &[
         on::<Ingress>(of_ingress),
         on::<Secret>(of_secret),
@@ -58,9 +63,10 @@ const MAX_EVENTS: usize = 8;
 
 const INVALID_CERTIFICATE: &str = "InvalidCertificate";
 /// The work queue key whose reconcile reports the Ingresses that exceed the limits on the number of
-/// Secrets. That reads all Ingresses, so it runs only while a limit is exceeded.
+/// Secrets. That reconcile reads all Ingresses, so it runs only while a limit is exceeded.
 const SECRET_LIMITS: &str = "secret-limits";
 
+/// Indexes the Ingresses of the built-in class by their Secrets for TLS and basic authentication.
 static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
     let users = auth_users(ingress).map(|(_, secret)| secret.name);
     let names = secret_names(ingress).map(str::to_owned).chain(users);
@@ -74,8 +80,8 @@ static BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
     backends.map(|backend| backend.service).collect()
 });
 
-/// Indexes the LoadBalancer Services that have taken port 80 or 443 on the nodes' addresses from
-/// the Ingress proxy, under the empty key.
+/// Indexes, under the empty key, the LoadBalancer Services that occupy one of the Ingress proxy's
+/// ports (80 or 443) on the nodes' addresses.
 static WITH_PROXY_PORT: Index<Service> =
     Index::new(|service| Vec::from_iter(proxy_port(service).map(|_| String::new())));
 
@@ -83,7 +89,9 @@ fn names<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<ObjectName> {
     entries.map(|entry| entry.key.object()).collect()
 }
 
+/// Returns the keys to reconcile after a change to an Ingress.
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
+    // The Ingress's rules before and after the change.
     let versions = versions::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
     if versions[0] == versions[1] {
         return Vec::new();
@@ -102,15 +110,19 @@ fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn allows_external_names(class: &IngressClass) -> bool {
-    Settings::of(class).0.allows_external_names
+    let (settings, _warnings) = Settings::of(class);
+    settings.allows_external_names
 }
 
+/// Returns the keys to reconcile after a change to an IngressClass.
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] =
         versions(changed).map(|class| class.as_deref().is_some_and(allows_external_names));
+    // If the setting has changed, reconcile all Ingresses of the built-in class.
     names(built_in(changed.cluster).take_while(|_| before != after))
 }
 
+/// Returns the Ingresses that name a changed Secret.
 fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     names(
@@ -120,6 +132,7 @@ fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
     )
 }
 
+/// Returns the Ingresses that a change to a Service affects.
 fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions(changed).map(|service| proxy_port(&*service?));
     if before != after {
@@ -161,7 +174,8 @@ fn taken_port(cluster: &Cluster) -> Option<String> {
     ))
 }
 
-/// The problems for the Ingress's hosts that a Gateway serves instead, because it named them first.
+/// Returns a problem for each of the Ingress's hosts that a Gateway serves instead, because the
+/// Gateway claimed the host first.
 fn lost_to_gateways(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
     let (records, routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
     if records.0.is_empty() {
@@ -188,6 +202,7 @@ fn reconcile(
         return Ok(plan);
     }
     let mut may_expire = false;
+    // Only the key `SECRET_LIMITS` has no namespace.
     if key.namespace.is_empty() {
         for (name, problem) in beyond_secret_limits(cluster) {
             if let Ok(Some(ingress)) = cluster.get::<Ingress>(&name) {
@@ -253,7 +268,10 @@ pub fn of_users(cluster: &Cluster, rules: &Rules) -> Result<Option<Problem>, Und
         return Ok(None);
     };
     let why = match cluster.get::<Secret>(&name)? {
-        Some(secret) => htpasswd::read(&secret, layout).1,
+        Some(secret) => {
+            let (_users, problem) = htpasswd::read(&secret, layout);
+            problem
+        }
         None => Some("it does not exist; requests get 503 until it does".to_owned()),
     };
     Ok(why.map(|why| ("InvalidAuthSecret", format!("Secret {}: {why}", name.name))))
@@ -264,6 +282,7 @@ pub fn of_ports(cluster: &Cluster) -> Option<Problem> {
     taken_port(cluster).map(|why| ("PortInUse", why))
 }
 
+/// The problem, if any, of the certificate in a TLS Secret.
 pub fn of_certificate(
     cluster: &Cluster,
     secret: &ObjectName,
@@ -278,7 +297,8 @@ pub fn of_certificate(
     }))
 }
 
-/// The Ingresses with a Secret that the proxies do not get, because a limit is exceeded.
+/// Returns the Ingresses that name a Secret which is not sent to the proxies, because a limit on
+/// the number of Secrets is exceeded.
 pub fn beyond_secret_limits(cluster: &Cluster) -> Vec<(Arc<ObjectName>, Problem)> {
     if !cluster.view::<NamedSecrets>().exceed_a_limit() {
         return Vec::new();
@@ -317,7 +337,8 @@ fn events(ingress: &Ingress, mut problems: Vec<Problem>) -> impl Iterator<Item =
         })
 }
 
-/// Why the proxy does not route to `service`, which is of type ExternalName.
+/// Returns why the proxy may not route to the ExternalName Service `service`, or `None` if the
+/// IngressClass allows such Services.
 pub fn external_name_refusal(
     cluster: &Cluster,
     service: &str,

@@ -1,10 +1,11 @@
 //! The leader's part of the built-in load balancer: gives each LoadBalancer Service the nodes'
 //! addresses, or an address from a pool.
 //!
-//! One reconcile handles all Services, so that no address or port is given to two. A Service whose
-//! status another controller writes is *foreign*, and is left to that controller. While MetalLB has
-//! an address pool, it gets the new Services that name no class. Events and the finalizer follow
-//! upstream's service controller in `k8s.io/cloud-provider`.
+//! One reconcile handles all Services, so that no address or port is given to two Services. A
+//! Service whose status another controller writes is *foreign*, and is left to that controller.
+//! While MetalLB has an address pool, new Services without a `loadBalancerClass` are left to
+//! MetalLB. Events and the finalizer follow upstream's service controller in
+//! `k8s.io/cloud-provider`.
 
 mod metallb;
 mod nodes;
@@ -58,8 +59,8 @@ fn enqueue_if(wanted: bool) -> Vec<ObjectName> {
     Vec::from_iter(wanted.then(|| ObjectName::cluster("load-balancers")))
 }
 
-/// Indexes the Services of type LoadBalancer, and former ones that still need a cleanup, under the
-/// empty key.
+/// Indexes the Services of type LoadBalancer, and the Services that used to have that type and
+/// still need a cleanup. They all have the empty string as their index key.
 static RELEVANT: Index<Service> = Index::of_entry(|entry| {
     let is_relevant = entry.decode::<Service>().map_or_else(
         |_| !listed_addresses(entry).is_empty(),
@@ -68,7 +69,8 @@ static RELEVANT: Index<Service> = Index::of_entry(|entry| {
     Vec::from_iter(is_relevant.then(String::new))
 });
 
-/// The addresses in the status of a Service that cannot be decoded. They stay reserved for it.
+/// The addresses in the status of a Service that cannot be decoded. The addresses stay reserved for
+/// that Service.
 fn listed_addresses(service: &Entry) -> Vec<IpAddr> {
     let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
     let ingress = object["status"]["loadBalancer"]["ingress"].as_array();
@@ -94,12 +96,12 @@ fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
     )
 }
 
-/// Enqueues when the first built-in Ingress appears or the last disappears, because ports 80 and
-/// 443 of the nodes are reserved while one exists.
+/// Enqueues when the first Ingress of the built-in class appears or the last disappears. Ports 80
+/// and 443 of the nodes are reserved while any such Ingress exists.
 ///
 /// The cluster state may already contain later changes, so counting the Ingresses would not work.
-/// Instead, the test is that no Ingress sorts before the changed one. If several are added or
-/// removed together, that holds for at least one of them.
+/// Instead, the key is enqueued if no Ingress sorts before the changed Ingress. If several
+/// Ingresses are added or removed together, that is true for at least one of them.
 fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<Ingress>(changed)
         .map(|ingress| ingress.is_some_and(|ingress| caravel_ingress_rules::is_ours(&ingress)));
@@ -123,25 +125,28 @@ fn reconcile(
     let has_metallb = metallb::has_pool(cluster);
     let (mut plan, mut writes, mut requests) = (Plan::nothing(), Vec::new(), Vec::new());
     // The addresses that the pools must not hand out.
-    let mut foreign = Vec::new();
+    let mut taken_addresses = Vec::new();
     for entry in cluster.lookup(&RELEVANT, None, "") {
         let Ok(service) = entry.decode::<Service>() else {
-            foreign.extend(listed_addresses(entry));
+            taken_addresses.extend(listed_addresses(entry));
             continue;
         };
         let class = (service.spec.as_ref()).and_then(|spec| spec.load_balancer_class.as_deref());
         let is_ours = match class {
             Some(class) => class == CLASS,
+            // MetalLB assigned the address, and no third controller has taken over. Adopt the
+            // Service once MetalLB has no pool.
             None if status::is_of_metallb(&service) && !metallb::has_successor(entry) => {
                 !has_metallb
             }
             None if status::is_foreign(&service) => false,
+            // A Service that has a `Mode` is already served by this controller, and stays so.
             None => !has_metallb || Mode::of(&service).is_some(),
         };
         let is_wanted =
             balancer::is_balanced(&service) && service.metadata.deletion_timestamp.is_none();
         if !is_ours || !is_wanted || settings.load_balancer.is_none() {
-            foreign.extend(balancer::addresses(&service));
+            taken_addresses.extend(balancer::addresses(&service));
             let mut actions = status::release(&service, has_metallb);
             if has_metallb && class.is_none() && is_wanted && settings.load_balancer.is_some() {
                 actions.extend(status::left_to_metallb(&service, now));
@@ -159,21 +164,25 @@ fn reconcile(
         requests.sort_by_key(|request| request.service.metadata.creation_timestamp.clone());
         let nodes = cluster.view::<Summaries<NodeNetwork>>();
         let nodes = Vec::from_iter(nodes.values());
+        // Ports 80 and 443 are reserved if the Ingress proxy serves anything, or has its own
+        // LoadBalancer Service.
         let has_ingress = settings.ingress && ingress::built_in(cluster).next().is_some()
             || (requests.iter()).any(|request| ingress_address::is_own(&request.service));
         let servers = settings.api.iter().flat_map(|api| (api.servers)());
-        foreign.extend(servers.map(|server| server.address.ip()));
+        taken_addresses.extend(servers.map(|server| server.address.ip()));
         let (from_pool, others): (Vec<_>, Vec<_>) =
             (requests.iter()).partition(|request| pool::serves(config, &nodes, request));
-        foreign.extend(
+        taken_addresses.extend(
             others
                 .iter()
                 .flat_map(|request| balancer::addresses(&request.service)),
         );
-        let assigned = pool::assign(config, &nodes, foreign, &from_pool)
+        let assigned = pool::assign(config, &nodes, taken_addresses, &from_pool)
             .into_iter()
             .chain(on_nodes::assign(config, &nodes, has_ingress, &others));
         for (request, mut outcome) in from_pool.iter().chain(&others).zip(assigned) {
+            // A port that has just become shared with the Ingress proxy has a transition period.
+            // Reconcile again when that period ends.
             if let Some(at) = on_nodes::hand_over(request, &mut outcome, now) {
                 plan.again(at);
             }
@@ -188,8 +197,10 @@ fn reconcile(
             writes.push((name_of(&*request.service), actions));
         }
     }
-    // A failed write stops all writes after it. So that one Service that a webhook rejects cannot
-    // block the others, the failures of each are counted, and those with the most are written last.
+    // A failed write stops all writes after it, so one Service that a webhook rejects could block
+    // the others. To prevent that, each Service's failures are counted, and the Services with the
+    // most failures are written last. `context.last` has the outcomes of the previous reconcile,
+    // and `tried` carries the counts from one reconcile to the next.
     writes.retain(|(_, actions)| !actions.is_empty());
     for (name, _) in &writes {
         let last = context.last;

@@ -1,7 +1,7 @@
 //! Marks a new ServiceCIDR as ready, and keeps its finalizer until no allocated IPAddress depends
-//! on it.
+//! on its range.
 //!
-//! Follows `pkg/controller/servicecidrs`. Allocating an address checks that its ServiceCIDR is not
+//! Follows `pkg/controller/servicecidrs`. The allocator checks that an address's ServiceCIDR is not
 //! being deleted, so no address can be allocated after this controller has found the range unused.
 
 use std::net::IpAddr;
@@ -28,14 +28,15 @@ pub const CONTROLLER: Controller = Controller {
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const IN_USE: &str = "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
 
-/// Enqueues all ServiceCIDRs. There are few, and one may cover the addresses of another.
+/// Enqueues all ServiceCIDRs. One ServiceCIDR may cover the addresses of another. `small` lists all
+/// objects of a kind that has only few.
 fn all(changed: &Changed<'_>) -> Vec<ObjectName> {
     let cidrs = changed.cluster.small::<ServiceCIDR>(None);
     cidrs.map(|cidr| name_of(&*cidr)).collect()
 }
 
-/// Enqueues the terminating ServiceCIDRs when an IPAddress is deleted, since they may have waited
-/// for it.
+/// Enqueues the terminating ServiceCIDRs when an IPAddress is deleted, since they may have been
+/// waiting for that address to be released.
 fn address_released(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
@@ -118,6 +119,7 @@ fn is_needed(cluster: &Cluster, terminating: &ServiceCIDR) -> bool {
     }
     networks(terminating).any(|network| {
         let first = sortable(network.network());
+        // The range excludes its end, so append a character to include the last address.
         let after_last = sortable(network.broadcast()) + "0";
         cluster
             .lookup_range(&BY_ADDRESS, first.as_str()..after_last.as_str())
@@ -132,6 +134,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_range_is_ready_and_is_removed_once_its_addresses_are_released() {
+        // `ready` is the status of the condition `Ready`. The cases use "x" for not yet ready.
         let cidr = |name: &str, net: &str, extra: &str, ready: &str| {
             format!(
                 "{{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {{name: {name}, uid: {name}{extra}}}, spec: {{cidrs: [{net}]}}, status: {{conditions: [{{type: Ready, status: '{ready}', reason: '', message: '', lastTransitionTime: '2026-01-01T00:00:00Z'}}]}}}}"

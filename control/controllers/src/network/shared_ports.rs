@@ -1,8 +1,8 @@
 //! Reads which ports a Gateway shares with the Ingresses.
 //!
 //! The nodes' built-in proxy serves Ingresses on ports 80 and 443. A Gateway's LoadBalancer Service
-//! can have such a port exclusively, or *share* it. On a shared port, the proxy gives each host to
-//! the Ingress, Gateway or route that *claimed* (named) it first.
+//! can have such a port exclusively, or *share* it. On a shared port, each hostname belongs to the
+//! Ingress, Gateway or route that *claimed* it, by being the first to name it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,14 +16,15 @@ use caravel_net::external::INGRESS_PORTS;
 use caravel_store::{Entry, View};
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 
-/// Marks the Service of a Gateway that can be served on the proxy's own ports. Forging this
-/// annotation gains a tenant nothing: the port's traffic then goes to the proxy and not to the
-/// Service.
+/// Marks the Service of a Gateway that can be served on the proxy's own ports. A tenant gains
+/// nothing by putting this annotation on another Service, because the traffic of a shared port goes
+/// to the proxy and not to that Service.
 pub const ANNOTATION: &str = "gateway.caravel.io/shares-ports";
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// Whether the Service may share the proxy's ports. It must have no source ranges: those are
-/// enforced by the nodes' NAT rules for the Service, which the traffic of a shared port bypasses.
+/// Whether the Service may share the proxy's ports. A Service with source ranges may not: the
+/// ranges are enforced by the Service's NAT rules, and the traffic of a shared port bypasses those
+/// rules.
 pub fn may_share(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     let ranges = spec.and_then(|spec| spec.load_balancer_source_ranges.as_ref());
@@ -34,12 +35,13 @@ pub fn may_share(service: &Service) -> bool {
 
 /// Which of the ports 80 and 443 a Service has on the nodes' addresses, shared or exclusively.
 pub fn held(service: &Service) -> BTreeSet<Port> {
-    let granted = &balancer::granted_ports(service) & &INGRESS_PORTS.into();
-    &granted | &balancer::shared_ports(service)
+    let exclusive = &balancer::granted_ports(service) & &INGRESS_PORTS.into();
+    &exclusive | &balancer::shared_ports(service)
 }
 
-/// The shared ports and host claims of all Gateways and routes, as the proxies read them from their
-/// ConfigMaps. The store updates it whenever a ConfigMap changes.
+/// The shared ports and claimed hostnames of all Gateways and routes. Each Gateway or route has a
+/// ConfigMap, from which the proxies read the same data. The store updates this view whenever a
+/// ConfigMap changes.
 #[derive(Clone, Default)]
 pub struct Records(pub SharedPorts);
 
@@ -54,6 +56,7 @@ impl View for Records {
             let record = data
                 .get(KEY)
                 .and_then(|json| serde_json::from_str(json).ok());
+            // `gateways::source` names the Gateway or route that the ConfigMap describes.
             self.0
                 .set(&entry.meta.name, gateways::source(data).zip(record));
         }

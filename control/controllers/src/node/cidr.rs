@@ -1,5 +1,5 @@
-//! Allocates pod CIDRs: each node gets the lowest free one of each IP family, and none is given
-//! twice.
+//! Allocates pod CIDRs: each node gets the lowest free CIDR of each IP family, and no CIDR is
+//! given twice.
 //!
 //! Follows `pkg/controller/nodeipam`. One reconcile handles all nodes, so allocations are serial,
 //! and each reconcile sees the results of the previous one. The writes of a former leader are
@@ -37,15 +37,17 @@ fn is_waiting(node: &Node) -> bool {
     own.is_none_or(str::is_empty) && node.metadata.deletion_timestamp.is_none()
 }
 
-/// Enqueues the controller's only key when a node starts to need a pod CIDR, or when one may have
-/// become free.
+/// Enqueues the controller's only key when a node starts to need a pod CIDR, or when a CIDR may
+/// have become free.
 fn if_ranges_differ(changed: &Changed<'_>) -> Vec<ObjectName> {
+    // `versions` and `entries` both return the node before and after the change.
     let nodes = versions::<Node>(changed);
-    let [waited, waits] = nodes
+    let [was_waiting, is_now_waiting] = nodes
         .each_ref()
         .map(|node| node.as_deref().is_some_and(is_waiting));
-    let [had, has] = entries(changed).map(|node| ranges_of(node?));
-    let matters = (waits && !waited) || (had.is_some() && had != has);
+    let [old_cidrs, new_cidrs] = entries(changed).map(|node| ranges_of(node?));
+    let matters =
+        (is_now_waiting && !was_waiting) || (old_cidrs.is_some() && old_cidrs != new_cidrs);
     Vec::from_iter(matters.then(|| ObjectName::cluster("nodes")))
 }
 
@@ -55,6 +57,7 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let settings = context.settings;
+    // The CIDRs that nodes already have. `free` yields the unused subnets, the lowest first.
     let allocated = cluster.view::<Allocated>();
     let mut free = Vec::from_iter(settings.cluster_cidr.iter().map(|range| match range {
         IpNet::V4(_) => allocated.free(range, settings.node_mask),
@@ -92,6 +95,7 @@ fn reconcile(
             "RegisteredNode",
             format!("Node {name} event: Registered Node {name} in Controller"),
         );
+        // If this node's update is refused, the other nodes are still updated.
         plan.isolate([Action::update(&node), Action::Emit(event)]);
     }
     Ok(plan)

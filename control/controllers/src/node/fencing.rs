@@ -1,23 +1,23 @@
 //! Deletes the pods that an unreachable node has promised to stop by itself, so that they can be
-//! replaced elsewhere. Such a pod is *fenced*: it has opted in to run only while its node renews
-//! its Lease.
+//! replaced elsewhere. Such a pod is *fenced*: it has opted in to run only while the node's Lease
+//! is renewed.
 //!
 //! - The *coverage* is an annotation on a node's Lease. It lists the pods that the node stops if it
-//!   cannot renew the Lease in time.
-//! - A *revocation* replaces the coverage once that time has passed. The leader writes it, and its
-//!   pods count as stopped.
+//!   cannot renew the Lease within a given time.
+//! - A *revocation* replaces the coverage once that time has passed. This controller, which runs on
+//!   the leader, writes the revocation. The pods that it lists count as stopped.
 //! - A node is *silent* from the revocation until it renews its Lease again.
 //!
 //! ```text
 //! the Lease covers pod p for 20 s, and is not renewed for that long
 //!   1. the Lease is revoked
-//!   2. the node is tainted, so that it gets no replacement
+//!   2. the node is tainted, so that no replacement pod is scheduled to it
 //!   3. p is marked as failed and force-deleted
 //! ```
 //!
 //! Each step depends on the stored result of the one before. The revocation is conditional on the
-//! Lease's version, so a concurrent renewal either comes first and prevents it, or comes second and
-//! learns of it.
+//! Lease's version, so a concurrent renewal either comes first and prevents the revocation, or
+//! comes second and fails, which tells the node of the revocation.
 
 #[cfg(test)]
 mod tests;
@@ -57,6 +57,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
+/// Enqueues a node whose Lease has a coverage, or has or had a revocation. `mentions::word`
+/// searches the stored JSON, which avoids decoding it.
 fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.meta().namespace == LEASES && mentions::word(changed.entry, Coverage::KEY) {
         return vec![ObjectName::cluster(changed.meta().name.as_str())];
@@ -70,8 +72,8 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     Vec::from_iter(matters.then(|| changed.name()))
 }
 
-/// Enqueues a node with a revocation when one of its pods is deleted, because the revocation can be
-/// removed after the last one.
+/// Enqueues a node with a revocation when one of the node's pods is deleted, because the revocation
+/// can be removed once its last pod is gone.
 fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_deleted = changed.deleted || changed.meta().is_terminating();
     let node = changed.meta().node.iter();
@@ -111,11 +113,14 @@ fn reconcile(
                 cluster, &lease, coverage,
             )?)]));
         }
+        // Requeue the node for when the coverage expires.
         plan.again(expiry);
     }
     let Some(revocation) = Revocation::of(&lease) else {
         return Ok(plan);
     };
+    // An outline is a pod that is decoded without its large fields. `isolate` keeps a refused write
+    // for one pod from stopping the actions for the other pods.
     for entry in pods_on(cluster, &key.name) {
         if revocation.pods.contains(entry.meta.uid.as_str())
             && let Some(pod) = outlines::<Pod, _>([entry]).next()
@@ -123,6 +128,7 @@ fn reconcile(
             plan.isolate(deletion_actions(entry, &pod, &key.name, context.now));
         }
     }
+    // Remove the revocation once its pods are gone and the node has renewed its Lease.
     if plan.actions.is_empty() && !is_silent {
         let mut lease = Lease::clone(&lease);
         lease
@@ -136,7 +142,7 @@ fn reconcile(
 }
 
 /// The Lease with a revocation in place of its coverage. The revocation also lists the volumes that
-/// only the stopped pods use, which can safely be attached elsewhere.
+/// only the stopped pods use. Those volumes can safely be attached elsewhere.
 fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease, Undecodable> {
     let earlier = Revocation::of(lease).unwrap_or_default();
     let pods = &coverage.pods | &earlier.pods;

@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::{Node, NodeCondition};
 pub const LEASES: &str = "kube-node-lease";
 pub const NOT_READY: &str = "node.kubernetes.io/not-ready";
 pub const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
-/// The labels for a node's region. As for `ZONE`, the deprecated one takes precedence.
+/// The labels for a node's region. Here and in `ZONE`, the deprecated label comes first and takes
+/// precedence.
 const REGION: [&str; 2] = [
     "failure-domain.beta.kubernetes.io/region",
     "topology.kubernetes.io/region",
@@ -42,7 +43,7 @@ pub fn evicting_since(node: &Node) -> Option<Timestamp> {
     .max()
 }
 
-/// The region and the zone, from a node's labels.
+/// The region and the zone, from a node's labels. `label` returns the value of a label.
 pub fn zone_of<'a>(label: impl Fn(&str) -> Option<&'a str>) -> [&'a str; 2] {
     [REGION, ZONE].map(|keys| keys.into_iter().find_map(&label).unwrap_or_default())
 }

@@ -1,8 +1,12 @@
 //! Detects nodes whose heartbeats have stopped, and taints nodes according to their conditions.
 //!
-//! Follows `pkg/controller/nodelifecycle`. If a Lease is unchanged for 50 s, every condition of its node becomes
-//! Unknown. The taints `not-ready` and `unreachable` follow the Ready condition, and `zone_rate_limit` limits how fast
-//! their `NoExecute` variants are added. This controller never deletes a pod; `taint_eviction` does.
+//! Follows `pkg/controller/nodelifecycle`. If a Lease is unchanged for 50 s, every condition of its
+//! node becomes Unknown. The taints `not-ready` and `unreachable` follow the Ready condition, and
+//! `zone_rate_limit` limits how fast their `NoExecute` variants are added. This controller never
+//! deletes a pod; `taint_eviction` does.
+//!
+//! A reconcile returns a `Plan`, which lists the writes to make. `plan.again` requeues the node,
+//! and `plan.isolate` adds writes whose failure does not stop the others.
 
 use caravel_api::{ObjectName, time};
 use caravel_store::Undecodable;
@@ -49,11 +53,12 @@ const BY_CONDITION: [(&str, &str, &str); 6] = [
     ),
 ];
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// The name of a timer in `Plan::waits`, which runs while consecutive reconciles list it. It
-/// measures how long the zone's rate limit has allowed a taint while this node waited for it.
+/// The name of a timer, which runs for as long as each reconcile adds the name to `Plan::waits`. It
+/// measures how long this node has been queued behind other nodes for a `NoExecute` taint that the
+/// zone's rate limit would allow.
 const QUEUED: &str = "queued";
 
-/// A node whose Ready condition is not True.
+/// Marks a node whose Ready condition is not True. `Summaries<Unready>` is an index of such nodes.
 #[derive(PartialEq)]
 struct Unready;
 
@@ -67,8 +72,8 @@ impl Summary for Unready {
     }
 }
 
-/// Enqueues a Lease's node, except when a ready node renews it. A renewal only postpones the node's
-/// deadline, and the node is requeued at the old deadline anyway.
+/// Enqueues a Lease's node, except when a ready node has renewed its Lease. A renewal only
+/// postpones the node's deadline, and the node is requeued at the old deadline anyway.
 fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.meta().namespace != LEASES {
         return Vec::new();
@@ -102,6 +107,7 @@ fn reconcile(
         // Check again one second after the deadline.
         plan.again(time::after(dead_at, 1));
     }
+    // A reconcile writes the Node at most once: its status, or else its taints, or else its labels.
     let evicts = plan.actions.is_empty() && should_evict(cluster, &node, context, &mut plan);
     if plan.actions.is_empty()
         && let Some(tainted) = with_required_taints(&node, evicts, context.now)
@@ -127,7 +133,8 @@ fn reconcile(
     }
     // Mark the pods as not ready if the node is NotReady or still unreachable. A node that has
     // resumed its heartbeats is skipped even while its condition is still Unknown, because it
-    // reports its pods' readiness itself.
+    // reports its pods' readiness itself. A marked pod that reports itself ready again is left
+    // alone for `grace_seconds`.
     let grace_seconds = match condition(&node, "Ready").map(|ready| ready.status.as_str()) {
         Some("False") => context.settings.node_period_seconds,
         Some("Unknown") if dead_at < context.now => context.settings.node_grace_seconds,
@@ -146,6 +153,8 @@ fn should_evict(
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> bool {
+    // A node that was imported from another cluster, and is not migrated yet, sends no heartbeats
+    // although its pods may be running.
     if condition(node, "Ready").is_none_or(|ready| ready.status == "True")
         || caravel_net::node::is_unmigrated(node)
     {
@@ -157,6 +166,8 @@ fn should_evict(
     if matches!(verdict, Eviction::Queued | Eviction::Allowed) {
         plan.waits.insert(QUEUED.to_owned());
     }
+    // `again` is the delay in seconds until the next reconcile. A node that is queued or rate
+    // limited keeps the taint if it already has it. `Suspended` means that no node is ready.
     let (evicts, again) = match verdict {
         Eviction::Allowed => (true, period),
         Eviction::Queued => (evicting_since(node).is_some(), 1),
@@ -176,7 +187,7 @@ fn was_ready(node: &Node) -> bool {
     }
 }
 
-/// The node with every condition set to Unknown, or `None` if they already are.
+/// The node with its conditions set to Unknown, or `None` if they are all Unknown already.
 fn with_unknown_conditions(node: &Node, now: Timestamp) -> Option<Node> {
     let mut node = node.clone();
     let created = node.metadata.creation_timestamp.clone();
@@ -215,7 +226,8 @@ fn with_unknown_conditions(node: &Node, now: Timestamp) -> Option<Node> {
     changed.then_some(node)
 }
 
-/// The node with the deprecated copies of its OS and architecture labels, unless it has them.
+/// The node with the deprecated `beta.` copies of its OS and architecture labels, or `None` if
+/// those are up to date.
 fn with_beta_labels(node: &Node) -> Option<Node> {
     let labels = node.metadata.labels.as_ref()?;
     let outdated: Vec<_> = ["kubernetes.io/os", "kubernetes.io/arch"]
@@ -317,7 +329,8 @@ mod tests {
             "{{apiVersion: v1, kind: Node, metadata: {{name: n, uid: n}}, spec: {{taints: [{taints}]}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}}}"
         )
     }
-    /// The Lease of a node whose clock is a day behind or ahead.
+    /// A Lease that was renewed on `day`. The tests pass the day before or after the current one,
+    /// to show that the node's clock does not matter.
     fn lease(day: &str) -> String {
         format!(
             "{{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {{name: n, namespace: kube-node-lease}}, spec: {{renewTime: '{day}T00:01:00.000000Z'}}}}"
@@ -334,38 +347,38 @@ mod tests {
         // the plan. The current time is 00:01:00.
         for (story, silent, objects, expected) in [
             (
-                "alive",
+                "a node with a recent heartbeat is only requeued",
                 10,
                 vec![node("True", ""), lease("2025-12-31")],
                 "again at 2026-01-01T00:01:41Z\n",
             ),
             (
-                "silent for 51 s",
+                "a node that is silent for 51 s becomes Unknown",
                 51,
                 vec![node("True", ""), lease("2026-01-02")],
                 "status node n\n",
             ),
             (
-                "then tainted, its pods not ready",
+                "the pods of an Unknown node are marked as not ready",
                 51,
                 vec![node("Unknown", ""), lease("2026-01-02"), pod.clone()],
                 // The status is written again, because the node lacks its other conditions.
                 "status node n\nstatus pod a/p\nevent Warning NodeNotReady: Node is not ready\nagain at 2026-01-01T00:01:01Z\n",
             ),
             (
-                "heard of again",
+                "a node that is ready again loses its taints",
                 10,
                 vec![node("True", unreachable), lease("2025-12-31")],
                 "update node n\nagain at 2026-01-01T00:01:41Z\n",
             ),
             (
-                "not ready, by its own word",
+                "a node that reports NotReady is tainted, and its pods are marked",
                 10,
                 vec![node("False", ""), lease("2025-12-31"), other.clone(), pod],
                 "update node n\nevent Normal NodeNotReady: Node n status is now: NodeNotReady\nstatus pod a/p\nevent Warning NodeNotReady: Node is not ready\nagain at 2026-01-01T00:01:01Z\n",
             ),
             (
-                "not migrated yet: its pods stay",
+                "a node that is not migrated yet gets no NoExecute taint",
                 10,
                 vec![
                     node(
@@ -382,19 +395,19 @@ mod tests {
                 "again at 2026-01-01T00:01:41Z\n",
             ),
             (
-                "tainted for that",
+                "a NotReady node that has its taints is not written",
                 10,
                 vec![node("False", &not_ready), lease("2025-12-31"), other],
                 "again at 2026-01-01T00:01:05Z\n",
             ),
             (
-                "no node is ready: its pods stay",
+                "the NoExecute taint is removed if no node is ready",
                 10,
                 vec![node("False", &not_ready), lease("2025-12-31")],
                 "update node n\nagain at 2026-01-01T00:01:05Z\n",
             ),
             (
-                "new, and not ready yet",
+                "a new node that was never ready is tainted without an Event",
                 10,
                 vec![
                     node("False", "")
@@ -411,7 +424,7 @@ mod tests {
                 "update node n\nagain at 2026-01-01T00:01:05Z\n",
             ),
             (
-                "another's taint stays",
+                "a taint that someone else added is kept",
                 10,
                 vec![
                     node("True", "{key: mine, effect: NoExecute}"),
@@ -429,24 +442,24 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_pod_that_is_reported_before_its_node_does_not_flap() {
-        // The columns are a label, the seconds since the previous reconcile and since the node's
-        // heartbeat, the node's and the pod's Ready status, and whether the pod is marked as not
-        // ready.
+    async fn a_pod_that_is_reported_ready_before_its_node_does_not_flap() {
+        // Each row is one reconcile, in order. The columns are a label, the seconds since the
+        // previous reconcile, the seconds since the node's heartbeat, the node's Ready status, the
+        // pod's Ready status, and whether this reconcile marks the pod as not ready.
         #[rustfmt::skip]
         let story = [
             ("the heartbeats stop", 0, 51, "Unknown", "True", true),
-            ("the update conflicted", 1, 52, "Unknown", "True", true),
-            ("all are marked", 1, 53, "Unknown", "False", false),
-            ("the node reports the pod", 100, 153, "Unknown", "True", false),
+            ("the pod's update is retried", 1, 52, "Unknown", "True", true),
+            ("the pod has been marked", 1, 53, "Unknown", "False", false),
+            ("the node reports the pod as ready", 100, 153, "Unknown", "True", false),
             ("no heartbeat yet", 49, 202, "Unknown", "True", false),
             ("no heartbeat in the grace period", 1, 203, "Unknown", "True", true),
-            ("marked again", 1, 204, "Unknown", "False", false),
-            ("reported again", 5, 209, "Unknown", "True", false),
-            ("a heartbeat", 1, 0, "Unknown", "True", false),
-            ("the node reports a fault", 1, 0, "False", "True", true),
-            ("all are marked for that", 1, 1, "False", "False", false),
-            ("the pod is reported first", 5, 6, "False", "True", false),
+            ("the pod has been marked again", 1, 204, "Unknown", "False", false),
+            ("the pod is reported as ready again", 5, 209, "Unknown", "True", false),
+            ("a heartbeat arrives", 1, 0, "Unknown", "True", false),
+            ("the node reports NotReady", 1, 0, "False", "True", true),
+            ("the pod has been marked once more", 1, 1, "False", "False", false),
+            ("the pod is ready before its node", 5, 6, "False", "True", false),
             ("the node stays NotReady", 5, 1, "False", "True", true),
         ];
         let mut last = Outcomes::default();
@@ -460,6 +473,7 @@ mod tests {
                 decide_deferred(silent, &last, &super::CONTROLLER, &snapshot, "n", &settings);
             let is_marked = plan.to_string().contains("status pod a/p\nevent Warning");
             assert_eq!(is_marked, expected, "{step}: {plan}");
+            // As the controller engine does, keep only the timers that the plan lists.
             last.waited.retain(|what, _| plan.waits.contains(what));
             for what in plan.waits {
                 last.waited.entry(what).or_default();

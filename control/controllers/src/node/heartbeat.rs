@@ -1,8 +1,9 @@
-//! Decides when a node's heartbeats are overdue. A heartbeat is a change of its Lease, or of its
-//! Ready condition's `lastHeartbeatTime`.
+//! Decides when a node's heartbeats are overdue. A heartbeat is a change of the node's Lease, or of
+//! the node's Ready condition's `lastHeartbeatTime`.
 //!
-//! Both count from when the leader saw the change, because the node's clock may be wrong. Other
-//! writes to the Node are not heartbeats.
+//! A heartbeat's time is the moment when the leader saw the change, because the node's clock may be
+//! wrong. `context.seen` returns that moment for a revision. Other writes to the Node are not
+//! heartbeats.
 //!
 //! The code keeps named *timers* between reconciles. A timer runs while consecutive plans list its
 //! name in `waits`, and the next reconcile reads its elapsed time from `waited`.
@@ -18,16 +19,18 @@ use crate::engine::writes::action::Plan;
 use crate::node::fields::{LEASES, condition};
 use crate::node::revocation;
 
-/// The names of timers. `HAS_LEASE` only records that the Lease has existed.
+/// The names of timers. The elapsed time of `HAS_LEASE` is not used: that timer only records that
+/// the Lease has existed.
 const HAS_LEASE: &str = "has a Lease";
 const LOST_LEASE: &str = "lost its Lease";
 const RECONNECTING: &str = "reconnecting";
-/// After a restart, all nodes reconnect at once. A new leader adds this many seconds of grace for every
-/// `RECONNECTING_NODES` nodes.
+/// After a restart of the servers, all nodes reconnect at once. A new leader adds this many seconds
+/// of grace for every `RECONNECTING_NODES` nodes.
 const RECONNECTING_SECONDS: i64 = 10;
 const RECONNECTING_NODES: usize = 500;
 
-/// The time after which the node counts as unreachable. The timers that this needs are kept running in `plan.waits`.
+/// Returns the time after which the node counts as unreachable. It adds the timers that must keep
+/// running to `plan.waits`.
 pub(super) fn deadline(
     cluster: &Cluster,
     node: &Node,
@@ -47,23 +50,26 @@ pub(super) fn deadline(
         let elapsed = waited.get(timer).copied().unwrap_or_default();
         time::after(context.now, -elapsed.as_secs().cast_signed())
     };
-    // Revision 0 counts as seen when the store last began to accept writes, such as after an election.
-    let writable = (context.seen)(Revision(0));
+    // For revision 0, `seen` returns when the store last began to accept writes, such as after an
+    // election. No node could send a heartbeat just before then.
+    let writable_since = (context.seen)(Revision(0));
     let renewed = match seen(Lease::resource_type().key(LEASES, name)) {
         Some(renewed) => {
             run_timer(HAS_LEASE);
-            // When fencing revokes a Lease, the leader itself writes to it, which is not a
-            // heartbeat. Count from the last real renewal, which was `silence` seconds earlier.
+            // The leader itself writes to the Lease of a silent node, to record that the node's
+            // fenced pods (those that may run only while the Lease is renewed) have expired. That
+            // write is not a heartbeat. So count from the last real renewal, which was `silence`
+            // seconds earlier, but not from before `writable_since`.
             let silence = revocation::of_silent_node(cluster, name)
                 .unwrap_or_default()
                 .seconds;
-            time::after(renewed, -i64::from(silence)).max(writable.min(renewed))
+            time::after(renewed, -i64::from(silence)).max(writable_since.min(renewed))
         }
         // The Lease was deleted. The node gets one grace period, since its next heartbeat creates the Lease again.
         None if waited.contains_key(HAS_LEASE) || waited.contains_key(LOST_LEASE) => {
-            run_timer(LOST_LEASE).max(writable)
+            run_timer(LOST_LEASE).max(writable_since)
         }
-        None => writable,
+        None => writable_since,
     };
 
     let changed = seen(Node::resource_type().key("", name)).unwrap_or(context.now);
@@ -71,15 +77,15 @@ pub(super) fn deadline(
         .and_then(|ready| ready.last_heartbeat_time.as_ref())
         .or(node.metadata.creation_timestamp.as_ref())
         .map_or(0, |stamp| stamp.0.as_second());
-    // The timer's name contains the heartbeat's timestamp, so it restarts when that changes.
+    // The timer's name contains the heartbeat's timestamp, so a new heartbeat starts a new timer.
     let reported = changed.min(run_timer(&format!("status of {stamp}")));
 
     let mut last_heartbeat = renewed.max(reported);
-    let steps = cluster.count_of(Node::resource_type(), None) / RECONNECTING_NODES;
-    if steps > 0 {
+    let grace_steps = cluster.count_of(Node::resource_type(), None) / RECONNECTING_NODES;
+    if grace_steps > 0 {
         last_heartbeat = last_heartbeat.max(time::after(
             run_timer(RECONNECTING),
-            RECONNECTING_SECONDS * steps as i64,
+            RECONNECTING_SECONDS * grace_steps as i64,
         ));
     }
     time::after(last_heartbeat, context.settings.node_grace_seconds)

@@ -30,8 +30,8 @@ fn node(name: &str, words: &str) -> String {
     .to_string()
 }
 
-/// The input for the next reconcile, after the timers that `plan` has started have run for
-/// `seconds`.
+/// A plan is the result of one reconcile, and its `waits` name the timers that it keeps running.
+/// Returns the input for the next reconcile, in which each of those timers has run for `seconds`.
 fn after(seconds: u64, plan: Plan) -> Outcomes {
     let waited = plan
         .waits
@@ -65,25 +65,29 @@ fn written(plan: &Plan) -> Value {
 async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
     const AHEAD: &str = "2027-01-01T00:00:00Z";
     const BEHIND: &str = "2025-01-01T00:00:00Z";
-    // The columns are a label, the Ready condition's `lastHeartbeatTime`, the seconds since that
-    // changed, since any write to the Node and since the Lease changed, and the reason with which
-    // Ready becomes Unknown, if it does.
+    // The columns are:
+    // 1. a label;
+    // 2. the Ready condition's `lastHeartbeatTime`;
+    // 3. the seconds since `lastHeartbeatTime` changed;
+    // 4. the seconds since the last write to the Node;
+    // 5. the seconds since the Lease changed, or `None` if there is no Lease;
+    // 6. the reason with which Ready becomes Unknown, or `None` if the node counts as alive.
     #[rustfmt::skip]
     let cases = [
         ("new", None, 5, 5, None, None),
         ("new, with a Lease", None, 5, 5, Some(5), None),
         ("never reported", None, 61, 61, None, Some("NodeStatusNeverUpdated")),
         ("only renews its Lease", None, 900, 900, Some(5), None),
-        ("stopped renewing it", None, 900, 900, Some(61), Some("NodeStatusNeverUpdated")),
+        ("stopped renewing its Lease", None, 900, 900, Some(61), Some("NodeStatusNeverUpdated")),
         ("an old status", Some(NOW), 900, 900, Some(5), None),
         ("an expired Lease", Some(NOW), 5, 5, Some(900), None),
-        ("the same with a slow clock", Some(BEHIND), 5, 5, Some(900), None),
+        ("an expired Lease, and a slow clock", Some(BEHIND), 5, 5, Some(900), None),
         ("both expired", Some(NOW), 51, 51, Some(51), Some("NodeStatusUnknown")),
         ("no Lease", Some(NOW), 50, 50, None, None),
         ("a write to the Node is not a heartbeat", Some(NOW), 51, 1, None, Some("NodeStatusUnknown")),
-        ("the same with a fast clock", Some(AHEAD), 51, 1, Some(51), Some("NodeStatusUnknown")),
+        ("nor is a heartbeat time in the future", Some(AHEAD), 51, 1, Some(51), Some("NodeStatusUnknown")),
     ];
-    for (story, stamp, reported, changed, renewed, expected) in cases {
+    for (label, stamp, reported, changed, renewed, expected) in cases {
         let conditions =
             stamp.map(|at| json!([{"type": "Ready", "status": "True", "lastHeartbeatTime": at}]));
         let lease = renewed.map(|_| LEASE);
@@ -98,6 +102,8 @@ async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
             ),
             now: now(),
             settings,
+            // This server has been the leader for 900 s. `seen` returns when it first saw a
+            // revision.
             since: time::after(now(), -900),
             seen: &|revision| {
                 let age: i64 = if revision == node_revision {
@@ -113,7 +119,7 @@ async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
         assert_eq!(
             written(&plan)["status"]["conditions"][0]["reason"].as_str(),
             expected,
-            "{story}"
+            "{label}"
         );
     }
 }
@@ -129,6 +135,8 @@ async fn a_node_has_the_grace_period_to_replace_a_deleted_lease() {
     )
     .await;
     let snapshot = cluster(&[node]).await.0.snapshot();
+    // The Lease is now deleted. In each step, the timers of the previous plan have run for
+    // `seconds`.
     for (seconds, is_alive) in [(900, true), (50, true), (51, false)] {
         plan = decide_deferred(
             900,
@@ -147,6 +155,7 @@ async fn a_new_leader_gives_many_nodes_longer_to_reconnect() {
     let nodes = Vec::from_iter((0..500).map(|index| node(&format!("n{index}"), "Ready=True")));
     let snapshot = cluster(&nodes).await.0.snapshot();
     let (controller, settings) = (&health::CONTROLLER, &Settings::default());
+    // The grace period of 50 s grows by 10 s for every 500 nodes.
     for (seconds, is_alive) in [(60, true), (61, false)] {
         let last = after(seconds, decide(controller, &snapshot, "n0", settings));
         let plan = decide_deferred(900, &last, controller, &snapshot, "n0", settings);
@@ -161,9 +170,9 @@ async fn taints_follow_the_conditions_and_the_zone() {
     const KEEPS_PODS: &str = "not-ready:NoSchedule";
     const EVICTS: &str = "not-ready:NoSchedule not-ready:NoExecute";
     const UNREACHABLE: &str = "unreachable:NoSchedule unreachable:NoExecute";
-    // The columns are the node, the nodes whose names sort before it, the seconds since its first
-    // reconcile, and its expected taints. A zone's nodes get the NoExecute taint one in 10 s, in
-    // the order of their names.
+    // The columns are the node, the other nodes, the seconds since the node's first reconcile, and
+    // its expected taints. In each zone, one node every 10 s gets the NoExecute taint, in the order
+    // of their names. The other nodes' names sort first, so they are ahead in that queue.
     #[rustfmt::skip]
     let cases: [(&str, &[&str], u64, &str); _] = [
         ("Ready=True NetworkUnavailable=True", &[], 0, "network-unavailable:NoSchedule"),
@@ -175,17 +184,21 @@ async fn taints_follow_the_conditions_and_the_zone() {
         // Replacing one NoExecute taint with the other does not wait for the rate limit.
         ("Ready=False unreachable:NoExecute", &[UP], 0, EVICTS),
         ("Ready=Unknown not-ready:NoExecute", &[UP, DOWN, DOWN], 0, UNREACHABLE),
+        // If no node is ready, evictions are suspended. Nodes with `exclude-disruption` do not
+        // count.
         ("Ready=False not-ready:NoExecute", &[DOWN], 0, KEEPS_PODS),
         (DOWN, &["Ready=True node.kubernetes.io/exclude-disruption="], 0, KEEPS_PODS),
         ("Ready=False node.kubernetes.io/exclude-disruption=", &[UP], 0, EVICTS),
         // Nodes without a condition count as unready, but are not in the queue.
         (DOWN, &[UP, "", ""], 0, KEEPS_PODS),
         (DOWN, &[UP, ""], 0, EVICTS),
-        // The nodes ahead never get their taint. Each delays this node by only 10 s.
+        // The nodes ahead are not reconciled in this test, so they never get their taint. Each
+        // still delays this node by only 10 s.
         (DOWN, &[UP, DOWN], 9, KEEPS_PODS),
         (DOWN, &[UP, DOWN], 10, EVICTS),
         (DOWN, &[UP, UP, UP, DOWN, DOWN], 10, KEEPS_PODS),
         (DOWN, &[UP, UP, UP, DOWN, DOWN], 20, EVICTS),
+        // A node in another zone has its own queue.
         ("Ready=False topology.kubernetes.io/region=r", &[UP, DOWN], 0, EVICTS),
         ("Ready=False failure-domain.beta.kubernetes.io/zone=z", &[UP, DOWN], 0, EVICTS),
     ];
@@ -213,6 +226,8 @@ async fn taints_follow_the_conditions_and_the_zone() {
 
 #[tokio::test]
 async fn beta_labels_follow_the_stable_ones() {
+    // Each case has the node's labels, and the value written to the beta label, if there is a
+    // write.
     for (labels, expected) in [
         ("", None),
         ("beta.kubernetes.io/arch=amd64", None),
@@ -239,8 +254,9 @@ async fn beta_labels_follow_the_stable_ones() {
 async fn a_pod_is_evicted_by_the_first_taint_that_it_no_longer_tolerates() {
     const TERMINATING: &str = "deletionTimestamp: 2026-01-01T00:00:00Z";
     type Tolerated = &'static [Option<i64>];
-    // The columns are the pod's node, its metadata, its `tolerationSeconds` for the taints `a` and
-    // `b` (`None` is for ever), the seconds that have passed, and whether it is evicted.
+    // The columns are the pod's node name (only `m` exists), the pod's metadata, its
+    // `tolerationSeconds` for the taints `a` and `b` (`None` is for ever, and a missing item is no
+    // toleration), the seconds that have passed, and whether the pod is evicted.
     #[rustfmt::skip]
     let cases: [(&str, &str, Tolerated, u64, bool); _] = [
         ("null", "", &[], 0, false),
@@ -256,11 +272,11 @@ async fn a_pod_is_evicted_by_the_first_taint_that_it_no_longer_tolerates() {
         ("m", TERMINATING, &[], 0, true),
         ("m", TERMINATING, &[Some(5), None], 4, false),
     ];
-    for (on, metadata, tolerated, seconds, expected) in cases {
+    for (node_name, metadata, tolerated, seconds, expected) in cases {
         let toleration = |(seconds, key)| json!({"key": format!("node.kubernetes.io/{key}"), "operator": "Exists", "tolerationSeconds": seconds});
         let tolerations = Value::from_iter(tolerated.iter().zip('a'..).map(toleration));
         let pod = format!(
-            "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, generation: 3, {metadata}}}, spec: {{nodeName: {on}, tolerations: {tolerations}}}}}"
+            "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, generation: 3, {metadata}}}, spec: {{nodeName: {node_name}, tolerations: {tolerations}}}}}"
         );
         let objects = [pod, node("m", "a:NoExecute b:NoExecute c:NoSchedule")];
         let plan = second_plan(seconds, &taint_eviction::CONTROLLER, "a/p", &objects).await;

@@ -1,7 +1,8 @@
-//! Force-deletes pods that no kubelet will ever finish: those whose node no longer exists, terminating ones on an
-//! out-of-service node, and terminating ones that were never scheduled.
+//! Force-deletes pods that no kubelet will ever finish: those whose node no longer exists,
+//! terminating ones on an out-of-service node, and terminating ones that were never scheduled.
 //!
-//! Follows `pkg/controller/podgc`, including its quarantine of 40 s in which a deleted node may register again.
+//! Follows `pkg/controller/podgc`, including its *quarantine*: the pods of a missing node are kept
+//! for 40 s, in which the node may register again.
 
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "pod-gc",
     identity: "pod-garbage-collector",
     workers: 2,
+    // Each handler maps a changed object to the pods to reconcile.
     wakes: &[on::<Pod>(candidate), on::<Node>(pods_of_lost_node)],
     reconcile,
 };
@@ -45,6 +47,7 @@ fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
+/// Enqueues the pods of a node that was deleted or is out of service.
 fn pods_of_lost_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted
         && !changed
@@ -82,9 +85,9 @@ fn reconcile(
                 .entry(&Node::resource_type().key("", node))
                 .is_none() =>
         {
-            // The quarantine starts when the node was first found missing, and is measured by a
-            // timer that runs while each plan lists it in `waits`. The node's agent may still run
-            // the pod, and be about to register again.
+            // The node's agent may still run the pod, and be about to register again, so wait out
+            // the quarantine. `waited` is how long this pod's consecutive plans have listed the
+            // node in `waits`, which is the time since the node was first found missing.
             let waited = context
                 .last
                 .waited
@@ -96,6 +99,7 @@ fn reconcile(
                 return Ok(plan);
             }
             let message = "PodGC: node no longer exists";
+            // `disrupted` adds the condition DisruptionTarget.
             let pod = disrupted(&pod, "DeletionByPodGC", message, context.now);
             fail_and_delete(&entry, &pod, &mut plan);
         }
@@ -112,8 +116,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Sets the phase Failed, and force-deletes the pod. No node will set a final phase, and a Job keeps its finalizer on
-/// the pod until it has one.
+/// Sets the phase Failed, and force-deletes the pod. The phase is needed because a Job keeps its
+/// finalizer on a pod until the pod has a terminal phase, and no node will set one.
 pub(super) fn fail_and_delete(entry: &Arc<Entry>, pod: &Pod, plan: &mut Plan) {
     if !pods::is_terminal(pod) {
         let mut status = pod.status.clone().unwrap_or_default();
@@ -123,8 +127,8 @@ pub(super) fn fail_and_delete(entry: &Arc<Entry>, pod: &Pod, plan: &mut Plan) {
     plan.push(force_delete(pod));
 }
 
-/// Whether the node is not ready and has the `out-of-service` taint, by which an administrator confirms that it is shut
-/// down.
+/// Whether the node is not ready and has the `out-of-service` taint, by which an administrator
+/// confirms that the node is shut down.
 fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node
         .spec
@@ -162,7 +166,9 @@ mod tests {
             )
         };
         let deleted = ", deletionTimestamp: 2026-01-01T00:00:00Z";
-        let off = "{apiVersion: v1, kind: Node, metadata: {name: n}, spec: {taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]}}";
+        let out_of_service = "{apiVersion: v1, kind: Node, metadata: {name: n}, spec: {taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]}}";
+        // `plan_waited` returns the plan after this many seconds of quarantine. The current time is
+        // 00:01:00, so 35 s remain here.
         let early = plan_waited(5, &super::CONTROLLER, "a/p", &[pod(", nodeName: n", "")]).await;
         assert_eq!(early, "again at 2026-01-01T00:01:35Z\n");
         for (objects, expected) in [
@@ -173,10 +179,13 @@ mod tests {
                 "status pod a/p\ndelete pod a/p\n",
             ),
             (
-                vec![off.to_owned(), pod(", nodeName: n", deleted)],
+                vec![out_of_service.to_owned(), pod(", nodeName: n", deleted)],
                 "status pod a/p\ndelete pod a/p\n",
             ),
-            (vec![off.to_owned(), pod(", nodeName: n", "")], ""),
+            (
+                vec![out_of_service.to_owned(), pod(", nodeName: n", "")],
+                "",
+            ),
             (vec![pod("", "")], ""),
             (vec![pod("", deleted)], "status pod a/p\ndelete pod a/p\n"),
             (

@@ -22,7 +22,7 @@ struct Condition {
 }
 
 impl PodStatus {
-    /// Parses a pod's status. The result is empty if it cannot be parsed.
+    /// Parses a pod's status. If the status cannot be parsed, all fields of the result are `None`.
     pub fn of(pod: &Entry) -> Self {
         let outline = serde_json::from_slice::<Outline>(&pod.json);
         outline.map(|outline| outline.status).unwrap_or_default()

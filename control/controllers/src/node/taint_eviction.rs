@@ -1,8 +1,13 @@
 //! Deletes pods that do not tolerate their node's NoExecute taints, at once or when their `tolerationSeconds` expire.
 //!
-//! Follows `pkg/controller/tainteviction`. The first toleration that matches a taint applies, and its
-//! `tolerationSeconds` count from when this controller first saw the taint for this pod. It does not matter who set the
-//! taint, or what its `timeAdded` is. The timers are in [`timers`].
+//! Follows `pkg/controller/tainteviction`. The first toleration that matches a taint applies. Its
+//! `tolerationSeconds` count from when this controller first saw the taint for this pod, not from
+//! the taint's `timeAdded`. It does not matter who set the taint.
+//!
+//! A reconcile returns a `Plan` of API writes. To run a timer, the plan lists a name in
+//! `plan.waits`, and the next reconcile reads the elapsed time from `context.last.waited`. A pod
+//! with a running timer is also *marked*: a pod condition stores the timer's start for the next
+//! leader. See [`timers`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,15 +32,18 @@ pub const CONTROLLER: Controller = Controller {
     name: "taint-eviction",
     identity: "taint-eviction-controller",
     workers: 8,
-    wakes: &[on::<Pod>(if_threatened), on::<Node>(of_tainted)],
+    wakes: &[
+        on::<Pod>(if_eviction_may_apply),
+        on::<Node>(pods_to_recheck),
+    ],
     reconcile,
 };
 
-/// A marker that one reconcile passes to the next through `Plan::waits`. It records that the pod's
-/// deletion has been planned, so the pod's disappearance is not reported as a cancelled eviction.
+/// A name in `Plan::waits` that is not a timer. It tells the next reconcile that the pod's deletion
+/// has been planned, so that the pod's disappearance is not reported as a cancelled eviction.
 const EVICTING: &str = "evicting";
 
-/// A node that has a NoExecute taint.
+/// The NoExecute taints of a node. The store keeps this summary for each node that has any.
 #[derive(PartialEq)]
 struct Tainted(Vec<Taint>);
 
@@ -48,9 +56,8 @@ impl Summary for Tainted {
     }
 }
 
-/// Enqueues a pod that is on a tainted node, or that is *marked*: it still has the pod condition in
-/// which the start of its eviction timer is stored.
-fn if_threatened(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Enqueues a changed pod if it is on a tainted node, or if it is still marked.
+fn if_eviction_may_apply(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Some(node) = &changed.meta().node else {
         return Vec::new();
     };
@@ -67,8 +74,9 @@ fn evicting_taints(node: &Node) -> impl Iterator<Item = &Taint> {
     taints.filter(|taint| taint.effect == "NoExecute")
 }
 
-/// The pods of a node whose NoExecute taints have changed.
-fn of_tainted(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Enqueues all pods of a node whose NoExecute taints have changed, and the marked pods of a new
+/// node.
+fn pods_to_recheck(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_new = changed.previous.is_none() && !changed.deleted;
     let has_changed = Tainted::has_changed(changed);
     if !has_changed && !is_new {
@@ -106,23 +114,25 @@ fn reconcile(
         .iter()
         .flat_map(|spec| spec.tolerations.iter().flatten())
         .collect();
-    let tolerated: BTreeMap<&str, Duration> = evicting_taints(&node)
+    // How long each taint is tolerated. Taints that are tolerated for ever are left out.
+    let time_limits: BTreeMap<&str, Duration> = evicting_taints(&node)
         .filter_map(|taint| Some((taint.key.as_str(), tolerated_for(taint, &tolerations)?)))
         .collect();
-    if tolerated.is_empty() {
+    if time_limits.is_empty() {
         let mut plan = cancelled(key, context);
         plan.actions.extend(timers::unmark(&pod));
         return Ok(plan);
     }
     let mut plan = Plan::nothing();
-    let left = timers::left(&pod, &tolerated, context, &mut plan);
-    if !left.is_zero() {
+    let time_left = timers::left(&pod, &time_limits, context, &mut plan);
+    if !time_left.is_zero() {
         plan.actions.extend(timers::mark(&pod, context.now));
         // Round up to whole seconds, so that the eviction is never early.
-        let seconds = i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
+        let seconds = i64::try_from(time_left.as_secs()).unwrap_or(i64::MAX);
+        // Reconcile again when the time is up.
         plan.again(time::after(
             context.now,
-            seconds.saturating_add(i64::from(left.subsec_nanos() > 0)),
+            seconds.saturating_add(i64::from(time_left.subsec_nanos() > 0)),
         ));
         return Ok(plan);
     }
@@ -141,6 +151,7 @@ fn reconcile(
             "TaintManagerEviction",
             format!("Marking for deletion Pod {key}"),
         ),
+        // An empty reason means that a failure emits no Event.
         failed: ("", String::new()),
     }));
     Ok(plan)
@@ -201,7 +212,8 @@ mod tests {
         let without_time_added = "{key: k, value: v, effect: NoExecute}";
         let evicted = "status pod a/p\ndelete pod a/p\n";
         let five_minutes = "{key: k, operator: Exists, tolerationSeconds: 300}";
-        // `waited` is in seconds, and the current time is 00:01:00.
+        // Columns: the seconds for which the timer has run, the node's taints, the pod's
+        // tolerations, and the expected plan. The current time is 00:01:00.
         for (waited, taints, tolerations, expected) in [
             (0, "", "", ""),
             (0, taint, "", evicted),

@@ -1,7 +1,8 @@
 //! Deletes Succeeded and Failed pods while the cluster has more of them than `--terminated-pod-gc-threshold`.
 //!
-//! Upstream (`pkg/controller/podgc`) deletes evicted pods first, then the oldest. Here that order applies within the namespace
-//! that has the most terminated pods, so that one tenant's pods never push out another's.
+//! Upstream (`pkg/controller/podgc`) deletes evicted pods first, then the oldest. This controller
+//! applies that order within the namespace that has the most terminated pods, so that one tenant's
+//! many pods do not cause the deletion of another tenant's few.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -23,8 +24,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "terminated-pod-gc",
     identity: "pod-garbage-collector",
     workers: 1,
-    // The controller has one key, which requeues itself periodically. A Namespace always exists, so
-    // this handler enqueues it for the first time.
+    // The controller has one key, which requeues itself periodically. This handler enqueues the key
+    // for the first time. It watches Namespaces only because at least one always exists.
     wakes: &[on::<Namespace>(|_| vec![ObjectName::cluster("pods")])],
     reconcile,
 };
@@ -42,6 +43,7 @@ struct Candidate {
 
 impl Candidate {
     fn of(pod: &Entry) -> Option<Self> {
+        // Search the JSON for a terminal phase first, which is much cheaper than decoding it.
         let status = mentions::terminal_phase(pod).then(|| PodStatus::of(pod))?;
         (status.is_terminal() && !pod.meta.is_terminating()).then(|| Candidate {
             evicted: Reverse(status.is_evicted()),
@@ -51,7 +53,7 @@ impl Candidate {
     }
 }
 
-/// The terminated pods by namespace.
+/// The terminated pods by namespace. The store keeps this [`View`] up to date as pods change.
 #[derive(Clone, Default)]
 struct Terminated(OrdMap<String, OrdSet<Candidate>>);
 
@@ -82,10 +84,11 @@ impl View for Terminated {
 
 impl Terminated {
     /// Returns up to [`BATCH`] pods to delete. Each is taken from the namespace that has the most
-    /// left.
+    /// terminated pods left.
     fn excess(&self, threshold: usize) -> Vec<&Key> {
         let total: usize = self.0.values().map(OrdSet::len).sum();
         let mut queues: Vec<_> = self.0.values().map(OrdSet::iter).collect();
+        // The heap has pairs of a queue's remaining length and its index.
         let mut longest: BinaryHeap<_> = self.0.values().map(OrdSet::len).zip(0..).collect();
         let next = || {
             let (length, index): (usize, usize) = longest.pop()?;

@@ -1,5 +1,5 @@
-//! Tracks the nodes whose heartbeats have stopped. A pod on such a node may still run, and cannot be started or
-//! stopped.
+//! Tracks the nodes whose heartbeats have stopped. A pod on such a node may still be running, but
+//! the cluster can neither start nor stop pods there.
 
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use crate::engine::controller::Changed;
 use crate::node::fields::condition;
 use crate::query::summary::{Summaries, Summary};
 
+/// A Node whose Ready condition is Unknown. The store caches this `Summary` for each such Node.
 #[derive(PartialEq)]
 struct Unreachable {
     since: Option<Timestamp>,
@@ -36,8 +37,9 @@ pub(crate) fn is_unreachable(cluster: &Cluster, node: &str) -> bool {
         .is_some()
 }
 
-/// Whether the pod's node became unreachable after the pod was created. A pod that was created later is on that node
-/// because its spec requires it, so its replacement would be too.
+/// Whether the pod's node became unreachable after the pod was created. A pod that was created
+/// later does not count. It can only be on an unreachable node because its spec demands that node,
+/// so a replacement would be placed there too.
 pub(crate) fn has_lost_node(cluster: &Cluster, pod: &Pod) -> bool {
     let nodes = cluster.view::<Summaries<Unreachable>>();
     let node = pod
@@ -49,7 +51,7 @@ pub(crate) fn has_lost_node(cluster: &Cluster, pod: &Pod) -> bool {
     })
 }
 
-/// The pods of a node that has become unreachable, or no longer is.
+/// Returns the pods of the changed Node if the Node has just become unreachable or reachable.
 pub(crate) fn affected_pods<'a>(changed: &Changed<'a>) -> Vec<&'a Arc<Entry>> {
     if !Unreachable::has_changed(changed) {
         return Vec::new();

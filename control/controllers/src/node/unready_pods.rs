@@ -2,12 +2,12 @@
 //! Services.
 //!
 //! Upstream's `MarkPodsNotReady` runs once, when the node's condition changes. This code runs at
-//! every reconcile, so it must remember that it has marked them all. A recovering node may report a
-//! pod as ready before it renews its Lease or its own status, and marking that pod again would make
-//! it flap.
+//! every reconcile, so it must remember that it has already marked all of the node's pods. A
+//! recovering node may report a pod as ready before renewing its Lease or its own status, and
+//! marking that pod again would make the pod's readiness flap.
 //!
-//! The state is kept in named *timers*. A timer runs while consecutive plans list its name in
-//! `waits`, and the next reconcile reads its elapsed time from `waited`.
+//! That memory consists of two named *timers*. A timer runs as long as every reconcile adds its
+//! name to `plan.waits`. The next reconcile finds the elapsed time in `waited`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,8 +26,7 @@ use crate::query::pod_summary::PodSummary;
 
 /// The timer that starts once none of the node's pods is ready. It records that all were marked.
 const ALL_MARKED: &str = "recovery";
-/// The timer that starts when one of the pods is ready again after that. It measures the grace
-/// period.
+/// The timer that starts when a marked pod is ready again. It measures the grace period.
 const READY_AGAIN: &str = "heartbeat";
 
 /// Marks the node's ready pods. A pod that becomes ready after all were marked is left alone for `grace_seconds`.
@@ -75,8 +74,9 @@ fn mark(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
             condition.status = "False".to_owned();
             condition.last_transition_time = Some(time::time(now));
         }
-        // The Event follows the update, and is emitted only if that succeeds. An update that
-        // conflicts and is retried is therefore reported once.
+        // The Event is emitted only if the update succeeds, so an update that conflicts and is
+        // retried is reported once. `isolate` keeps a failure from affecting the other pods'
+        // updates.
         let event = EventRecord::warning(
             reference(&*pod),
             IDENTITY,

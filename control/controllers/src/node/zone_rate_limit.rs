@@ -1,8 +1,9 @@
 //! Limits the rate at which NotReady nodes get a NoExecute taint, by zone. If no node is Ready, the fault is more
 //! likely in the control plane, and no pod is evicted.
 //!
-//! Follows the zones of `pkg/controller/nodelifecycle` with its default flags. A zone's nodes are tainted at one in 10
-//! s. In a mostly unhealthy zone, the rate is one in 100 s if the zone is large, and zero if it is small.
+//! Follows the zone handling of Kubernetes' `pkg/controller/nodelifecycle` with its default flags.
+//! In each zone, one node is tainted every 10 s. In a mostly unhealthy zone, one node is tainted
+//! every 100 s if the zone is large, and no node is tainted if the zone is small.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +25,7 @@ const SLOW_INTERVAL: i64 = 100;
 const UNHEALTHY_PERCENT: usize = 55;
 /// Upstream's `--large-cluster-size-threshold`, in nodes.
 const LARGE_ZONE: usize = 50;
+/// A node with this label does not count towards its zone's health.
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 
 /// The decision on evicting the pods of a node that is not ready.
@@ -64,6 +66,7 @@ impl Zone {
     }
 }
 
+/// The node's region and zone.
 fn zone(node: &Node) -> [String; 2] {
     zone_of(|key| Some(node.metadata.labels.as_ref()?.get(key)?.as_str())).map(str::to_owned)
 }
@@ -71,11 +74,14 @@ fn zone(node: &Node) -> [String; 2] {
 /// The health of every zone.
 #[derive(Clone, Default)]
 pub struct Zones {
+    /// The zones, by region and zone name.
     zones: OrdMap<[String; 2], Zone>,
+    /// The number of ready nodes in all zones.
     ready: usize,
 }
 
 impl Zones {
+    /// Adds `node` to its zone's counts and lists, or removes it from them.
     fn count(&mut self, node: &Node, is_added: bool) {
         let name = node.metadata.name().to_owned();
         let labels = node.metadata.labels.as_ref();
@@ -92,6 +98,7 @@ impl Zones {
             self.ready = self.ready.saturating_add_signed(step);
         } else {
             zone.unready = zone.unready.saturating_add_signed(step);
+            // `evicting_since` is the time at which the node got the NoExecute taint.
             match evicting_since(node) {
                 Some(since) if is_added => drop(zone.tainted.insert((since, name))),
                 Some(since) => drop(zone.tainted.remove(&(since, name))),
@@ -106,8 +113,8 @@ impl Zones {
         }
     }
 
-    /// Decides whether `node`, which is not ready, may be tainted. `queued` is how long the result
-    /// has been [`Eviction::Queued`].
+    /// Decides whether `node`, which is not ready, may be tainted. `queued` is how long this
+    /// function has been returning [`Eviction::Queued`] for the node.
     pub fn decide(&self, node: &Node, queued: Duration, now: Timestamp) -> Eviction {
         let Some(zone) = self.zones.get(&zone(node)).filter(|_| self.ready > 0) else {
             return Eviction::Suspended;
@@ -115,14 +122,15 @@ impl Zones {
         let Some(interval) = zone.interval() else {
             return Eviction::Wait(INTERVAL);
         };
-        // Ignore a `timeAdded` in the future, which a clock that was ahead wrote.
+        // Find the zone's latest taint. Ignore a `timeAdded` in the future, which was written while
+        // a clock was ahead.
         let last = zone
             .tainted
             .range(..(time::after(now, 1), String::new()))
             .next_back();
         let next_taint_at = last.map_or(now, |(last, _)| time::after(*last, interval));
-        // Nodes are tainted in the order of their names. The write for a node ahead may fail for
-        // ever, so one of them is skipped for each interval that this node has waited.
+        // Nodes are tainted in the order of their names. Tainting an earlier node may fail forever,
+        // so one earlier node is skipped for each interval that `node` has waited.
         let overdue = (queued.as_secs() / interval.unsigned_abs()) as usize;
         let next = zone.waiting.iter().nth(overdue);
         if next_taint_at > now {
@@ -135,6 +143,7 @@ impl Zones {
     }
 }
 
+// The store keeps a `View` current by calling `add` and `remove` whenever a Node changes.
 impl View for Zones {
     type Kind = Node;
 
@@ -157,8 +166,9 @@ mod tests {
     use crate::testing::now;
     use serde_json::json;
 
-    /// Parses nodes from a short notation. In `a1+ a2- b1!30`, zone a has a ready and an unready
-    /// node, and a node of zone b was tainted 30 s ago.
+    /// Parses nodes from a short notation. A name's first letter is the node's zone. After the
+    /// two-character name, `+` means ready, `-` means unready, and `!30` means unready and tainted
+    /// 30 s ago.
     fn nodes(text: &str) -> Vec<Node> {
         let node = |text: &str| {
             let (name, state) = text.split_at(2);

@@ -57,8 +57,8 @@ fn budgets_of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     budgets
 }
 
-/// When a workload's spec or owners change, enqueues the budgets of its pods, whose expected number
-/// may have changed.
+/// When a workload's spec or owners change, enqueues the budgets of its pods, because the
+/// expected number of pods may have changed.
 fn budgets_of_workload(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, meta) = (changed.cluster, changed.meta());
     let same =
@@ -69,6 +69,7 @@ fn budgets_of_workload(changed: &Changed<'_>) -> Vec<ObjectName> {
     let workload = OwnerId::of(meta);
     let sets = workload.entries::<ReplicaSet>(cluster);
     let owners = sets.map(|set| OwnerId::of(&set.meta)).chain([workload]);
+    // Pods with the same namespace and labels have the same budgets, so check only one of them.
     let mut seen = BTreeSet::new();
     owners
         .flat_map(|owner| owner.entries::<Pod>(cluster))
@@ -92,6 +93,7 @@ fn reconcile(
     let mut plan = Plan::nothing();
     let mut events = Vec::new();
     match scale::expected(cluster, &spec, &pods) {
+        // There should be `expected` pods, of which `desired` must be healthy.
         Ok((expected, desired)) => {
             let healthy = count_healthy(key, &pods, &mut status, context.now, &mut events);
             let allowed = if expected > 0 {
@@ -109,6 +111,7 @@ fn reconcile(
                 "InsufficientPods"
             };
             set_allowed(&mut status, allowed, reason, "", context.now);
+            // Requeue for the time at which an entry of `disruptedPods` expires.
             for since in status.disrupted_pods.iter().flat_map(BTreeMap::values) {
                 plan.again(time::after(since.0, DELETION_TIMEOUT));
             }

@@ -20,7 +20,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "priority-and-fairness-config",
     identity: "system:apiserver",
     workers: 1,
-    // Namespaces trigger the first reconcile, because a new cluster has neither of the other kinds.
+    // Namespaces are watched only to trigger the first reconcile, because a new cluster has no
+    // FlowSchemas or PriorityLevelConfigurations yet.
     wakes: &[
         on::<FlowSchema>(single_key),
         on::<PriorityLevelConfiguration>(single_key),
@@ -51,6 +52,8 @@ fn reconcile(
         }));
     }
     let mut plan = Plan::of(actions);
+    // Update the conditions only once the defaults are in place. `small` lists all objects of the
+    // kind, and `isolate` keeps one refused update from stopping the others.
     if plan.actions.is_empty() {
         for schema in cluster.small::<FlowSchema>(None) {
             plan.isolate(update_dangling_condition(cluster, &schema, context.now));
@@ -59,7 +62,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Creates a missing default object, or resets a changed one if its auto-update annotation is `true`.
+/// Creates a missing default object, or resets the spec of a default object that was changed, if
+/// its auto-update annotation is `true`.
 fn restore<K: Kind>(cluster: &Cluster, default: &K, reset: impl Fn(&mut K)) -> Option<Action> {
     let key = K::resource_type().key("", default.metadata().name());
     let Some(entry) = cluster.entry(&key) else {
@@ -78,8 +82,8 @@ fn restore<K: Kind>(cluster: &Cluster, default: &K, reset: impl Fn(&mut K)) -> O
     (wanted != *found).then(|| Action::update(&wanted))
 }
 
-/// Returns the status update that sets the FlowSchema's `Dangling` condition, or `None` if that is
-/// already correct.
+/// Returns the status update that sets the FlowSchema's `Dangling` condition, or `None` if the
+/// condition is already correct.
 fn update_dangling_condition(
     cluster: &Cluster,
     schema: &FlowSchema,

@@ -1,8 +1,12 @@
 //! Computes each ResourceQuota's `status.used`. Follows `pkg/controller/resourcequota`.
 //!
-//! Admission raises `status.used` in the same transaction that writes an object. If this controller
-//! computed the usage before that object existed, its own update of the quota therefore fails with
-//! a conflict.
+//! Admission raises `status.used` in the same transaction that writes an object. So if this
+//! controller computed the usage before that object existed, the controller's update of the quota
+//! fails with a conflict, and cannot undercount.
+//!
+//! The `wakes` are event handlers, which map a changed object to the quotas to reconcile. `if_any`
+//! skips a handler while no quota exists. [`Totals`] is a running sum of one kind's usage, which
+//! the store keeps up to date.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -77,8 +81,8 @@ fn if_usage_differs(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn created_or_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let counts = changed.deleted || changed.previous.is_none();
-    if counts && !changed.meta().namespace.is_empty() {
+    let changes_count = changed.deleted || changed.previous.is_none();
+    if changes_count && !changed.meta().namespace.is_empty() {
         quotas_of_namespace(changed)
     } else {
         Vec::new()
@@ -125,6 +129,7 @@ fn reconcile(
                 &extended_resource_usage(cluster, namespace, context.now),
             );
         }
+        // Count the objects of each kind for which the quota limits the number.
         for resource_type in cluster.catalog().stored().filter(|resource_type| {
             resource_type.is_namespaced()
                 && usage::of_count(resource_type, 0)
@@ -150,8 +155,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The total usage of pods, less that of this namespace's terminating pods whose grace period has
-/// expired. Requeues for the time at which the next grace period expires.
+/// The total usage of pods, without this namespace's terminating pods whose grace period has
+/// expired. Requeues the quota for the time at which the next grace period expires.
 fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Plan) -> Totals<Pod> {
     let mut totals = Arc::unwrap_or_clone(cluster.view::<Totals<Pod>>());
     let terms = time_index::until(namespace, Timestamp::MAX);
@@ -167,16 +172,16 @@ fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Pla
 
 /// The usage of the namespace's ResourceClaims, expressed as extended resources.
 ///
-/// The scheduler creates a claim for a pod that requests a device as an extended resource. The pod
-/// is already charged for that device, so its claim is not charged again. Any user can annotate a
-/// claim in the same way, so only one claim for each pod gets this treatment.
+/// The scheduler creates a claim for a pod that requests a device as an extended resource, and
+/// annotates it. The pod is already charged for that device, so its claim is not charged again. Any
+/// user can annotate a claim in the same way, so only one claim for each pod is exempt.
 fn extended_resource_usage(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceList {
     let (mut used, mut seen_pods) = (ResourceList::new(), HashSet::new());
     let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();
     for claim in decoded::<ResourceClaim, _>(cluster.lookup(&WITH_REQUESTS, Some(namespace), "")) {
-        let uid =
+        let pod_uid =
             extended_usage::made_for(&claim).filter(|uid| seen_pods.insert((*uid).to_owned()));
-        let pod = uid.and_then(|uid| {
+        let pod = pod_uid.and_then(|uid| {
             cluster
                 .by_uid(uid)
                 .filter(|entry| Pod::resource_type().prefix(None).contains(&entry.key))?

@@ -1,7 +1,7 @@
 //! Resets the condition `DisruptionTarget` of a pod that was not deleted after all, for example
-//! because the leader failed between setting the condition and deleting the pod. If that pod later
-//! failed by itself, a Job whose `podFailurePolicy` ignores disruptions would wrongly ignore the
-//! failure.
+//! because the leader failed between setting the condition and deleting the pod. Without the reset,
+//! a Job whose `podFailurePolicy` ignores disruptions would also ignore a later, unrelated failure
+//! of that pod.
 //!
 //! Follows `syncStalePodDisruption` of `pkg/controller/disruption`.
 
@@ -26,8 +26,8 @@ pub const CONTROLLER: Controller = Controller {
 const TARGET: &str = "DisruptionTarget";
 const STALE_SECONDS: i64 = 120;
 
-/// Enqueues the changed pod if it has the condition. A search of its JSON rules out most pods
-/// without decoding them.
+/// Enqueues the changed pod if it has the condition. A text search for the condition's name comes
+/// first, so that most pods need not be decoded.
 fn if_targeted(changed: &Changed<'_>) -> Vec<ObjectName> {
     if mentions::word(changed.entry, TARGET)
         && changed
@@ -50,14 +50,15 @@ fn reconcile(
     let Some(pod) = cluster.get::<Pod>(key)?.filter(|pod| is_active(pod)) else {
         return Ok(plan);
     };
-    // A kubelet terminates a pod without deleting it, so its condition is not stale.
+    // A kubelet terminates a pod without deleting it, so a condition that a kubelet has set is not
+    // stale.
     if !condition(&pod, TARGET).is_some_and(|target| {
         target.status == "True" && target.reason.as_deref() != Some("TerminationByKubelet")
     }) {
         return Ok(plan);
     }
-    // For each name in `plan.waits`, the next reconcile finds the time since it was first added in
-    // `context.last.waited`.
+    // Measure how long this controller has seen the condition. Adding a name to `plan.waits` starts
+    // a stopwatch, or keeps it running. The next reconcile reads it from `context.last.waited`.
     let uid = pod.metadata.uid().to_owned();
     let waited = context
         .last

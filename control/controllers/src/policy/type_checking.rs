@@ -15,6 +15,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "validatingadmissionpolicy-status",
     identity: "validatingadmissionpolicy-status-controller",
     workers: 1,
+    // Reconcile a policy whenever that policy changes.
     wakes: &[on::<ValidatingAdmissionPolicy>(itself)],
     reconcile,
 };

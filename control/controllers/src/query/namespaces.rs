@@ -15,12 +15,13 @@ pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
 }
 
 /// An event handler (a `Wake`) that enqueues every `K` of a namespace when the result of
-/// [`is_active`] changes for it.
+/// [`is_active`] changes for that namespace.
 pub const fn on_activity<K: Kind>() -> Wake {
     on::<Namespace>(objects_if_activity_changed::<K>)
 }
 
 fn objects_if_activity_changed<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
+    // For a deletion, `entry` is the object's last state, and `previous` may be absent.
     let before = changed
         .previous
         .or(changed.deleted.then_some(changed.entry));
@@ -55,6 +56,7 @@ mod tests {
         let cluster = Cluster::from(store.snapshot());
         let active = cluster.entry(&key).unwrap();
         let terminating = later.snapshot().entry(&key).unwrap();
+        // The last two columns say whether the change is a deletion, and whether it enqueues.
         for (case, previous, entry, deleted, enqueues) in [
             ("created", None, &active, false, true),
             ("edited", Some(&active), &active, false, false),

@@ -1,9 +1,9 @@
-//! Outlines: copies of objects that omit the fields that can be arbitrarily large, such as containers and templates.
-//! They are for code that holds many objects at once (ADR 96).
+//! Outlines: copies of objects that omit the fields that can be arbitrarily large, such as
+//! containers and templates. Outlines are for code that holds many objects at once (ADR 96).
 //!
-//! A decoded pod can take 250 times as much memory as its JSON. Its outline takes about as many
-//! bytes as the pod is charged against the datastore's size quota, so that quota also bounds the
-//! memory of outlines.
+//! A decoded pod can take 250 times as much memory as its JSON. The pod's outline takes about as
+//! much memory as the pod counts against the datastore's size quota. That quota therefore also
+//! bounds the memory of outlines.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -21,12 +21,13 @@ use crate::query::annotations::{
 };
 
 /// A kind that has outlines. `outline` must copy every field that any code reads from an outline.
+/// The constants in the implementations below are annotation keys.
 pub trait Outlined: Kind {
     fn outline(&self) -> Self;
 }
 
-/// An object's outline. It dereferences to the reduced object, which must never be written back: use
-/// [`Outline::update`].
+/// An object's outline. It dereferences to the reduced object, which must never be written to the
+/// API. To change the object, use [`Outline::update`].
 #[derive(Debug)]
 pub struct Outline<K> {
     object: Arc<K>,

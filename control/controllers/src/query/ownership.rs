@@ -2,7 +2,8 @@
 //! can write any UID into an owner reference, so a tenant could otherwise attach its objects to
 //! another tenant's workload.
 //!
-//! Controllers use these functions in place of `Cluster::owned_by` and `Cluster::by_uid`, which know only the UID.
+//! Controllers use these functions in place of `Cluster::owned_by` and `Cluster::by_uid`,
+//! which compare only the UID.
 
 use crate::cluster::Cluster;
 use std::sync::Arc;
@@ -60,7 +61,8 @@ impl<'a> OwnerId<'a> {
     }
 }
 
-/// The object that controls `dependent`, if it exists and may own it.
+/// The object that controls `dependent`, if that object exists and is in a namespace from which it
+/// may own `dependent`.
 pub fn controller(cluster: &Cluster, dependent: &Meta) -> Option<Arc<Entry>> {
     let found = cluster.by_uid(&dependent.controller()?.uid)?;
     OwnerId::of(&found.meta).may_own(dependent).then_some(found)

@@ -1,5 +1,5 @@
-//! The few fields of a pod that the ReplicaSet, Service and node health controllers read again whenever a related pod
-//! changes.
+//! A summary of a pod: the few fields that the ReplicaSet, Service and node health controllers
+//! need. These controllers read the fields of many pods again whenever one related pod changes.
 //!
 //! A summary is cached with the pod's stored entry. Each revision of a pod is therefore decoded
 //! only once for these controllers, even if the cache of decoded objects is too small to keep the
@@ -52,8 +52,8 @@ impl PodSummary {
         }
     }
 
-    /// When a ready pod becomes available, or `None` if it is not ready. It agrees with
-    /// [`status::available_at`].
+    /// When a ready pod becomes available, or `None` if the pod is not ready. The result is the
+    /// same as that of [`status::available_at`] for the whole pod.
     pub fn available_at(&self, min_ready_seconds: i32) -> Option<Timestamp> {
         match min_ready_seconds {
             0 => self.is_ready.then_some(Timestamp::MIN),
@@ -96,7 +96,8 @@ impl NamedPorts {
         )
     }
 
-    /// The first port of each name and protocol, among containers and then sidecars.
+    /// Collects a pod's named ports. If several have the same name and protocol, the first one
+    /// counts, and regular containers come before sidecars.
     pub fn of(spec: &PodSpec) -> Self {
         let sidecars = spec.init_containers.iter().flatten();
         let sidecars =

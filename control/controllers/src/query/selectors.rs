@@ -1,9 +1,9 @@
 //! The reverse of a label query: finds the Services, ReplicaSets or PodDisruptionBudgets that select an object.
 //!
 //! Selectors are kept in a trie. A selector's *path* is its namespace, followed by the labels that
-//! it requires, in sorted order. Each label is one string, called a *term*. A search follows only
-//! the branches for labels that the object has. It therefore stays cheap even if all selectors
-//! share one label.
+//! it requires, in sorted order. A label's key and value together form one string, called a *term*.
+//! A search follows only the branches for labels that the object has. The search therefore stays
+//! cheap even if all selectors share one label.
 //!
 //! ```text
 //! shop -> app=db                   Service db
@@ -33,7 +33,8 @@ pub trait Selects: Kind {
     fn selector(&self) -> Selector;
 }
 
-/// A workload's selector. An invalid or empty one, which validation refuses, selects nothing.
+/// Parses a workload's selector. An invalid or empty selector, which the API server would refuse,
+/// selects nothing.
 fn of_workload(selector: Option<&LabelSelector>) -> Selector {
     let parsed = Selector::from_label_selector(selector).ok();
     parsed
@@ -77,8 +78,8 @@ pub fn selecting<K: Selects>(cluster: &Cluster, object: &Meta) -> Vec<ObjectName
     view.0.matching(&object.namespace, &object.labels)
 }
 
-/// Named selectors, searchable by the labels that they match. The trie is stored as a sorted map
-/// from a path and a name to the selector.
+/// The selectors of objects, searchable by the labels that they match. The trie is stored as a
+/// sorted map from `(path, object name)` to the object's selector.
 #[derive(Clone, Debug, Default)]
 pub struct SelectorTrie(OrdMap<(Vec<String>, String), Arc<Selector>>);
 
@@ -90,7 +91,7 @@ impl SelectorTrie {
         }
     }
 
-    /// Removes a name. `selector` must be the one that it was inserted with.
+    /// Removes an object. `selector` must equal the selector that was passed to `insert`.
     pub fn remove(&mut self, name: &ObjectName, selector: &Selector) {
         for path in paths(&name.namespace, selector) {
             self.0.remove(&(path, name.name.clone()));
@@ -98,6 +99,7 @@ impl SelectorTrie {
     }
 
     pub fn matching(&self, namespace: &str, labels: &BTreeMap<String, String>) -> Vec<ObjectName> {
+        // Return early if the namespace has no selectors.
         let first = self
             .0
             .range((vec![namespace.to_owned()], String::new())..)
@@ -120,9 +122,9 @@ impl SelectorTrie {
         names.into_iter().map(named).collect()
     }
 
-    /// The children of `path` whose last term is in `terms`. Children and terms are both sorted, so
-    /// the search alternates between the two, and skips ahead to the next value that could be in
-    /// both.
+    /// The children of `path` whose last term is in `terms`. This intersects two sorted lists: it
+    /// seeks to the first child at or after a term, then to the first term at or after that child,
+    /// and so on.
     fn branches(&self, path: &[String], terms: &BTreeSet<String>) -> Vec<Vec<String>> {
         let mut branches = Vec::new();
         let mut next = terms.first();
@@ -142,14 +144,15 @@ impl SelectorTrie {
     }
 }
 
-/// The paths of a selector in the trie. Normally there is one: the namespace, then the labels that
-/// must have one exact value. If there is no such label, the selector has one path for each value
-/// of its first `in` expression.
+/// The paths of a selector in the trie. Normally there is one path: the namespace, then the labels
+/// that must have an exact value. If there is no such label, the selector has one path for each
+/// value of its first `in` expression.
 fn paths(namespace: &str, selector: &Selector) -> Vec<Vec<String>> {
     if *selector == Selector::nothing() {
         return Vec::new();
     }
     let path = |terms: &[String]| [&[namespace.to_owned()], terms].concat();
+    // `required_terms` returns the allowed terms of each `=` or `in` requirement.
     let (single, several): (Vec<_>, Vec<_>) = required_terms(selector)
         .into_iter()
         .partition(|terms| terms.len() == 1);
@@ -164,8 +167,8 @@ fn paths(namespace: &str, selector: &Selector) -> Vec<Vec<String>> {
     }
 }
 
-/// The trie of the selectors of all objects of kind `K`. As a `View`, the store keeps it up to
-/// date.
+/// The trie of the selectors of all objects of kind `K`. It implements `View`, so the store
+/// keeps it up to date.
 #[derive(Clone)]
 struct OfKind<K>(SelectorTrie, PhantomData<K>);
 

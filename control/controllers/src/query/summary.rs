@@ -1,6 +1,6 @@
 //! Summaries: the few fields of an object that a controller reads. The summaries of all objects of
-//! a kind are kept in a `View`, a value that the store updates at each change, so that no object is
-//! decoded twice.
+//! a kind are kept in a `View`, a value that the store updates at each change, so that
+//! reconciles need not decode the objects again.
 //!
 //! A controller that reads summaries should enqueue its keys whenever [`Summary::has_changed`] is
 //! true. It can ignore all other changes.

@@ -1,4 +1,5 @@
-//! The events and writes that the binder and the provisioners share.
+//! Events and API writes that are shared by the PersistentVolume binder and the volume
+//! provisioners.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 
@@ -9,7 +10,7 @@ use crate::storage::binding;
 /// The `source` of events about volumes and claims.
 pub const COMPONENT: &str = "persistentvolume-controller";
 
-/// Prevents the removal of a PersistentVolume until its directory has been deleted.
+/// Prevents the removal of a PersistentVolume until its data has been deleted.
 pub const FINALIZER: &str = "kubernetes.io/pv-controller";
 
 pub(crate) fn event(claim: &PersistentVolumeClaim, reason: &str, message: String) -> Action {
@@ -30,8 +31,8 @@ pub(crate) fn warning(claim: &PersistentVolumeClaim, reason: &str, message: Stri
     ))
 }
 
-/// Sets the phase Failed on a volume that could not be reclaimed, with a warning. The plan is empty
-/// if it is already Failed.
+/// Returns the writes that set the phase Failed on a volume that could not be reclaimed, and emit a
+/// warning Event. There are none if the volume is already Failed.
 pub(crate) fn failed(volume: &PersistentVolume, reason: &str, message: &str) -> Plan {
     let Some(failed_volume) = binding::volume_with_phase(volume, "Failed", message) else {
         return Plan::nothing();

@@ -8,7 +8,7 @@
 //! A volume's *unique name* is the one in a node's status: `kubernetes.io/csi/<driver>^<handle>`. A
 //! *shared volume* is a directory on a network file system, from Caravel's built-in `shared-fs`
 //! driver. A volume is *fenced* on a node if the node has stopped renewing its Lease and is known
-//! to have stopped the pods that use the volume.
+//! to have stopped the pods that use the volume. A VolumeAttachment's name is called `id` below.
 
 #[cfg(test)]
 mod tests;
@@ -45,6 +45,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "persistentvolume-attach-detach",
     identity: IDENTITY,
     workers: 1,
+    // The changes of objects that enqueue a node.
     wakes: wakes::ALL,
     reconcile,
 };
@@ -90,13 +91,15 @@ struct NodeState<'a> {
     node: Option<&'a Node>,
     /// The node's VolumeAttachments, by name.
     attachments: BTreeMap<String, Arc<VolumeAttachment>>,
-    /// The node's `status.volumesAttached`.
+    /// The node's stored `status.volumesAttached`.
     listed: Vec<AttachedVolume>,
 }
 
 /// The changes that a reconcile has decided on so far.
 struct Changes {
+    /// `Plan::again` requeues the node at the given time.
     plan: Plan,
+    /// The node's new `status.volumesAttached`.
     listed: Vec<AttachedVolume>,
     writes: Vec<Action>,
     events: Vec<Action>,
@@ -128,10 +131,10 @@ fn reconcile(
             plan.again(time::after(context.now, RECHECK_SECONDS));
         }
     }
-    // The node's existing VolumeAttachments, by name.
-    let here = decoded::<VolumeAttachment, _>(cluster.lookup(&ATTACHMENTS_BY_NODE, None, name));
-    let here = BTreeMap::from_iter(
-        here.filter_map(|attachment| Some((attachment.metadata.name.clone()?, attachment))),
+    let attachments =
+        decoded::<VolumeAttachment, _>(cluster.lookup(&ATTACHMENTS_BY_NODE, None, name));
+    let attachments = BTreeMap::from_iter(
+        attachments.filter_map(|attachment| Some((attachment.metadata.name.clone()?, attachment))),
     );
     let status = node.as_ref().and_then(|node| node.status.as_ref());
     let before = status.and_then(|status| status.volumes_attached.clone());
@@ -142,7 +145,7 @@ fn reconcile(
     let state = NodeState {
         name,
         node: node.as_deref(),
-        attachments: here,
+        attachments,
         listed: before,
     };
     let mut changes = Changes {
@@ -181,7 +184,7 @@ fn detach_unwanted(
     may_detach: bool,
     changes: &mut Changes,
 ) {
-    let (name, node, here) = (state.name, state.node, &state.attachments);
+    let (name, node, attachments) = (state.name, state.node, &state.attachments);
     let status = node.and_then(|node| node.status.as_ref());
     let attachment_of = |unique: &String| {
         split_unique_name(unique).map(|(driver, handle)| attachment_name(driver, handle, name))
@@ -192,8 +195,12 @@ fn detach_unwanted(
         .flatten();
     let in_use =
         BTreeMap::from_iter(in_use.filter_map(|unique| Some((attachment_of(unique)?, unique))));
+    // `fenced.volumes` has the names of the PersistentVolumes that are fenced on this node.
     let fenced = crate::node::revocation::of_silent_node(cluster, name).unwrap_or_default();
-    for (id, attachment) in here.iter().filter(|entry| !wanted.contains_key(entry.0)) {
+    for (id, attachment) in attachments
+        .iter()
+        .filter(|entry| !wanted.contains_key(entry.0))
+    {
         if attachment.metadata.deletion_timestamp.is_some() || !is_ours(id, attachment) {
             continue;
         }
@@ -214,11 +221,12 @@ fn detach_unwanted(
         let is_held = (node.is_none() || in_use.contains_key(id))
             && !is_fenced
             && !node.is_some_and(is_out_of_service);
-        // No storage system cuts off the old node's access when a shared volume is detached. Two
-        // nodes could then write to it, so it is never detached after a timeout.
+        // A shared volume is never detached after a timeout. Detaching does not cut off the old
+        // node's access to the file system, so two nodes could then write to the volume.
         let may_time_out = attachment.spec.attacher != shared_fs::DRIVER;
         if is_held && may_time_out && !node.is_some_and(caravel_net::node::is_ready) {
-            // Later reconciles find the time since this first happened in `context.last.waited`.
+            // Start or continue the timeout. While consecutive plans have `id` in `waits`,
+            // `context.last.waited` tells the time since the first of those plans.
             changes.plan.waits.insert(id.clone());
             changes
                 .plan
@@ -272,9 +280,9 @@ fn attach_wanted(
                 let status = attachment.status.as_ref();
                 let error =
                     status.and_then(|status| status.attach_error.as_ref()?.message.as_ref());
-                error.map(|it| {
+                error.map(|message| {
                     Err(format!(
-                        "AttachVolume.Attach failed for volume {volume:?} : {it}"
+                        "AttachVolume.Attach failed for volume {volume:?} : {message}"
                     ))
                 })
             }
@@ -307,7 +315,8 @@ fn attach_wanted(
     }
 }
 
-/// Adds the volumes that a pod needs, by the name of the VolumeAttachment.
+/// Adds the volumes that the pod in `entry` needs to `wanted`, keyed by the VolumeAttachment's
+/// name.
 fn add_wanted(
     cluster: &Cluster,
     node: &str,
@@ -378,8 +387,8 @@ fn is_out_of_service(node: &Node) -> bool {
     taints.any(|taint| taint.key == "node.kubernetes.io/out-of-service")
 }
 
-/// Whether a single-node volume may still be attached to another node. It counts as attached until its VolumeAttachment
-/// is gone.
+/// Whether the volume allows only one node, and may still be attached to another. The volume counts
+/// as attached until its VolumeAttachment is gone.
 fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
     let mut modes = wanted
         .volume

@@ -1,4 +1,4 @@
-//! Pure functions that compute the changes that bind a PersistentVolume and a claim to each other.
+//! Computes the changes that bind a PersistentVolume and a claim to each other, without any I/O.
 //!
 //! Callers write the volume first, with its `resourceVersion` as a precondition. If two claims
 //! compete for a volume, one of them then gets a conflict. Follows `GetBindVolumeToClaim`,
@@ -48,7 +48,7 @@ fn refers_to(reference: &ObjectReference, claim: &PersistentVolumeClaim) -> bool
         )
 }
 
-/// The volume with its `claimRef` set to this claim, or `None` if it already is.
+/// The volume with its `claimRef` set to this claim, or `None` if nothing changes.
 pub fn volume_to_claim(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -61,6 +61,7 @@ pub fn volume_to_claim(
         return None;
     }
     let mut bound = volume.clone();
+    // If the `claimRef` did not already name this claim, record that a user did not set it.
     if !matching::is_reserved(volume, claim) {
         annotate(&mut bound.metadata, BOUND_BY_CONTROLLER, "yes");
     }
@@ -68,7 +69,7 @@ pub fn volume_to_claim(
     Some(bound)
 }
 
-/// The claim with its `volumeName` and binding annotations set, or `None` if they already are.
+/// The claim with its `volumeName` and binding annotations set, or `None` if nothing changes.
 pub fn claim_to_volume(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
@@ -83,8 +84,8 @@ pub fn claim_to_volume(
     (bound != *claim).then_some(bound)
 }
 
-/// The volume unbound from its claim. A `claimRef` that a user set loses only its UID, so the volume stays reserved for
-/// that name.
+/// The volume unbound from its claim. A `claimRef` that a user set loses only its UID, so the
+/// volume stays reserved for a claim of that name.
 pub fn unbound(volume: &PersistentVolume) -> PersistentVolume {
     let mut free = volume.clone();
     let spec = free.spec.get_or_insert_default();

@@ -1,8 +1,8 @@
 //! Reconciles a PersistentVolumeClaim: binds it to a matching volume, or has one provisioned.
 //!
-//! Follows `syncClaim` of `pkg/controller/volume/persistentvolume/pv_controller.go`. A volume that appears later is
-//! matched with a claim by `volume.rs`. For a class with `WaitForFirstConsumer`, the scheduler chooses the volume or
-//! the node.
+//! Follows `syncClaim` of `pkg/controller/volume/persistentvolume/pv_controller.go`. If a suitable
+//! volume is created only later, `volume.rs` matches it with the claim. For a class with
+//! `WaitForFirstConsumer`, the scheduler chooses the volume or the node.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order.
 //! Caravel has two built-in provisioners: `local_path` for directories on a node, and `shared_fs`
@@ -32,6 +32,8 @@ pub const CONTROLLER: Controller = Controller {
     name: "persistentvolumeclaim-binder",
     identity: "persistent-volume-binder",
     workers: 5,
+    // For each watched kind, the function that maps a change to the claims to reconcile. `if_any`
+    // skips the changes of pods while the cluster has no claims.
     wakes: &[
         on::<PersistentVolumeClaim>(itself),
         on::<PersistentVolume>(of_volume),
@@ -44,8 +46,8 @@ pub const CONTROLLER: Controller = Controller {
 /// The seconds after which the Event of a pending claim is repeated, so that it does not expire.
 const REPEAT_EVENT_SECONDS: i64 = 1800;
 
-/// Enqueues the claim in a volume's `claimRef`, before and after the change, and the claims that
-/// name the volume.
+/// Enqueues the claim in a volume's `claimRef`, before and after the change, and the claims whose
+/// `volumeName` is this volume.
 fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
     let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
     let naming = indexes::claims_naming(changed.cluster, &changed.meta().name);
@@ -64,7 +66,8 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Enqueues the claims of an unschedulable pod, so that their Events say what they wait for.
+/// Enqueues the claims of an unschedulable pod, so that each claim's Event names the pod that it
+/// waits for.
 fn of_unscheduled(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted || changed.meta().node.is_some() || !mentions::volume_claim(changed.entry) {
         return Vec::new();
@@ -129,7 +132,9 @@ fn set_phase(claim: &PersistentVolumeClaim, phase: &str) -> Plan {
     Plan::of(updated.iter().map(Action::update_status).collect())
 }
 
-/// Updates the volume, then the claim. A later reconcile updates the claim's status.
+/// Sets the volume's `claimRef`, and then the claim's `volumeName`. Once both are set, a later
+/// reconcile updates the claim's status. Each `binding` function returns the updated object, or
+/// `None` if nothing changes.
 fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     let mut plan = Plan::nothing();
     if let Some(volume) = binding::volume_to_claim(volume, claim) {
@@ -145,7 +150,8 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     plan
 }
 
-/// Reconciles a claim whose binding was completed. If it has lost its volume, it becomes Lost and never gets another.
+/// Reconciles a claim whose binding was completed. If the claim has lost its volume, it becomes
+/// Lost and never gets another volume.
 fn reconcile_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Plan {
     let lost = |reason: &str, message: &str| {
         let mut plan = Plan::nothing();
@@ -184,7 +190,8 @@ fn reconcile_bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolu
     bind(claim, volume)
 }
 
-/// The claim's `status.capacity`, in billionths of a byte.
+/// The claim's `status.capacity`, in billionths of a byte, the unit in which quantities are
+/// compared.
 fn reported_capacity(claim: &PersistentVolumeClaim) -> i128 {
     let capacity = claim
         .status
@@ -195,15 +202,16 @@ fn reported_capacity(claim: &PersistentVolumeClaim) -> i128 {
         .map_or(0, |amount| amount.nanos())
 }
 
-/// Expands the volume of a claim whose request has grown. Admission accepts that only if the class allows expansion.
+/// Expands the volume of a claim whose request has grown. Admission accepts a larger request only
+/// if the class allows expansion.
 fn expand(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    // A `shared_fs` volume has neither a node nor a disk quota, so the local-path code can expand
-    // it too: it only updates the capacity.
+    // A `shared_fs` volume has neither a node nor a disk quota, so expanding it only means updating
+    // its capacity. The local-path code does that for both provisioners.
     let is_shared = annotation(&volume.metadata, PROVISIONED_BY) == Some(SHARED_FS);
     if is_shared || local_path::is_own(volume, context.settings) {
         return local_path::expand(cluster, claim, volume, context);
@@ -219,6 +227,7 @@ fn reconcile_with_volume_name(
     context: &ReconcileContext<'_>,
 ) -> Plan {
     let name = volume.metadata.name();
+    // `is_reserved` means that the volume's `claimRef` already names this claim.
     let refusal = if matching::is_reserved(volume, claim) {
         None
     } else if volume
@@ -257,12 +266,14 @@ fn reconcile_unbound(
     let name = claim_class(claim);
     let class = cluster.get::<StorageClass>(&ObjectName::cluster(name))?;
     let waits_for_pod = class.as_deref().is_some_and(waits_for_consumer);
+    // The candidates are the volumes that are reserved for the claim, and the class's free volumes.
     let free = (!waits_for_pod).then(|| indexes::free_volumes(cluster, name));
     let volumes = indexes::volumes_of(cluster, &name_of(claim)).chain(free.into_iter().flatten());
     if let Some(volume) = matching::best(volumes, claim, waits_for_pod) {
         return Ok(bind(claim, &volume));
     }
     if !has_class(claim) {
+        // `small` lists all objects of a kind that has only few.
         let classes: Vec<_> = cluster.small::<StorageClass>(None).collect();
         // A class became the default after the claim was created.
         if let Some(class) = default_class(classes.iter().map(|class| &**class)) {

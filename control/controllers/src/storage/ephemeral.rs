@@ -1,5 +1,5 @@
-//! Creates the PersistentVolumeClaims of generic ephemeral volumes. The pod owns them, so they are
-//! deleted with it.
+//! Creates the PersistentVolumeClaims of generic ephemeral volumes. The pod owns these claims, so
+//! they are deleted with the pod.
 //!
 //! Follows `pkg/controller/volume/ephemeral`.
 
@@ -19,6 +19,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "ephemeral-volume",
     identity: "ephemeral-volume-controller",
     workers: 2,
+    // Each handler maps a changed object to the pods to reconcile.
     wakes: &[
         on::<Pod>(with_ephemeral),
         on::<PersistentVolumeClaim>(if_deleted),
@@ -26,8 +27,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// When a claim is deleted, enqueues the pods that need a claim with its name. That includes a pod
-/// whose claim could not be created because another owner's claim had the name.
+/// When a claim is deleted, enqueues the pods that need a claim with the deleted claim's name. That
+/// includes a pod whose claim could not be created because another owner's claim had the name.
 fn if_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
@@ -38,6 +39,7 @@ fn if_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// Enqueues the changed pod if it has an ephemeral volume.
 fn with_ephemeral(changed: &Changed<'_>) -> Vec<ObjectName> {
+    // `mentions` only searches the pod's JSON text, which saves decoding most pods.
     if changed.deleted
         || changed.meta().is_terminating()
         || !mentions::ephemeral_volume(changed.entry)
@@ -102,6 +104,8 @@ fn reconcile(
             spec: Some(template.spec),
             status: None,
         };
+        // The note has the reason and message of the Events for the write's result. The empty
+        // reason means that success is not reported.
         let note = Note {
             about: reference(&*pod),
             done: ("", String::new()),

@@ -39,8 +39,9 @@ pub fn claim_name(volume: &PersistentVolume) -> Option<ObjectName> {
     ))
 }
 
-/// The claims of a pod, even of one that cannot be decoded.
+/// The names of a pod's claims. If the pod cannot be decoded, they are read from its raw JSON.
 pub fn claims_in(pod: &Arc<Entry>) -> Vec<String> {
+    // This quick search of the JSON text avoids decoding most pods.
     if !mentions::volume_claim(pod) {
         return Vec::new();
     }
@@ -59,7 +60,7 @@ pub fn claims_in(pod: &Arc<Entry>) -> Vec<String> {
     volumes.filter_map(claim_of).collect()
 }
 
-/// The pods that name the claim, or whose ephemeral volume has its name.
+/// The pods that use the claim, either by `claimName` or as the claim of an ephemeral volume.
 pub fn pods_of<'a>(
     cluster: &'a Cluster,
     claim: &ObjectName,
@@ -67,7 +68,7 @@ pub fn pods_of<'a>(
     cluster.lookup(&PODS_BY_CLAIM, Some(&claim.namespace), &claim.name)
 }
 
-/// The volumes whose `claimRef` has this name, whatever its UID.
+/// The volumes whose `claimRef` has this claim's name, even if the `claimRef` has another UID.
 pub fn volumes_of<'a>(
     cluster: &'a Cluster,
     claim: &ObjectName,
@@ -76,7 +77,7 @@ pub fn volumes_of<'a>(
     decoded(entries)
 }
 
-/// The claims whose `volumeName` is this volume, whatever its `claimRef` says.
+/// The claims whose `volumeName` is this volume, regardless of the volume's `claimRef`.
 pub fn claims_naming<'a>(
     cluster: &'a Cluster,
     volume: &str,
@@ -84,7 +85,7 @@ pub fn claims_naming<'a>(
     cluster.lookup(&CLAIMS_BY_VOLUME, None, volume)
 }
 
-/// The volumes of a class that have no `claimRef`.
+/// The volumes of a StorageClass that have no `claimRef`.
 pub fn free_volumes<'a>(
     cluster: &'a Cluster,
     class: &str,
@@ -93,7 +94,8 @@ pub fn free_volumes<'a>(
     decoded(entries)
 }
 
-/// The claims of a class that name no volume. The empty class includes those that name no class.
+/// The claims of a StorageClass that have no `volumeName`. If `class` is empty, the result includes
+/// the claims that specify no class.
 pub fn unbound_claims<'a>(
     cluster: &'a Cluster,
     class: &str,

@@ -1,12 +1,14 @@
 //! The built-in local-path provisioner. Each of its volumes is a directory on the node where the claim's first pod
 //! runs.
 //!
-//! Follows Rancher's local-path-provisioner as k3s configures it: `local` volumes with node affinity. For a class with
-//! `Immediate` binding no pod determines the node, so of the nodes with enough space, the one with the fewest such
-//! volumes is chosen.
+//! Follows Rancher's local-path-provisioner as k3s configures it: `local` volumes with node
+//! affinity. If the StorageClass has `Immediate` binding, no pod determines the node. The
+//! provisioner then chooses, among the nodes with enough space, the one with the fewest local-path
+//! volumes.
 //!
-//! The `Ledger` tracks how much disk space each node has left for these volumes. A reconcile writes
-//! nothing itself. It returns a *plan*: the API writes to make, in order.
+//! The `Ledger` tracks how much disk space each node has left for these volumes, and a `Request` is
+//! the space that one volume needs. A reconcile writes nothing itself. It returns a *plan*: the API
+//! writes to make, in order.
 
 #[cfg(test)]
 mod disabled_tests;
@@ -42,13 +44,13 @@ use crate::storage::matching::{self, claim_spec};
 pub use ledger::{Fit, Ledger, ON_NODE, Request};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// The delay before a failed expansion is retried. It also applies to a failed provisioning, unless
-/// the scheduler selected the node and will select another.
+/// The delay before a failed expansion is retried. A failed provisioning is retried after the same
+/// delay, unless the scheduler selected the node. In that case the scheduler selects a node again.
 const RETRY_SECONDS: i64 = 15;
 
-/// Whether the built-in provisioner expands and deletes this volume. While it is disabled,
-/// Rancher's provisioner may run under the same name. A volume then counts only if it has the
-/// annotation or the finalizer that only the built-in provisioner sets.
+/// Whether the built-in provisioner expands and deletes this volume. While the built-in provisioner
+/// is disabled, Rancher's may run under the same name. A volume is then treated as built-in only if
+/// it has the annotation or the finalizer that only the built-in provisioner sets.
 pub(super) fn is_own(volume: &PersistentVolume, settings: &Settings) -> bool {
     let meta = &volume.metadata;
     let is_marked = annotation(meta, SIZE_ENFORCED).is_some()
@@ -89,6 +91,7 @@ pub fn provision(
         (None, _) => best_node(cluster, class, &ledger, &request)?
             .ok_or_else(|| "no node is ready to hold the volume".to_owned()),
     };
+    // This is the error if the previous reconcile failed to provision the volume.
     let previous_error = context.last.refusal(Verb::Provision);
     let node = match (node, previous_error) {
         (Ok(node), None) => node,
@@ -117,7 +120,7 @@ pub fn provision(
 }
 
 /// Raises the volume's capacity to the claim's request. If a disk quota enforces the size, the node
-/// raises that too.
+/// raises the quota too.
 pub fn expand(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
@@ -134,6 +137,7 @@ pub fn expand(
         overcommit: (class.and_then(|class| Request::of(claim, &class)))
             .is_none_or(|request| request.overcommit),
     };
+    // `refusal` is the error if the previous reconcile failed to expand the volume on its node.
     let shortage = match context.last.refusal(Verb::Provision) {
         Some(error) => Err(error.to_string()),
         None if request.bytes == 0 => Ok(None),
@@ -180,8 +184,9 @@ fn ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Ledger {
     Ledger::read(cluster, |other| other.metadata.uid < claim.metadata.uid)
 }
 
-/// Checks whether the request fits on the node. Returns `Ok(None)` if it does. If not, returns the
-/// reason: as `Ok` for a warning if the class allows overcommitting, and otherwise as `Err`.
+/// Checks whether the request fits on the node. Returns `Ok(None)` if it does, and
+/// `Ok(Some(warning))` if space is short but the class allows overcommitting. Otherwise it returns
+/// the reason as `Err`.
 fn shortage(ledger: &Ledger, node: &str, request: &Request) -> Result<Option<String>, String> {
     let why = match ledger.fit(node, request) {
         Fit::Fits | Fit::Unknown => return Ok(None),
@@ -201,8 +206,9 @@ fn shortage(ledger: &Ledger, node: &str, request: &Request) -> Result<Option<Str
     }
 }
 
-/// Reports a failure and arranges a retry. If the scheduler selected the node, its annotation is
-/// removed, which makes the scheduler choose again. Any other claim is requeued.
+/// Reports a failure and arranges a retry. If the scheduler selected the node, the claim's
+/// selected-node annotation is removed, which makes the scheduler choose again. Any other claim is
+/// requeued.
 fn retry_later(
     claim: &PersistentVolumeClaim,
     failure: Action,
@@ -235,13 +241,14 @@ fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<St
 }
 
 /// Chooses among the schedulable nodes that the class allows. The node where the volume fits best
-/// wins, and then the one with the fewest local-path volumes.
+/// wins. A tie goes to the node with the fewest local-path volumes.
 fn best_node(
     cluster: &Cluster,
     class: &StorageClass,
     ledger: &Ledger,
     request: &Request,
 ) -> Result<Option<Arc<Node>>, Undecodable> {
+    // This is a cached list of the schedulable nodes with their labels.
     let nodes = cluster.view::<Summaries<Schedulable>>();
     let best = nodes
         .iter()
@@ -381,6 +388,7 @@ mod tests {
 
     #[test]
     fn a_label_cannot_move_a_volume_to_another_node() {
+        // The node `own` has given itself the hostname label of the node `victim`.
         let node = json!({"metadata": {"labels": {super::HOSTNAME: "victim"}}});
         let selector = super::only(&serde_json::from_value(node).unwrap(), "own");
         let term = caravel_pod::placement::NodeTerm::read(&selector.node_selector_terms[0]);

@@ -1,4 +1,5 @@
-//! Pure functions that decide which volumes satisfy a claim. The binder and the scheduler both use them.
+//! Pure functions that decide which volumes satisfy a claim. The PersistentVolume controller and
+//! the scheduler both use them.
 //!
 //! Follows `FindMatchingVolume` of `k8s.io/component-helpers/storage/volume` and `checkVolumeSatisfyClaim` of
 //! `pkg/controller/volume/persistentvolume`.
@@ -48,7 +49,8 @@ pub fn requested(claim: &PersistentVolumeClaim) -> i128 {
     nanos(resources.and_then(|resources| resources.requests.as_ref()?.get("storage")))
 }
 
-/// Whether the volume's `claimRef` names this claim, whether a user or the cluster set it.
+/// Whether the volume is *reserved* for this claim, which means that its `claimRef` names the
+/// claim. It does not matter who set the `claimRef`.
 pub fn is_reserved(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     volume_spec(volume)
         .claim_ref
@@ -75,8 +77,8 @@ fn has_access_modes(volume: &PersistentVolume, claim: &PersistentVolumeClaim) ->
     wanted.all(|mode| offered.unwrap_or_default().contains(mode))
 }
 
-/// The volume that the PersistentVolume controller binds the claim to. Unlike the scheduler, it
-/// checks the access modes of a reserved volume too, as upstream's `findByClaim` does.
+/// The volume that the PersistentVolume controller binds the claim to. Unlike the scheduler, the
+/// controller checks the access modes of a reserved volume too, as upstream's `findByClaim` does.
 pub fn best(
     volumes: impl Iterator<Item = Arc<PersistentVolume>>,
     claim: &PersistentVolumeClaim,
@@ -110,7 +112,7 @@ pub fn unfit(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option
     }
 }
 
-/// Whether the volume is unclaimed, satisfies the claim and matches its selector.
+/// Whether the volume is unclaimed, satisfies the claim and matches the claim's selector.
 pub fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let selected = || {
         let selector = claim_spec(claim).selector.as_ref();
@@ -129,9 +131,10 @@ pub fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     volume_spec(volume).claim_ref.is_none() && unfit(volume, claim).is_none() && selected()
 }
 
-/// The volumes that the claim could be bound to, best first. If any are reserved for it, only those
-/// are returned. Otherwise, the fewest access modes and then the smallest capacity win. Pass
-/// `only_reserved` if the scheduler will choose among the unclaimed volumes.
+/// The volumes that the claim could be bound to, best first. If any usable volumes are reserved for
+/// the claim, only those are returned. Otherwise the unclaimed volumes are sorted by their number
+/// of access modes, and then by capacity. With `only_reserved`, unclaimed volumes are left out, as
+/// when the scheduler will choose among them later.
 pub fn candidates(
     volumes: impl IntoIterator<Item = Arc<PersistentVolume>>,
     claim: &PersistentVolumeClaim,
@@ -238,6 +241,7 @@ mod tests {
             ),
             (
                 claim("1Gi", json!({})),
+                // This volume is reserved for an earlier claim with the same name.
                 vec![volume("before", "5Gi", reserved_for("v"))],
                 Some("tiny"),
             ),

@@ -1,5 +1,6 @@
-//! Carries out StorageVersionMigrations: rewrites the custom resources that are stored in an older version, then removes
-//! that version from the CRD's `status.storedVersions`. Built-in kinds have one storage version and need nothing.
+//! Carries out StorageVersionMigrations: rewrites the custom resources that are stored in an older
+//! version, then removes that version from the CRD's `status.storedVersions`. Built-in kinds have
+//! only one storage version, so their migration succeeds at once.
 //!
 //! Follows `pkg/controller/storageversionmigrator`.
 
@@ -24,6 +25,7 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
+/// The maximum number of objects that one reconcile rewrites.
 const BATCH: usize = 1000;
 
 fn reconcile(
@@ -67,8 +69,8 @@ fn reconcile(
     if !has_condition("Running") {
         return Ok(report("Running", String::new()));
     }
-    // These errors in the previous reconcile are permanent, so the migration fails. Others are
-    // retried.
+    // If a rewrite of the previous reconcile got one of these permanent errors, the migration
+    // fails. Other errors are retried.
     let refusal = context.last.refusal(Verb::Rewrite);
     if let Some(error) = refusal.filter(|error| matches!(error.code, 400 | 403 | 413 | 422)) {
         return Ok(report(
@@ -94,8 +96,9 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Returns the writes that rewrite one batch of the objects that are not stored in `version`. An
-/// index finds them: it lists each such object under the empty string, and omits all others.
+/// Returns the writes that rewrite one batch of the objects that are not stored in `version`. The
+/// objects are found through an index. `terms` computes an object's index keys: the empty string if
+/// the object needs a rewrite, and otherwise no key.
 fn rewrites(cluster: &Cluster, resource_type: &ResourceTypeRef, version: &str) -> Vec<Action> {
     let current = format!("{}/{version}", resource_type.group);
     let index = format!("not stored as {current}");

@@ -19,9 +19,10 @@ pub const CLAIMS: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<PersistentVolumeClaim>(itself),
+        // `if_any` ignores changes to pods while there are no claims.
         on::<Pod>(claims_of_deleted_pod).if_any::<PersistentVolumeClaim>(),
     ],
-    reconcile: claim,
+    reconcile: reconcile_claim,
 };
 
 pub const VOLUMES: Controller = Controller {
@@ -29,11 +30,11 @@ pub const VOLUMES: Controller = Controller {
     identity: "pv-protection-controller",
     workers: 2,
     wakes: &[on::<PersistentVolume>(itself)],
-    reconcile: volume,
+    reconcile: reconcile_volume,
 };
 
-/// Enqueues the claims of a pod that is terminating or deleted, since it may have been their last
-/// user.
+/// Enqueues the claims of a pod that is terminating or deleted, since the pod may have been the
+/// last user of those claims.
 fn claims_of_deleted_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted && !changed.meta().is_terminating() {
         return Vec::new();
@@ -44,7 +45,7 @@ fn claims_of_deleted_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-fn claim(
+fn reconcile_claim(
     cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
@@ -60,7 +61,7 @@ fn claim(
     ))
 }
 
-fn volume(
+fn reconcile_volume(
     cluster: &Cluster,
     key: &ObjectName,
     _: &ReconcileContext<'_>,
@@ -101,8 +102,9 @@ fn sync_finalizer<K: Kind>(object: &K, finalizer: &str, may_remove: bool) -> Pla
     Plan::of(vec![Action::update(&changed)])
 }
 
-/// Whether a scheduled pod uses the claim. An unscheduled pod will not get a node while the claim is terminating. A pod
-/// that names the claim and cannot be decoded counts as a user.
+/// Whether a scheduled pod uses the claim. An unscheduled pod does not count, because it will not
+/// get a node while the claim is terminating. A pod that names the claim and cannot be decoded
+/// counts as a user.
 fn is_used(cluster: &Cluster, key: &ObjectName, claim: &PersistentVolumeClaim) -> bool {
     let mut scheduled = pods_of(cluster, key).filter(|pod| pod.meta.node.is_some());
     scheduled.any(|pod| pod.decode::<Pod>().ok().is_none_or(|pod| uses(&pod, claim)))
@@ -110,9 +112,11 @@ fn is_used(cluster: &Cluster, key: &ObjectName, claim: &PersistentVolumeClaim) -
 
 /// Whether the pod uses the claim.
 ///
-/// A pod that owns the claim stops using it once the pod has shut down. A pod that is deleted in
-/// the foreground waits for the claims that it owns, so the two would otherwise wait for each other
-/// for ever. An ephemeral volume never uses a claim that its pod does not own.
+/// A pod that owns the claim stops using it once the pod has shut down. Otherwise the pod and the
+/// claim would wait for each other forever, because a pod that is deleted in the foreground waits
+/// for the claims that it owns.
+///
+/// A generic ephemeral volume counts as using the claim only if the pod owns the claim.
 fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let meta = &pod.metadata;
     let shut_down =
@@ -149,6 +153,7 @@ mod tests {
         };
         let finalizer = ", finalizers: [kubernetes.io/pvc-protection]";
         let deleted = format!("{finalizer}, deletionTimestamp: 2026-01-01T00:00:00Z");
+        // Each case has the objects and the expected write, which adds or removes the finalizer.
         for (objects, expected) in [
             (vec![claim(finalizer)], ""),
             (vec![claim("")], "update persistentvolumeclaim a/c\n"),

@@ -18,12 +18,13 @@ use crate::storage::actions::{FINALIZER, failed, remove_object};
 use crate::storage::local_path::{self, ON_NODE};
 use crate::storage::{binding, recycler, shared_fs};
 
-/// The volume with the deletion finalizer added or removed to match its reclaim policy, or `None` if it already
-/// matches.
+/// Returns the volume with the deletion finalizer added or removed to match the reclaim policy, or
+/// `None` if no change is needed.
 ///
-/// The finalizer keeps the PersistentVolume until a built-in provisioner has deleted its data, and
-/// is normally removed then. If the data will never be deleted, the finalizer must be removed here.
-/// As in upstream, a volume that is deleted while it is Available keeps its data.
+/// The finalizer keeps the PersistentVolume until a built-in provisioner has deleted the volume's
+/// data, and is normally removed after that deletion. If the data will never be deleted, this
+/// function must remove the finalizer. As in upstream, a volume that is deleted while it is
+/// Available keeps its data.
 pub fn with_matching_finalizer(
     volume: &PersistentVolume,
     settings: &Settings,
@@ -112,7 +113,7 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
         }
     };
     // If the previous reconcile could not remove the directory on its node, report that once, and
-    // then retry.
+    // then retry. `failed` returns no actions once the volume's phase is Failed.
     if let Some(error) = context.last.refusal(Verb::Discard) {
         let report = failed(volume, "VolumeFailedDelete", &error.to_string());
         if !report.actions.is_empty() {
@@ -126,6 +127,7 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
         .entry(&Node::resource_type().key("", node))
         .is_some()
     {
+        // `Discard` removes the volume's directory on the node.
         plan.push(Action::Discard {
             node: NodeName::new(node),
             path,

@@ -32,14 +32,16 @@ const DEADLINE: i64 = 300;
 /// The seconds from a failed pod's creation to the next attempt.
 const RETRY_SECONDS: i64 = 60;
 
-/// An event handler that enqueues the volume that a changed recycler pod empties.
+/// Handles a change of a pod. If it is a recycler pod, returns the name of its volume, so that the
+/// volume is reconciled.
 pub fn volume_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let named = meta.name.strip_prefix(PREFIX);
     let Some(named) = named.filter(|_| meta.namespace == NAMESPACE) else {
         return Vec::new();
     };
-    // The pod's name may be shortened, so its owner reference is used too.
+    // The volume's name may have been shortened in the pod's name, so the pod's owner is returned
+    // too.
     let owner = meta
         .controller()
         .filter(|owner| owner.kind == "PersistentVolume" && owner.name != named);
@@ -53,7 +55,7 @@ pub fn recycle(
     volume: &PersistentVolume,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let Some(wanted) = pod(volume) else {
+    let Some(wanted) = recycler_pod(volume) else {
         let why = "No recycler plugin found for the volume!";
         return Ok(actions::failed(volume, "VolumeFailedRecycle", why));
     };
@@ -65,8 +67,8 @@ pub fn recycle(
     if annotation(&pod.metadata, CLAIM) != annotation(&wanted.metadata, CLAIM)
         || owner(&pod) != owner(&wanted)
     {
-        // The pod was for an earlier claim of the volume, or is not a recycler pod. Its result says nothing about the
-        // current data.
+        // The pod was for an earlier claim of the volume, or is not a recycler pod. Its result says
+        // nothing about the volume's current data, so delete the pod.
         let needs_deletion = pod.metadata.deletion_timestamp.is_none();
         return Ok(Plan::of(Vec::from_iter(
             needs_deletion.then(|| Action::delete(&*pod)),
@@ -111,7 +113,7 @@ pub fn recycle(
 }
 
 /// Builds the recycler pod for a volume, or returns `None` if its type cannot be recycled.
-fn pod(volume: &PersistentVolume) -> Option<Pod> {
+fn recycler_pod(volume: &PersistentVolume) -> Option<Pod> {
     let spec = volume.spec.clone().unwrap_or_default();
     if spec.host_path.is_none() && spec.nfs.is_none() {
         return None;
@@ -174,7 +176,7 @@ mod tests {
     #[test]
     fn the_longest_volume_name_gives_a_valid_pod_name() {
         let volume = serde_json::json!({"metadata": {"name": "v".repeat(253)}, "spec": {"hostPath": {"path": "/v"}}});
-        let pod = pod(&serde_json::from_value(volume).unwrap()).unwrap();
+        let pod = recycler_pod(&serde_json::from_value(volume).unwrap()).unwrap();
         assert!(caravel_api::names::dns_subdomain(pod.metadata.name()).is_empty());
     }
 }

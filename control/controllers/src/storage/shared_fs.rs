@@ -1,8 +1,8 @@
 //! Provisions and deletes the volumes of `caravel.io/shared-fs`: each is a directory on NFS, CephFS or GlusterFS (ADR 91).
 //!
-//! The controller asks a node to mount the file system and to create or delete the directory. It
-//! polls for the result, so a file system that hangs blocks none of the controller's workers. After
-//! a failure, the next node is tried.
+//! The controller asks a node to mount the file system and to create or delete the directory. The
+//! controller then polls for the result, so a file system that hangs blocks none of the
+//! controller's workers. After a failure, the next node is tried.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
 //! write that fails stops the rest of the plan.
@@ -38,9 +38,10 @@ use crate::storage::matching::claim_spec;
 const RETRY_SECONDS: i64 = 15;
 /// A node that has not finished after this long counts as failed, since its mount may hang.
 const NODE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The name under which the plan passes two values to the next reconcile: the number of failures in
-/// [`Plan::tried`], and the wait for the current node in [`Plan::waits`].
-const FAILURES: &str = "shared-fs";
+/// The key under which a plan passes state to the next reconcile. In [`Plan::tried`], the key holds
+/// the number of failures. In [`Plan::waits`], it keeps a timer running that measures the wait for
+/// the current node. The next reconcile reads both from `context.last`.
+const STATE_KEY: &str = "shared-fs";
 
 pub fn provision(
     cluster: &Cluster,
@@ -87,6 +88,7 @@ pub fn delete(
     context: &ReconcileContext<'_>,
 ) -> Plan {
     const REASON: &str = "VolumeFailedDelete";
+    // These writes remove the finalizer and delete the PersistentVolume, unless that is done.
     let then = actions::remove_object(volume);
     if then.is_empty() {
         return Plan::nothing();
@@ -95,8 +97,9 @@ pub fn delete(
         .status
         .as_ref()
         .and_then(|status| status.phase.as_deref());
-    // Each node's error has a different message. Writing each one to the status would enqueue the
-    // volume again at once and bypass the back-off, so later failures are reported only as Events.
+    // Each node's error has a different message. Writing each message to the status would enqueue
+    // the volume again at once and bypass the back-off, so later failures are reported only as
+    // Events.
     let failed = |why: String| match phase {
         Some("Failed") => vec![Action::Emit(EventRecord::warning(
             reference(volume),
@@ -110,9 +113,9 @@ pub fn delete(
     on_a_node(cluster, spec, Verb::Discard, context, failed, then)
 }
 
-/// Plans that a node creates (`Verb::Provision`) or deletes (`Verb::Discard`) the directory.
-/// `failed` builds the actions that report a failure of the previous attempt. The actions in `then`
-/// follow once the node has succeeded.
+/// Returns a plan that asks a node to create (`Verb::Provision`) or delete (`Verb::Discard`) the
+/// directory. `failed` builds the actions that report a failure of the previous attempt. The
+/// actions in `then` follow once the node has succeeded.
 fn on_a_node(
     cluster: &Cluster,
     volume: PersistentVolumeSpec,
@@ -128,34 +131,35 @@ fn on_a_node(
         plan.actions = failed("no node is ready to mount the file system".into());
         return plan;
     }
-    let mut times = context
+    let mut failure_count = context
         .last
         .tried
-        .get(FAILURES)
+        .get(STATE_KEY)
         .map_or(0, |attempts| attempts.times);
-    // A conflict only means that the node has not finished yet.
+    // `refusal` is the error of the previous request to a node. A conflict only means that the node
+    // has not finished yet.
     if let Some(error) = context
         .last
         .refusal(verb)
         .filter(|error| !error.is_conflict())
     {
-        times = times.wrapping_add(1);
+        failure_count = failure_count.wrapping_add(1);
         plan.actions = failed(error.to_string());
-    } else if context.last.waited.get(FAILURES) >= Some(&NODE_TIMEOUT) {
-        times = times.wrapping_add(1);
+    } else if context.last.waited.get(STATE_KEY) >= Some(&NODE_TIMEOUT) {
+        failure_count = failure_count.wrapping_add(1);
         plan.actions = failed("a node has not finished within ten minutes; trying the next".into());
     } else {
-        plan.waits.insert(FAILURES.into());
+        plan.waits.insert(STATE_KEY.into());
     }
     plan.tried.insert(
-        FAILURES.into(),
+        STATE_KEY.into(),
         Attempts {
-            times,
+            times: failure_count,
             last: context.now,
         },
     );
     plan.push(Action::SharedDirectory {
-        node: nodes[times as usize % nodes.len()].clone(),
+        node: nodes[failure_count as usize % nodes.len()].clone(),
         volume: Box::new(volume),
         exists: verb == Verb::Provision,
     });
@@ -163,7 +167,8 @@ fn on_a_node(
     plan
 }
 
-/// The labels of a Caravel node that is ready.
+/// The labels of a Caravel node that is ready. The view `Summaries<ReadyNode>` caches them for all
+/// such nodes.
 #[derive(PartialEq)]
 struct ReadyNode(BTreeMap<String, String>);
 

@@ -29,12 +29,14 @@ fn class(binding: &str) -> String {
     )
 }
 
+/// A pending claim `a/c` for 1Gi. `more` is appended to its spec.
 fn a_claim(class: &str, annotations: &str, more: &str) -> String {
     format!(
         "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: c, namespace: a, uid: c, annotations: {{{annotations}}}}}, spec: {{storageClassName: '{class}', accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 1Gi}}}}{more}}}, status: {{phase: Pending}}}}"
     )
 }
 
+/// A volume `v` of 2Gi. `more` is appended to its spec.
 fn a_volume(class: &str, more: &str, phase: &str) -> String {
     format!(
         "{{apiVersion: v1, kind: PersistentVolume, metadata: {{name: v, uid: v}}, spec: {{storageClassName: '{class}', capacity: {{storage: 2Gi}}, accessModes: [ReadWriteOnce], persistentVolumeReclaimPolicy: Retain, hostPath: {{path: /v}}{more}}}, status: {{phase: {phase}}}}}"
@@ -113,7 +115,7 @@ async fn a_claim_is_bound_provisioned_or_reported() {
 }
 
 #[tokio::test]
-async fn local_path_sizes_and_free_space() {
+async fn local_path_provisioning_and_expansion_check_the_free_space() {
     let node = NODE.replace(
         "labels:",
         r#"annotations: {caravel.io/local-path-space: '{"": {"device": 1, "capacity": 1000, "available": 1000}, "/none": null}'}, labels:"#,
@@ -148,9 +150,9 @@ async fn local_path_sizes_and_free_space() {
             volume.replace("uid: v}", &annotations),
         ]
     };
-    let strict = "overcommit: 'false'";
+    let no_overcommit = "overcommit: 'false'";
     // Each case has the class's parameters, the objects, the start of the plan, and other text that
-    // it must contain. The node's disk has only 1000 bytes, so no volume fits.
+    // the plan must contain. The node's disk has only 1000 bytes, so no volume fits.
     for (parameters, mut objects, expected_start, expected_text) in [
         (
             "",
@@ -159,7 +161,7 @@ async fn local_path_sizes_and_free_space() {
             "StorageOvercommitted",
         ),
         (
-            strict,
+            no_overcommit,
             new_claim(),
             "event Warning ProvisioningFailed",
             "more than its disk",
@@ -185,7 +187,7 @@ async fn local_path_sizes_and_free_space() {
             "VolumeResizeSuccessful",
         ),
         (
-            strict,
+            no_overcommit,
             expanding_claim(""),
             "event Warning VolumeResizeFailed",
             "more than its disk",
@@ -225,7 +227,8 @@ async fn a_volume_is_bound_released_or_reclaimed() {
             a_claim("", "", ", volumeName: w"),
         ]
     };
-    // A Released volume, and a succeeded recycler pod with this claim UID and owner UID.
+    // A Released volume, and a succeeded recycler pod. The arguments are the UIDs of the claim that
+    // the pod has recycled, and of the pod's owner.
     let recycled = |claim: &str, owner: &str| {
         vec![
             a_volume("", &claim_ref("gone"), "Released").replace("Retain", "Recycle"),
@@ -234,7 +237,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
             ),
         ]
     };
-    for (story, objects, expected) in [
+    for (case, objects, expected) in [
         (
             "an unclaimed volume becomes Available",
             vec![a_volume("", "", "Pending")],
@@ -264,7 +267,7 @@ async fn a_volume_is_bound_released_or_reclaimed() {
             "update persistentvolume v\n",
         ),
         (
-            "the other volume names an earlier claim",
+            "the other volume is reserved for a deleted claim of the same name",
             vec![
                 a_volume("", "", "Available"),
                 a_claim("", "", ""),
@@ -342,15 +345,15 @@ async fn a_volume_is_bound_released_or_reclaimed() {
         assert_eq!(
             plan(&volume::CONTROLLER, "v", &objects).await,
             expected,
-            "{story}"
+            "{case}"
         );
     }
 }
 
 #[test]
 fn the_deletion_finalizer_follows_the_reclaim_policy() {
-    // The columns are the reclaim policy, the phase, whether the volume is terminating, whether it
-    // has the finalizer, and whether it should have it afterwards.
+    // The columns are the reclaim policy, the phase, whether the volume is terminating, and whether
+    // it has the finalizer before and after the call.
     for case @ (policy, phase, deleted, held, expected) in [
         ("Delete", "Bound", false, true, true),
         ("Delete", "Bound", false, false, true),

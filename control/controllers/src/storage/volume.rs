@@ -1,5 +1,5 @@
 //! Reconciles a PersistentVolume: maintains its phase, unbinds it if its claim is bound to another
-//! volume, and matches an available one with a pending claim.
+//! volume, and matches an available volume with a pending claim.
 //!
 //! Follows `syncVolume` of `pkg/controller/volume/persistentvolume/pv_controller.go`. `reclaim.rs`
 //! handles a volume whose claim was deleted.
@@ -33,8 +33,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Enqueues the volume that a claim names or named, and the volumes whose `claimRef` names the
-/// claim. There can be several, if they were matched with the claim concurrently.
+/// Enqueues the volume in a claim's `spec.volumeName`, from before and after the change, and the
+/// volumes whose `claimRef` names the claim. Several volumes can name one claim, if they were
+/// matched with it concurrently.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut names = Vec::new();
     for entry in [Some(changed.entry), changed.previous]
@@ -60,6 +61,7 @@ fn reconcile(
     let Some(volume) = cluster.get::<PersistentVolume>(key)? else {
         return Ok(Plan::nothing());
     };
+    // First add or remove the deletion finalizer, so that it matches the reclaim policy.
     if let Some(changed) = reclaim::with_matching_finalizer(&volume, context.settings) {
         return Ok(Plan::of(vec![Action::update(&changed)]));
     }
@@ -75,7 +77,8 @@ fn reconcile(
         return Ok(plan);
     };
     if claim_ref.uid.as_deref().is_none_or(str::is_empty) {
-        // The volume is reserved by name. The claim does not exist yet, or its own reconcile completes the binding.
+        // The volume is reserved for a claim by name only. Either the claim does not exist yet, or
+        // the claim's own reconcile will complete the binding.
         return Ok(set_phase(&volume, "Available"));
     }
     let claim = match claim_name(&volume) {
@@ -90,13 +93,13 @@ fn reconcile(
         Some(name) if Some(name) == volume.metadata.name.as_deref() => {
             Ok(set_phase(&volume, "Bound"))
         }
-        // The claim is bound to another volume. This one is reclaimed if it was provisioned for the claim, and is
-        // otherwise unbound.
+        // The claim is bound to another volume. If `volume` was provisioned for the claim, reclaim
+        // it. Otherwise, unbind it.
         Some(_) => {
             let spec = volume.spec.clone().unwrap_or_default();
             // `BOUND_BY_CONTROLLER` means that this controller matched an existing volume with the
-            // claim. Such a volume was provisioned for an earlier claim and may still hold its
-            // data, so it must not be deleted.
+            // claim. Such a volume was provisioned for an earlier claim and may still hold that
+            // claim's data, so the volume must not be deleted.
             let is_provisioned_for_claim = annotation(&volume.metadata, PROVISIONED_BY).is_some()
                 && annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_none()
                 && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
@@ -168,9 +171,10 @@ fn find_claim(cluster: &Cluster, volume: &PersistentVolume) -> Result<Plan, Unde
     Ok(Plan::of(bound.iter().map(Action::update).collect()))
 }
 
-/// Whether another volume that satisfies the claim is already reserved for it. If that reservation
-/// ends, the claim is enqueued, and its own reconcile finds an available volume.
+/// Whether another volume that satisfies the claim is already reserved for the claim. If that
+/// reservation ends, the claim is enqueued, and the claim's reconcile finds an available volume.
 fn has_reserved_volume(cluster: &Cluster, claim: &PersistentVolumeClaim) -> bool {
     let volumes = volumes_of(cluster, &name_of(claim));
-    !matching::candidates(volumes, claim, true).is_empty()
+    let only_reserved = true;
+    !matching::candidates(volumes, claim, only_reserved).is_empty()
 }

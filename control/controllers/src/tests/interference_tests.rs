@@ -18,7 +18,7 @@ const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, u
 const WORKLOAD: &str = "selector: {matchLabels: {app: w}}, template: {metadata: {labels: {app: w}}, spec: {containers: []}}";
 
 /// Reconciles `key` four times, and returns all stored objects. Every write whose description
-/// starts with `refused`, such as `delete job`, is refused.
+/// starts with `refused`, such as `delete job`, is refused. The value `nothing` matches no write.
 async fn objects_after_reconciles(
     controller: &Controller,
     key: &str,
@@ -45,6 +45,7 @@ async fn objects_after_reconciles(
         };
         let plan = (controller.reconcile)(&store.snapshot().into(), &name(key), &context).unwrap();
         last = execution.plan(plan.actions, None).await.outcomes;
+        // Pass the controller's retry counters on to the next reconcile.
         last.tried = plan.tried;
     }
     let snapshot = store.snapshot();
@@ -114,6 +115,7 @@ async fn a_cron_job_runs_although_an_old_job_cannot_be_deleted() {
     ];
     let objects =
         objects_after_reconciles(&cron_job::CONTROLLER, "a/w", "delete job", &objects).await;
+    // The new Job's suffix is its scheduled time, in minutes since 1970.
     assert_eq!(names(&objects, "Job"), ["old", "w-29453761"]);
 }
 
@@ -122,8 +124,9 @@ async fn undeletable_dependents_do_not_block_the_collection_of_others() {
     let owner = controlled_by("v1", "Secret");
     let shared = owner.replace('[', "[{apiVersion: v1, kind: Namespace, name: a, uid: a}, ");
     // The owner `w` does not exist. ConfigMap `b` has a second owner and must remain, and `c` must
-    // be deleted. Each case has the number of undeletable ConfigMaps, which sort before `b`, and
-    // the writes that are refused.
+    // be deleted. Each case has the number of undeletable ConfigMaps, and the prefix of the writes
+    // that are refused. The undeletable ConfigMaps are named `a0`, `a1` and so on, so `b` is the
+    // last one left.
     for (protected, refused) in [
         (1, "delete configmap a/a"),
         (450, "delete configmap a/a"),
@@ -178,8 +181,8 @@ async fn a_job_keeps_a_pod_whose_finalizer_was_removed() {
 }
 
 #[tokio::test]
-async fn an_adoption_replaces_a_plain_reference_to_the_same_owner() {
-    let plain = controlled_by("apps/v1", "ReplicaSet").replace(", controller: true", "");
+async fn adoption_replaces_a_non_controller_reference_to_the_same_owner() {
+    let non_controller = controlled_by("apps/v1", "ReplicaSet").replace(", controller: true", "");
     let set = object(
         "apps/v1",
         "ReplicaSet",
@@ -191,7 +194,7 @@ async fn an_adoption_replaces_a_plain_reference_to_the_same_owner() {
         &replica_set::CONTROLLER,
         "a/w",
         "nothing",
-        &[set, pod("p", &plain)],
+        &[set, pod("p", &non_controller)],
     )
     .await;
     let owners = of_kind(&objects, "Pod")[0]["metadata"]["ownerReferences"]

@@ -18,7 +18,7 @@ use crate::workload::replica_set;
 use crate::{CONTROLLERS, Controller, Outcomes, Settings};
 
 thread_local! {
-    /// This thread's allocated bytes, and their maximum.
+    /// This thread's allocated bytes, and the peak of that number.
     static BYTES: Cell<(isize, isize)> = const { Cell::new((0, 0)) };
 }
 
@@ -47,7 +47,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 }
 
-/// A pod spec with this many volumes. With 500 volumes, it takes 2 MiB once it is decoded.
+/// A pod spec with this many volumes. With 500 volumes, the decoded spec takes 2 MiB.
 fn pod_spec(volumes: usize) -> Value {
     let volumes = Vec::from_iter((0..volumes).map(|at| json!({"name": format!("v{at}")})));
     json!({"containers": [{"name": "c"}], "volumes": volumes})
@@ -85,8 +85,10 @@ fn with_namespace(objects: impl IntoIterator<Item = Value>) -> Vec<String> {
     all.map(|object| object.to_string()).collect()
 }
 
+/// A reconcile must not keep the decoded form of all dependents in memory at once.
 #[tokio::test]
 async fn no_reconcile_holds_all_its_dependents_decoded() {
+    // The size of the cache of decoded objects is derived from this memory limit.
     memory::set_total(512 << 20);
     // Each case has the owner's kind, the kind of its 24 large dependents, and whether they are
     // already owned or must be adopted.
@@ -111,9 +113,18 @@ async fn no_reconcile_holds_all_its_dependents_decoded() {
         let (store, _) = cluster(&with_namespace(dependents.chain([owner]))).await;
         let is_named = |controller: &&Controller| controller.name.eq_ignore_ascii_case(kind);
         let controller = CONTROLLERS.iter().find(is_named).unwrap();
-        let (last, settings) = (Outcomes::default(), Settings::default());
+        let last_outcomes = Outcomes::default();
+        let settings = Settings::default();
         BYTES.set((0, 0));
-        decide_deferred(0, &last, controller, &store.snapshot(), "a/w", &settings);
+        // Reconcile the owner once, without performing the planned writes.
+        decide_deferred(
+            0,
+            &last_outcomes,
+            controller,
+            &store.snapshot(),
+            "a/w",
+            &settings,
+        );
         // The limit includes the cache of decoded objects, which may take 20 MiB.
         let peak = BYTES.get().1 >> 20;
         assert!(peak < 36, "{kind} with {dependent}: {peak} MiB");
@@ -130,6 +141,7 @@ async fn only_large_objects_wait_for_a_turn() {
     let (store, executor) = cluster(&with_namespace(objects)).await;
     let epoch = store.leadership().borrow().unwrap();
     let pods = |snapshot: &Snapshot| snapshot.all::<Pod>(None).count();
+    // With this memory limit there is only one turn, and the test holds it.
     let turn = memory::large_object_turn("test", "b").await;
     let scenario = async {
         eventually(&store, "the small set has its pod", |snapshot| {

@@ -1,4 +1,4 @@
-//! Properties that must hold for any objects, tested with seeded random inputs.
+//! Property tests of the garbage collector and of taint-based eviction, with seeded random inputs.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -31,6 +31,7 @@ async fn an_object_is_collected_only_if_all_its_owners_are_known_to_be_absent() 
             );
         }
         let snapshot = cluster(&objects).await.0.snapshot();
+        // The garbage collector's keys are the owners' UIDs. `decide` runs one reconcile.
         let actions = (0..2 * OBJECTS).flat_map(|uid| {
             decide(
                 &garbage::CONTROLLER,
@@ -67,6 +68,8 @@ async fn a_pod_is_evicted_when_its_toleration_expires_regardless_of_stored_times
         let metadata =
             json!({"namespace": "a", "name": "p", "creationTimestamp": times.choose(&mut random)});
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
+        // The plan, as text, of a reconcile `waited` seconds after the controller first saw the
+        // taint.
         let plan = plan_waited(
             waited,
             &taint_eviction::CONTROLLER,

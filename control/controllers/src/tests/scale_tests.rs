@@ -1,13 +1,15 @@
-//! Tests two rules for every controller in [`crate::CONTROLLERS`]: its work does not grow with the
-//! number of unrelated objects, and it misses no change. `rule_tests` and `staleness_tests` check
-//! further rules.
+//! Tests two rules for every controller in [`crate::CONTROLLERS`]: a controller's work does not
+//! grow with the number of unrelated objects, and a controller misses no change. `rule_tests` and
+//! `staleness_tests` check further rules.
 //!
 //! A *wake* is a controller's event handler, which maps a changed object to the keys to reconcile.
 //! A *plan* is the list of writes that a reconcile returns. To *settle* is to reconcile until no
 //! key is queued. Work is measured in *visits*, the number of stored objects and index entries that
-//! are read.
+//! are read. `Harness::plans_without_a_wake` finds missed changes: it reconciles the keys that are
+//! not queued, and returns the plans that have writes.
 //!
-//! A new controller needs objects in `scale_tests/*.yaml` that make it act; `every_controller_is_exercised` fails until then.
+//! A new controller needs objects in `scale_tests/*.yaml` that give it work to do.
+//! `every_controller_is_exercised` fails until those objects are added.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,8 +73,8 @@ async fn cluster(numbers: impl IntoIterator<Item = usize>) -> Harness {
 }
 
 /// The most visits that each controller makes in one wake or reconcile while application 50 is
-/// created, changed and deleted. The cluster has `others` applications on each side of it in name
-/// order.
+/// created, changed and deleted. The cluster also has `others` applications whose names sort before
+/// application 50, and as many that sort after it.
 async fn peak_visits(others: usize) -> BTreeMap<&'static str, u64> {
     let mut harness =
         cluster((1..=others).flat_map(|distance| [50 - distance, 50 + distance])).await;
@@ -248,6 +250,7 @@ fn remove_field(object: &mut Value, part: &str, pick: usize) {
 #[tokio::test]
 async fn the_second_volume_that_refers_to_a_claim_is_unbound() {
     let mut harness = cluster([]).await;
+    // Reconcile all queued keys on the same snapshot, as concurrent workers may.
     harness.plans_concurrently = true;
     let spec = "storageClassName: manual, accessModes: [ReadWriteOnce]";
     let volume = |name: &str| {
@@ -282,7 +285,7 @@ async fn the_second_volume_that_refers_to_a_claim_is_unbound() {
 }
 
 #[tokio::test]
-async fn a_dependent_is_collected_when_its_owners_kind_is_defined() {
+async fn an_object_with_a_missing_owner_is_deleted_once_the_crd_of_that_owner_exists() {
     let mut harness = cluster([]).await;
     let objects = parse(
         "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, namespace: a, ownerReferences: [{apiVersion: late.example/v1, kind: X, name: o, uid: o}]}}\n---\n\
@@ -297,6 +300,8 @@ async fn a_dependent_is_collected_when_its_owners_kind_is_defined() {
     }
 }
 
+/// Checks that no controller misses a random change. After the cluster has settled, reconciling a
+/// key that is not queued must plan no writes.
 #[tokio::test]
 async fn a_reconcile_that_was_not_woken_would_plan_nothing() {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());

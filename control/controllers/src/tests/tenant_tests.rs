@@ -90,6 +90,7 @@ async fn huge_counts_make_small_plans_of_deferred_creates() {
         let mut objects = vec![workload(kind, "a", spec)];
         objects.extend(nodes.iter().filter(|_| kind == "DaemonSet").cloned());
         let (store, executor) = cluster(&with_namespaces(&objects)).await;
+        // Reconcile `a/w` at second 0, without outcomes of an earlier reconcile.
         let plan = || {
             let (last, settings) = (Outcomes::default(), Settings::default());
             decide_deferred(
@@ -113,6 +114,7 @@ async fn huge_counts_make_small_plans_of_deferred_creates() {
         let (deferred, built): (Vec<_>, Vec<_>) = plan()
             .into_iter()
             .partition(|action| matches!(action, Action::Deferred(_)));
+        // One plan creates at most `BURST` objects, or 250 for a DaemonSet.
         assert!(
             (250..=BURST).contains(&deferred.len()),
             "{kind}: {}",
@@ -185,6 +187,7 @@ async fn owner_references_from_another_namespace_change_no_plan() {
             ("deployment", "a/w"),
             ("replicaset", "a/w"),
             ("cronjob", "a/w"),
+            // The garbage collector's keys are UIDs.
             ("garbage", "a-ConfigMap-foreground"),
             ("garbage", "a-ConfigMap-orphan"),
         ]
@@ -222,7 +225,7 @@ async fn owner_references_from_another_namespace_change_no_plan() {
 }
 
 #[tokio::test]
-async fn a_budget_does_not_read_the_scale_of_another_namespace() {
+async fn a_disruption_budget_ignores_a_pods_owner_in_another_namespace() {
     let set = workload("ReplicaSet", "a", json!({"replicas": 4711}));
     let mut pod = object("Pod", "b", "p", json!({"containers": []}));
     set_controller(&mut pod, &set, &set["apiVersion"]);

@@ -1,7 +1,8 @@
 //! Adoption and release: a workload adopts the objects that its selector matches and that have no controller, and
-//! releases those that it no longer matches.
+//! releases its own objects that the selector no longer matches.
 //!
-//! Follows `pkg/controller/controller_ref_manager.go`. It never changes an object that has another controller.
+//! Follows `pkg/controller/controller_ref_manager.go`. An object that has another controller is
+//! never changed.
 //!
 //! As in upstream, to *claim* objects is to decide which of them to keep, adopt and release. An
 //! `Outline` is a copy of an object without its large fields.
@@ -22,6 +23,7 @@ use crate::query::selectors::{Selects, selecting};
 
 /// The objects that an owner controls and selects, and the adoptions and releases that are due.
 pub struct Claimed<K> {
+    /// The objects that the owner keeps.
     pub mine: Vec<Outline<K>>,
     /// The writes that adopt and release objects. If there are any, the caller makes only these
     /// writes, and continues in the next reconcile, which sees their result.
@@ -49,8 +51,8 @@ pub fn controller_reference<O: Kind>(owner: &O) -> OwnerReference {
     }
 }
 
-/// An event handler for owners of kind `O`. Enqueues the changed object's controller, or the owners
-/// that may adopt it if it has none.
+/// An event handler for owners of kind `O`. Enqueues the changed object's controller. If the object
+/// has no controller, it enqueues the owners whose selectors match the object.
 pub fn controller_or_adopters<O: Selects>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut owners = its_controller::<O>(changed);
     if !changed.deleted && changed.meta().controller().is_none() {
@@ -73,7 +75,7 @@ pub fn candidates<K: Outlined, O: Kind>(
     .collect()
 }
 
-/// As [`candidates`], not decoded.
+/// Like [`candidates`], but returns the store's entries without decoding them.
 pub fn candidate_entries<'a, K: Kind>(
     cluster: &'a Cluster,
     owner: OwnerId<'a>,
@@ -118,6 +120,7 @@ pub fn claim_with_finalizer<K: Outlined, O: Kind>(
     };
     let reference = controller_reference(owner);
     for object in candidates {
+        // Limit the writes of one reconcile. The remaining objects are handled in the next one.
         if claimed.actions.len() >= BURST {
             break;
         }

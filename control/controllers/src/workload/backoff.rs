@@ -1,10 +1,10 @@
 //! Limits how often a workload replaces pods that keep failing, as on a node that evicts or rejects each new one.
 //!
-//! The first replacement is immediate. Further ones follow 1 s, 2 s, 4 s, ... after the previous
-//! one. Upstream does this only for DaemonSets (`failedPodsBackoff`).
+//! The first replacement is immediate. The delays between further replacements are 1 s, 2 s, 4 s
+//! and so on. Upstream does this only for DaemonSets (`failedPodsBackoff`).
 //!
-//! The attempts are counted in `Plan::tried`, which one reconcile passes to the next. It is kept
-//! only in memory, so a new leader starts over.
+//! The attempts are counted in `Plan::tried`, which one reconcile passes to the next. The counts
+//! are kept only in memory, so a new leader starts over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub const DAEMONS: Backoff = Backoff {
 };
 
 impl Backoff {
-    /// Replacements before this time are forgotten.
+    /// Returns the time before which replacements are forgotten.
     pub fn horizon(self, now: Timestamp) -> Timestamp {
         time::after(now, -2 * self.longest_seconds)
     }
@@ -90,7 +90,8 @@ mod tests {
     async fn the_back_off_applies_only_if_the_last_replacement_has_failed() {
         // The ReplicaSet wants two pods and has only a failed one. There have been five
         // replacements. Each case has a description, the seconds since the last replacement, the
-        // failed pod's age in seconds, more metadata for it, and the expected number of new pods.
+        // failed pod's age in seconds, more metadata for that pod, and the expected number of new
+        // pods.
         for (case, replaced, age, metadata, created) in [
             ("the last replacement has failed too", 10, 10, "", 1),
             ("the back-off has expired", 16, 16, "", 2),

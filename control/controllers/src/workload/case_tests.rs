@@ -2,9 +2,10 @@
 //! objects until nothing changes any more.
 //!
 //! A row has four columns: a description, the objects before, the expected creations (`+name`) and
-//! deletions (`-name`), and the objects afterwards. An object is written as its name and some
-//! *words*. A word is a macro for a set of fields, defined by a line such as `phase := {status:
-//! {phase: $1}}` and used as `phase=Failed`. `case_tests/common.txt` has the details.
+//! deletions (`-name`), and the objects afterwards. The workload is always `a/w`. An object is
+//! written as its name and some *words*. A word is a macro for a set of fields, defined by a line
+//! such as `phase := {status: {phase: $1}}` and used as `phase=Failed`. `case_tests/common.txt` has
+//! the details.
 
 use std::collections::BTreeMap;
 
@@ -33,6 +34,7 @@ impl Vocabulary<'_> {
         for word in words.split_whitespace() {
             let mut parts = word.split(['=', '/']);
             let definition = self.0.get(parts.next().unwrap());
+            // `$0` is the object's name, and `$1` and above are the word's arguments.
             let mut definition = definition.expect(word).replace("$0", name);
             for (number, argument) in (1..).zip(parts) {
                 definition = definition.replace(&format!("${number}"), argument);
@@ -81,7 +83,9 @@ fn clauses(column: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Replaces a random or hashed name by one that a table can predict.
+/// Replaces a random or hashed name by one that a table can predict. A pod is named after its node,
+/// its index, or its number in the count `pods`. A ReplicaSet or ControllerRevision is named
+/// `w-new`.
 fn renamed(action: Action, pods: &mut usize) -> Action {
     let mut action = action.built();
     match &mut action {
@@ -107,8 +111,9 @@ fn renamed(action: Action, pods: &mut usize) -> Action {
 /// Reconciles until nothing changes. Returns the creations and deletions, and the resulting objects
 /// by name.
 ///
-/// Two objects are not real. The input `admission` names the writes to refuse, and the output
-/// `controller` holds the Events and the seconds until the requeue.
+/// Two names stand for pseudo-objects, which are not in the store. In the input, `admission` names
+/// the writes to refuse. In the output, `controller` holds the Events and the seconds until the
+/// requeue.
 async fn settle(
     controller: &Controller,
     mut objects: BTreeMap<&str, Value>,
@@ -139,6 +144,7 @@ async fn settle(
         let plan = plan.unwrap();
         let actions = plan.actions.into_iter().map(|one| renamed(one, &mut pods));
         let mut outcomes = execution.plan(actions.collect(), None).await.outcomes;
+        // Pass the controller's retry counters on to the next reconcile.
         outcomes.tried = plan.tried;
         if store.snapshot().revision() != snapshot.revision()
             || outcomes.refused.len() != last.refused.len()
@@ -188,6 +194,7 @@ async fn run(controller: &Controller, table: &str) {
             panic!("not four columns: {line}");
         };
         let mut objects = BTreeMap::new();
+        // The word `GIVEN` defines the objects that all rows of a table have.
         for (name, words) in clauses(vocabulary.0["GIVEN"]).chain(clauses(given)) {
             let object = objects.entry(name).or_insert(Value::Null);
             merge(object, vocabulary.fields(name, words));
@@ -200,6 +207,7 @@ async fn run(controller: &Controller, table: &str) {
         for (name, words) in clauses(expected) {
             let object = stored.get(name).expect(line);
             for word in words.split_whitespace() {
+                // With a leading `!`, the object must not have the word's fields.
                 let fields = vocabulary.fields(name, word.trim_start_matches('!'));
                 if contains(object, &fields) == word.starts_with('!') {
                     failures.push(format!("{case}: {name} is not {word}: {object}"));

@@ -4,8 +4,10 @@
 //! Templates are rolled out node by node, and recorded as ControllerRevisions.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails stops the rest of the plan, unless it was added as *isolated*. A `Member` is
-//! one of the set's pods, which is decoded only when needed.
+//! write that fails stops the rest of the plan, unless that write was added with `Plan::isolate`.
+//!
+//! In this file, a *set* is a DaemonSet. A `Member` is one of its pods, which is decoded only when
+//! needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +50,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IDENTITY: &str = "daemonset-controller";
-/// The maximum number of pods that one plan creates, and that it deletes.
+/// One plan creates at most this many pods, and deletes at most this many.
 const BURST: usize = 250;
 
 /// Enqueues every DaemonSet when a node is added or removed, or its labels or taints change.
@@ -64,6 +66,7 @@ fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted && changed.previous.is_some_and(same) {
         return Vec::new();
     }
+    // `small` lists all objects of a kind that has only a few objects.
     let sets = changed.cluster.small::<DaemonSet>(None);
     sets.map(|set| name_of(&*set)).collect()
 }
@@ -72,7 +75,7 @@ fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
 pub struct NodePods<'a> {
     pub name: String,
     pub fitness: Fitness,
-    /// Bound pods come first, and among them the oldest.
+    /// Pods that are bound to the node come first, and otherwise the oldest come first.
     pub pods: Vec<Member<'a>>,
 }
 
@@ -123,7 +126,9 @@ fn reconcile(
         return Ok(Plan::nothing());
     }
     let selector = set.selector();
-    let (mine, others) = Member::all(cluster, (&set.metadata).into(), &selector);
+    // `others` are the pods that the set may have to adopt or release. If there are such writes,
+    // they are the whole plan.
+    let (owned_pods, others) = Member::all(cluster, (&set.metadata).into(), &selector);
     let candidates = outlines::<Pod, _>(others.into_iter().map(|pod| pod.entry));
     let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
@@ -149,8 +154,9 @@ fn reconcile(
         SyncResult::Ready(revisions) => revisions,
     };
     let mut plan = Plan::nothing();
+    // Carry over the back-off counters of the previous reconcile.
     plan.tried = super::backoff::DAEMONS.recall(context);
-    let (nodes, strays) = group_by_node(cluster, &set, &mine);
+    let (nodes, strays) = group_by_node(cluster, &set, &owned_pods);
     let labels = revisions.current.metadata.labels.as_ref();
     let daemon = Daemon {
         set: &set,
@@ -167,10 +173,12 @@ fn reconcile(
         changes = rollout::decide(&daemon);
     }
     add_pod_actions(&daemon, changes, &mut plan);
-    plan.isolate(delete_old_revisions(&daemon, &revisions, &mine));
+    plan.isolate(delete_old_revisions(&daemon, &revisions, &owned_pods));
     requeue_when_available(&daemon, &mut plan);
     let status = status(&daemon);
     if set.status.as_ref() != Some(&status) {
+        // If the previous plan failed, write the status first, so that another failure cannot
+        // prevent it.
         plan.report(with_status(&set, status), !context.last.refused.is_empty());
     }
     Ok(plan)
@@ -192,25 +200,27 @@ fn with_status(set: &DaemonSet, status: DaemonSetStatus) -> Action {
 fn group_by_node<'a>(
     cluster: &Cluster,
     set: &DaemonSet,
-    mine: &[Member<'a>],
+    owned_pods: &[Member<'a>],
 ) -> (Vec<NodePods<'a>>, Vec<Member<'a>>) {
     let rules = nodes::Rules::of(set);
     let mut by_node: BTreeMap<String, Vec<Member<'a>>> = BTreeMap::new();
     // A terminated pod that is being deleted only waits for its finalizers, and is ignored.
     let is_ignored = |pod: &Member<'_>| pod.summary.is_terminal && pod.is_terminating();
-    for pod in mine.iter().filter(|pod| !is_ignored(pod)) {
+    for pod in owned_pods.iter().filter(|pod| !is_ignored(pod)) {
         let pinned = || target(&*pod.decode()?).map(str::to_owned);
         if let Some(node) = pod.node().map(str::to_owned).or_else(pinned) {
             by_node.entry(node).or_default().push(*pod);
         }
     }
     let mut groups = Vec::new();
+    // `Placements` has every node, reduced to its name, labels and taints.
     for (name, node) in &cluster.view::<Placements>().0 {
         let name = name.clone();
         let mut pods = by_node.remove(name.as_str()).unwrap_or_default();
         pods.sort_by_cached_key(|pod| {
             let created = pod.entry.meta.created;
-            // Of two pods that were created in the same second, the ready one is kept.
+            // Among duplicates, the first pod is kept. So of two pods that were created in the same
+            // second, the ready one comes first.
             let tie = (!pod.summary.is_ready, pod.entry.meta.name.clone());
             (pod.node().is_none(), created, tie)
         });
@@ -226,6 +236,7 @@ fn group_by_node<'a>(
 }
 
 fn add_pod_actions(daemon: &Daemon<'_>, changes: PodChanges<'_>, plan: &mut Plan) {
+    // A `Note` has the reason and message of the Events for a write's success and for its failure.
     let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
         about: reference(daemon.set),
         done: (done.0, done.1.to_owned()),
@@ -262,11 +273,11 @@ fn add_pod_actions(daemon: &Daemon<'_>, changes: PodChanges<'_>, plan: &mut Plan
 fn delete_old_revisions(
     daemon: &Daemon<'_>,
     revisions: &Revisions,
-    mine: &[Member<'_>],
+    owned_pods: &[Member<'_>],
 ) -> Vec<Action> {
     let hash =
         |labels: &Option<BTreeMap<String, String>>| labels.as_ref()?.get(revision::HASH).cloned();
-    let live: BTreeSet<&String> = mine
+    let live: BTreeSet<&String> = owned_pods
         .iter()
         .filter_map(|pod| pod.entry.meta.labels.get(revision::HASH))
         .collect();

@@ -35,8 +35,10 @@ pub const CONTROLLER: Controller = Controller {
     name: "deployment",
     identity: IDENTITY,
     workers: 5,
+    // For each watched kind, the function that maps a change to the Deployments to reconcile.
     wakes: &[
         on::<Deployment>(itself),
+        // A namespace has become active, or has stopped being active.
         namespaces::on_activity::<Deployment>(),
         on::<ReplicaSet>(controller_or_adopters::<Deployment>),
         on::<Pod>(of_terminated_pod),
@@ -81,7 +83,8 @@ fn deployment_of(cluster: &Cluster, pod: &Meta) -> Option<ObjectName> {
 /// One of the Deployment's ReplicaSets, with the changes that this reconcile has decided.
 pub struct Set {
     /// The working copy. For an old ReplicaSet it is only an *outline*, a copy without large fields
-    /// such as the template. It must not be written back as it is: see `Set::update`.
+    /// such as the template. An outline must not be written back, so `Set::update` applies the
+    /// changes to the whole object.
     pub object: ReplicaSet,
     stored: Outline<ReplicaSet>,
     changed: bool,
@@ -117,6 +120,8 @@ pub struct Rollout<'a> {
 
 impl<'a> Rollout<'a> {
     fn new(deployment: &'a Deployment, sets: &[Outline<ReplicaSet>]) -> Self {
+        // `rank` is `None` for a ReplicaSet with another template. If several have the current
+        // template, the one with the lowest rank is the new ReplicaSet.
         let ranked = sets.iter().enumerate().filter_map(|(at, set)| {
             Some((
                 history::rank(&set.whole(), deployment)?,
@@ -228,6 +233,7 @@ impl<'a> Rollout<'a> {
             .max()
             .unwrap_or(0);
         let set = &mut self.sets[self.new?];
+        // Copy the Deployment's annotations, and raise the revision above those of the old sets.
         set.changed |=
             history::annotate(&mut set.object, self.deployment, newest.saturating_add(1));
         if set.object.spec.min_ready_seconds != self.deployment.spec.min_ready_seconds {
@@ -279,7 +285,7 @@ impl<'a> Rollout<'a> {
             .is_some()
         {
             // A ReplicaSet with another template or owner has this name. A higher collision count
-            // changes the hash.
+            // changes the hash in the name, so the next reconcile tries another name.
             self.status.collision_count = Some(self.status.collision_count.unwrap_or(0) + 1);
             return progress::write(self);
         }
@@ -290,6 +296,7 @@ impl<'a> Rollout<'a> {
         } else {
             ""
         };
+        // The `Note` has the reason and message of the Events for success and for failure.
         let create = Action::create(&set).noted(Note {
             about: reference(self.deployment),
             done: (
@@ -302,6 +309,8 @@ impl<'a> Rollout<'a> {
             ),
         });
         let mut plan = Plan::nothing();
+        // `context.last` has the results of the previous reconcile's writes. If its create was
+        // refused, write the condition first, because another refusal would stop the plan.
         match context.last.refusal_of::<ReplicaSet>(Verb::Create) {
             Some(error) if has_deadline => {
                 let message = format!("Failed to create new replica set {name:?}: {error}");
@@ -350,6 +359,7 @@ fn reconcile(
     };
     let selector = deployment.selector();
     let candidates = adoption::candidates::<ReplicaSet, _>(cluster, &*deployment, &selector);
+    // Adopt and release ReplicaSets first. `claimed.mine` has those that the Deployment owns.
     let claimed = adoption::claim(candidates, &*deployment, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
@@ -377,6 +387,8 @@ fn reconcile(
             .extend(progress::sync_status(&mut rollout, context).actions);
         return Ok(plan);
     }
+    // Take one step of the rolling update, or else of Recreate. The `scaling` functions return
+    // whether they scaled a ReplicaSet.
     let is_busy = if scaling::is_rolling(&deployment) {
         if rollout.new.is_none() {
             return Ok(rollout.create_new(cluster, context));
@@ -402,8 +414,8 @@ fn reconcile(
     if refusal.is_some_and(|error| !error.is_conflict()) {
         // The previous update of a ReplicaSet failed, and may fail again. The updates are isolated
         // so that the status is still written, and can report an exceeded progress deadline.
-        let scaling = std::mem::take(&mut plan.actions);
-        plan.isolate(scaling);
+        let updates = std::mem::take(&mut plan.actions);
+        plan.isolate(updates);
     }
     progress::sync_rollout_status(&mut rollout, context, &mut plan);
     Ok(plan)
@@ -462,8 +474,8 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
 }
 
 /// Whether the pod tolerates the taints of a failed node. Such a pod is never removed from the
-/// node, or its replacement may be scheduled there again. Waiting for it would not help, because
-/// only the scale-down of its ReplicaSet gets rid of it.
+/// node, or its replacement may be scheduled there again. Waiting for such a pod would not help,
+/// because only the scale-down of its ReplicaSet removes the pod.
 fn tolerates_failure(pod: &Pod) -> bool {
     let tolerations = pod
         .spec
@@ -483,8 +495,8 @@ fn tolerates_failure(pod: &Pod) -> bool {
     })
 }
 
-/// Whether any old pod may still run. That includes a pod that cannot be decoded, and one that a
-/// ReplicaSet may create before it observes its scale-down.
+/// Whether any old pod may still run. That includes a pod that cannot be decoded, and a pod that
+/// the ReplicaSet controller may create before it has observed the scale-down.
 fn old_pods_run(cluster: &Cluster, rollout: &Rollout<'_>) -> bool {
     rollout.old_by_age().into_iter().any(|at| {
         let set = &rollout.sets[at].object;

@@ -2,7 +2,7 @@
 //! annotations, and selects the old ReplicaSets to delete.
 //!
 //! The *new* ReplicaSet is the one with the Deployment's current template. It is found by comparing
-//! templates, and the hash is used only for names and labels. Follows
+//! templates. The template's hash is used only for names and labels. Follows
 //! `pkg/controller/deployment/util/deployment_util.go`.
 
 use std::collections::BTreeMap;
@@ -79,13 +79,13 @@ fn comparable_metadata(template: &PodTemplateSpec) -> ObjectMeta {
     metadata
 }
 
-/// Ranks a ReplicaSet as a candidate for the Deployment's new one. The lowest rank wins, and `None`
-/// means that its template differs.
+/// Ranks a ReplicaSet as a candidate for being the Deployment's new ReplicaSet. The lowest rank
+/// wins. `None` means that the ReplicaSet's template differs from the Deployment's.
 ///
-/// A template that is written identically ranks before one that is only equivalent, such as `1Gi`
-/// and `1024Mi`. After that, the oldest ReplicaSet wins. The reason is that releases up to 0.5.0
-/// created a ReplicaSet for each spelling. If age alone decided, an upgrade would roll the
-/// Deployment back to an older one.
+/// An identical template ranks before one that is only equivalent, such as one with `1024Mi`
+/// instead of `1Gi`. Ties go to the oldest ReplicaSet. Age alone must not decide, because releases
+/// up to 0.5.0 created a ReplicaSet for each spelling. After an upgrade, the Deployment would roll
+/// back to the oldest of those ReplicaSets.
 pub fn rank(set: &ReplicaSet, deployment: &Deployment) -> Option<(bool, Timestamp)> {
     let (own, wanted) = (set.spec.template.as_ref()?, &deployment.spec.template);
     same_template(own, wanted).then(|| (own.spec != wanted.spec, created(set)))
@@ -146,8 +146,8 @@ pub fn new_set(deployment: &Deployment, replicas: i32) -> ReplicaSet {
 }
 
 /// Copies the Deployment's annotations, such as the change cause, to the new ReplicaSet, and raises
-/// its revision to `revision`. A replaced revision is added to its history. Returns whether
-/// anything changed.
+/// the ReplicaSet's revision to `revision`. The previous revision is appended to the annotation
+/// `HISTORY`. Returns whether anything changed.
 pub fn annotate(set: &mut ReplicaSet, deployment: &Deployment, revision: i64) -> bool {
     let mut changed = false;
     let annotations = set.metadata.annotations.get_or_insert_default();
@@ -168,6 +168,7 @@ pub fn annotate(set: &mut ReplicaSet, deployment: &Deployment, revision: i64) ->
     changed
 }
 
+/// Appends a revision, and drops the oldest revisions if the list exceeds `HISTORY_MAX`.
 fn append_to_history(annotations: &mut BTreeMap<String, String>, revision: String) {
     let past = annotations.get(HISTORY).cloned().unwrap_or_default();
     let mut all: Vec<&str> = past.split(',').filter(|past| !past.is_empty()).collect();
@@ -183,7 +184,7 @@ fn append_to_history(annotations: &mut BTreeMap<String, String>, revision: Strin
 }
 
 /// Records the Deployment's desired and maximum replicas on a ReplicaSet, for proportional scaling.
-/// Returns whether they changed.
+/// Returns whether the annotations changed.
 pub fn annotate_replicas(set: &mut ReplicaSet, desired: i32, max: i32) -> bool {
     let annotations = set.metadata.annotations.get_or_insert_default();
     let (desired, max) = (desired.to_string(), max.to_string());
@@ -195,7 +196,8 @@ pub fn annotate_replicas(set: &mut ReplicaSet, desired: i32, max: i32) -> bool {
     true
 }
 
-/// Old sets beyond `revisionHistoryLimit` that have no pods left, oldest revision first.
+/// Returns the old ReplicaSets to delete: those beyond `revisionHistoryLimit` that have no pods
+/// left, oldest revision first.
 pub fn expired<'a>(
     deployment: &Deployment,
     old: impl Iterator<Item = &'a ReplicaSet>,

@@ -19,13 +19,15 @@ pub struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
-    /// Returns the pods that `owner` keeps, and those that it might adopt or release, each in key order. Undecodable
-    /// pods are skipped.
+    /// Returns two lists, each in key order. The first has the pods that `owner` controls and that
+    /// still match its selector. The second has the pods that it might adopt or release.
+    /// Undecodable pods are skipped.
     pub fn all(
         cluster: &'a Cluster,
         owner: OwnerId<'a>,
         selector: &Selector,
     ) -> (Vec<Self>, Vec<Self>) {
+        // A candidate either is controlled by `owner`, or has no controller.
         let entries = adoption::candidate_entries::<Pod>(cluster, owner, selector).into_iter();
         entries
             .filter_map(|entry| PodSummary::of(entry).map(|summary| Member { entry, summary }))

@@ -2,9 +2,9 @@
 //!
 //! Follows `pkg/controller/deployment/progress.go` and `sync.go`, in reasons and messages.
 //!
-//! `Rollout` is the Deployment with its ReplicaSets and its new status, as one reconcile edits
-//! them. The *new* ReplicaSet has the Deployment's current template, and all others are *old*. A
-//! `Plan` is a list of API writes.
+//! `Rollout` is the Deployment with its ReplicaSets and its new status, which one reconcile edits
+//! in memory. The *new* ReplicaSet has the Deployment's current template, and all others are *old*.
+//! A `Plan` is a list of API writes.
 
 use caravel_api::{Meta, ObjectMetaExt, time};
 use jiff::Timestamp;
@@ -60,7 +60,7 @@ fn remove(status: &mut DeploymentStatus, kind: &str) {
         .filter(|conditions| !conditions.is_empty());
 }
 
-/// Sets a condition, unless the existing one has the same status and reason.
+/// Sets a condition, unless the existing condition of its type has the same status and reason.
 pub fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
     let kind = condition.type_.clone().unwrap_or_default();
     if let Some(old) = find(status, &kind) {
@@ -101,8 +101,8 @@ fn non_zero(count: i32) -> Option<i32> {
     Some(count).filter(|count| *count != 0)
 }
 
-/// Computes the status from those of the ReplicaSets. It keeps the conditions that were set so far, and updates
-/// Available.
+/// Computes the Deployment's status from the statuses of its ReplicaSets. The conditions that were
+/// set so far are kept, and the Available condition is updated.
 fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> DeploymentStatus {
     let sum = |field: &dyn Fn(&k8s_openapi::api::apps::v1::ReplicaSet) -> i32| {
         rollout
@@ -124,6 +124,8 @@ fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> Deploymen
             .and_then(|status| status.terminating_replicas)
             .unwrap_or(0)
     });
+    // `scaling::actual` is a ReplicaSet's `status.replicas`, and `rollout.total()` is the sum of
+    // `spec.replicas` over all ReplicaSets.
     let mut status = DeploymentStatus {
         observed_generation: rollout.deployment.metadata.generation,
         replicas: non_zero(sum(&scaling::actual)),
@@ -180,7 +182,7 @@ fn has_progressed(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
         || new.available_replicas > old.available_replicas
 }
 
-/// When the rollout exceeds its progress deadline, unless it makes progress before.
+/// The time at which the rollout will exceed its progress deadline if it makes no further progress.
 fn deadline(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timestamp> {
     let seconds = deployment
         .spec
@@ -208,7 +210,8 @@ pub fn write(rollout: &Rollout<'_>) -> Plan {
     Plan::of(vec![Action::update_status(&deployment)])
 }
 
-/// Adds the Progressing condition if the new set exists without one, as after an adoption.
+/// Adds the Progressing condition if the new ReplicaSet exists and the Deployment lacks that
+/// condition, as after an adoption.
 pub fn record_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) {
     if let (Some(set_found), true, None) = (
         rollout.new_set(),
@@ -322,6 +325,7 @@ pub fn sync_rollout_status(
         && find(&status, "Progressing")
             .is_some_and(|condition| condition.reason.as_deref() != Some(TIMED_OUT))
     {
+        // Reconcile again one second after the deadline.
         plan.again(time::after(at, 1).max(time::after(context.now, 1)));
     }
     rollout.status = status;

@@ -4,6 +4,8 @@
 //! earlier if it is unscheduled, is pending, is not ready, has a lower deletion cost, shares its node with more related
 //! pods, became ready more recently, has restarted more often, or is newer. Times are compared on a logarithmic scale.
 //! Unlike upstream, idle pods are deleted before busy ones with the same deletion cost.
+//!
+//! An [`Outline`] is a copy of a pod without its large fields.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -17,7 +19,8 @@ use crate::query::annotations::DELETION_COST;
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// Sorts pods so that those to be deleted first come first. `related` are the pods of all sets of the same owner.
+/// Sorts `pods` into the order of deletion. `related` holds the pods of all ReplicaSets that have
+/// the same owner, such as a Deployment.
 pub fn sort(pods: &mut [Outline<Pod>], related: &[Outline<Pod>], now: Timestamp) {
     sort_idle_first(pods, related, &BusyPods::default(), now);
 }
@@ -51,22 +54,21 @@ fn node(pod: &Pod) -> &str {
         .unwrap_or_default()
 }
 
-/// The sort key of a pod. Its fields are the criteria in the order that [`key`] lists them, and the
-/// UID breaks ties.
+/// The sort key of a pod. The pod with the lowest key is deleted first.
 type Key = (
-    bool,
-    u8,
-    bool,
-    i32,
-    Activity,
-    Reverse<usize>,
-    u32,
-    Reverse<i32>,
-    u32,
-    String,
+    bool,           // is scheduled
+    u8,             // phase
+    bool,           // is ready
+    i32,            // deletion cost
+    Activity,       // idle or busy
+    Reverse<usize>, // related pods on the same node
+    u32,            // logarithm of the time since it became ready
+    Reverse<i32>,   // restarts
+    u32,            // logarithm of the age
+    String,         // UID, to break ties
 );
 
-fn key(pod: &Pod, activity: Activity, on_its_node: usize, now: Timestamp) -> Key {
+fn key(pod: &Pod, activity: Activity, related_on_node: usize, now: Timestamp) -> Key {
     let phase = match pods::phase(pod) {
         "Pending" => 0,
         "Unknown" => 1,
@@ -91,7 +93,7 @@ fn key(pod: &Pod, activity: Activity, on_its_node: usize, now: Timestamp) -> Key
         pods::is_ready(pod),
         cost,
         activity,
-        Reverse(on_its_node),
+        Reverse(related_on_node),
         pods::ready_since(pod).map_or(0, |since| magnitude(since, now)),
         Reverse(restarts),
         pod.metadata

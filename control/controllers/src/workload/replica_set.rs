@@ -4,7 +4,8 @@
 //! deletion by rank, the condition ReplicaFailure.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! `Member` is one of the set's pods, which is decoded only when needed.
+//! `Member` is one of the set's pods, which is decoded only when needed. An `Outline` is a copy of
+//! a pod with only some of its fields. `context.last` has the results of the previous plan.
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector, time};
 use caravel_store::Undecodable;
@@ -39,7 +40,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 /// When a node becomes unreachable or reachable again, enqueues the owners of its terminating pods,
-/// because the result of [`stranded`] may have changed for them.
+/// because the number of pods that an owner may replace changes: see [`stranded`].
 pub fn of_unreachable_node<O: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let terminating = affected_pods(changed)
         .into_iter()
@@ -93,13 +94,17 @@ pub fn reconcile_pods<O: Kind>(
     }
     let active: Vec<_> = mine.iter().copied().filter(Member::is_active).collect();
     let mut plan = Plan::nothing();
+    // Carry the back-off's attempt counters over from the previous plan.
     plan.tried = backoff::REPLICAS.recall(context);
     let status = status(set, &active, &mine, context, &mut plan);
     if set.metadata.deletion_timestamp.is_none() {
         scale(cluster, owner, set, &active, &mine, context, &mut plan);
     }
     if let Some(status) = write(status) {
-        plan.report(status, !context.last.refused.is_empty());
+        // After a failed write, the status is written first, so that it reports the failure even
+        // if that write fails again.
+        let after_failure = !context.last.refused.is_empty();
+        plan.report(status, after_failure);
     }
     Ok(plan)
 }
@@ -120,6 +125,7 @@ fn scale<O: Kind>(
     plan: &mut Plan,
 ) {
     let wanted = wanted(set);
+    // The Events to emit when a write succeeds or fails.
     let note = Note {
         about: reference(owner),
         done: ("SuccessfulCreate", "Created pod: {name}".to_owned()),
@@ -142,6 +148,7 @@ fn scale<O: Kind>(
     if active.len() > wanted {
         let mut ranked: Vec<Outline<Pod>> = outlines(active.iter().map(|pod| pod.entry)).collect();
         let related = related(cluster, set, &ranked);
+        // Pods that are serving requests are deleted last.
         let busy = &context.settings.busy_pods;
         ranking::sort_idle_first(&mut ranked, &related, busy, context.now);
         let note = Note {
@@ -182,6 +189,7 @@ fn stranded(cluster: &Cluster, set: &ReplicaSet, mine: &[Member<'_>]) -> usize {
 /// have already terminated.
 fn backing_off(mine: &[Member<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
     const KEY: &str = "pods";
+    // The back-off forgets failures from before this time.
     let horizon = backoff::REPLICAS.horizon(context.now);
     let since = plan.tried.get(KEY).map_or(horizon, |tried| tried.last);
     let has_failed = |pod: &&Member<'_>| {
@@ -200,7 +208,7 @@ fn backing_off(mine: &[Member<'_>], context: &ReconcileContext<'_>, plan: &mut P
     }
 }
 
-/// The pods of all sets that the same Deployment owns.
+/// The pods of all ReplicaSets that have the same Deployment as `set`.
 fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Outline<Pod>]) -> Vec<Outline<Pod>> {
     let Some(owner) = adoption::controller_of(&set.metadata) else {
         return own.to_vec();
@@ -253,6 +261,7 @@ fn status(
         observed_generation: set.metadata.generation,
         conditions: failure_conditions(&old, active.len() < wanted(set), context),
     };
+    // Requeue for the time at which the next ready pod becomes available.
     for at in active
         .iter()
         .filter_map(|pod| pod.summary.available_at(min_ready))

@@ -1,7 +1,7 @@
 //! Keeps a ReplicationController's number of pods at `spec.replicas`.
 //!
 //! As in `pkg/controller/replication`, the object is converted to a ReplicaSet and reconciled by
-//! that controller's code.
+//! the ReplicaSet controller's code.
 
 use caravel_api::ObjectName;
 use caravel_store::Undecodable;
@@ -24,9 +24,14 @@ pub const CONTROLLER: Controller = Controller {
     name: "replicationcontroller",
     identity: "replication-controller",
     workers: 5,
+    // Each entry watches one kind, and maps a changed object to the ReplicationControllers to
+    // reconcile.
     wakes: &[
         on::<ReplicationController>(itself),
+        // A namespace was created or began to terminate.
         namespaces::on_activity::<ReplicationController>(),
+        // A pod's owner, or those that may adopt it. Skipped while there is no
+        // ReplicationController.
         on::<Pod>(controller_or_adopters::<ReplicationController>)
             .if_any::<ReplicationController>(),
         on::<Node>(replica_set::of_unreachable_node::<ReplicationController>),
@@ -43,6 +48,7 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let set = as_set(&controller);
+    // The closure turns the computed status into a write, unless the status is unchanged.
     replica_set::reconcile_pods(cluster, &*controller, &set, context, |status| {
         let status = Some(from_set(status));
         (controller.status != status).then(|| {

@@ -1,9 +1,12 @@
-//! Keeps the history of a DaemonSet's or StatefulSet's pod template as ControllerRevisions, for rollouts and rollbacks.
+//! Keeps the history of a DaemonSet's or StatefulSet's pod template as ControllerRevisions, for
+//! rollouts and rollbacks.
 //!
-//! Follows `pkg/controller/history` and `pkg/controller/daemon/update.go`. A revision holds the patch that `kubectl
-//! rollout undo` sends to restore the template. Revisions are matched by comparing templates; the hash only names them.
+//! Follows `pkg/controller/history` and `pkg/controller/daemon/update.go`. A revision holds the
+//! patch that `kubectl rollout undo` sends to restore the template. Revisions are matched by
+//! comparing templates; the hash only names them.
 //!
-//! An `Outline` is a copy of an object without its large fields.
+//! An `Outline` is a copy of an object without its large fields, and `whole()` returns the full
+//! object.
 
 use caravel_api::{Kind, ObjectMetaExt, Selector};
 use k8s_openapi::api::apps::v1::ControllerRevision;
@@ -33,9 +36,10 @@ pub struct Revisions {
 pub enum SyncResult {
     /// These writes must be applied first. The next reconcile continues.
     WritesNeeded(Vec<Action>),
-    /// Another revision has the new one's name. The caller must increment `collisionCount` in the workload's status.
+    /// The name for the new revision is taken. The caller must increment `collisionCount` in the
+    /// workload's status.
     Collision,
-    /// The current template has a revision, and that has the highest number.
+    /// The current template has a revision, and that revision has the highest number.
     Ready(Revisions),
 }
 
@@ -47,7 +51,8 @@ pub struct RevisionSpec<'a> {
     pub collisions: Option<i32>,
     /// The revision's label that holds its hash. Each kind of workload uses a different one.
     pub label: &'static str,
-    /// The maximum length of a revision's name. A StatefulSet's pods have that name as a label value.
+    /// The maximum length of a revision's name. A StatefulSet's pods have that name as a label
+    /// value.
     pub max_name: usize,
 }
 
@@ -56,6 +61,7 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
     let metadata = owner.metadata();
     let namespace = metadata.namespace();
     let candidates = adoption::candidates::<ControllerRevision, O>(cluster, owner, wanted.selector);
+    // Every matching orphan may be adopted. `mine` holds the revisions that the owner already has.
     let claimed = adoption::claim(candidates, owner, wanted.selector, |_| true);
     if !claimed.actions.is_empty() {
         return SyncResult::WritesNeeded(claimed.actions);
@@ -67,7 +73,8 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
     let current = all
         .iter()
         .rposition(|revision| revision.whole().data.0 == patch);
-    // Another release may have encoded the same template differently.
+    // Another Caravel release may have encoded the same template differently, so fall back to
+    // comparing the decoded templates.
     let is_equivalent = |revision: &Outline<ControllerRevision>| {
         template(&revision.whole())
             .is_some_and(|stored| history::same_template(&stored, wanted.template))
@@ -87,6 +94,7 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
             None => SyncResult::WritesNeeded(vec![Action::create(&new)]),
         };
     };
+    // After a rollback, an old revision is current again, and gets the highest number.
     if number(&current) < next {
         let renumber = current.update(move |current| current.revision = Some(next));
         return SyncResult::WritesNeeded(vec![renumber]);
@@ -134,13 +142,14 @@ fn new<O: Kind>(owner: &O, wanted: &RevisionSpec<'_>, number: i64) -> Controller
 }
 
 /// The name of a revision, of at most `max` bytes. As in upstream, the owner's name is cut to 223
-/// characters so that the hash still fits.
+/// characters. It is cut further if the hash would not fit otherwise.
 fn name(owner: &str, hash: &str, max: usize) -> String {
     let base = names::prefix(owner, (max - 1 - hash.len()).min(223));
     format!("{base}-{hash}")
 }
 
-/// Deletes the oldest revisions beyond `limit`, except those for which `is_live` holds because a pod still uses them.
+/// Deletes the oldest revisions beyond `limit`, except those for which `is_live` holds because a
+/// pod still uses them.
 pub fn expire(
     old: &[Outline<ControllerRevision>],
     limit: Option<i32>,

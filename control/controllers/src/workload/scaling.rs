@@ -3,7 +3,8 @@
 //! Follows `pkg/controller/deployment/{rolling,recreate,sync}.go` and `util/deployment_util.go`.
 //!
 //! `Rollout` is the Deployment with its ReplicaSets (*sets*), as one reconcile edits them. The
-//! *new* ReplicaSet has the Deployment's current template, and all others are *old*.
+//! *new* ReplicaSet has the Deployment's current template, and all others are *old*. A set is
+//! identified by its index in `Rollout::sets`.
 
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -11,6 +12,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use crate::workload::deployment::Rollout;
 use crate::workload::history;
 
+/// The Deployment's `spec.replicas`.
 pub fn wanted(deployment: &Deployment) -> i32 {
     deployment.spec.replicas.unwrap_or(1)
 }
@@ -32,9 +34,9 @@ pub fn is_observed(set: &ReplicaSet) -> bool {
     status.and_then(|status| status.observed_generation) >= set.metadata.generation
 }
 
-/// The number of available pods that the set will keep. Only these justify deleting other pods.
-/// After a scale-down, the set's status still counts the pods that are being deleted, even if its
-/// `observedGeneration` is current.
+/// The number of available pods that the set will keep. A rolling update may rely only on these
+/// when it deletes other pods. The status alone is not enough: after a scale-down, it still counts
+/// the pods that are being deleted, even if its `observedGeneration` is current.
 fn staying_available(set: &ReplicaSet) -> i32 {
     if is_observed(set) {
         available(set).min(replicas(set))
@@ -115,8 +117,8 @@ pub fn max_unavailable(deployment: &Deployment) -> i32 {
     fenceposts(deployment).1.min(wanted(deployment))
 }
 
-/// How many replicas the new set may have now. It has `current`, and all sets together have
-/// `total`.
+/// How many replicas the new set may have now. That set has `current` replicas, and all sets
+/// together have `total`.
 pub fn new_set_replicas(deployment: &Deployment, total: i32, current: i32) -> i32 {
     let wanted = wanted(deployment);
     if !is_rolling(deployment) {
@@ -213,8 +215,8 @@ pub fn stop_old(rollout: &mut Rollout<'_>) -> bool {
     scaled
 }
 
-/// Applies a change of `spec.replicas`. A single active set gets all replicas; several are scaled in proportion to
-/// their sizes.
+/// Applies a change of `spec.replicas`. A set is *active* if it has replicas. A single active set
+/// gets all replicas, and several are scaled in proportion to their sizes.
 pub fn scale(rollout: &mut Rollout<'_>) {
     let deployment = rollout.deployment;
     let wanted = wanted(deployment);
@@ -227,6 +229,7 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         _ => None,
     };
     if let Some(at) = single {
+        // `DESIRED` is the annotation that records the Deployment's replicas at the last scaling.
         if active.is_empty()
             || history::number(&rollout.sets[at].object, history::DESIRED) == Some(wanted)
         {
@@ -279,6 +282,7 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         added += share;
         sizes.push(replicas(set) + share);
     }
+    // The largest set gets what the rounding has left over.
     if to_add != 0 {
         sizes[0] = sizes[0].saturating_add(to_add - added).max(0);
     }
@@ -320,6 +324,7 @@ fn fraction(set: &ReplicaSet, deployment: &Deployment) -> i32 {
         .as_ref()
         .and_then(|status| status.replicas)
         .unwrap_or(0);
+    // `MAX` is the annotation that records the replicas plus `maxSurge` at the set's last scaling.
     let before = history::number(set, history::MAX)
         .filter(|max| *max > 0)
         .unwrap_or(status);

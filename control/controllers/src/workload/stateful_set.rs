@@ -1,8 +1,8 @@
-//! The StatefulSet controller. Each pod has an ordinal, and with it a name, a host name and claims
-//! that outlive the pod.
+//! The StatefulSet controller. Each pod has an ordinal, which determines its name, its host name
+//! and its PersistentVolumeClaims. The claims outlive the pod.
 //!
-//! Follows `pkg/controller/statefulset`. A pod's name prevents duplicates: the API refuses to
-//! create it twice.
+//! Follows `pkg/controller/statefulset`. An ordinal never has two pods, because the API refuses to
+//! create a second pod with the same name.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
 //! write that fails stops the rest of the plan, unless it was added as *isolated*. An `Outline` is
@@ -44,19 +44,21 @@ pub const CONTROLLER: Controller = Controller {
     name: "statefulset",
     identity: IDENTITY,
     workers: 5,
+    // Each handler returns the keys to enqueue when an object of that kind changes.
     wakes: &[
         on::<StatefulSet>(itself),
         namespaces::on_activity::<StatefulSet>(),
         on::<Pod>(controller_or_adopters::<StatefulSet>).if_any::<StatefulSet>(),
         on::<ControllerRevision>(controller_or_adopters::<StatefulSet>),
-        on::<PersistentVolumeClaim>(its_set),
+        on::<PersistentVolumeClaim>(sets_of_claim),
     ],
     reconcile,
 };
 
 const IDENTITY: &str = "statefulset-controller";
-/// The label of a ControllerRevision that holds its hash.
-const HASH: &str = "controller.kubernetes.io/hash";
+/// The label in which a ControllerRevision has its hash. Pods name their revision in a different
+/// label, `revision::HASH`.
+const REVISION_HASH_LABEL: &str = "controller.kubernetes.io/hash";
 
 /// Indexes StatefulSets by the names of their claims without the ordinal: `<template>-<set>`.
 static BY_CLAIM_PREFIX: Index<StatefulSet> = Index::new(|set| {
@@ -68,9 +70,9 @@ static BY_CLAIM_PREFIX: Index<StatefulSet> = Index::new(|set| {
         .collect()
 });
 
-/// Enqueues the sets that a claim may belong to. A claim need not have an owner reference, so they
-/// are found by its name.
-fn its_set(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Enqueues the sets that a claim may belong to. A claim need not have an owner reference, so the
+/// sets are found by the claim's name.
+fn sets_of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let prefix = meta.name.rsplit_once('-').map_or("", |(prefix, _)| prefix);
     let sets = changed
@@ -160,6 +162,7 @@ fn reconcile(
     let (members, misnamed): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|pod| ordinal(pod).is_some());
+    // Adopt and release pods first. `claimed.mine` has the pods that the set keeps.
     let claimed = adoption::claim(members, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
@@ -171,9 +174,11 @@ fn reconcile(
         selector: &selector,
         template: &spec.template,
         collisions: before.collision_count,
-        label: HASH,
+        label: REVISION_HASH_LABEL,
         max_name: crate::names::MAX_LABEL,
     };
+    // What `Revisions` calls `current` is the revision of the newest template. A StatefulSet calls
+    // that its *update* revision.
     let Revisions {
         current: update,
         old,
@@ -219,17 +224,21 @@ fn reconcile(
         .rfind(|(_, pod)| !is_terminating(pod) && has_revision(pod, &stateful.current))
         .map(|(ordinal, _)| *ordinal);
     let mut plan = Plan::nothing();
+    // Carry over the recent attempts that the back-off counts.
     plan.tried = backoff::REPLICAS.recall(context);
     if !is_deleting {
         // Release the owned pods whose names are not `<set>-<ordinal>`.
         plan.isolate(adoption::claim(misnamed, &*set, &Selector::nothing(), |_| false).actions);
         plan.isolate(history(&stateful, &old));
     }
+    // `manage` creates and deletes pods, and returns whether the rolling update may proceed.
     if !is_deleting && manage::decide(&stateful, &mut plan)? {
         rollout::decide(&stateful, &mut plan);
     }
     let status = status::decide(&stateful, &mut plan);
     if status != before {
+        // If a write of the previous plan was refused, the status is written first, so that the
+        // same failure cannot block it.
         plan.report(
             status::write(&set, status),
             !context.last.refused.is_empty(),
@@ -256,6 +265,7 @@ fn history(stateful: &Stateful<'_>, old: &[Outline<ControllerRevision>]) -> Vec<
     };
     let unused: Vec<_> = old.iter().filter(|old| !is_live(old)).cloned().collect();
     match stateful.spec.revision_history_limit {
+        // A negative limit keeps all revisions.
         Some(..0) => Vec::new(),
         limit => revision::expire(&unused, limit, |_| false),
     }

@@ -12,20 +12,20 @@ use crate::workload::adoption;
 pub fn pod<O: Kind>(owner: &O, template: &PodTemplateSpec) -> Pod {
     let metadata = owner.metadata();
     let name = metadata.name();
-    // Omit the dash if it would make the name invalid.
+    // Omit the dash if it would make the name invalid. `dns_subdomain` returns a list of errors.
     let base = if names::dns_subdomain(&format!("{name}-a")).is_empty() {
         format!("{name}-")
     } else {
         name.to_owned()
     };
-    let from = template.metadata.clone().unwrap_or_default();
+    let template_meta = template.metadata.clone().unwrap_or_default();
     Pod {
         metadata: ObjectMeta {
             generate_name: Some(base),
             namespace: metadata.namespace.clone(),
-            labels: from.labels,
-            annotations: from.annotations,
-            finalizers: from.finalizers,
+            labels: template_meta.labels,
+            annotations: template_meta.annotations,
+            finalizers: template_meta.finalizers,
             owner_references: Some(vec![adoption::controller_reference(owner)]),
             ..ObjectMeta::default()
         },

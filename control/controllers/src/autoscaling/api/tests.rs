@@ -1,4 +1,4 @@
-//! Tests the requests to the metrics APIs, and the parsing of their responses.
+//! Tests the autoscaler's requests to the metrics APIs, and the parsing of their responses.
 
 use serde_json::json;
 
@@ -36,13 +36,13 @@ fn values(found: Result<Reading, String>) -> Value {
 }
 
 #[tokio::test]
-async fn metrics_are_read_where_upstream_reads_them() {
+async fn metrics_are_requested_at_the_same_paths_as_upstream() {
     let pods = "/apis/metrics.k8s.io/v1beta1/namespaces/n/pods?labelSelector=app%3Dweb%2Ctier%20in%20%28a%2Cb%29";
     let usage = |cpu: Value| json!({"name": "c", "usage": {"cpu": cpu}});
     let pod = |name: &str, containers: Value| json!({"metadata": {"name": name}, "timestamp": AT, "window": "15.5s", "containers": containers});
     let resource = json!({"type": "Resource", "resource": {"name": "cpu", "target": {}}});
     let container = json!({"type": "ContainerResource", "containerResource": {"name": "cpu", "container": "d", "target": {}}});
-    let of = |name: &str, value: &str| json!({"describedObject": {"name": name}, "timestamp": AT, "windowSeconds": 30, "value": value});
+    let custom_value = |name: &str, value: &str| json!({"describedObject": {"name": name}, "timestamp": AT, "windowSeconds": 30, "value": value});
     let object = |kind: &str, version: &str| json!({"type": "Object", "object": {"describedObject": {"kind": kind, "name": "o", "apiVersion": version}, "metric": {"name": "m"}, "target": {}}});
     let external = json!({"type": "External", "external": {"metric": {"name": "q", "selector": {"matchLabels": {"a": "b"}}}, "target": {}}});
     let custom = "/apis/custom.metrics.k8s.io/v1beta2/namespaces/n/";
@@ -78,19 +78,19 @@ async fn metrics_are_read_where_upstream_reads_them() {
             format!(
                 "{custom}pods/*/m?labelSelector=app%3Dweb%2Ctier%20in%20%28a%2Cb%29&metricLabelSelector="
             ),
-            json!([of("a", "2"), of("b", "500m")]),
+            json!([custom_value("a", "2"), custom_value("b", "500m")]),
             json!({"type": "Pods", "pods": {"metric": {"name": "m"}, "target": {}}}),
             json!({"a": [2000, 30], "b": [500, 30]}),
         ),
         (
             format!("{custom}services/o/m?"),
-            json!([of("o", "7")]),
+            json!([custom_value("o", "7")]),
             object("Service", "v1"),
             json!(7000),
         ),
         (
             format!("{custom}deployments.apps/o/m?"),
-            json!([of("o", "7"), of("p", "8")]),
+            json!([custom_value("o", "7"), custom_value("p", "8")]),
             object("Deployment", "apps/v1"),
             json!(
                 "unable to get metric m on Deployment n/o: the custom metrics API server returned 2 results when we asked for exactly one"
@@ -98,7 +98,7 @@ async fn metrics_are_read_where_upstream_reads_them() {
         ),
         (
             format!("{custom}metrics/m?"),
-            json!([of("n", "9")]),
+            json!([custom_value("n", "9")]),
             object("Namespace", "v1"),
             json!(9000),
         ),
@@ -131,7 +131,7 @@ async fn metrics_are_read_where_upstream_reads_them() {
 }
 
 #[tokio::test]
-async fn scales_are_found_by_discovery_where_the_kind_is_not_built_in() {
+async fn the_scale_path_of_a_custom_kind_is_found_through_discovery() {
     let (store, executor) = cluster(&[] as &[&str]).await;
     let api = FakeApi::new(store, executor);
     api.set_response(

@@ -3,9 +3,9 @@
 //!
 //! Each random case is a row in the text notation of `decisions.txt`, and is printed on failure:
 //!
-//! - The workload is `REPLICAS MIN-MAX`, followed by options. `status_replicas` is `status.replicas`,
-//!   `asleep` and `annotated` mean that the autoscaler scaled it to zero, and `routed` that a
-//!   request can scale it up again.
+//! - The workload is `REPLICAS MIN-MAX`, followed by options. The option `there` sets
+//!   `status.replicas`. `asleep` and `annotated` both mean that the autoscaler scaled the workload
+//!   to zero. `routed` means that an incoming request can scale it up again.
 //! - Each pod is a letter for its state, such as `R` for ready and `U` for unready.
 //! - Each metric is its kind, its target and its values, in thousandths. `-` is a missing value.
 
@@ -16,7 +16,8 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::table_tests::Scenario;
 
 /// The kinds of metric, each with a target of 500m. `value` and `share` are object or external
-/// metrics, with a `Value` and an `AverageValue` target. Only they have a value without pods.
+/// metrics, with a `Value` and an `AverageValue` target. Only these two kinds have a value when
+/// there are no pods.
 const METRICS: [&str; 7] = [
     "value 500",
     "share 500",
@@ -37,8 +38,8 @@ fn pick<T: Copy>(random: &mut StdRng, choices: &[T]) -> T {
     *choices.choose(random).unwrap()
 }
 
-/// A metric of `kind` near one of `levels`. The value of a `share` metric is the total for
-/// `replicas`.
+/// Returns a metric of `kind` whose values are near a random one of `levels`. A `share` metric is a
+/// total, so its level is multiplied by `replicas`.
 fn metric(random: &mut StdRng, kind: &str, levels: &[i64], pods: usize, replicas: i64) -> String {
     let level = pick(random, levels);
     let sample = |_| {
@@ -69,7 +70,8 @@ fn rules(random: &mut StdRng, selections: &[&str]) -> String {
     choices.map(|choices| pick(random, choices)).join(",")
 }
 
-/// Random earlier recommendations or rescales, each as `REPLICAS@AGE_IN_SECONDS`.
+/// Random earlier recommendations or rescales, each as `REPLICAS@AGE_IN_SECONDS`. `least` is the
+/// lowest number of replicas, which is negative for a scale-down.
 fn history(random: &mut StdRng, least: i32) -> String {
     let event = |age| {
         random
@@ -102,7 +104,8 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
             pick(random, &["routed", ""]).to_owned(),
         ];
         if random.random_bool(0.7) {
-            // `Disabled` is the documented way to keep a workload at zero.
+            // Disabling scale-up is the documented way to keep a workload at zero, so a workload at
+            // zero does not get that policy here.
             let selections = ["Disabled", "Max", "Min"];
             target.push(format!(
                 "up={}",
@@ -137,7 +140,10 @@ fn with_demand_above_the_target_a_workload_never_shrinks_or_stays_at_zero() {
         metrics.shuffle(random);
 
         let (target, metrics) = (target.join(" "), metrics.join("; "));
-        let mut scenario = Scenario::parse(&target, &pods, &metrics, random.random());
+        // This chooses between Resource and Object metrics, and ContainerResource and External
+        // ones.
+        let use_other_sources = random.random();
+        let mut scenario = Scenario::parse(&target, &pods, &metrics, use_other_sources);
         let sizes = [0, LATER_SECONDS].map(|seconds| scenario.evaluate(seconds).0);
         assert!(
             sizes[0] >= spec_replicas && sizes[1] >= spec_replicas.max(1),

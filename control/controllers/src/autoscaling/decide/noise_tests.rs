@@ -26,8 +26,8 @@ fn noisy_step(seed: u64) -> impl FnMut(u32) -> f64 {
     move |tick| (if tick < STEP { 1.8 } else { 4.8 }) * random.random_range(0.5..1.5)
 }
 
-/// Returns the ticks at which the autoscaler rescaled, with the new replica counts. Its target is
-/// half a core for each pod.
+/// Returns each rescale as its tick and the new replica count. The autoscaler aims at half a core
+/// for each pod.
 fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, i32)> {
     let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 50}}});
     let spec = json!({"maxReplicas": 50, "metrics": [cpu], "behavior": behavior});
@@ -38,6 +38,8 @@ fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, 
         let load = load_at(tick);
         recent.push_front(load);
         recent.truncate(SCRAPE as usize);
+        // After the detector notices a rise, the node measures the load for `MEASURED_TICKS` before
+        // it reports the rise.
         if detector.observe(load / f64::from(replicas), 0.02).is_some() {
             measurement_end = Some(tick + MEASURED_TICKS);
         }
@@ -48,20 +50,22 @@ fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, 
         };
         let total: f64 = recent.iter().take(window as usize).sum();
         let millicores_per_pod = (1000.0 * total / f64::from(window) / f64::from(replicas)) as i64;
-        let seen = seen(
+        let observed = seen(
             spec.clone(),
             replicas,
             vec![samples(&vec![millicores_per_pod; replicas as usize])],
         );
+        // Start the clock after the longest possible stabilization window.
         let at = LONGEST + TICK * tick;
         let decision = decide(
-            &seen,
+            &observed,
             &mut memory,
             &Tuning::default(),
             at,
             crate::testing::now(),
         );
         if let Some(Rescale { from, to, .. }) = decision.rescale {
+            // `memory` is the state that the autoscaler keeps between evaluations.
             memory.changed(at, to - from);
             replicas = to;
             changes.push((tick, to));
@@ -71,7 +75,7 @@ fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, 
 }
 
 #[test]
-fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
+fn noise_causes_no_flapping_and_a_load_step_causes_a_rescale_within_seconds() {
     for seed in 0..8 {
         let changes = simulate(noisy_step(seed), &Value::Null);
         let context = format!("seed {seed}: {changes:?}");
@@ -79,6 +83,7 @@ fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
         assert!(first.0 <= STEP + 6, "{context}");
         assert!(changes.len() <= 8, "{context}");
         assert!((10..=13).contains(&changes.last().unwrap().1), "{context}");
+        // Each scale-down comes at least one stabilization window after the previous rescale.
         for pair in changes.windows(2).filter(|pair| pair[1].1 < pair[0].1) {
             assert!(
                 TICK * (pair[1].0 - pair[0].0) >= Tuning::default().downscale_window,
@@ -90,6 +95,7 @@ fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
 
 #[test]
 fn periodic_bursts_do_not_keep_a_workload_scaled_out() {
+    // A burst of two seconds occurs every 22 seconds.
     let changes = simulate(|tick| if tick % 44 < 4 { 2.0 } else { 0.05 }, &Value::Null);
     let (tick, replicas) = *changes.last().unwrap();
     // The autoscaler's `minReplicas` is two.
@@ -97,11 +103,12 @@ fn periodic_bursts_do_not_keep_a_workload_scaled_out() {
 }
 
 #[test]
-fn a_policy_limits_a_reported_rise() {
+fn a_scale_up_policy_also_limits_scaling_on_a_reported_rise() {
     let policy = json!({"type": "Pods", "value": 1, "periodSeconds": 60});
     let changes = simulate(noisy_step(1), &json!({"scaleUp": {"policies": [policy]}}));
     let growth = Vec::from_iter(changes.windows(2).filter(|pair| pair[0].0 >= STEP));
     assert!(growth.len() >= 4, "{changes:?}");
+    // Each rescale adds at most one pod, at least 60 seconds (120 ticks) after the previous one.
     for pair in growth {
         assert!(
             pair[1].1 - pair[0].1 <= 1 && pair[1].0 - pair[0].0 >= 120,

@@ -4,10 +4,11 @@
 //! label | 4 1-9 | RRRR | cpu 40% 500 600 600 700 | 6 | averageUtilization:60
 //! ```
 //!
-//! After the label come the target (`spec.replicas`, the bounds, and options), its pods, the
-//! metrics, the expected size, and texts that the status or the Events must contain. The header of
-//! `decisions.txt` lists the options. Each row runs in two variants: with Resource and Object
-//! metrics, and with ContainerResource and External ones.
+//! The columns after the label are: the scale target (`spec.replicas`, the minimum and maximum, and
+//! options), one letter for each pod's state, the metrics, the expected number of replicas, and
+//! texts that the status or the Events must contain. The header of `decisions.txt` lists the
+//! options. Each row runs twice: with Resource and Object metrics, and then with ContainerResource
+//! and External metrics (`is_second_run`).
 
 use std::time::Duration;
 
@@ -20,11 +21,13 @@ use crate::autoscaling::inputs::selection;
 use crate::query::outline::Outline;
 use crate::testing::now;
 
+/// The monotonic time of the first evaluation.
 const AT: Moment = Duration::from_secs(10_000);
 
 /// The inputs of a decision, parsed from a row's target, pods and metrics.
 pub(super) struct Scenario {
     seen: Observed,
+    /// The earlier recommendations and rescales.
     memory: Memory,
     /// Whether the write of the new scale fails.
     is_refused: bool,
@@ -61,9 +64,10 @@ fn pod(index: usize, state: char, request: &str) -> Outline<Pod> {
 }
 
 /// Parses a metric (its name, its target and its values in thousandths) into a spec and a reading.
-/// `value` and `share` are Object metrics with a `Value` and an `AverageValue` target. `variant`
-/// selects ContainerResource instead of Resource, and External instead of Object.
-fn metric(text: &str, variant: bool) -> (Value, Result<Reading, String>) {
+/// The name `value` stands for an Object metric with a `Value` target, and `share` for one with an
+/// `AverageValue` target. `is_second_run` selects ContainerResource instead of Resource, and
+/// External instead of Object.
+fn metric(text: &str, is_second_run: bool) -> (Value, Result<Reading, String>) {
     let words = Vec::from_iter(text.split_whitespace());
     let (name, values) = (words[0], &words[2..]);
     let target = match words[1].strip_suffix('%') {
@@ -71,7 +75,7 @@ fn metric(text: &str, variant: bool) -> (Value, Result<Reading, String>) {
         None if name == "value" => json!({"type": "Value", "value": format!("{}m", words[1])}),
         None => json!({"type": "AverageValue", "averageValue": format!("{}m", words[1])}),
     };
-    let (kind, field) = match (name, variant) {
+    let (kind, field) = match (name, is_second_run) {
         ("cpu" | "memory", false) => ("Resource", "resource"),
         ("cpu" | "memory", true) => ("ContainerResource", "containerResource"),
         ("value" | "share", false) => ("Object", "object"),
@@ -99,8 +103,8 @@ fn metric(text: &str, variant: bool) -> (Value, Result<Reading, String>) {
 }
 
 /// Parses scaling rules: policies as `VALUE/PERIOD`, a window as `60s`, a tolerance as `~0.1`, and
-/// a `selectPolicy`. If `text` has no policy, those in `default` apply, as the API server would
-/// set.
+/// a `selectPolicy`. If `text` has no policy, the policies in `default` are added, as the API
+/// server's defaulting would do.
 fn rules(text: &str, default: &str) -> Value {
     let default = if text.contains('/') { "" } else { default };
     let mut rules = json!({});
@@ -129,7 +133,7 @@ fn rules(text: &str, default: &str) -> Value {
 }
 
 /// Parses earlier recommendations or rescales, each written as `REPLICAS@AGE_IN_SECONDS`.
-fn events(text: &str) -> impl Iterator<Item = (Moment, i32)> {
+fn history(text: &str) -> impl Iterator<Item = (Moment, i32)> {
     text.split_terminator(',').map(|event| {
         let (value, age) = event.split_once('@').unwrap();
         (
@@ -140,7 +144,7 @@ fn events(text: &str) -> impl Iterator<Item = (Moment, i32)> {
 }
 
 impl Scenario {
-    pub fn parse(target: &str, states: &str, metrics: &str, variant: bool) -> Self {
+    pub fn parse(target: &str, states: &str, metrics: &str, is_second_run: bool) -> Self {
         let words = Vec::from_iter(target.split_whitespace());
         let asked = number(words[0]);
         let (min, max) = words[1].split_once('-').unwrap();
@@ -150,8 +154,10 @@ impl Scenario {
                 .map(|word| word.split_once('=').unwrap_or((word, ""))),
         );
         let mut option = |name: &str| options.remove(name);
-        let (specs, readings): (Vec<_>, _) =
-            metrics.split(';').map(|text| metric(text, variant)).unzip();
+        let (specs, readings): (Vec<_>, _) = metrics
+            .split(';')
+            .map(|text| metric(text, is_second_run))
+            .unzip();
         let mut hpa = json!({"spec": {"minReplicas": number(min), "maxReplicas": number(max), "metrics": specs}});
         let (up, down) = (option("up"), option("down"));
         if up.or(down).is_some() {
@@ -161,15 +167,16 @@ impl Scenario {
             hpa["status"] = json!({"conditions": [{"type": "ScaledToZero", "status": "True"}]});
         }
         let mut memory = Memory::default();
-        for (at, replicas) in events(option("recommended").unwrap_or("")) {
+        for (at, replicas) in history(option("recommended").unwrap_or("")) {
             memory.recommend(at, replicas);
         }
-        for (at, by) in events(option("changed").unwrap_or("")) {
+        for (at, by) in history(option("changed").unwrap_or("")) {
             memory.changed(at, by);
         }
         if option("new").is_some() {
             memory = Memory::begin(None, asked, AT, now());
         }
+        // `asked` is the target's `spec.replicas`, and the option `there` is its `status.replicas`.
         let scale = Scale {
             asked,
             status_replicas: option("there").map_or(asked, number),
@@ -223,9 +230,9 @@ fn decisions_are_those_of_the_table() {
     let rows = include_str!("decisions.txt").lines();
     for row in rows.filter(|row| !row.is_empty() && !row.starts_with('#')) {
         let columns = Vec::from_iter(row.split('|').map(str::trim));
-        for variant in [false, true] {
+        for is_second_run in [false, true] {
             let (size, decision) =
-                Scenario::parse(columns[1], columns[2], columns[3], variant).evaluate(0);
+                Scenario::parse(columns[1], columns[2], columns[3], is_second_run).evaluate(0);
             let shown = format!(
                 "{} {:?} loaded:{:?}",
                 json!(decision.status()),
@@ -233,9 +240,10 @@ fn decisions_are_those_of_the_table() {
                 decision.loaded
             )
             .replace('"', "");
+            // An expected text `A / B` means `A` in the first run and `B` in the second.
             let is_shown = |text: &&str| {
                 let (first, second) = text.split_once(" / ").unwrap_or((text, text));
-                shown.contains(if variant { second } else { first })
+                shown.contains(if is_second_run { second } else { first })
             };
             let has_event = decision
                 .notes

@@ -1,5 +1,8 @@
-//! Tests the autoscaler's decisions: their conditions and Events, and that missing data never
+//! Tests the conditions and Events of the autoscaler's decisions, and that missing data never
 //! causes a scale-down.
+//!
+//! `decide` takes the observed state, the autoscaler's memory of earlier decisions, its settings,
+//! and the monotonic and the wall-clock time. Metric values are in thousandths.
 
 use std::time::Duration;
 
@@ -12,6 +15,7 @@ use crate::autoscaling::inputs::pods::{Sample, Samples};
 use crate::query::outline::Outline;
 use crate::testing::now;
 
+/// The current time on the monotonic clock.
 const AT: Moment = Duration::from_secs(10_000);
 
 fn hpa(spec: Value) -> Arc<HorizontalPodAutoscaler> {
@@ -57,7 +61,7 @@ pub(super) fn samples(values: &[i64]) -> Result<Reading, String> {
     Ok(Reading::Pods(all))
 }
 
-/// The observations for a target with `asked` replicas, all of which are ready.
+/// Builds the observed state of a target whose `spec.replicas` is `asked`. All its pods are ready.
 pub(super) fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String>>) -> Observed {
     Observed {
         hpa: hpa(spec),
@@ -103,7 +107,7 @@ fn conditions_and_events(decision: &Decision) -> String {
 }
 
 #[test]
-fn the_largest_metric_counts_and_is_named() {
+fn the_metric_that_proposes_the_most_replicas_wins_and_is_named() {
     let spec = json!({"metrics": [cpu(), queue("10")]});
     let seen = seen(
         spec,
@@ -161,7 +165,7 @@ event FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1), first 
 }
 
 #[test]
-fn bounds_come_before_metrics() {
+fn a_size_outside_the_bounds_is_corrected_without_metrics() {
     let rescale_and_last_line = |asked| {
         let seen = seen(json!({"metrics": [cpu()]}), asked, Vec::new());
         let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
@@ -183,7 +187,7 @@ fn bounds_come_before_metrics() {
 /// For random metrics, some of them unknown, the size stays within the bounds, and an unknown metric never causes a
 /// scale-down.
 #[test]
-fn a_metric_that_is_not_known_never_scales_in() {
+fn an_unknown_metric_never_causes_a_scale_down() {
     for seed in 0..3000 {
         let mut random = StdRng::seed_from_u64(seed);
         let asked = random.random_range(2..=10);
@@ -212,15 +216,18 @@ fn a_metric_that_is_not_known_never_scales_in() {
     }
 }
 
-/// While a target is asleep, the Ingress proxies hold its requests. A request scales it from zero
-/// to one, but it stays asleep while a pod from before is about to be deleted.
+/// A target is *asleep* after it was scaled to zero, and the Ingress proxies then hold its
+/// requests. A request scales the target from zero to one. The target stays asleep as long as it
+/// has an old pod that is about to be deleted.
 #[test]
 fn a_wake_up_releases_requests_only_once_the_old_pods_are_deleted() {
     for (old_pods, is_asleep) in [(0, false), (1, true)] {
         let mut seen = seen(json!({"minReplicas": 0}), 0, Vec::new());
+        // Give the autoscaler the status condition `ScaledToZero`.
         let mut draft = Draft::of(&seen.hpa, now());
         draft.scaled_to_zero(true);
         Arc::make_mut(&mut seen.hpa).status = Some(draft.status);
+        // `is_in_use` means that the Service `web` has requests.
         (seen.pods, seen.services, seen.is_in_use) = (Ok(pods(old_pods)), vec!["web".into()], true);
         let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
         assert_eq!(decision.rescale.as_ref().map(|rescale| rescale.to), Some(1));

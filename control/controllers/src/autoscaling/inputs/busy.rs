@@ -1,6 +1,6 @@
-//! Tracks which pods are busy, so that a scale-down deletes idle pods first. Pods that have load by
-//! an autoscaler's metrics are deleted next, and pods to which the Ingress proxy has open requests
-//! last.
+//! Tracks which pods are busy, so that a scale-down deletes idle pods first. Next come the pods
+//! that have load according to an autoscaler's metrics. Pods to which the Ingress proxy has open
+//! requests are deleted last.
 //!
 //! This is only a hint in the leader's memory. Nothing is stored, and without it pods are ranked as
 //! in upstream.
@@ -16,8 +16,8 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a hint is valid. Within this time, nodes repeat their reports and a workload's controllers act on its new
-/// scale.
+/// How long a hint is valid. Nodes report once per `LOAD_PERIOD`, so a report is repeated within
+/// this time. It is also long enough for a workload's controllers to act on a new replica count.
 const LIFETIME: Duration = LOAD_PERIOD.saturating_mul(3);
 
 /// How busy a pod is. The variants are in the order of deletion.

@@ -1,5 +1,5 @@
-//! Computes the size (replica count) that one metric of an autoscaler proposes, and the metric's
-//! status, according to the metric's source and the type of its target.
+//! Computes the replica count that one metric of an autoscaler proposes, and the metric's status.
+//! The formula depends on the metric's source and on the type of its target.
 //!
 //! Follows `computeStatusFor*Metric` of `pkg/controller/podautoscaler/horizontal.go`.
 
@@ -23,7 +23,7 @@ pub enum Reading {
     Value(i64),
 }
 
-/// A metric's proposed size, with its name and status.
+/// A metric's proposed replica count, with the metric's description and status.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Measured {
     pub replicas: i32,
@@ -36,19 +36,19 @@ pub struct Measured {
     pub loaded: Vec<String>,
 }
 
-/// The reason why a metric proposes no size.
+/// The reason why a metric proposes no replica count.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unmeasured {
     /// The reason of the condition and of the Event, such as `FailedGetResourceMetric`.
     pub reason: &'static str,
     pub message: String,
-    /// The message with its context, for the Event that reports the failure of the whole
-    /// computation.
+    /// `message` with a prefix that says which metric failed. It is used in the Event that reports
+    /// the failure of the whole computation.
     pub context: String,
 }
 
 /// The failure reason for a metric's type, and the prefix of [`Unmeasured::context`].
-fn failure(spec: &MetricSpec) -> (&'static str, String) {
+fn reason_and_prefix(spec: &MetricSpec) -> (&'static str, String) {
     match spec.type_.as_str() {
         "Object" => (
             "FailedGetObjectMetric",
@@ -89,9 +89,9 @@ fn failure(spec: &MetricSpec) -> (&'static str, String) {
     }
 }
 
-/// The text that upstream's Event has after the prefix from [`failure`], for an Object or External
-/// metric.
-fn source_failure(spec: &MetricSpec) -> String {
+/// The second prefix that upstream's Event has for an Object or External metric. It follows the
+/// prefix from [`reason_and_prefix`].
+fn second_prefix(spec: &MetricSpec) -> String {
     match (&spec.object, &spec.external) {
         (Some(source), _) if source.target.type_ == "AverageValue" => {
             format!("failed to get {} object metric: ", source.metric.name)
@@ -104,7 +104,7 @@ fn source_failure(spec: &MetricSpec) -> String {
     }
 }
 
-/// Computes a metric's proposed size from its reading.
+/// Computes a metric's proposed replica count from its reading.
 pub fn measure(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
@@ -119,10 +119,10 @@ pub fn measure(
         other => Err(format!("unknown metric source type {other:?}")),
     };
     measured.map_err(|message| {
-        let (reason, context) = failure(spec);
+        let (reason, prefix) = reason_and_prefix(spec);
         Unmeasured {
             reason,
-            context: format!("{context}{}{message}", source_failure(spec)),
+            context: format!("{prefix}{}{message}", second_prefix(spec)),
             message,
         }
     })
@@ -234,6 +234,7 @@ fn pods(
         .average_value
         .as_ref()
         .ok_or("the target has no average value")?;
+    // A custom metric has no resource name.
     let proposal = calculator.by_average(samples(reading)?, "", milli(target))?;
     let status = PodsMetricStatus {
         metric: source.metric.clone(),
@@ -262,8 +263,10 @@ fn object(
             (proposal, current, format!("{} metric {}", source.described_object.kind, metric.name))
         }
         ("AverageValue", _, Some(target)) => {
+            // `by_share` divides the value among the pods, and compares each pod's share.
             let proposal = calculator.by_share(value(reading)?, milli(target));
             let current = average(&proposal);
+            // Upstream describes this Object metric as "external" too.
             (proposal, current, format!("external metric {}({})", metric.name, go_style_selector(metric.selector.as_ref())))
         }
         _ => return Err("invalid object metric source: neither a value target nor an average value target was set".to_owned()),
@@ -316,6 +319,8 @@ fn external(
     ))
 }
 
+/// Builds the result for a proposal. `fill` sets the status field that belongs to the metric's
+/// type.
 fn measured(
     proposal: &Proposal,
     name: String,
@@ -381,11 +386,11 @@ pub fn go_style_selector(selector: Option<&LabelSelector>) -> String {
         .collect();
     let expressions = selector.match_expressions.iter().flatten();
     let expressions: String = expressions
-        .map(|one| {
-            let values = one.values.as_deref().unwrap_or_default().join(" ");
+        .map(|requirement| {
+            let values = requirement.values.as_deref().unwrap_or_default().join(" ");
             format!(
                 "LabelSelectorRequirement{{Key:{},Operator:{},Values:[{values}],}},",
-                one.key, one.operator
+                requirement.key, requirement.operator
             )
         })
         .collect();

@@ -3,7 +3,8 @@
 //!
 //! A target with `minReplicas: 0` can be *asleep*: it has no pod, and the Ingress proxies hold the
 //! requests for its Services. Once a proxy reports a request, the target is *in use*, and must be
-//! *woken* (scaled to one replica) without waiting for metrics.
+//! *woken* (scaled to one replica) without waiting for metrics. These reports, and those of CPU
+//! load, arrive through `Signals`.
 
 use crate::cluster::Cluster;
 use std::sync::Arc;
@@ -24,11 +25,13 @@ use crate::workload::pods::is_active;
 /// The number of one autoscaler's metrics that are read concurrently. It is low because all
 /// autoscalers use one service account, and so share one flow control queue in the API server.
 const CONCURRENT_READS: usize = 4;
-/// The timeout for all metrics together. It leaves the evaluation enough time to scale out by those that were read.
+/// The timeout for all metrics together. After it, the evaluation still has time to scale out based
+/// on the metrics that were read.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Returns the path of the target's scale, and the observations. Metrics are not read if the new
-/// size is known without them, for example because the target is below `minReplicas`.
+/// Returns the URL path of the target's `scale` subresource, and the observations. Metrics are not
+/// read if the new size is known without them, for example because the target is below
+/// `minReplicas`.
 pub async fn observe(
     api: &dyn Api,
     cluster: &Cluster,
@@ -41,8 +44,10 @@ pub async fn observe(
         scale: Err(String::new()),
         pods: Ok(Vec::new()),
         readings: Vec::new(),
+        // The Services whose requests wake the target. `sleep::services` finds them.
         services: Vec::new(),
         is_in_use: false,
+        // The number of active pods on unreachable nodes.
         stranded: 0,
         hpa,
     };
@@ -67,6 +72,8 @@ pub async fn observe(
         .as_ref()
         .map_err(Clone::clone)
         .and_then(|selector| {
+            // `selectors` has the pod selectors of all autoscalers. `selection::pods` fails if
+            // another autoscaler selects any of the same pods.
             selectors.lock().insert(name, selector);
             let selectors = selectors.lock().trie();
             selection::pods(
@@ -85,12 +92,15 @@ pub async fn observe(
                 as i32;
     }
     let usable_selector = selector.as_ref().ok().filter(|_| observed.pods.is_ok());
+    // Subscribe the autoscaler to the nodes' reports of CPU load.
     signals.watch(name, &observed.hpa, usable_selector);
     if usable_selector.is_some() {
         observed.services =
             caravel_host::blocking(|| sleep::services(cluster, &observed.hpa, usable_selector));
     }
     observed.is_in_use = !observed.services.is_empty() && signals.is_in_use(name);
+    // `first` runs the checks that need no metrics. `Measure` means that they did not decide the
+    // size.
     let (Some(selector), First::Measure) = (usable_selector, first(&observed, scale)) else {
         return (Some(path), observed);
     };
@@ -105,7 +115,8 @@ pub async fn observe(
     let reads = stream::iter(reads)
         .buffer_unordered(CONCURRENT_READS)
         .count();
-    let is_asleep = scale.asked == 0 || sleep::Sleep::of(&observed.hpa).is_asleep;
+    let spec_replicas = scale.asked;
+    let is_asleep = spec_replicas == 0 || sleep::Sleep::of(&observed.hpa).is_asleep;
     let can_wake = is_asleep && !observed.services.is_empty();
     tokio::select! {
         _ = tokio::time::timeout(READ_TIMEOUT, reads) => {}

@@ -39,7 +39,8 @@ pub struct Groups {
     pub ignored: BTreeSet<String>,
 }
 
-/// Groups pods. `cpu` says whether the metric is CPU, the only one for which a pod's age and readiness matter.
+/// Groups pods. `cpu` says whether the metric is CPU, the only metric for which a pod's age and
+/// readiness matter.
 pub fn grouped(
     pods: &[Outline<Pod>],
     samples: &Samples,
@@ -86,9 +87,9 @@ fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> b
         .as_ref()
         .map_or(Timestamp::MIN, |time| time.0);
     if is_unready {
-        // An unready pod counts if it was ready once, which shows in a condition that changed well
-        // after the start. Unlike in upstream, this includes a pod that started recently, since
-        // overload may be why it fails its probe.
+        // An unready pod counts if it has been ready before. The sign of that is a Ready condition
+        // that changed well after the pod's start. Unlike in upstream, even a recently started pod
+        // counts then, because it may be failing its probe due to overload.
         later(started.0, tuning.readiness_delay) <= changed
             || running_since(pod).is_some_and(|since| later(since, FIRST_STATUS) <= changed)
     } else {
@@ -154,16 +155,16 @@ fn request(pod: &Pod, name: &str, container: Option<&str>, resource: &str) -> Re
             .ok_or_else(|| format!("missing pod-level request for {resource} in Pod {name}"));
     }
     let sidecars = spec.init_containers.iter().flatten();
-    let sidecars = sidecars.filter(|one| one.restart_policy.as_deref() == Some("Always"));
+    let sidecars = sidecars.filter(|init| init.restart_policy.as_deref() == Some("Always"));
     let mut sum = 0i64;
     let mut found = false;
-    for one in spec.containers.iter().chain(sidecars) {
-        if container.is_none_or(|wanted| wanted == one.name) {
+    for candidate in spec.containers.iter().chain(sidecars) {
+        if container.is_none_or(|wanted| wanted == candidate.name) {
             found = true;
-            sum = sum.saturating_add(requested(one, resource).ok_or_else(|| {
+            sum = sum.saturating_add(requested(candidate, resource).ok_or_else(|| {
                 format!(
                     "missing request for {resource} in container {} of Pod {name}",
-                    one.name
+                    candidate.name
                 )
             })?);
         }
@@ -200,8 +201,8 @@ mod tests {
     fn pods_count_as_upstream_counts_them() {
         let ago =
             |seconds: i64| caravel_api::time::rfc3339(caravel_api::time::after(now(), -seconds));
-        // `start` and the number in `ready` say how many seconds ago the pod started and its Ready
-        // condition last changed.
+        // The pod started `start` seconds ago. `ready` has the status of its Ready condition, and
+        // how many seconds ago that last changed.
         let running = |start: i64, ready: Option<(&str, i64)>| {
             let conditions: Vec<Value> = ready
                 .map(|(status, since)| json!({"type": "Ready", "status": status, "lastTransitionTime": ago(since)}))
@@ -209,6 +210,8 @@ mod tests {
                 .collect();
             json!({"phase": "Running", "startTime": ago(start), "conditions": conditions})
         };
+        // A pod whose containers started a minute ago, and whose Ready condition changed to False
+        // this many seconds after that.
         let unready_after = |seconds: i64| {
             let mut status = running(60, Some(("False", 60 - seconds)));
             status["containerStatuses"] = json!([{"state": {"running": {"startedAt": ago(60)}}}]);
@@ -223,13 +226,13 @@ mod tests {
         for (what, status, window, group) in [
             ("no Ready condition", running(0, None), Some(60), "unready"),
             (
-                "young, measured since it is ready",
+                "young, sampled only after it became ready",
                 running(60, Some(("True", 30))),
                 Some(30),
                 "ready",
             ),
             (
-                "young, measured from before",
+                "young, sampled partly before it became ready",
                 running(60, Some(("True", 30))),
                 Some(60),
                 "unready",
@@ -241,7 +244,7 @@ mod tests {
                 "unready",
             ),
             (
-                "young, was ready: upstream leaves it out",
+                "young, was ready earlier (unready in upstream)",
                 running(60, Some(("False", 20))),
                 Some(30),
                 "ready",
@@ -259,19 +262,19 @@ mod tests {
                 "ready",
             ),
             (
-                "old, became unready just after the delay",
+                "old, became unready at the end of the readiness delay",
                 running(600, Some(("False", 590))),
                 Some(60),
                 "ready",
             ),
             (
-                "its first status was late",
+                "never ready, with a first status that came two seconds late",
                 unready_after(2),
                 Some(9),
                 "unready",
             ),
             (
-                "overloaded within the delay",
+                "was ready, and became unready within the readiness delay",
                 unready_after(8),
                 Some(9),
                 "ready",
@@ -282,7 +285,7 @@ mod tests {
                 Some(60),
                 "ready",
             ),
-            ("nothing known", running(180, None), None, "missing"),
+            ("no sample", running(180, None), None, "missing"),
             ("pending", json!({"phase": "Pending"}), None, "unready"),
             ("failed", json!({"phase": "Failed"}), Some(60), "ignored"),
             (

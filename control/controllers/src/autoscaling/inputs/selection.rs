@@ -15,10 +15,11 @@ use caravel_store::Entry;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::Pod;
 
-/// The pod selector of each autoscaler's target, as last observed.
+/// The pod selector of each autoscaler's target, as last observed, by the autoscaler's name.
 #[derive(Default)]
 pub struct Selectors {
     by_name: BTreeMap<ObjectName, Selector>,
+    /// The same selectors, indexed to find the autoscalers that select a pod's labels.
     trie: SelectorTrie,
 }
 
@@ -37,8 +38,8 @@ impl Selectors {
         }
     }
 
-    /// Returns a copy of the selectors, which the caller can search after it has released its lock.
-    /// Copying takes constant time.
+    /// Returns a copy of the selectors, which the caller can search without holding a lock on
+    /// `Selectors`. Copying takes constant time.
     pub fn trie(&self) -> SelectorTrie {
         self.trie.clone()
     }
@@ -61,7 +62,7 @@ pub struct Unselected {
     pub condition: String,
 }
 
-/// Parses the selector of a target's scale.
+/// Parses the pod selector from the `scale` subresource of an autoscaler's target.
 pub fn parse(selector: &str) -> Result<Selector, Unselected> {
     if selector.is_empty() {
         return Err(Unselected {
@@ -85,8 +86,9 @@ pub fn parse(selector: &str) -> Result<Selector, Unselected> {
 }
 
 /// The pods that `selector` matches in the namespace of the autoscaler `own`. It is an error if
-/// another autoscaler has the same target or selects any of them. `text` is the unparsed selector,
-/// for the message.
+/// another autoscaler has the same target or selects any of these pods. `text` is the unparsed
+/// selector, for the error message. Each pod is returned as an `Outline`: a copy without its large
+/// fields.
 pub fn pods(
     cluster: &Cluster,
     own: &ObjectName,
@@ -106,8 +108,8 @@ pub fn pods(
             .entry(&HorizontalPodAutoscaler::resource_type().key(&name.namespace, &name.name))
             .is_some()
     };
-    let rivals = same_target.map(|entry| entry.key.object()).chain(same_pods);
-    if let Some(rival) = rivals.filter(|name| name != own && exists(name)).min() {
+    let autoscalers = same_target.map(|entry| entry.key.object()).chain(same_pods);
+    if let Some(rival) = autoscalers.filter(|name| name != own && exists(name)).min() {
         let message = format!(
             "pods by selector {text} are controlled by more than one HPA (e.g. [{own} {rival}])"
         );
@@ -118,7 +120,7 @@ pub fn pods(
             message,
         });
     }
-    // An undecodable pod is skipped, so that it does not prevent scaling by the others.
+    // An undecodable pod is skipped, so that the autoscaler can still measure the other pods.
     Ok(entries
         .into_iter()
         .filter_map(|entry| Outline::of(entry).ok())

@@ -5,8 +5,9 @@
 //! Such a Service is *in use*, and its autoscaler keeps at least one replica, even with
 //! `minReplicas: 0`.
 //!
-//! A report of requests is accepted only for a Service that an Ingress or a Gateway routes to. This
-//! gives a compromised node no new power, since it could just as well send that Service a request.
+//! A report of requests is accepted only for a Service that an Ingress or a Gateway routes to. So a
+//! false report gives a compromised node no new power: the node could just as well send that
+//! Service a real request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,6 +41,7 @@ static BY_OBJECT: Index<HorizontalPodAutoscaler> = Index::new(|hpa| {
         .collect()
 });
 
+/// Indexes the Ingresses of the built-in controller by the names of their backend Services.
 static INGRESSES_BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
     let Some(spec) = ingress.spec.as_ref().filter(|_| is_ours(ingress)) else {
         return Vec::new();
@@ -56,9 +58,9 @@ static INGRESSES_BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
         .collect()
 });
 
-/// Indexes the ConfigMaps in which the Gateway controller publishes routes for the proxies. Each is
-/// found under the `namespace/name` of every Service that it routes to, and under that namespace
-/// alone.
+/// Indexes the ConfigMaps in which the Gateway controller publishes routes for the proxies. A
+/// ConfigMap has two index terms for each Service that it routes to: the Service's
+/// `namespace/name`, and just its namespace.
 static ROUTES_BY_SERVICE: Index<ConfigMap> = Index::of_entry(|entry| {
     let services = route_services(entry).unwrap_or_default().into_iter();
     services
@@ -100,6 +102,7 @@ pub fn gateway_namespaces(snapshot: &Snapshot) -> Vec<String> {
 /// The state that is shared between the receivers of the nodes' reports and the autoscaler's loop.
 #[derive(Default)]
 pub struct Signals {
+    /// The pods to which an Ingress proxy has open requests.
     pub busy_pods: Arc<BusyPods>,
     /// The pod selectors of the autoscalers that have a CPU metric.
     by_cpu: Mutex<Selectors>,
@@ -138,20 +141,22 @@ impl Signals {
         }
     }
 
-    /// Records that a Service has requests, so that its autoscaler keeps at least one replica. `is_waiting` means that
-    /// the Service has no pod for them.
+    /// Records that a Service has requests, so that its autoscaler keeps at least one replica.
+    /// `is_waiting` means that requests are waiting, because the Service has no pod.
     pub fn in_use(&self, snapshot: &Snapshot, service: &ObjectName, is_waiting: bool) {
         let (namespace, name) = (Some(&*service.namespace), &*service.name);
         let mut ingresses = snapshot.lookup(&INGRESSES_BY_SERVICE, namespace, name);
         if ingresses.next().is_none() && !has_route(snapshot, &service.to_string()) {
             return;
         }
+        // `BY_SERVICE` indexes the autoscalers by their Services.
         for entry in snapshot.lookup(&BY_SERVICE, namespace, name) {
             let (autoscaler, now) = (entry.key.object(), Instant::now());
             let before = self
                 .in_use_until
                 .lock()
                 .insert(autoscaler.clone(), now + IN_USE);
+            // Evaluate at once if requests are waiting, or if the Service was not in use until now.
             if is_waiting || before <= Some(now) {
                 self.came_into_use.notify_waiters();
                 self.evaluate([autoscaler]);
@@ -173,8 +178,8 @@ impl Signals {
         }
     }
 
-    /// Registers an autoscaler for nodes' reports of CPU load, if it has a CPU metric. `selector` selects its target's
-    /// pods.
+    /// Subscribes an autoscaler to the nodes' reports of CPU load, if the autoscaler has a CPU
+    /// metric. `selector` selects the pods of its scale target.
     pub(crate) fn watch(
         &self,
         name: &ObjectName,

@@ -1,6 +1,7 @@
 //! Tests how scaling policies and stabilization windows limit an autoscaler's recommendation. It
 //! has upstream's cases (`TestScaleUpOneMetricEmpty` and the following,
 //! `TestNormalizeDesiredReplicas`, `TestScalingWithRules`), and invariants for random inputs.
+//! *Rules* are an autoscaler's `spec.behavior`.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -8,8 +9,9 @@ use serde_json::{Value, json};
 
 use super::*;
 
+/// The default stabilization window for scaling down.
 const WINDOW: Duration = Duration::from_secs(300);
-const AT: Moment = Duration::from_secs(10_000);
+const NOW: Moment = Duration::from_secs(10_000);
 
 fn behavior(value: Value) -> Option<HorizontalPodAutoscalerBehavior> {
     serde_json::from_value(value).unwrap()
@@ -20,10 +22,10 @@ fn behavior(value: Value) -> Option<HorizontalPodAutoscalerBehavior> {
 fn memory(recommended: &[(u64, i32)], changes: &[(u64, i32)]) -> Memory {
     let mut memory = Memory::default();
     for (ago, replicas) in recommended {
-        memory.recommend(AT - Duration::from_secs(*ago), *replicas);
+        memory.recommend(NOW - Duration::from_secs(*ago), *replicas);
     }
     for (ago, by) in changes {
-        memory.changed(AT - Duration::from_secs(*ago), *by);
+        memory.changed(NOW - Duration::from_secs(*ago), *by);
     }
     memory
 }
@@ -33,7 +35,7 @@ fn without_rules() {
     let bounds = Bounds { min: 2, max: 20 };
     // The columns are the current size, the new recommendation, earlier recommendations, the
     // expected size, and the expected reasons of `AbleToScale` and `ScalingLimited`.
-    for (current, wanted, recommended, want, able, reason) in [
+    for (current, wanted, recommended, expected, able, reason) in [
         (3, 5, &[][..], 5, "ReadyForNewScale", "DesiredWithinRange"),
         (1, 20, &[], 4, "ReadyForNewScale", "ScaleUpLimit"),
         (5, 20, &[], 10, "ReadyForNewScale", "ScaleUpLimit"),
@@ -57,15 +59,16 @@ fn without_rules() {
         ),
     ] {
         let mut memory = memory(recommended, &[]);
-        let found = limit(None, &bounds, current, wanted, &mut memory, AT, WINDOW);
+        let found = limit(None, &bounds, current, wanted, &mut memory, NOW, WINDOW);
+        // `able` is (reason, message), and `limited` is (status, reason, message).
         assert_eq!(
             (found.replicas, found.able.0, found.limited.1),
-            (want, able, reason),
+            (expected, able, reason),
             "{current} -> {wanted}"
         );
         assert_eq!(found.limited.0, reason != "DesiredWithinRange");
         assert_eq!(
-            memory.recommended(AT, Duration::from_secs(1)).next(),
+            memory.recommended(NOW, Duration::from_secs(1)).next(),
             Some(wanted)
         );
     }
@@ -78,20 +81,20 @@ fn with_rules() {
     let up = |choice: &str, policies: Vec<Value>| json!({"scaleUp": {"selectPolicy": choice, "policies": policies, "stabilizationWindowSeconds": 0}});
     let down = |choice: &str, policies: Vec<Value>| json!({"scaleDown": {"selectPolicy": choice, "policies": policies, "stabilizationWindowSeconds": 0}});
     // The default policies for scaling up.
-    let usual = || vec![policy("Pods", 4, 15), policy("Percent", 100, 15)];
+    let defaults = || vec![policy("Pods", 4, 15), policy("Percent", 100, 15)];
     let both = || vec![policy("Pods", 4, 60), policy("Percent", 10, 60)];
     // Stabilization windows of `up` and `down` seconds, with policies that limit nothing.
-    let steady = |up: i32, down: i32| {
+    let stabilized = |up: i32, down: i32| {
         json!({"scaleUp": {"stabilizationWindowSeconds": up, "policies": [policy("Percent", 1000, 60)]},
                "scaleDown": {"stabilizationWindowSeconds": down, "policies": [policy("Percent", 100, 60)]}})
     };
     let bounds = Bounds { min: 1, max: 1000 };
     // The columns are a label, `spec.behavior`, the current size, the new recommendation, earlier
     // recommendations, earlier rescales, the expected size, and the reason of `ScalingLimited`.
-    for (what, rules, current, wanted, recommended, changes, want, reason) in [
+    for (what, rules, current, wanted, recommended, changes, expected, reason) in [
         (
-            "the usual way up: pods",
-            up("Max", usual()),
+            "default scale-up: the Pods policy allows more",
+            up("Max", defaults()),
             1,
             500,
             &[][..],
@@ -100,8 +103,8 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "the usual way up: percent",
-            up("Max", usual()),
+            "default scale-up: the Percent policy allows more",
+            up("Max", defaults()),
             100,
             500,
             &[],
@@ -110,7 +113,7 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "to the bound",
+            "scale-up stops at maxReplicas",
             up("Max", vec![policy("Percent", 900, 60)]),
             500,
             2000,
@@ -120,7 +123,7 @@ fn with_rules() {
             "TooManyReplicas",
         ),
         (
-            "the least of two",
+            "Min selects the smaller scale-up",
             up("Min", both()),
             100,
             500,
@@ -130,7 +133,7 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "the most of two",
+            "Max selects the larger scale-up",
             up("Max", both()),
             100,
             500,
@@ -140,7 +143,7 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "percent are rounded up",
+            "a percentage is rounded up",
             up("Max", vec![policy("Percent", 10, 60)]),
             5,
             500,
@@ -150,7 +153,7 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "added of late counts",
+            "pods added within the period count against the limit",
             up("Max", vec![policy("Pods", 4, 60)]),
             103,
             500,
@@ -160,7 +163,7 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "taken away of late counts, too",
+            "pods removed within the period raise the scale-up limit",
             up("Max", vec![policy("Pods", 4, 60)]),
             97,
             500,
@@ -170,7 +173,7 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "more than allowed was added: wait",
+            "no scale-up if the period's limit is already exceeded",
             up("Max", vec![policy("Pods", 4, 60)]),
             110,
             500,
@@ -180,8 +183,8 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "never up",
-            up("Disabled", usual()),
+            "scale-up is disabled",
+            up("Disabled", defaults()),
             10,
             500,
             &[],
@@ -190,7 +193,7 @@ fn with_rules() {
             "ScaleUpLimit",
         ),
         (
-            "down at once",
+            "a policy of 100% does not limit scale-down",
             down("Max", vec![policy("Percent", 100, 15)]),
             100,
             5,
@@ -200,7 +203,7 @@ fn with_rules() {
             "DesiredWithinRange",
         ),
         (
-            "down by the least of two",
+            "Min selects the smaller scale-down",
             down("Min", both()),
             100,
             5,
@@ -210,7 +213,7 @@ fn with_rules() {
             "ScaleDownLimit",
         ),
         (
-            "down by the most of two",
+            "Max selects the larger scale-down",
             down("Max", both()),
             100,
             5,
@@ -220,7 +223,7 @@ fn with_rules() {
             "ScaleDownLimit",
         ),
         (
-            "taken away of late counts",
+            "pods removed within the period count against the limit",
             down("Max", vec![policy("Pods", 4, 60)]),
             97,
             5,
@@ -230,7 +233,7 @@ fn with_rules() {
             "ScaleDownLimit",
         ),
         (
-            "never down",
+            "scale-down is disabled",
             down("Disabled", both()),
             100,
             5,
@@ -240,7 +243,7 @@ fn with_rules() {
             "ScaleDownLimit",
         ),
         (
-            "down to the bound",
+            "scale-down stops at minReplicas",
             down("Max", vec![policy("Percent", 100, 15)]),
             3,
             0,
@@ -250,8 +253,8 @@ fn with_rules() {
             "TooFewReplicas",
         ),
         (
-            "up only as far as all of the last minute wanted",
-            steady(60, 0),
+            "scale-up stops at the window's lowest recommendation",
+            stabilized(60, 0),
             3,
             9,
             &[(70, 1), (50, 5)],
@@ -260,8 +263,8 @@ fn with_rules() {
             "DesiredWithinRange",
         ),
         (
-            "not up at all while something wanted less",
-            steady(60, 0),
+            "no scale-up if the window has a recommendation below the current size",
+            stabilized(60, 0),
             3,
             9,
             &[(50, 2)],
@@ -270,8 +273,8 @@ fn with_rules() {
             "DesiredWithinRange",
         ),
         (
-            "down only as far as any of the last minutes wanted",
-            steady(0, 300),
+            "scale-down stops at the window's highest recommendation",
+            stabilized(0, 300),
             9,
             2,
             &[(310, 9), (290, 6)],
@@ -286,15 +289,20 @@ fn with_rules() {
             current,
             wanted,
             &mut memory(recommended, changes),
-            AT,
+            NOW,
             WINDOW,
         );
-        assert_eq!((found.replicas, found.limited.1), (want, reason), "{what}");
+        assert_eq!(
+            (found.replicas, found.limited.1),
+            (expected, reason),
+            "{what}"
+        );
     }
 }
 
 /// For any recommendation and history, the size is within the bounds, and with rules it never overshoots the
-/// recommendation. Without rules, upstream scales to the highest recent recommendation, even from below.
+/// recommendation. Without rules, upstream scales to the highest recent recommendation, even if
+/// that means scaling up.
 #[test]
 fn bounds_hold() {
     for seed in 0..5000 {
@@ -306,14 +314,14 @@ fn bounds_hold() {
         };
         let current = random.random_range(bounds.min..=bounds.max);
         let wanted = random.random_range(-5..300);
-        let mut list = |least: i32| -> Vec<(u64, i32)> {
+        let mut list = |lowest: i32| -> Vec<(u64, i32)> {
             let mut times: Vec<u64> = (0..random.random_range(0..6))
                 .map(|_| random.random_range(0..400))
                 .collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             times
                 .into_iter()
-                .map(|ago| (ago, random.random_range(least..40)))
+                .map(|ago| (ago, random.random_range(lowest..40)))
                 .collect()
         };
         let mut memory = memory(&list(0), &list(-40));
@@ -331,7 +339,7 @@ fn bounds_hold() {
             current,
             wanted,
             &mut memory,
-            AT,
+            NOW,
             WINDOW,
         )
         .replicas;

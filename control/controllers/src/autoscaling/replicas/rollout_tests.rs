@@ -2,13 +2,17 @@
 //! as it does during a rollout or when the selector matches finished pods.
 //!
 //! Pods are written as letters: `R` is ready and `U` is unready. A *level* is a metric's value in
-//! thousandths, and the target is 1000 unless it is a percentage.
+//! thousandths. The autoscaler's target is the level 1000, except in the last test, where it is 50%
+//! CPU utilization.
+//!
+//! `pods` builds pods from the letters and their CPU requests. `counting` builds the calculator
+//! from the pods, `spec.replicas`, and the tolerances for scaling down and up.
 
 use super::tests::{counting, pods, samples, tuning};
 use super::*;
 
 #[test]
-fn extra_or_missing_pods_never_scale_against_the_metric() {
+fn extra_or_missing_pods_never_reverse_the_direction_of_scaling() {
     let tuning = tuning();
     for (spec_replicas, kinds, level, expected) in [
         (2, "RRRR", 750, 2),
@@ -45,8 +49,9 @@ fn a_rollout_does_not_change_the_size_for_a_constant_total_load() {
         calculator.status_replicas = pods.len() as i32;
         for (level, expected) in [(910, 10), (1000, 10), (1090, 10), (500, 5), (1500, 15)] {
             let what = format!("{ready} ready and {unready} unready at {level}");
-            let by_average = calculator.by_share(10 * level, 1000).replicas;
-            assert_eq!(by_average, expected, "AverageValue: {what}");
+            // `by_share` divides the total load among the pods.
+            let replicas = calculator.by_share(10 * level, 1000).replicas;
+            assert_eq!(replicas, expected, "AverageValue: {what}");
             // Above the target, pods that are still starting slow the growth, as in Kubernetes.
             if expected <= 10 || ready >= 10 {
                 let value = calculator.by_value(level, 1000).unwrap().replicas;
@@ -57,7 +62,7 @@ fn a_rollout_does_not_change_the_size_for_a_constant_total_load() {
 }
 
 #[test]
-fn a_finished_pod_needs_no_requests() {
+fn a_finished_pod_without_cpu_requests_is_ignored() {
     let (tuning, mut pods) = (tuning(), pods("R", &["1"]));
     let finished = serde_json::json!({"metadata": {"name": "migrate"}, "spec": {"containers": [{"name": "c"}]}, "status": {"phase": "Succeeded"}});
     pods.push(serde_json::from_value::<Pod>(finished).unwrap().into());

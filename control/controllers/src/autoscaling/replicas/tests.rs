@@ -60,18 +60,18 @@ pub(super) fn tuning() -> Tuning {
     }
 }
 
-/// Builds a calculator. `asked` is `spec.replicas`, and `tolerance` is (down, up).
+/// Builds a `ReplicaCalculator`. `tolerance` is (down, up).
 pub(super) fn counting<'a>(
     pods: &'a [Outline<Pod>],
-    asked: i32,
+    replicas: i32,
     tolerance: (f64, f64),
     tuning: &'a Tuning,
 ) -> ReplicaCalculator<'a> {
     let (down, up) = tolerance;
     ReplicaCalculator {
         pods,
-        spec_replicas: asked,
-        status_replicas: asked,
+        spec_replicas: replicas,
+        status_replicas: replicas,
         tolerance: Tolerance { down, up },
         tuning,
         now: now(),
@@ -86,10 +86,10 @@ const USUAL: (f64, f64) = (0.1, 0.1);
 fn utilization_is_computed_as_in_upstream() {
     let tuning = tuning();
     let uneven: &[&str] = &["0.9", "1", "1.1"];
-    // The columns are a label, `spec.replicas`, the pods, each pod's request and usage for each of
-    // its two containers, the target in percent, the tolerance, and the expected replicas and
-    // utilization.
-    for (what, asked, kinds, requests, levels, target, tolerance, want) in [
+    // The columns are a label, `spec.replicas`, the pods' states, the CPU requests, the CPU usages,
+    // the target in percent, the tolerance, and the expected replicas and utilization. Requests and
+    // usages are listed by pod, and apply to each of the pod's two containers.
+    for (what, replicas, kinds, requests, levels, target, tolerance, want) in [
         (
             "scale up",
             3,
@@ -101,7 +101,7 @@ fn utilization_is_computed_as_in_upstream() {
             (5, 50),
         ),
         (
-            "an unready pod scales less",
+            "an unready pod dampens the scale-up",
             3,
             "URR",
             &["1"],
@@ -111,7 +111,7 @@ fn utilization_is_computed_as_in_upstream() {
             (4, 60),
         ),
         (
-            "a hot pod scales less",
+            "a hot pod dampens the scale-up",
             3,
             "HRR",
             &["1"],
@@ -211,7 +211,7 @@ fn utilization_is_computed_as_in_upstream() {
             (3, 102),
         ),
         (
-            "outside no tolerance",
+            "zero tolerance",
             3,
             "RRR",
             uneven,
@@ -221,7 +221,7 @@ fn utilization_is_computed_as_in_upstream() {
             (4, 101),
         ),
         (
-            "within a large tolerance up",
+            "within a large scale-up tolerance",
             3,
             "RRR",
             uneven,
@@ -231,7 +231,7 @@ fn utilization_is_computed_as_in_upstream() {
             (3, 190),
         ),
         (
-            "outside a small tolerance up",
+            "outside a small scale-up tolerance",
             3,
             "RRR",
             uneven,
@@ -241,7 +241,7 @@ fn utilization_is_computed_as_in_upstream() {
             (4, 109),
         ),
         (
-            "within a tolerance down",
+            "within the scale-down tolerance",
             3,
             "RRR",
             uneven,
@@ -251,7 +251,7 @@ fn utilization_is_computed_as_in_upstream() {
             (3, 65),
         ),
         (
-            "outside a tolerance down",
+            "outside the scale-down tolerance",
             3,
             "RRR",
             uneven,
@@ -261,7 +261,7 @@ fn utilization_is_computed_as_in_upstream() {
             (2, 65),
         ),
         (
-            "metrics of more pods than there are",
+            "metrics of more pods than exist",
             4,
             "RRRR",
             &["1"],
@@ -351,7 +351,7 @@ fn utilization_is_computed_as_in_upstream() {
             (2, 6),
         ),
         (
-            "a rolling update's pod more",
+            "a surge pod of a rolling update",
             2,
             "RRR",
             &["1"],
@@ -363,8 +363,8 @@ fn utilization_is_computed_as_in_upstream() {
     ] {
         let pods = pods(kinds, requests);
         let both: Vec<i64> = levels.iter().map(|level| level * 2).collect();
-        let counting = counting(&pods, asked, tolerance, &tuning);
-        let found = counting
+        let calculator = counting(&pods, replicas, tolerance, &tuning);
+        let found = calculator
             .by_utilization(samples(&both), "cpu", None, target)
             .unwrap();
         assert_eq!(
@@ -372,7 +372,7 @@ fn utilization_is_computed_as_in_upstream() {
             (want.0, Some(want.1)),
             "{what}"
         );
-        let one = counting
+        let one = calculator
             .by_utilization(samples(levels), "cpu", Some("two"), target)
             .unwrap();
         assert_eq!(one.replicas, want.0, "{what}, of one container");
@@ -384,7 +384,7 @@ fn utilization_is_computed_as_in_upstream() {
 fn averages_and_values_are_computed_as_in_upstream() {
     let tuning = tuning();
     // A per-pod metric with an `AverageValue` target. `want` is the replicas and the average.
-    for (what, asked, kinds, levels, target, tolerance, want) in [
+    for (what, replicas, kinds, levels, target, tolerance, want) in [
         (
             "up",
             3,
@@ -395,7 +395,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
             (4, 20_000),
         ),
         (
-            "age does not matter",
+            "an unready pod's metric counts",
             3,
             "RRU",
             &[50_000, 10_000, 30_000],
@@ -432,7 +432,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
             (5, 20_000),
         ),
         (
-            "a rolling update's pod more",
+            "a surge pod of a rolling update",
             2,
             "RRR",
             &[10_000, 10_000],
@@ -442,16 +442,16 @@ fn averages_and_values_are_computed_as_in_upstream() {
         ),
     ] {
         let pods = pods(kinds, &["1"]);
-        let found = counting(&pods, asked, tolerance, &tuning)
+        let found = counting(&pods, replicas, tolerance, &tuning)
             .by_average(samples(levels), "", target)
             .unwrap();
         assert_eq!((found.replicas, found.usage), want, "average: {what}");
     }
     // An object metric with a `Value` target. `want` is the replicas.
-    for (what, asked, kinds, usage, target, tolerance, want) in [
+    for (what, replicas, kinds, usage, target, tolerance, want) in [
         ("up", 3, "RRR", 20_000, 15_000, USUAL, 4),
         (
-            "more than there can be",
+            "the count saturates at i32::MAX",
             3,
             "RRR",
             i64::MAX,
@@ -480,7 +480,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
             4,
         ),
         (
-            "above the target, unlike upstream, never down",
+            "no scale-down while above the target, unlike upstream",
             3,
             "URU",
             8600,
@@ -490,7 +490,7 @@ fn averages_and_values_are_computed_as_in_upstream() {
         ),
     ] {
         let pods = pods(kinds, &["1"]);
-        let found = counting(&pods, asked, tolerance, &tuning)
+        let found = counting(&pods, replicas, tolerance, &tuning)
             .by_value(usage, target)
             .unwrap();
         assert_eq!(
@@ -499,25 +499,25 @@ fn averages_and_values_are_computed_as_in_upstream() {
             "value: {what}"
         );
     }
-    // An object metric with an `AverageValue` target. `there` is the current number of replicas,
-    // and `want` is the new number and the value per pod.
-    for (what, there, usage, target, tolerance, want) in [
+    // An object metric with an `AverageValue` target. `current` is the number of replicas, and
+    // `want` is the new number and the value per pod.
+    for (what, current, usage, target, tolerance, want) in [
         ("up", 3, 8600, 2150, USUAL, (4, 2867)),
         ("down", 5, 8600, 2867, USUAL, (3, 1720)),
         ("within tolerance", 3, 8600, 2900, USUAL, (3, 2867)),
         ("outside tolerance", 3, 8600, 2800, (0.1, 0.01), (4, 2867)),
         (
-            "more than there can be",
+            "the count saturates at i32::MAX",
             1,
             i64::MAX,
             1,
             USUAL,
             (i32::MAX, i64::MAX),
         ),
-        ("none there", 0, 20_000, 5000, USUAL, (4, 0)),
-        ("none there and nothing to do", 0, 0, 5000, USUAL, (0, 0)),
+        ("zero replicas", 0, 20_000, 5000, USUAL, (4, 0)),
+        ("zero replicas and no load", 0, 0, 5000, USUAL, (0, 0)),
     ] {
-        let found = counting(&[], there, tolerance, &tuning).by_share(usage, target);
+        let found = counting(&[], current, tolerance, &tuning).by_share(usage, target);
         assert_eq!((found.replicas, found.usage), want, "share: {what}");
     }
 }
@@ -561,28 +561,33 @@ fn nothing_is_scaled_in_because_data_is_missing() {
             .map(|_| ['R', 'R', 'U', 'H', 'P'][random.random_range(0..5)])
             .collect();
         let pods = pods(&kinds, &["500m"]);
-        let (target, asked) = (random.random_range(1..300), count);
+        let (target, replicas) = (random.random_range(1..300), count);
         let all: Vec<i64> = (0..count).map(|_| random.random_range(0..4000)).collect();
-        let counting = counting(&pods, asked, USUAL, &tuning);
+        let calculator = counting(&pods, replicas, USUAL, &tuning);
         let mut known = samples(&all);
         known.retain(|_, _| random.random_bool(0.6));
         let missing = pods.iter().filter(|pod| {
             phase(pod) == "Running" && !known.contains_key(pod.metadata.name.as_ref().unwrap())
         });
         let missing = missing.count() as i32;
-        let Ok(found) = counting.by_utilization(known, "cpu", None, target) else {
+        let Ok(found) = calculator.by_utilization(known, "cpu", None, target) else {
             continue;
         };
+        // A scale-down keeps at least one replica for each pod without metrics.
         assert!(
-            found.replicas >= missing * i32::from(found.replicas < asked),
+            found.replicas >= missing * i32::from(found.replicas < replicas),
             "seed {seed}: {found:?}"
         );
         let ratio = f64::from(found.utilization.unwrap()) / f64::from(target);
-        if counting.tolerance.contains(ratio) {
-            assert_eq!(found.replicas, asked, "seed {seed}: still inside tolerance");
+        if calculator.tolerance.contains(ratio) {
+            assert_eq!(
+                found.replicas, replicas,
+                "seed {seed}: still inside tolerance"
+            );
         }
+        // `<=` on booleans is implication: above the target, missing metrics cause no scale-down.
         assert!(
-            (ratio > 1.0) <= (found.replicas >= asked || missing == 0),
+            (ratio > 1.0) <= (found.replicas >= replicas || missing == 0),
             "seed {seed}: {found:?}"
         );
     }

@@ -60,13 +60,14 @@ async fn idle_pods_are_deleted_first_unless_a_deletion_cost_says_otherwise() {
         busy_pods: fixture.signals.busy_pods.clone(),
         ..Settings::default()
     };
-    // Each node's proxy reports the pod to which it has open requests. The second report of `n1`
-    // replaces its first, so the pod `finished` is idle again.
+    // Each node's Ingress proxy reports the pod to which it has open requests, by the pod's index
+    // in `PODS`. The second report of `n1` replaces its first, so the pod `finished` is idle again.
     for (node, index) in [("n1", 2), ("n1", 0), ("n2", 4)] {
         settings
             .busy_pods
             .report(node, [[192, 0, 2, index].into()].into());
     }
+    // Returns the pods that the ReplicaSet controller would delete, in order.
     let deleted = || {
         let controller = &crate::workload::replica_set::CONTROLLER;
         let plan =

@@ -1,8 +1,12 @@
 //! Tests scaling to zero and back, against an in-memory store and on a paused clock.
 //!
-//! A workload is *asleep* while the Ingress proxies hold the requests for its Services, because it
-//! has no pod or is about to lose its last. A request *wakes* it, which scales it to one replica.
-//! The *drain* is a short wait between falling asleep and stopping the last pod.
+//! A workload is *asleep* while the Ingress proxies hold the requests for its Services, because the
+//! workload has no pod or is about to lose its last pod. A request *wakes* the workload, which
+//! scales it to one replica. The *drain* is a short wait between falling asleep and stopping the
+//! last pod.
+//!
+//! The autoscaler's metric is the length of a queue, with a target of 10 for each pod.
+//! `Fixture::until` waits for a condition, and returns the seconds that passed.
 
 use caravel_store::Snapshot;
 use k8s_openapi::api::apps::v1::Deployment;
@@ -37,8 +41,9 @@ spec: {containers: []}
 /// - `web` is the only one that an Ingress routes to.
 /// - `internal` has no Ingress.
 /// - `shared` also selects a pod of another workload, so it must never be asleep.
-/// - `named` selects that pod too, but the pod lacks its target port and so gets no traffic.
-async fn site(behavior: &str) -> Fixture {
+/// - `named` selects that pod too, but the pod lacks the Service's named target port and so gets no
+///   traffic.
+async fn start_workload(behavior: &str) -> Fixture {
     let service = |(name, selector)| {
         format!(
             "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, namespace: a, uid: s-{name}}}, spec: {{selector: {{{selector}}}}}}}"
@@ -63,8 +68,8 @@ fn state(snapshot: &Snapshot, service: &str) -> Option<&'static str> {
     state_of(&snapshot.clone().into(), &ObjectName::new("a", service))
 }
 
-/// Reports a request for a Service, as a proxy would. `is_waiting` means that it has no pod to go
-/// to.
+/// Reports a request for a Service, as a proxy would. `is_waiting` means that the proxy holds the
+/// request, because the Service has no pod.
 fn request(fixture: &Fixture, service: &str, is_waiting: bool) {
     let service = ObjectName::new("a", service);
     fixture
@@ -79,7 +84,7 @@ async fn scale_manually(fixture: &Fixture, replicas: i32) {
 }
 
 async fn asleep(behavior: &str) -> Fixture {
-    let fixture = site(behavior).await;
+    let fixture = start_workload(behavior).await;
     fixture.set_queue_length("0");
     fixture
         .until("zero", |snapshot| replicas(snapshot) == 0)
@@ -113,7 +118,7 @@ async fn a_metric_scales_to_zero_and_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_request_for_a_routed_service_wakes_even_under_a_new_leader_without_metrics() {
+async fn only_a_service_with_an_ingress_wakes_the_workload_even_after_failover_without_metrics() {
     let fixture = asleep("behavior: {scaleUp: {stabilizationWindowSeconds: 600}, scaleDown: {policies: [{type: Pods, value: 9, periodSeconds: 1}]}}").await;
     fixture.set_queue_length("NaN");
     request(&fixture, "internal", true);
@@ -137,7 +142,7 @@ async fn only_a_request_for_a_routed_service_wakes_even_under_a_new_leader_witho
 
 #[tokio::test(start_paused = true)]
 async fn the_last_pod_stops_only_after_a_drain_without_requests() {
-    let fixture = site("behavior: {scaleDown: {stabilizationWindowSeconds: 0, policies: [{type: Percent, value: 100, periodSeconds: 1}]}}").await;
+    let fixture = start_workload("behavior: {scaleDown: {stabilizationWindowSeconds: 0, policies: [{type: Percent, value: 100, periodSeconds: 1}]}}").await;
     fixture.set_queue_length("0");
     fixture
         .until("draining", |snapshot| {
@@ -198,7 +203,7 @@ fn export<K: Kind>(fixture: &Fixture) -> Value {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sleeping_site_is_restored_in_any_order() {
+async fn the_objects_of_a_sleeping_workload_can_be_restored_in_any_order() {
     let old = asleep("").await;
     let backup = [
         export::<Deployment>(&old),
@@ -213,12 +218,13 @@ async fn a_sleeping_site_is_restored_in_any_order() {
         stored["metadata"]["annotations"]
     );
     // The columns are a label, the indexes in `backup` of the objects that are restored without
-    // their annotations, and the replica counts that the autoscaler then writes.
+    // their annotations, and the replica counts that the autoscaler then writes. It writes 0 to
+    // restore the Deployment's annotation, which marks the zero as the autoscaler's.
     for (what, stripped, expected) in [
         ("a backup", &[][..], &[1][..]),
         ("a backup of release 0.4", &[0], &[0, 1]),
-        ("an autoscaler from its manifest", &[1], &[1]),
-        ("a user scaled it to zero", &[0, 1], &[]),
+        ("the autoscaler is recreated from its manifest", &[1], &[1]),
+        ("a user scaled the Deployment to zero", &[0, 1], &[]),
     ] {
         for order in [
             [0, 1, 2],
@@ -253,6 +259,8 @@ async fn a_sleeping_site_is_restored_in_any_order() {
 #[tokio::test(start_paused = true)]
 async fn a_target_that_keeps_losing_its_annotation_is_annotated_once_and_still_wakes() {
     let fixture = asleep("").await;
+    // Each write removes the annotation that marks the zero as the autoscaler's. The autoscaler
+    // restores it by writing 0 replicas again.
     for _ in 0..100 {
         scale_manually(&fixture, 0).await;
         sleep(Duration::from_secs(1)).await;
@@ -264,16 +272,17 @@ async fn a_target_that_keeps_losing_its_annotation_is_annotated_once_and_still_w
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_pod_on_an_unreachable_node_does_not_meet_the_demand() {
+async fn a_pod_on_an_unreachable_node_causes_an_extra_replica() {
     // The columns are the node's Ready condition, the metric's value, whether a request waits, and
-    // the expected replicas. The pod `pinned` was created after its node became unreachable. Its
-    // replacement would be placed there too, so it does not call for an extra replica.
+    // the expected replicas. The pod `pinned` was created after its node became unreachable. A
+    // replacement would be placed on that node too, so `pinned` does not cause an extra replica.
+    // Only the pod `woken` does.
     for (ready, queue, is_waiting, expected) in [
         ("True", "5", true, 1),
         ("Unknown", "NaN", true, 2),
         ("Unknown", "5", false, 2),
     ] {
-        let fixture = site("").await;
+        let fixture = start_workload("").await;
         fixture.set_queue_length(queue);
         for object in [
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "m"}, "status": {"conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": "2100-01-01T00:00:00Z"}]}}),

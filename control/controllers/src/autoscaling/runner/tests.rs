@@ -126,7 +126,7 @@ pub(super) fn condition(snapshot: &Snapshot, name: &str, kind: &str) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_scales_out_at_once_and_in_after_the_window() {
+async fn scaling_up_is_immediate_and_scaling_down_waits_for_the_stabilization_window() {
     let fixture = fixture(&[TARGET.to_owned(), autoscaler("web", "")]).await;
     fixture.set_queue_length("25");
     fixture
@@ -176,7 +176,7 @@ async fn two_autoscalers_of_one_target_report_the_conflict_and_do_not_scale() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_target_it_waits_for_one() {
+async fn an_autoscaler_waits_for_its_missing_target() {
     let fixture = fixture(&[autoscaler("web", "")]).await;
     fixture.set_queue_length("20");
     fixture
@@ -195,15 +195,15 @@ async fn without_a_target_it_waits_for_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_policy_holds_across_a_change_of_leader() {
+async fn a_scaling_policy_still_applies_after_a_leader_change() {
     let policy = "behavior: {scaleUp: {policies: [{type: Pods, value: 1, periodSeconds: 1800}]}}";
     let first = fixture(&[TARGET.to_owned(), autoscaler("h", policy)]).await;
     first.set_queue_length("50");
     first
         .until("one pod is added", |snapshot| replicas(snapshot) == 2)
         .await;
-    // Let later evaluations overwrite the status, so that the new leader cannot infer the rescale
-    // from it.
+    // Let later evaluations overwrite the status, so that the status does not tell the new leader
+    // about the rescale.
     sleep(Duration::from_secs(60)).await;
     let second = first.change_leader().await;
     let waited = second
@@ -215,13 +215,14 @@ async fn a_policy_holds_across_a_change_of_leader() {
 
 #[tokio::test(start_paused = true)]
 async fn a_metric_that_hangs_does_not_stop_scaling_out() {
+    // The fake API never responds to a request for the metric `hanging`.
     let hanging = "metrics: [{type: External, external: {metric: {name: hanging}, target: {type: Value, value: '1'}}}, ";
     let hpa = autoscaler("web", "").replace("metrics: [", hanging);
     let fixture = fixture(&[TARGET.to_owned(), hpa]).await;
     fixture.set_queue_length("25");
     assert!(
         fixture
-            .until("three", |cluster| replicas(cluster) == 3)
+            .until("three replicas", |cluster| replicas(cluster) == 3)
             .await
             <= 30
     );
@@ -290,7 +291,8 @@ async fn the_aborted_tasks_of_an_old_leadership_do_not_clear_the_state_of_the_ne
     // Start the controller and drop it at once. Its tasks are aborted, but dropped only later.
     assert!(old.run(epoch).now_or_never().is_none());
 
-    // The next leadership registers an autoscaler for the nodes' CPU reports, and must not lose it.
+    // The next leadership registers an autoscaler in the shared `signals`, to be notified of the
+    // nodes' CPU reports. Dropping the old tasks must not remove this registration.
     let cpu =
         json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization"}}});
     let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "web"}, "maxReplicas": 1, "metrics": [cpu]});

@@ -2,8 +2,9 @@
 //!
 //! A schedule with a fixed time of day (no `*` in minute or hour) runs only once if the clocks go
 //! back and repeat its time. If the clocks go forward and skip its time, it runs right after the
-//! change. Other schedules run whenever the local time matches. Upstream does that for all
-//! schedules, so a Job with a fixed time runs twice or not at all on those days.
+//! change. Other schedules run whenever the local time matches. Upstream only matches the local
+//! time, for all schedules, so there a CronJob with a fixed time runs twice or not at all on the
+//! day of a change.
 
 use caravel_api::cron::Schedule;
 use caravel_api::time;
@@ -42,15 +43,18 @@ impl Timetable {
         while let Some(repeat) = next.filter(|at| self.is_repeat(*at)) {
             next = self.schedule.next(repeat);
         }
-        // If the schedule's only time is skipped every year, `next` is `None`. The search for a
-        // clock change is then limited to five years.
+        // A clock change before `next` may skip a run, which then happens at that change. If the
+        // schedule's only time is skipped every year, `next` is `None`, and the search for such a
+        // change is limited to five years.
         let until = next.unwrap_or_else(|| time::after(after, 5 * 366 * 86_400));
         let changes = self.zone.following(after).map(|change| change.timestamp());
-        let mut before = changes.take_while(|change| *change < until);
-        before.find(|change| self.skips_a_run(*change)).or(next)
+        let mut earlier_changes = changes.take_while(|change| *change < until);
+        earlier_changes
+            .find(|change| self.skips_a_run(*change))
+            .or(next)
     }
 
-    /// The last run after `after` and not after `until`.
+    /// The last run that is later than `after` and no later than `until`.
     pub fn latest(&self, after: Timestamp, until: Timestamp) -> Option<Timestamp> {
         if !self.has_fixed_time {
             return self.schedule.latest(after, until);

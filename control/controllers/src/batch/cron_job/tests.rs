@@ -39,8 +39,8 @@ status: {{{status}}}
     )
 }
 
-/// A Job of that CronJob. `due` is its scheduled time, or empty for a Job that a user created. The
-/// length of its name sets its start time, so a longer name means a newer Job.
+/// A Job of the CronJob from `cron`. `due` is its scheduled time, or empty for a Job that a user
+/// created. The length of its name sets its start time, so a longer name means a newer Job.
 fn job(name: &str, due: &str, conditions: &str) -> String {
     let due = if due.is_empty() {
         String::new()
@@ -57,69 +57,69 @@ fn job(name: &str, due: &str, conditions: &str) -> String {
 #[tokio::test]
 async fn jobs_are_started_on_schedule_and_cleaned_up() {
     let done = "{type: Complete, status: 'True'}";
-    let last = "lastScheduleTime: 2026-01-01T00:00:00Z";
-    let running = format!("{last}, active: [{{name: old, namespace: a, uid: old}}]");
-    let next = "again at 2026-01-01T00:02:00Z\n";
+    let ran_at_midnight = "lastScheduleTime: 2026-01-01T00:00:00Z";
+    let running = format!("{ran_at_midnight}, active: [{{name: old, namespace: a, uid: old}}]");
+    let requeue = "again at 2026-01-01T00:02:00Z\n";
     // The name of the Job for 00:01 ends with that time in minutes since 1970.
-    let due = "create job a/c-29453761\n";
+    let create_job = "create job a/c-29453761\n";
     let old = || job("old", "2026-01-01T00:00:00Z", "");
     let undecodable = || old().replace("template: {}", "template: undecodable");
     for (case, objects, expected) in [
-        ("a due run is started", vec![cron("", last)], format!("{due}{next}")),
-        ("a run that already has its Job is only recorded", vec![cron("", last), job("c-29453761", "2026-01-01T00:01:00Z", "")], format!("status cronjob a/c\n{next}")),
+        ("a due run is started", vec![cron("", ran_at_midnight)], format!("{create_job}{requeue}")),
+        ("a run that already has its Job is only recorded", vec![cron("", ran_at_midnight), job("c-29453761", "2026-01-01T00:01:00Z", "")], format!("status cronjob a/c\n{requeue}")),
         ("only the latest missed run is started", vec![cron("schedule: '0 * * * *'", "")], "create job a/c-29453760\nagain at 2026-01-01T01:00:00Z\n".to_owned()),
         (
             "a run is skipped after its starting deadline",
             vec![cron("startingDeadlineSeconds: 30\n  schedule: '0 * * * *'", "")],
             "event Warning MissSchedule: Missed scheduled time to start a job: Thu, 01 Jan 2026 00:00:00 +0000\nagain at 2026-01-01T01:00:00Z\n".to_owned(),
         ),
-        ("a lastScheduleTime years in the future is ignored", vec![cron("", "lastScheduleTime: 2031-01-01T00:00:00Z")], format!("{due}{next}")),
+        ("a lastScheduleTime years in the future is ignored", vec![cron("", "lastScheduleTime: 2031-01-01T00:00:00Z")], format!("{create_job}{requeue}")),
         (
             "a future lastScheduleTime is not overwritten while no run is due",
             vec![cron("schedule: '0 0 1 * *'", "lastScheduleTime: 2026-06-01T00:00:00Z")],
             "again at 2026-02-01T00:00:00Z\n".to_owned(),
         ),
-        ("a Job that was scheduled years in the future blocks no run", vec![cron("", last), job("old", "2031-01-01T00:00:00Z", done)], format!("{due}{next}")),
-        ("suspended", vec![cron("suspend: true", last)], String::new()),
+        ("a Job that was scheduled years in the future blocks no run", vec![cron("", ran_at_midnight), job("old", "2031-01-01T00:00:00Z", done)], format!("{create_job}{requeue}")),
+        ("suspended", vec![cron("suspend: true", ran_at_midnight)], String::new()),
         (
             "the schedule uses the CronJob's time zone",
-            vec![cron("schedule: '30 9 * * *'\n  timeZone: Asia/Tokyo", last)],
+            vec![cron("schedule: '30 9 * * *'\n  timeZone: Asia/Tokyo", ran_at_midnight)],
             "again at 2026-01-01T00:30:00Z\n".to_owned(),
         ),
         (
             "a schedule that never fires is reported",
-            vec![cron("schedule: '0 0 30 2 *'", last)],
+            vec![cron("schedule: '0 0 30 2 *'", ran_at_midnight)],
             "event Warning InvalidSchedule: invalid schedule: 0 0 30 2 * : it never fires\n".to_owned(),
         ),
         (
             "Forbid starts no Job while another is active",
             vec![cron("concurrencyPolicy: Forbid", &running), old()],
-            format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{next}"),
+            format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{requeue}"),
         ),
-        ("an undecodable Job blocks no run", vec![cron("", last), undecodable()], format!("{due}{next}")),
+        ("an undecodable Job blocks no run", vec![cron("", ran_at_midnight), undecodable()], format!("{create_job}{requeue}")),
         (
             "Forbid starts no Job while an active one cannot be decoded",
             vec![cron("concurrencyPolicy: Forbid", &running), undecodable()],
-            format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{next}"),
+            format!("event Normal JobAlreadyActive: Not starting job because prior execution is running and concurrency policy is Forbid\n{requeue}"),
         ),
         (
             "Replace replaces a terminating Job",
             vec![cron("concurrencyPolicy: Replace", &running), old().replace("uid: old,", "uid: old, deletionTimestamp: 2026-01-01T00:00:30Z,")],
-            format!("status cronjob a/c\ndelete job a/old background\n{due}{next}"),
+            format!("status cronjob a/c\ndelete job a/old background\n{create_job}{requeue}"),
         ),
         (
             "Replace replaces a running Job",
             vec![cron("concurrencyPolicy: Replace", &running), old()],
-            format!("status cronjob a/c\ndelete job a/old background\n{due}{next}"),
+            format!("status cronjob a/c\ndelete job a/old background\n{create_job}{requeue}"),
         ),
         (
             "finished Jobs beyond the history limit are deleted",
-            vec![cron("suspend: true", &format!("{last}, active: [{{name: bb, namespace: a, uid: bb}}]")), job("a", "", done), job("bb", "", done)],
+            vec![cron("suspend: true", &format!("{ran_at_midnight}, active: [{{name: bb, namespace: a, uid: bb}}]")), job("a", "", done), job("bb", "", done)],
             "status cronjob a/c\nevent Normal SawCompletedJob: Saw completed job: bb, status: Complete\ndelete job a/a background\n".to_owned(),
         ),
         (
             "a Job that a user created is reported",
-            vec![cron("suspend: true", last), job("mine", "", "")],
+            vec![cron("suspend: true", ran_at_midnight), job("mine", "", "")],
             "event Warning UnexpectedJob: Saw a job that the controller did not create or forgot: mine\n".to_owned(),
         ),
         (

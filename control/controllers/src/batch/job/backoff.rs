@@ -1,9 +1,10 @@
 //! Computes how long a Job waits before it replaces failed pods: 10 s, 20 s, 40 s, ... up to 10 minutes.
 //!
-//! Follows `pkg/controller/job/backoff_utils.go`. Upstream remembers past failures in memory. Here
-//! they are read from the pods that still exist, so a new leader computes the same delay.
+//! Follows `pkg/controller/job/backoff_utils.go`. Upstream remembers past failures in memory. This
+//! module reads them from the pods that still exist, so a new leader computes the same delay.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them.
+//! `Work` is the Job with its pods, as one reconcile sees them. The module `member` has helpers for
+//! a single pod of a Job.
 
 use std::time::Duration;
 
@@ -18,7 +19,8 @@ use crate::workload::pods;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
 
-/// When the next pod may start after `failures` in a row, the last of them at `last`.
+/// Returns when the next pod may start. `failures` is the number of consecutive failures, and
+/// `last` is the time of the latest one.
 fn retry_time(failures: i32, last: Timestamp) -> Timestamp {
     let delay = BACKOFF.delay(u32::try_from(failures).unwrap_or(0));
     time::after(last, delay.as_secs().cast_signed())
@@ -43,8 +45,9 @@ pub fn of_job(work: &Work<'_>) -> Option<Timestamp> {
     ))
 }
 
-/// When this failed pod's index may get a new pod.
+/// Returns when an Indexed Job may create a new pod for the completion index of the pod `failed`.
 pub fn of_index(failed: &Pod) -> Option<Timestamp> {
+    // This count includes the failures that the `podFailurePolicy` ignores.
     let (_, earlier_failures) = member::failures(failed);
     member::ended_at(failed).map(|at| retry_time(earlier_failures.saturating_add(1), at))
 }

@@ -3,8 +3,8 @@
 //! Follows `syncJob` of `pkg/controller/job/job_controller.go`, with the same order of checks,
 //! reasons and messages. A result that is already in the Job's conditions is final.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds its numbers of
-//! successes and failures.
+//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds the Job's numbers of
+//! succeeded and failed pods.
 
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
@@ -51,7 +51,8 @@ impl JobResult {
     }
 }
 
-/// The Job's result, if it is decided regardless of the pods that still run. Requeues at the Job's deadline.
+/// Returns the Job's result if the pods that still run can no longer change it. If the Job's
+/// deadline is still ahead, `plan` is set to reconcile the Job again at that time.
 pub fn decided_result(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Option<JobResult> {
     by_existing_condition(work)
         .or_else(|| by_failure_policy(work))
@@ -79,8 +80,8 @@ fn by_existing_condition(work: &Work<'_>) -> Option<JobResult> {
 
 fn by_failure_policy(work: &Work<'_>) -> Option<JobResult> {
     let policy = work.spec.pod_failure_policy.as_ref()?;
-    // A "dismissed" pod was deleted by the Job itself, so its exit code says nothing about its
-    // work.
+    // A "dismissed" pod was deleted by the Job controller, so the pod's exit code does not show
+    // whether its work failed.
     let mut failed = work
         .pods
         .iter()

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sets_are_written_as_upstream() {
+    fn sets_are_formatted_as_in_kubernetes() {
         let set: Indexes = [9, 1, 2, 4, 5, 6].into_iter().collect();
         assert_eq!(set.to_string(), "1,2,4-6,9");
         assert_eq!(Indexes::parse("1,2,4-6,9", 10), set);

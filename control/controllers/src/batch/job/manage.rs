@@ -1,11 +1,12 @@
-//! Decides which pods a Job creates or deletes now: at most 500 at a time, and never both.
+//! Decides which pods a Job creates or deletes now. One reconcile either creates or deletes pods,
+//! and at most `BURST` (500) of them.
 //!
 //! Follows `manageJob` of `pkg/controller/job/job_controller.go`.
 //!
-//! To *dismiss* a pod is to remove its tracking finalizer and annotate it before it is deleted, so
-//! that it does not count as a failure. A Job dismisses the pods that it no longer needs.
+//! To *dismiss* a pod is to annotate the pod and remove its tracking finalizer before deleting it,
+//! so that the pod does not count as a failure. A Job dismisses the pods that it no longer needs.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds its numbers of
+//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds the Job's numbers of
 //! successes and failures. An `Outline` is a copy of an object without its large fields.
 
 use std::collections::BTreeSet;
@@ -27,6 +28,7 @@ use crate::workload::{pods, ranking};
 /// The pods that one reconcile of a Job deletes and creates.
 #[derive(Default)]
 pub struct PodChanges {
+    /// The pods to delete.
     stopped: Vec<Outline<Pod>>,
     /// The names of `stopped`.
     names: BTreeSet<Option<String>>,
@@ -37,7 +39,8 @@ pub struct PodChanges {
 }
 
 impl PodChanges {
-    /// Stops all active pods of a Job whose result is decided. They count as failed unless the Job has succeeded.
+    /// Deletes all active pods of a Job that has succeeded or failed. If the Job has succeeded, the
+    /// pods are dismissed. Otherwise they count as failed.
     pub fn stop(work: &Work<'_>, has_succeeded: bool) -> Self {
         Self::stopping(active(&work.pods), has_succeeded)
     }
@@ -68,8 +71,8 @@ impl PodChanges {
     }
 
     /// Sets `active`, `ready` and `terminating` to their values after these changes. If a write of
-    /// the previous reconcile failed, these changes may fail too, so the counts describe the pods
-    /// as they are now.
+    /// the previous reconcile failed, these changes may fail too. In that case, the counts leave
+    /// the changes out, and describe the pods as they are now.
     pub fn set_pod_counts(&self, work: &Work<'_>, last_write_failed: bool, status: &mut JobStatus) {
         if last_write_failed {
             return Self::default().set_pod_counts(work, false, status);
@@ -88,6 +91,7 @@ impl PodChanges {
     /// groups that may fail independently: plain deletions, and dismissals followed by their
     /// deletions.
     pub fn actions(self, work: &Work<'_>) -> ([Vec<Action>; 2], Vec<Action>) {
+        // `noted` attaches one of these to a write, so that an Event reports the write's result.
         let (created, deleted) = pod_events(work.job);
         let (to_dismiss, to_delete): (Vec<_>, Vec<_>) = (self.stopped.into_iter())
             .partition(|pod| self.dismisses && member::has_finalizer(pod));
@@ -100,6 +104,7 @@ impl PodChanges {
         if self.started.is_empty() {
             return (stops, Vec::new());
         }
+        // Each pod is built only when its request is sent, from one shared template.
         let job = work.job.metadata.name().to_owned();
         let shared = Arc::new((member::new(work), job, created));
         let starts = self.started.into_iter().map(|indexed| {
@@ -117,7 +122,8 @@ impl PodChanges {
     }
 }
 
-/// Decides the changes for a Job whose result is not decided yet. Requeues at the end of a back-off.
+/// Decides the changes for a Job that has neither succeeded nor failed yet. If a back-off delays
+/// new pods, `plan` is set to reconcile the Job again when the back-off ends.
 pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
     let active = active(&work.pods);
     let wanted = if work.is_suspended() {
@@ -130,6 +136,8 @@ pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
     if !stopped.is_empty() {
         return PodChanges::stopping(stopped, true);
     }
+    // With `podReplacementPolicy: Failed`, a terminating pod is not replaced until it has
+    // terminated.
     let terminating = if work.waits_for_termination() {
         work.terminating().count()
     } else {
@@ -162,19 +170,21 @@ fn wanted(work: &Work<'_>, tally: &Tally, active: usize) -> usize {
     let parallelism = work.spec.parallelism.unwrap_or(1);
     let wanted = match work.spec.completions {
         Some(completions) => parallelism.min(completions.saturating_sub(tally.succeeded)),
-        // In a work queue Job, one success means that the work is done. The other pods may finish, and no new one
-        // starts.
+        // In a work queue Job, one success means that the work is done. The other pods may finish,
+        // and no new one starts.
         None if tally.succeeded > 0 => return active,
         None => parallelism,
     };
     usize::try_from(wanted).unwrap_or(0)
 }
 
-/// Chooses `at_least` pods to delete, the least useful first. The result always includes the pods
-/// whose work cannot count any more, because they were dismissed or another pod has their index.
+/// Chooses the pods to delete. It always chooses the pods whose work cannot count any more, because
+/// they were dismissed or another pod has their index. It then adds the least useful of the other
+/// pods, until it has `at_least` pods.
 fn surplus(work: &Work<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Outline<Pod>> {
     let mut ranked = active.to_vec();
-    // No related pods are passed: unlike a ReplicaSet, a Job does not discard progress to spread its pods over nodes.
+    // Sort into the order of deletion. The empty list turns off the ranking by pods per node:
+    // unlike a ReplicaSet, a Job does not discard progress to spread its pods over nodes.
     ranking::sort(&mut ranked, &[], work.now);
     let mut taken = BTreeSet::new();
     let mut is_useful = |pod: &Outline<Pod>| {
@@ -211,7 +221,8 @@ fn pending(work: &Work<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
     missing.into_iter()
 }
 
-/// Starts the pending indexes of a Job with `backoffLimitPerIndex`, in which each index has its own back-off.
+/// Starts the pending indexes of a Job with `backoffLimitPerIndex`, in which each index has its own
+/// back-off.
 fn start_indexes(
     work: &Work<'_>,
     tally: &Tally,
@@ -220,6 +231,7 @@ fn start_indexes(
 ) -> Vec<Option<Indexed>> {
     let mut started = Vec::new();
     for index in pending(work, tally).take(missing) {
+        // The index's last failed pod, if it has one, determines the back-off.
         let failed = tally.replaceable.get(&index);
         match failed.and_then(|failed| backoff::of_index(failed)) {
             Some(at) if at > work.now => plan.again(at),

@@ -31,8 +31,8 @@ pub fn release(pod: &Outline<Pod>) -> Action {
     pod.update(remove_finalizer)
 }
 
-/// Removes the finalizer from a pod that the Job is about to delete, and marks it so that it does
-/// not count as a failure.
+/// Removes the finalizer from a pod that the Job is about to delete, and marks the pod so that it
+/// does not count as a failure.
 pub fn dismiss(pod: &Outline<Pod>) -> Action {
     pod.update(|pod| {
         let annotations = pod.metadata.annotations.get_or_insert_default();
@@ -63,8 +63,9 @@ pub fn index(pod: &Pod) -> Option<i32> {
     annotation_number(pod, INDEX)
 }
 
-/// Returns two numbers of earlier failures of this pod's index: those that count towards
-/// `backoffLimitPerIndex`, and all failures, including those that the `podFailurePolicy` ignores.
+/// Returns two counts of the earlier failures of this pod's index. The first has the failures that
+/// count towards `backoffLimitPerIndex`. The second also includes those that the `podFailurePolicy`
+/// ignores.
 pub fn failures(pod: &Pod) -> (i32, i32) {
     let counted = annotation_number(pod, FAILURES).unwrap_or(0);
     let ignored = annotation_number(pod, IGNORED_FAILURES).unwrap_or(0);
@@ -90,6 +91,7 @@ pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
         let ready = pods::condition(pod, "Ready").filter(|ready| ready.status == "False")?;
         ready.last_transition_time.as_ref().map(|time| time.0)
     };
+    // `deletionTimestamp` is the end of the grace period, so subtract that period.
     let deleted = || {
         let at = pod.metadata.deletion_timestamp.as_ref()?.0;
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or(0);
@@ -131,7 +133,8 @@ impl Indexed {
     }
 }
 
-/// Turns a new pod of the Job named `job` into the one for an index.
+/// Adds an index to a new pod of the Job named `job`: in its name, annotations, labels, hostname
+/// and environment.
 pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed) -> Pod {
     let suffix = format!("-{index}-");
     let end = job.floor_char_boundary(MAX_GENERATE_NAME.saturating_sub(suffix.len()));
@@ -154,7 +157,7 @@ pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed)
     pod
 }
 
-/// The index's counted and ignored failures, including that of `replaced`.
+/// The index's counted and ignored failures, including the failure of `replaced` itself.
 fn inherited_failures(work: &Work<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
     let Some(replaced) = replaced else {
         return (0, 0);

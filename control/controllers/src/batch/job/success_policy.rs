@@ -1,4 +1,5 @@
-//! Evaluates a Job's `successPolicy`, by which it can succeed before all of its indexes have.
+//! Evaluates a Job's `successPolicy`, which lets an indexed Job succeed before all of its indexes
+//! have succeeded.
 //!
 //! Follows `pkg/controller/job/success_policy.go`.
 

@@ -1,7 +1,9 @@
-//! A Job's total successes and failures: those in its status, plus those of pods that the status does not list yet.
+//! Computes a Job's total successes and failures. They are the sum of the counters in its status,
+//! the pods in `status.uncountedTerminatedPods`, and the pods that the status does not list yet.
 //!
 //! `Work` is the Job with its pods, as one reconcile sees them. A pod is *unrecorded* while the
-//! Job's status does not include its result.
+//! Job's status does not include the pod's result. An `Outline<Pod>` is a pod without its large
+//! fields.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +24,8 @@ pub struct Tally {
     pub completed_indexes: Indexes,
     /// The indexes that have failed permanently. It is `None` unless the Job has `backoffLimitPerIndex`.
     pub failed_indexes: Option<Indexes>,
-    /// The last failed pod of each index that waits for a replacement. It keeps its finalizer until then, because the
-    /// new pod inherits its failure counts.
+    /// The last failed pod of each index that waits for a replacement. The failed pod keeps its
+    /// finalizer until it is replaced, because the new pod takes over its failure counts.
     pub replaceable: BTreeMap<i32, Outline<Pod>>,
 }
 
@@ -72,7 +74,8 @@ impl Tally {
                     failed().filter(|pod| match failure_policy::evaluate(policy, pod) {
                         Verdict::FailsIndex => true,
                         Verdict::Ignored => false,
-                        // `failures` returns the index's earlier failures: the counted ones, and all.
+                        // `.0` is the number of the index's earlier failures that count towards the
+                        // limit.
                         _ => member::failures(pod).0 >= limit,
                     });
                 let new_indexes = failed_for_good
@@ -109,6 +112,7 @@ fn replaceable(work: &Work<'_>, tally: &Tally) -> BTreeMap<i32, Outline<Pod>> {
         else {
             continue;
         };
+        // `.1` is the number of all earlier failures of the index, including ignored ones.
         let order = |pod: &Pod| (member::failures(pod).1, member::ended_at(pod));
         let latest = last.entry(index).or_insert_with(|| pod.clone());
         if order(pod) > order(latest) {

@@ -1,8 +1,9 @@
 //! Tests the writes of the Job controller, and that it counts each terminated pod exactly once,
-//! wherever it is interrupted.
+//! wherever the controller is interrupted.
 //!
 //! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
-//! for a requeue. In them, `update pod` usually removes the pod's tracking finalizer.
+//! for a requeue. In a plan, `status job` is an update of the Job's status, and `update pod`
+//! usually removes the pod's tracking finalizer.
 
 use std::collections::BTreeMap;
 
@@ -58,28 +59,28 @@ status: {{phase: {phase}, conditions: [{{type: Ready, status: 'False', lastTrans
 
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-async fn a_job_goes_step_by_step() {
+async fn each_job_state_gives_the_expected_plan() {
     let index = |index: i32| {
         format!("annotations: {{batch.kubernetes.io/job-completion-index: '{index}'}},")
     };
-    let met = "conditions: [{type: SuccessCriteriaMet, status: 'True', reason: CompletionsReached, message: m}]";
-    let queue = "parallelism: 2";
-    let three = "completions: 3\n  parallelism: 2";
+    let criteria_met = "conditions: [{type: SuccessCriteriaMet, status: 'True', reason: CompletionsReached, message: m}]";
+    let work_queue = "parallelism: 2";
+    let three_completions = "completions: 3\n  parallelism: 2";
     let indexed = "completions: 3\n  parallelism: 3\n  completionMode: Indexed";
     let per_index =
         "completions: 2\n  parallelism: 2\n  completionMode: Indexed\n  backoffLimitPerIndex: 1";
     // Each case has a description, the Job and its pods, and the expected plan. The time is
     // 00:01:00, and the pods became unready at 00:00:55.
-    for (story, objects, expected) in [
+    for (description, objects, expected) in [
         (
             "pods are started",
-            vec![job(three, "")],
+            vec![job(three_completions, "")],
             "create pod a/j-*\ncreate pod a/j-*\nstatus job a/j\n",
         ),
         (
-            "a succeeded pod is replaced, listed in the status, and loses its finalizer",
+            "a succeeded pod is replaced, is listed in uncountedTerminatedPods, and loses its finalizer",
             vec![
-                job(three, "active: 2, ready: 0, terminating: 0"),
+                job(three_completions, "active: 2, ready: 0, terminating: 0"),
                 pod("p", "Succeeded", ""),
                 pod("q", "Running", ""),
             ],
@@ -89,7 +90,7 @@ async fn a_job_goes_step_by_step() {
             "a listed pod is counted once its finalizer is removed",
             vec![
                 job(
-                    three,
+                    three_completions,
                     "active: 2, ready: 0, terminating: 0, uncountedTerminatedPods: {succeeded: [p]}",
                 ),
                 pod("p", "Succeeded", "finalizers: [],"),
@@ -101,7 +102,7 @@ async fn a_job_goes_step_by_step() {
         (
             "the Job completes once its last pod is counted",
             vec![
-                job("completions: 1\n  parallelism: 1", met),
+                job("completions: 1\n  parallelism: 1", criteria_met),
                 pod("p", "Succeeded", "finalizers: [],"),
             ],
             "status job a/j\nevent Normal Completed: Job completed\n",
@@ -128,7 +129,7 @@ async fn a_job_goes_step_by_step() {
         ),
         (
             "a Job with an empty selector creates no pod",
-            vec![job(three, "").replace("{matchLabels: {job: j}}", "{}")],
+            vec![job(three_completions, "").replace("{matchLabels: {job: j}}", "{}")],
             "event Warning InvalidSelector: the selector is empty: create the Job again with one\n",
         ),
         (
@@ -170,7 +171,7 @@ async fn a_job_goes_step_by_step() {
         (
             "a work queue Job creates no pod after a success",
             vec![
-                job(queue, ""),
+                job(work_queue, ""),
                 pod("p", "Succeeded", ""),
                 pod("q", "Running", ""),
             ],
@@ -220,7 +221,7 @@ async fn a_job_goes_step_by_step() {
         (
             "an orphan is adopted",
             vec![
-                job(three, ""),
+                job(three_completions, ""),
                 pod("p", "Running", "finalizers: [],")
                     .replace("uid: j, controller: true", "uid: j"),
             ],
@@ -229,7 +230,7 @@ async fn a_job_goes_step_by_step() {
         (
             "a terminating Job only removes the finalizers of its pods",
             vec![
-                job(three, "").replace(
+                job(three_completions, "").replace(
                     "uid: j,",
                     "uid: j, deletionTimestamp: 2026-01-01T00:00:59Z,",
                 ),
@@ -244,7 +245,7 @@ async fn a_job_goes_step_by_step() {
         assert_eq!(
             plan(&super::CONTROLLER, "a/j", &objects).await,
             expected,
-            "{story}"
+            "{description}"
         );
     }
 }
@@ -274,13 +275,15 @@ fn all_pods(cluster: &Snapshot) -> Vec<std::sync::Arc<Pod>> {
 }
 
 impl Simulation {
-    /// Reconciles the Job and applies the plan. It may stop before any write, as a crash would.
+    /// Reconciles the Job and applies the plan. It may stop at random between writes, as a crash
+    /// would.
     async fn reconcile_job(
         &mut self,
         cluster: &Snapshot,
         executor: &FakeExecutor,
         epoch: caravel_store::Epoch,
     ) {
+        // There are no outcomes of an earlier reconcile, as after a restart.
         let last = Outcomes::default();
         let context = ReconcileContext {
             last: &last,
@@ -363,12 +366,14 @@ async fn every_terminated_pod_counts_once_whatever_happens() {
         let parallelism = simulation.random.random_range(1..5);
         let mode = ["NonIndexed", "Indexed"][simulation.random.random_range(0..2)];
         let limit = [2, 1000][simulation.random.random_range(0..2)];
-        let replace = ["Failed", "TerminatingOrFailed"][simulation.random.random_range(0..2)];
+        let replacement_policy =
+            ["Failed", "TerminatingOrFailed"][simulation.random.random_range(0..2)];
         let spec = format!(
-            "completions: {completions}\n  parallelism: {parallelism}\n  completionMode: {mode}\n  podReplacementPolicy: {replace}"
+            "completions: {completions}\n  parallelism: {parallelism}\n  completionMode: {mode}\n  podReplacementPolicy: {replacement_policy}"
         );
         let job = job(&spec, "").replace("backoffLimit: 6", &format!("backoffLimit: {limit}"));
         let (store, executor) = cluster(&[NAMESPACE, &job]).await;
+        // The epoch is the leader's term, which every write of a controller carries.
         let epoch = store.leadership().borrow().unwrap();
         let mut status = JobStatus::default();
         for step in 0..5000 {
@@ -412,6 +417,7 @@ async fn every_terminated_pod_counts_once_whatever_happens() {
             .unwrap()
         };
         let (succeeded, failed) = (status.succeeded.unwrap_or(0), status.failed.unwrap_or(0));
+        // Only a Job with the low backoff limit may fail.
         assert!(complete || limit == 2, "seed {seed}");
         assert!(
             !complete || succeeded == completions,

@@ -1,4 +1,5 @@
-//! Counts each terminated pod exactly once, in three writes. The leader may change after any of them.
+//! Counts each terminated pod of a Job exactly once, in three writes. The count stays correct if
+//! the leader changes after any of them.
 //!
 //! ```text
 //! 1. status: the pod's UID is added to uncountedTerminatedPods   (the pod is now "listed")
@@ -10,8 +11,9 @@
 //!
 //! Follows `trackJobStatusAndRemoveFinalizers` of `pkg/controller/job/job_controller.go`.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds its numbers of
-//! successes and failures. To *release* a pod is step 2.
+//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds the Job's successes
+//! and failures so far. `JobResult` is its final outcome, once that is decided. To *release* a pod
+//! is to remove its finalizer (step 2).
 
 use std::collections::BTreeSet;
 
@@ -106,7 +108,7 @@ pub fn track(
                 listed.failed.get_or_insert_default().push(uid);
             }
         }
-        // If this reconcile also deletes the pod, an update of it would conflict. The next
+        // If this reconcile also deletes the pod, an update of the pod would conflict. The next
         // reconcile removes its finalizer instead.
         if !pod_changes.stops(pod) {
             released.push(pod.clone());
@@ -131,6 +133,7 @@ fn may_release(work: &Work<'_>, tally: &Tally, result: Option<&JobResult>, pod: 
     if work.is_deleting || result.is_some() || pods::phase(pod) == "Succeeded" {
         return true;
     }
+    // `replaceable` has the last failed pod of each index that waits for a replacement.
     let kept = member::index(pod).and_then(|index| tally.replaceable.get(&index));
     work.has_failed(pod) && kept.is_none_or(|kept| kept.metadata.uid != pod.metadata.uid)
 }

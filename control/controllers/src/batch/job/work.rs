@@ -1,7 +1,8 @@
 //! A Job and its pods, as one reconcile sees them.
 //!
-//! Each pod has a tracking finalizer until the Job's status records its result. An `Outline` is a
-//! copy of an object without its large fields.
+//! Each pod has a tracking finalizer until the Job's status records the pod's result. An `Outline`
+//! is a copy of an object without its large fields. The module `member` reads a pod's completion
+//! index and its tracking finalizer.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -88,9 +89,9 @@ impl<'a> Work<'a> {
             || self.spec.pod_failure_policy.is_some()
     }
 
-    /// Whether the pod counts as failed. A terminating pod counts as failed, since it may never
-    /// report a final phase, unless the Job waits for termination. A pod that is deleted along with
-    /// its Job never counts as failed.
+    /// Whether the pod counts as failed. Unless [`Self::waits_for_termination`] is true, a
+    /// terminating pod counts as failed, since it may never report a final phase. A pod that is
+    /// deleted along with its Job never counts as failed.
     pub fn has_failed(&self, pod: &Pod) -> bool {
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
         if is_deleted && self.is_deleting {

@@ -1,11 +1,11 @@
-//! Tests which objects the garbage collector deletes and updates. Expected results have one line
-//! for each write of the reconcile, and `again at` for a requeue.
+//! Tests which objects the garbage collector deletes and updates. `plan` runs one reconcile and
+//! formats its result as one line for each write, plus a line `again at TIME` for a requeue.
 
 use crate::testing::plan;
 
 /// A ConfigMap whose UID is its name. Each owner is a UID and its `blockOwnerDeletion`. `extra`
 /// holds more metadata fields.
-fn map(name: &str, owners: &[(&str, bool)], extra: &str) -> String {
+fn config_map(name: &str, owners: &[(&str, bool)], extra: &str) -> String {
     let owners: Vec<String> = owners.iter().map(|(uid, blocks)| format!("{{apiVersion: v1, kind: ConfigMap, name: {uid}, uid: {uid}, blockOwnerDeletion: {blocks}}}")).collect();
     format!(
         "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}, namespace: a, uid: {name}, ownerReferences: [{}]{extra}}}}}",
@@ -21,38 +21,44 @@ async fn objects_without_an_owner_are_deleted() {
     };
     // Each case has a description, the UID to reconcile, the objects, and the expected writes.
     // `o` is the owner, and `d` and `e` are dependents.
-    for (story, key, objects, expected) in [
+    for (description, key, objects, expected) in [
         (
             "an object whose owner exists is kept",
             "d",
-            vec![map("o", &[], ""), map("d", &[("o", false)], "")],
+            vec![
+                config_map("o", &[], ""),
+                config_map("d", &[("o", false)], ""),
+            ],
             "",
         ),
         (
             "an object whose owner is absent is deleted",
             "d",
-            vec![map("d", &[("o", false)], "")],
+            vec![config_map("d", &[("o", false)], "")],
             "delete configmap a/d background\n",
         ),
         (
             "the reconcile of an absent owner deletes its dependents",
             "o",
-            vec![map("d", &[("o", false)], ""), map("e", &[("o", false)], "")],
+            vec![
+                config_map("d", &[("o", false)], ""),
+                config_map("e", &[("o", false)], ""),
+            ],
             "delete configmap a/d background\ndelete configmap a/e background\n",
         ),
         (
             "only the reference is removed if one of two owners is absent",
             "d",
             vec![
-                map("o", &[], ""),
-                map("d", &[("o", false), ("x", false)], ""),
+                config_map("o", &[], ""),
+                config_map("d", &[("o", false), ("x", false)], ""),
             ],
             "update configmap a/d\n",
         ),
         (
             "an object whose owner has an unknown kind is kept",
             "d",
-            vec![map("d", &[("o", false)], "").replace(
+            vec![config_map("d", &[("o", false)], "").replace(
                 "apiVersion: v1, kind: ConfigMap, name: o",
                 "apiVersion: e.com/v1, kind: Thing, name: o",
             )],
@@ -62,8 +68,8 @@ async fn objects_without_an_owner_are_deleted() {
             "an owner in another namespace counts as absent",
             "d",
             vec![
-                map("o", &[], "").replace("namespace: a", "namespace: b"),
-                map("d", &[("o", false)], ""),
+                config_map("o", &[], "").replace("namespace: a", "namespace: b"),
+                config_map("d", &[("o", false)], ""),
             ],
             "event Warning OwnerRefInvalidNamespace: ownerRef [v1/ConfigMap, namespace: a, name: o, uid: o] does not exist in namespace \"a\"\ndelete configmap a/d background\n",
         ),
@@ -71,7 +77,7 @@ async fn objects_without_an_owner_are_deleted() {
             "a cluster-scoped object with a namespaced owner is reported and kept",
             "d",
             vec![
-                map("d", &[("o", false)], "")
+                config_map("d", &[("o", false)], "")
                     .replace("ConfigMap, metadata", "Namespace, metadata")
                     .replace("namespace: a, ", ""),
             ],
@@ -81,8 +87,8 @@ async fn objects_without_an_owner_are_deleted() {
             "orphan deletion updates the dependents before the owner",
             "o",
             vec![
-                map("o", &[], &terminating("orphan")),
-                map("d", &[("o", false)], ""),
+                config_map("o", &[], &terminating("orphan")),
+                config_map("d", &[("o", false)], ""),
             ],
             "update configmap a/d\nupdate configmap a/o\n",
         ),
@@ -90,8 +96,8 @@ async fn objects_without_an_owner_are_deleted() {
             "foreground deletion deletes the dependents first",
             "o",
             vec![
-                map("o", &[], &terminating("foregroundDeletion")),
-                map("d", &[("o", true)], ""),
+                config_map("o", &[], &terminating("foregroundDeletion")),
+                config_map("d", &[("o", true)], ""),
             ],
             "delete configmap a/d background\n",
         ),
@@ -99,9 +105,9 @@ async fn objects_without_an_owner_are_deleted() {
             "a dependent with its own dependents is deleted in the foreground too",
             "d",
             vec![
-                map("o", &[], &terminating("foregroundDeletion")),
-                map("d", &[("o", true)], ""),
-                map("e", &[("d", true)], ""),
+                config_map("o", &[], &terminating("foregroundDeletion")),
+                config_map("d", &[("o", true)], ""),
+                config_map("e", &[("d", true)], ""),
             ],
             "delete configmap a/d foreground\n",
         ),
@@ -109,9 +115,9 @@ async fn objects_without_an_owner_are_deleted() {
             "a cycle of foreground deletions is broken",
             "o",
             vec![
-                map("o", &[("e", true)], &terminating("foregroundDeletion")),
-                map("d", &[("o", true)], &terminating("foregroundDeletion")),
-                map("e", &[("d", true)], &terminating("foregroundDeletion")),
+                config_map("o", &[("e", true)], &terminating("foregroundDeletion")),
+                config_map("d", &[("o", true)], &terminating("foregroundDeletion")),
+                config_map("e", &[("d", true)], &terminating("foregroundDeletion")),
             ],
             "update configmap a/o\n",
         ),
@@ -119,8 +125,8 @@ async fn objects_without_an_owner_are_deleted() {
             "foreground deletion does not wait for an Event",
             "o",
             vec![
-                map("o", &[], &terminating("foregroundDeletion")),
-                map("d", &[("o", true)], &terminating("example.com/held"))
+                config_map("o", &[], &terminating("foregroundDeletion")),
+                config_map("d", &[("o", true)], &terminating("example.com/held"))
                     .replace("ConfigMap, metadata", "Event, metadata"),
             ],
             "update configmap a/o\n",
@@ -128,14 +134,14 @@ async fn objects_without_an_owner_are_deleted() {
         (
             "foreground deletion finishes when no dependent is left",
             "o",
-            vec![map("o", &[], &terminating("foregroundDeletion"))],
+            vec![config_map("o", &[], &terminating("foregroundDeletion"))],
             "update configmap a/o\n",
         ),
     ] {
         assert_eq!(
             plan(&super::CONTROLLER, key, &objects).await,
             expected,
-            "{story}"
+            "{description}"
         );
     }
 }
@@ -143,8 +149,8 @@ async fn objects_without_an_owner_are_deleted() {
 #[tokio::test]
 async fn foreground_deletion_continues_after_a_full_batch() {
     let terminating = ", deletionTimestamp: 2026-01-01T00:00:00Z, finalizers: [foregroundDeletion]";
-    let dependents = (0..=super::BATCH).map(|at| map(&format!("d{at}"), &[("o", true)], ""));
-    let objects = Vec::from_iter(dependents.chain([map("o", &[], terminating)]));
+    let dependents = (0..=super::BATCH).map(|at| config_map(&format!("d{at}"), &[("o", true)], ""));
+    let objects = Vec::from_iter(dependents.chain([config_map("o", &[], terminating)]));
     let plan = plan(&super::CONTROLLER, "o", &objects).await;
     assert!(plan.ends_with("again at 2026-01-01T00:01:01Z\n"), "{plan}");
 }

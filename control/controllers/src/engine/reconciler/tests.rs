@@ -1,5 +1,5 @@
 //! Tests a controller's loop, which reconciles a batch of keys (object names) one after another in
-//! one task. The controllers are defined here.
+//! one task. The tests define their own controllers.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,15 +26,17 @@ const CONTROLLER: Controller = Controller {
     name: "test",
     identity: "test",
     workers: 2,
+    // A change to a ConfigMap queues that ConfigMap's own key.
     wakes: &[on::<ConfigMap>(itself)],
     reconcile: |cluster, key, _| plan(cluster, key),
 };
 
-/// Creates a ConfigMap for each name, and runs the controllers until only `left` of them remain.
+/// Creates a ConfigMap for each name, and runs the controllers until only `remaining` ConfigMaps
+/// are left.
 async fn run_until(
     controllers: &'static [Controller],
     names: impl IntoIterator<Item = String>,
-    left: usize,
+    remaining: usize,
 ) {
     let object = |name| {
         format!("{{apiVersion: v1, kind: ConfigMap, metadata: {{name: {name}, namespace: a}}}}")
@@ -48,7 +50,7 @@ async fn run_until(
         Default::default(),
         epoch,
     );
-    let is_done = |snapshot: &Snapshot| snapshot.all::<ConfigMap>(None).count() == left;
+    let is_done = |snapshot: &Snapshot| snapshot.all::<ConfigMap>(None).count() == remaining;
     tokio::select! {
         _ = running => panic!("a loop has ended"),
         () = eventually(&store, "the ConfigMaps are deleted", is_done) => {}
@@ -56,7 +58,8 @@ async fn run_until(
 }
 
 #[tokio::test(start_paused = true)]
-async fn keys_without_writes_share_a_task_and_survive_a_panic_among_them() {
+async fn keys_that_need_no_write_are_reconciled_in_one_task_even_if_one_key_panics() {
+    // The task that reconciled each of the keys `b0` to `b99`.
     static TASKS: Mutex<Vec<tokio::task::Id>> = Mutex::new(Vec::new());
     static COUNTING: &[Controller] = &[Controller {
         reconcile: |cluster, key, _| {
@@ -75,6 +78,7 @@ async fn keys_without_writes_share_a_task_and_survive_a_panic_among_them() {
     )
     .await;
     let tasks = TASKS.lock();
+    // Each of the 100 keys was reconciled once, and all of them in the same task.
     assert_eq!(
         (tasks.len(), tasks.iter().collect::<HashSet<_>>().len()),
         (100, 1)
@@ -82,9 +86,9 @@ async fn keys_without_writes_share_a_task_and_survive_a_panic_among_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn a_stuck_key_holds_up_neither_earlier_nor_later_ones() {
+async fn a_blocked_reconcile_does_not_delay_the_keys_before_or_after_it() {
     static STUCK: AtomicBool = AtomicBool::new(true);
-    static STICKING: &[Controller] = &[Controller {
+    static BLOCKING_ON_B: &[Controller] = &[Controller {
         reconcile: |cluster, key, _| {
             let until = Instant::now() + Duration::from_secs(30);
             while key.name == "b" && STUCK.load(Ordering::Relaxed) && Instant::now() < until {
@@ -94,6 +98,11 @@ async fn a_stuck_key_holds_up_neither_earlier_nor_later_ones() {
         },
         ..CONTROLLER
     }];
-    run_until(STICKING, ["a-delete", "b", "c-delete"].map(String::from), 1).await;
+    run_until(
+        BLOCKING_ON_B,
+        ["a-delete", "b", "c-delete"].map(String::from),
+        1,
+    )
+    .await;
     STUCK.store(false, Ordering::Relaxed);
 }

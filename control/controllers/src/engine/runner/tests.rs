@@ -33,7 +33,10 @@ spec:
 /// Acts as a kubelet: it reports every pod as running and ready at once.
 async fn fake_kubelet(store: Store, executor: Arc<FakeExecutor>) {
     let mut revisions = store.revisions();
-    let epoch = store.leadership().borrow().expect("a memory store leads");
+    let epoch = store
+        .leadership()
+        .borrow()
+        .expect("an in-memory store is always the leader");
     loop {
         let snapshot = store.snapshot();
         for pod in snapshot.all::<Pod>(None).filter_map(Result::ok) {
@@ -263,7 +266,7 @@ impl Executor for PanicsOnce {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_key_whose_write_panicked_is_retried_and_no_loop_ends() {
+async fn a_write_that_panics_is_retried_and_the_controllers_keep_running() {
     let (store, inner) = cluster(&[OBJECTS]).await;
     let executor = Arc::new(PanicsOnce {
         inner,

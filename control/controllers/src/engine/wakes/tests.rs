@@ -26,13 +26,16 @@ async fn frequent_changes_wake_few_controllers() {
         format!("{{apiVersion: apps/v1, kind: ReplicaSet, name: r, uid: {uid}, controller: true}}")
     };
     let set = "{apiVersion: apps/v1, kind: ReplicaSet, metadata: {name: r, namespace: a, uid: r}, spec: {selector: {matchLabels: {a: b}}}}";
+    // A ResourceQuota, followed by a pod in its namespace.
     let under_quota = |generation: u8, phase: &str| {
         format!(
             "{{apiVersion: v1, kind: ResourceQuota, metadata: {{name: q, namespace: a}}}}\n---\n{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, generation: {generation}}}, status: {{phase: {phase}}}}}"
         )
     };
     // The columns are the changed object, whether it was updated (otherwise it was created), and
-    // the controllers that are woken.
+    // the controllers that are woken. The cluster also has the ReplicaSet `r`, the ready Node `up`
+    // and the unreachable Node `down`. An update of a pod with the generation 1 stands for a change
+    // of its status, and one with the generation 2 for a change of its spec.
     for (object, is_update, expected) in [
         (under_quota(1, "Running"), true, ""),
         (under_quota(1, "Running"), false, "resourcequota"),
@@ -59,6 +62,7 @@ async fn frequent_changes_wake_few_controllers() {
         let (store, _) =
             cluster(&[set, &node("up", "True"), &node("down", "Unknown"), &object]).await;
         let snapshot = store.snapshot();
+        // The changed object is the one that was stored last.
         let entry = snapshot
             .list(&KeyRange::all())
             .max_by_key(|entry| entry.revision)

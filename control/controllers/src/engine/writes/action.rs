@@ -1,9 +1,10 @@
 //! Actions and plans. An *action* is a write that a controller requests. A *plan* is the result of
 //! reconciling one key (the namespace and name of an object), and lists its actions in order. The
-//! *executor* applies them through the API server, and an action that fails is *refused*.
+//! *executor* applies them through the API server, and an action that fails is said to be
+//! *refused*.
 //!
-//! Actions are values that can be printed and compared. They carry the revision or UID of the
-//! object that the controller read as a precondition. An action that is based on stale data is
+//! Actions are values that can be printed and compared. As a precondition, they carry the revision
+//! or the UID of the object that the controller read. An action that is based on stale data is
 //! therefore refused, and the key is reconciled again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,7 +48,7 @@ pub struct Note {
     pub failed: (&'static str, String),
 }
 
-/// A cleanup of the objects that extension API servers store.
+/// A cleanup of the objects that are stored in extension (aggregated) API servers.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operation {
     /// Deletes the extension servers' objects in a namespace. It is refused while any remain.
@@ -103,8 +104,9 @@ pub enum Action {
         uid: Uid,
         node: NodeName,
     },
-    /// Creates a directory on a node, and then the local PersistentVolume for it. In `volume`, `spec.local.path` is
-    /// only the directory's name. If the PersistentVolume already exists, it is resized.
+    /// Creates a directory on a node, and then the local PersistentVolume for it. In `volume`,
+    /// `spec.local.path` is only the directory's name, and not its full path. If the
+    /// PersistentVolume already exists, it is resized.
     Provision { node: NodeName, volume: Value },
     /// Removes a provisioned directory from a node, if it exists.
     Discard { node: NodeName, path: String },
@@ -117,7 +119,8 @@ pub enum Action {
     },
     /// A create or an update whose object is built only when its batch is executed.
     Deferred(Deferred),
-    /// Actions on which the rest of the plan does not depend, so their refusal does not stop it. See [`Plan::isolate`].
+    /// Actions on which the rest of the plan does not depend, so their refusal does not stop the
+    /// plan. See [`Plan::isolate`].
     Isolated(Vec<Action>),
     /// Records an Event. This action goes to the event recorder, and never to the executor.
     Emit(EventRecord),
@@ -126,7 +129,7 @@ pub enum Action {
 /// Consecutive actions of a plan that have the same `Batching` are sent concurrently, unless it is `Alone`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Batching {
-    /// Creates are sent in batches of 1, 2, 4, ... that stop at the first refusal.
+    /// Creates are sent in batches of 1, 2, 4 and so on, and no further batch follows a refusal.
     Create,
     Delete,
     /// A plan may have hundreds of pod updates, and none depends on another.
@@ -138,8 +141,8 @@ pub(crate) enum Batching {
 #[derive(Clone)]
 pub struct Deferred {
     pub(crate) batching: Batching,
-    /// Whether the object is so large that it may be built only while the plan holds one of the few
-    /// permits to keep large objects in memory.
+    /// Whether the object is large. To bound memory, a plan must get one of a few permits before it
+    /// builds such an object.
     pub(crate) is_large: bool,
     pub(crate) build: Arc<dyn Fn() -> Action + Send + Sync>,
 }
@@ -350,11 +353,12 @@ impl fmt::Display for Action {
 pub struct Plan {
     pub actions: Vec<Action>,
     pub again_at: Option<Timestamp>,
-    /// Attempt counters for the controller's own back-off, under names that it chooses. The next reconcile of the key
-    /// receives them in [`crate::Outcomes::tried`].
+    /// Counters of attempts, for a controller that implements its own back-off. The controller
+    /// chooses their names. The next reconcile of the key receives them in
+    /// [`crate::Outcomes::tried`].
     pub tried: BTreeMap<String, Attempts>,
-    /// Names for the conditions that this plan waits for. The next reconcile of the key learns how long each has been
-    /// awaited from [`crate::Outcomes::waited`].
+    /// Names for the conditions that this plan waits for. The next reconcile of the key finds in
+    /// [`crate::Outcomes::waited`] how long it has been waiting for each.
     pub waits: BTreeSet<String>,
 }
 
@@ -381,7 +385,8 @@ impl Plan {
         self.actions.push(action);
     }
 
-    /// Adds actions on which no later one depends. A refusal among them stops only the rest of them.
+    /// Adds a group of actions on which the rest of the plan does not depend. If one is refused,
+    /// the rest of the group is skipped, but the plan continues.
     pub fn isolate(&mut self, actions: impl IntoIterator<Item = Action>) {
         let actions = flattened(actions);
         if !actions.is_empty() {
@@ -403,12 +408,12 @@ impl Plan {
         }
     }
 
-    /// Adds the status update of the reconciled object. It normally comes last, so that it delays
-    /// no other write.
+    /// Adds the status update of the reconciled object. The update normally comes last, so that it
+    /// delays no other write.
     ///
-    /// If the previous plan was refused (`after_refusal`), it comes first. The status then reports
-    /// that error, and would never be written if the same action failed again and stopped this
-    /// plan.
+    /// If the previous plan was refused (`after_refusal`), the status reports that error, and its
+    /// update comes first. At the end it would never be written, if the same action failed again
+    /// and stopped this plan too.
     pub fn report(&mut self, status: Action, after_refusal: bool) {
         if after_refusal {
             self.actions.insert(0, Action::Isolated(vec![status]));

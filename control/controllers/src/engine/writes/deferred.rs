@@ -1,9 +1,11 @@
-//! Constructors for deferred actions: writes whose object is built only just before it is sent.
+//! Constructors for deferred actions: writes whose object is built only just before it is sent. An
+//! [`Action`] is one API write of a controller, and its [`Batching`] says which other writes may be
+//! sent concurrently with it.
 //!
-//! A reconcile returns a plan, which is a list of writes. The pods for all replicas of a large
-//! template can take gigabytes, so a plan holds one small closure for each object instead. The
-//! engine sends the writes in batches, and builds the objects of one batch at a time. Every
-//! controller that writes many objects in one plan uses these constructors.
+//! A reconcile returns a plan, which is a list of writes. With a large pod template, the pods for
+//! all replicas can take gigabytes. So a plan holds a small closure for each object, and not the
+//! object itself. The engine sends the writes in batches, and builds the objects of one batch at a
+//! time. Every controller that writes many objects in one plan uses these constructors.
 
 use std::sync::Arc;
 

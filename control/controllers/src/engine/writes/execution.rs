@@ -1,15 +1,16 @@
 //! Executes a plan, the list of actions (writes) that one reconcile returned, and records which
-//! actions the API server refused. A refusal stops the plan, unless it happens inside an *isolated
-//! group* of actions, in which case it stops only that group.
+//! actions the API server refused. A refusal stops the plan, unless the refused action is inside an
+//! *isolated group* of actions. Then only that group stops.
 //!
 //! Creates are sent in batches of 1, 2, 4, ... that stop at the first refusal (upstream's
 //! `slowStartBatch`), so that a quota refuses one pod and not five hundred. Deletes are sent
-//! concurrently, and so are updates of pods. Nothing is retried here: the object is reconciled
-//! again. A *deferred* action builds its object only when its batch is sent, and a batch is also
-//! limited in bytes.
+//! concurrently, and so are updates of pods. A batch is also limited in bytes, and a *deferred*
+//! action builds its object only when its batch is sent. No action is retried here, because a
+//! failure causes another reconcile.
 //!
-//! A *turn* is a permit to hold large objects in memory. Few exist, so a plan that holds one has a
-//! deadline, at which it stops and leaves its remaining work to the next reconcile.
+//! A *turn* is a permit to hold large objects in memory. There are few such permits, so a plan that
+//! holds one has a deadline. At the deadline, the plan stops and leaves its remaining work to the
+//! next reconcile.
 
 use std::time::Duration;
 
@@ -27,24 +28,26 @@ use crate::engine::writes::outcomes::{Attempt, Outcomes, Verb};
 /// The batch size of deletes and of pod updates.
 const BATCH_SIZE: usize = 32;
 const MAX_CREATE_BATCH: usize = 128;
-/// The maximum batch size during a large-object turn.
+/// The maximum batch size during a turn.
 const LARGE_BATCH_SIZE: usize = 4;
 /// A batch is closed once its objects take this much memory.
 const BATCH_BYTES: usize = 2 << 20;
-/// The timeout of one write. It is longer than a webhook's, so that the webhook's failure policy applies and its error
-/// is reported.
+/// The timeout of one write. It is longer than an admission webhook's timeout, so that the
+/// webhook's failure policy applies and the webhook's error is reported.
 const DEADLINE: Duration = Duration::from_secs(65);
 
 /// The result of executing a plan.
 #[derive(Debug, Default)]
 pub struct Done {
     pub outcomes: Outcomes,
-    /// The newest revision that was written. The next reconcile needs a snapshot that is at least this new.
+    /// The newest revision that was written. The next reconcile needs a snapshot that is at least
+    /// this new.
     pub revision: Revision,
-    /// Whether a write timed out and may still be committed. The next reconcile must wait until
-    /// that is decided.
+    /// Whether a write timed out and may still be committed. The next reconcile must wait until the
+    /// write's outcome is known.
     pub unknown: bool,
-    /// The plan stopped because an object to update had been deleted. This does not count as a refusal.
+    /// The plan stopped because an object to update had been deleted. This does not count as a
+    /// refusal.
     pub vanished: bool,
     /// The plan stopped because its turn expired. This does not count as a refusal.
     pub is_interrupted: bool,
@@ -72,7 +75,7 @@ pub struct Execution<'a> {
 }
 
 impl Execution<'_> {
-    /// Executes a plan. `turn_ends` is the deadline of the large-object turn that the caller holds, if any.
+    /// Executes a plan. `turn_ends` is the deadline of the turn that the caller holds, if any.
     pub async fn plan(&self, actions: Vec<Action>, turn_ends: Option<Instant>) -> Done {
         let done = Done {
             turn_ends,
@@ -81,9 +84,10 @@ impl Execution<'_> {
         self.resume(done, actions).await
     }
 
-    /// Executes a plan with large objects. The isolated groups at its start run at once if they
-    /// have no large object, so that one large pod does not delay the failover of a node's other
-    /// pods. The rest waits for `turn`, a future that yields the permit and the turn's deadline.
+    /// Executes a plan with large objects. Of the isolated groups at the plan's start, those
+    /// without a large object run immediately, so that one large pod does not delay the failover of
+    /// a node's other pods. The remaining actions wait for `turn`, a future that yields the permit
+    /// and the turn's deadline.
     pub async fn plan_in_turn<T>(
         &self,
         mut actions: Vec<Action>,
@@ -105,8 +109,8 @@ impl Execution<'_> {
         self.resume(done, actions).await
     }
 
-    /// Applies actions, and adds their results to `done`. A refusal stops the plan unless it is inside an isolated
-    /// group.
+    /// Applies actions, and adds their results to `done`. A refusal stops the plan unless it is
+    /// inside an isolated group.
     async fn resume(&self, mut done: Done, actions: Vec<Action>) -> Done {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
@@ -145,7 +149,8 @@ impl Execution<'_> {
         true
     }
 
-    /// Applies actions of one [`Batching`] in concurrent batches. Returns whether all were applied.
+    /// Applies actions that all have the same [`Batching`], one batch after another. The actions of
+    /// a batch run concurrently. Returns whether all were applied.
     async fn apply_in_batches(&self, actions: Vec<Action>, done: &mut Done) -> bool {
         let is_slow_start = actions[0].batching() == Batching::Create;
         let mut size = if is_slow_start { 1 } else { BATCH_SIZE };
@@ -160,7 +165,8 @@ impl Execution<'_> {
                 return false;
             }
             let batch = if done.turn_ends.is_some() {
-                // Building a batch may block, even one of deletes: a deletion decodes its object too.
+                // Building large objects may block the thread. That applies to deletes too, because
+                // a deletion decodes its object.
                 caravel_host::blocking(|| batch(&mut rest, size.min(LARGE_BATCH_SIZE)))
             } else {
                 batch(&mut rest, size)
@@ -191,7 +197,8 @@ impl Execution<'_> {
         }
     }
 
-    /// Applies one action, and emits the Event of its [`Note`]. Returns `Ok(None)` if nothing was written.
+    /// Applies one action, and emits the Event that its [`Note`] describes for success or failure.
+    /// Returns `Ok(None)` if nothing was written.
     async fn apply_one(
         &self,
         mut action: Action,
@@ -229,13 +236,13 @@ impl Execution<'_> {
                 }
                 Ok(Some(applied))
             }
-            // The object to update was deleted. The rest of the plan may rely on this update, so it
-            // must stop.
+            // The object to update was deleted. The rest of the plan may rely on this update, so
+            // the plan must stop.
             Err(error) if is_unbatched_update && error.is_not_found() => {
                 Err((attempt, Box::new(error)))
             }
             // The object no longer exists. For a delete, that was the goal. For the remaining
-            // verbs, such as a pod update, no later action depends on it.
+            // verbs, such as a pod update, no later action depends on the write.
             Err(error) if attempt.verb != Verb::Create && error.is_not_found() => Ok(None),
             Err(error) => {
                 if let Some(note) = note {
@@ -252,6 +259,7 @@ impl Execution<'_> {
     }
 
     fn emit(&self, record: EventRecord) {
+        // A `Note` has an empty reason for a result that is not to be reported.
         if record.reason.is_empty() {
             return;
         }
@@ -281,6 +289,8 @@ fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
     batch
 }
 
+/// Builds the Event for a write's result. `note.done` and `note.failed` are each a reason and a
+/// message template.
 fn event_for(note: &Note, component: &str, result: Result<&str, &ApiError>) -> EventRecord {
     match result {
         Ok(name) => EventRecord::normal(
@@ -432,6 +442,7 @@ mod tests {
         }
     }
 
+    /// A plan whose turn has already expired still makes one write, and then stops.
     #[tokio::test]
     async fn a_plan_ends_with_its_turn_but_not_before_a_write() {
         let (store, executor) = cluster(&[] as &[&str]).await;
@@ -470,6 +481,7 @@ mod tests {
 
     #[test]
     fn large_objects_make_small_batches() {
+        // Each case has the size of each object, and the expected number of objects in a batch.
         for (bytes, expected) in [(10, 128), (1_000_000, 3), (3_000_000, 1)] {
             let name = "x".repeat(bytes);
             let one = Action::create_later(move || create(&name));

@@ -1,6 +1,6 @@
 //! The trait through which controllers write. An executor applies one action, such as a create or a
-//! delete. The write carries the leader's epoch, so it is refused once another server has become
-//! the leader.
+//! delete. The write carries the leader's *epoch* (its term of office), so the write is refused
+//! once another server has become the leader.
 //!
 //! The server implements the trait by calling the API server in process, with the usual admission,
 //! validation and audit. [`crate::fake::FakeExecutor`] writes to an in-memory store.
@@ -23,8 +23,9 @@ pub struct Applied {
 
 #[async_trait]
 pub trait Executor: Send + Sync + 'static {
-    /// Applies `action` as `identity`, a service account in kube-system such as `replicaset-controller`. It is never
-    /// called with [`Action::Emit`].
+    /// Applies `action` as `identity`, a service account in kube-system such as
+    /// `replicaset-controller`. This method is never called with [`Action::Emit`], which records an
+    /// Event.
     async fn apply(
         &self,
         epoch: Epoch,

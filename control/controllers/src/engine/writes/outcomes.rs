@@ -17,15 +17,25 @@ pub enum Verb {
     Update,
     UpdateStatus,
     Delete,
+    /// Writes the approval of a CertificateSigningRequest.
     Approve,
+    /// Stores an object again, in its kind's current storage version.
     Rewrite,
+    /// Deletes the objects that extension API servers have in a namespace.
     EmptyExtensions,
+    /// Removes an owner reference from the objects of extension API servers.
     OrphanExtensions,
+    /// Deletes the objects of extension API servers whose owners no longer exist.
     CollectExtensions,
+    /// Removes finalizers from a namespace's spec.
     Finalize,
+    /// Binds a pod to a node.
     Bind,
+    /// Creates a volume's directory on a node.
     Provision,
+    /// Deletes a volume's directory on a node.
     Discard,
+    /// Records an Event.
     Emit,
 }
 
@@ -33,8 +43,9 @@ pub enum Verb {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Attempt {
     pub verb: Verb,
-    /// The kind and name of the target. It is `None` for a verb that does not apply to every kind,
-    /// such as `Bind`. The name is empty for a create with `generateName`.
+    /// The kind and name of the target. It is set only for the verbs that work on any kind, and is
+    /// `None` for a special-purpose verb such as `Bind`. The name is empty for a create with
+    /// `generateName`.
     pub object: Option<(ResourceTypeRef, ObjectName)>,
 }
 
@@ -85,7 +96,8 @@ impl Attempt {
                 (Verb::Provision, None)
             }
             Action::Discard { .. } | Action::SharedDirectory { .. } => (Verb::Discard, None),
-            // Neither is ever sent to the API server, so neither can be refused.
+            // Neither of these is itself executed as a write, so neither can be refused. `Isolated`
+            // only groups other actions.
             Action::Emit(_) | Action::Isolated(_) => (Verb::Emit, None),
             Action::Deferred(deferred) => return Attempt::of(&deferred.build()),
         };
@@ -99,16 +111,17 @@ impl Attempt {
     }
 }
 
-/// The refusals of the previous plan, and the state that it passes to the next reconcile. They are
-/// kept in memory, and so are empty after a change of leader.
+/// The refusals of the previous plan, and the state that it passes to the next reconcile. Outcomes
+/// are kept only in memory, and so are empty after a change of leader.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcomes {
     /// The actions that failed, each with its error.
     pub refused: Vec<(Attempt, ApiError)>,
     /// The attempt counters that the previous plan set, for the controller's own back-off.
     pub tried: BTreeMap<String, Attempts>,
-    /// For each condition that the previous plan named in its `waits`, how long consecutive plans
-    /// have been waiting for it, by the monotonic clock.
+    /// A plan can name the conditions that it waits for, in its field `waits`. For each name in the
+    /// previous plan, this is how long consecutive plans have had that name, by the monotonic
+    /// clock.
     pub waited: BTreeMap<String, Duration>,
 }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 pub enum Payload {
     Typed(Box<dyn Object>),
-    /// For custom resources, and for edits of an object of any kind.
+    /// For custom resources, and for code that edits objects as JSON without knowing their kind.
     Json(Value),
 }
 

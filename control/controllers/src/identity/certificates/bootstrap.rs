@@ -2,7 +2,8 @@
 //! and signed.
 //!
 //! Upstream approves such a request for any node name. Whoever has a token can then impersonate an
-//! existing node, and read the Secrets of its pods. Here the name must be unused (ADR 107).
+//! existing node, and read the Secrets of its pods. Caravel requires that the node name is unused
+//! (ADR 107).
 
 use caravel_api::{Kind as _, ObjectName};
 use caravel_auth::bootstrap_token::{BootstrapToken, secret_name};
@@ -26,6 +27,7 @@ pub(super) fn denial(
 ) -> Result<Option<&'static str>, Undecodable> {
     let secret = cluster.get::<Secret>(&ObjectName::new(SECRET_NAMESPACE, secret_name(id)))?;
     let token = secret.and_then(|secret| BootstrapToken::from_secret(&secret));
+    // `user` returns `None` if the token no longer authenticates anyone.
     Ok(if token.and_then(|token| token.user(now)).is_none() {
         Some("the bootstrap token has expired or was deleted: join with a new one")
     } else if cluster.entry(&revocation::key(node)).is_some() {

@@ -36,6 +36,8 @@ pub const POD_REQUESTS: Controller = Controller {
     },
 };
 
+/// Deletes the object if it has expired, and otherwise requeues it for the time of its expiry.
+/// `expiry` computes that time from the object and its creation time.
 fn expire<K: Kind>(
     cluster: &Cluster,
     key: &ObjectName,
@@ -55,8 +57,9 @@ fn expire<K: Kind>(
     Ok(plan)
 }
 
-/// A request expires an hour after it was issued, denied or failed, or earlier if its certificate expires. A request
-/// without a certificate expires a day after its approval or creation.
+/// A request expires an hour after it was denied or failed. A request with a certificate expires an
+/// hour after its approval, or earlier if the certificate expires. Any other request expires a day
+/// after its approval, or after its creation if it is not approved.
 fn expiry(request: &CertificateSigningRequest, created: Timestamp) -> Timestamp {
     let condition_time = |kind| {
         condition(request, kind)
@@ -83,9 +86,9 @@ mod tests {
     #[tokio::test]
     async fn finished_requests_are_kept_for_an_hour_and_others_for_a_day() {
         let deleted = "delete certificatesigningrequest r\n";
-        // Each case has the request's condition, the hour on 31 December at which that was set,
-        // more status fields, and the expected write or requeue. The request was created at noon,
-        // and the time is now 00:01 on 1 January.
+        // Each case has the request's condition, the hour on 31 December at which the condition was
+        // set, more status fields, and the expected write or requeue. The request was created at
+        // noon, and the time is now 00:01 on 1 January.
         for (kind, hour, more, expected) in [
             ("Other", 22, "", "again at 2026-01-01T12:00:00Z\n"),
             ("Approved", 22, "", "again at 2026-01-01T22:00:00Z\n"),

@@ -1,4 +1,8 @@
-//! Signs approved CertificateSigningRequests of the built-in signers, and approves kubelet client requests that RBAC allows.
+//! Signs approved CertificateSigningRequests of the built-in signers, and approves kubelet client
+//! requests that RBAC allows.
+//!
+//! The `Issuer` signs certificates and makes authorization decisions. A reconcile returns a `Plan`,
+//! which lists the API writes to make.
 
 use std::time::Duration;
 
@@ -62,12 +66,13 @@ fn reconcile(
             check_requester(spec).map(|()| request)
         });
     // The node name of a bootstrap token's request is checked even if an administrator has approved
-    // the request, because `kubectl get csr` does not show that name.
+    // the request. `kubectl get csr` does not show that name, so the administrator may not have
+    // seen it.
     let user = spec.username.as_deref().unwrap_or_default();
     let denial = match (&request, user.strip_prefix(USER_PREFIX), signer) {
-        (Ok(request), Some(id), signers::KUBELET_CLIENT) => {
+        (Ok(request), Some(token_id), signers::KUBELET_CLIENT) => {
             let node = signers::node_name(request).unwrap_or_default();
-            let why = bootstrap::denial(cluster, issuer, id, node, context.now)?;
+            let why = bootstrap::denial(cluster, issuer, token_id, node, context.now)?;
             why.map(|why| format!("node {node:?}: {why}"))
         }
         _ => None,
@@ -88,6 +93,7 @@ fn reconcile(
         plan.push(Action::update_status(&updated));
     } else if let Some(why) = denial {
         add_condition(&mut updated, "Denied", "BootstrapDenied", why);
+        // `Action::approve` writes the subresource `approval`, which also records denials.
         plan.push(Action::approve(&updated));
     } else if let (Ok(request), signers::KUBELET_CLIENT) = (request, signer) {
         let Some(description) = approval(spec, &request, issuer) else {
@@ -102,8 +108,9 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Refuses a serving certificate to a bootstrap token, since its request could name any node. A
-/// node's own request needs no check here, because admission restricts it to the node's name.
+/// Refuses a serving certificate to a bootstrap token, since the token's request could name any
+/// node. A node's own request needs no check here, because admission restricts that request to the
+/// node's name.
 fn check_requester(spec: &CertificateSigningRequestSpec) -> Result<(), String> {
     let user = spec.username.as_deref().unwrap_or_default();
     if spec.signer_name == signers::KUBELET_SERVING && user.starts_with(USER_PREFIX) {
@@ -243,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_machine_obtains_no_identity_that_is_in_use() {
+    async fn a_bootstrap_token_gets_no_certificate_for_a_taken_or_reserved_node_name() {
         use signers::{KUBELET_CLIENT, KUBELET_SERVING};
         let settings = Settings {
             issuer: Some(std::sync::Arc::new(Fake)),
@@ -251,8 +258,8 @@ mod tests {
         };
         // The columns are the signer, the requesting user, the user's group, the request's existing
         // condition, the requested node name, and text that the new status must contain. Only the
-        // token `abcdef` exists. The Node `taken` exists, and `lost` was revoked. `c2lnbmVk` is the
-        // fake certificate in base64.
+        // token `abcdef` exists. The Node `taken` exists, the node `lost` was revoked, and the name
+        // `server` is reserved. `c2lnbmVk` is the fake certificate in base64.
         #[rustfmt::skip]
         let cases = [
             (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "new", "AutoApproved"),

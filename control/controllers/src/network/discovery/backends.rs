@@ -34,8 +34,8 @@ pub struct Port {
 #[derive(Clone, Debug)]
 pub struct Backend {
     pub ip: String,
-    /// The resolved ports. Pods with the same ports share one list, since a Service may have
-    /// thousands of pods.
+    /// The resolved ports. Pods with the same ports share one list to save memory, since a Service
+    /// may have thousands of pods.
     pub ports: Arc<[Port]>,
     pub ready: bool,
     pub terminating: bool,
@@ -70,6 +70,7 @@ pub fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// The Services that select a pod.
 pub fn selecting(cluster: &Cluster, pod: &Meta) -> Vec<ObjectName> {
     let mut names = selectors::selecting::<Service>(cluster, pod);
+    // The Service `kube-dns` selects CoreDNS's pods even if it has no selector.
     names.extend(cluster_dns::implicitly_selecting(pod));
     names
 }
@@ -93,6 +94,7 @@ pub fn selector(service: &Service) -> Option<Selector> {
     if spec.type_.as_deref() == Some("ExternalName") {
         return None;
     }
+    // This covers the Services that select CoreDNS's pods, and `kube-dns` without a selector.
     if cluster_dns::is_selected_by(service) {
         return Some(Selector::from_map(&cluster_dns::labels()));
     }
@@ -118,7 +120,8 @@ pub fn publishes_unready(service: &Service) -> bool {
         == Some(true)
 }
 
-/// The labels for the Service's Endpoints and EndpointSlices: its own, and the headless label if it has no cluster IP.
+/// The labels for the Service's Endpoints and EndpointSlices: the Service's own labels, and the
+/// headless label if the Service is headless.
 pub fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
@@ -148,6 +151,8 @@ pub fn find(
             backends.push(backend);
         }
     }
+    // Without CoreDNS pods, the cluster's DNS Services route to the DNS servers built into the
+    // nodes.
     if backends.is_empty() && cluster_dns::is_selected_by(service) {
         let servers = cluster_dns::servers(cluster, family).into_iter();
         backends.extend(servers.map(|server| dns_backend(server, service)));
@@ -155,7 +160,8 @@ pub fn find(
     backends
 }
 
-/// Whether a selected pod has one of the Service's target ports, if the Service has any.
+/// Whether a selected pod has one of the Service's target ports. It is true for a Service without
+/// ports.
 pub fn offers_port(pod: &Pod, service: &Service) -> bool {
     let named = pod.spec.as_ref().map(NamedPorts::of).unwrap_or_default();
     let mut ports = service
@@ -200,7 +206,7 @@ fn backend(pod: &Arc<Entry>, service: &Service, family: Family) -> Option<Backen
         .spec
         .iter()
         .flat_map(|spec| spec.ports.iter().flatten());
-    let has_own_name = endpoint.subdomain.as_deref() == Some(service.metadata.name());
+    let is_in_service_subdomain = endpoint.subdomain.as_deref() == Some(service.metadata.name());
     let hostname = endpoint.hostname.as_deref();
     let name = pod.key.object();
     Some(Backend {
@@ -211,7 +217,7 @@ fn backend(pod: &Arc<Entry>, service: &Service, family: Family) -> Option<Backen
         ready: summary.is_ready,
         terminating: pod.meta.is_terminating(),
         hostname: hostname
-            .filter(|name| has_own_name && !name.is_empty())
+            .filter(|name| is_in_service_subdomain && !name.is_empty())
             .map(str::to_owned),
         node: pod.meta.node.as_deref().map(str::to_owned),
         target: ObjectReference {

@@ -1,6 +1,7 @@
-//! Makes the nodes' built-in DNS servers the backends of the Services in `kube-system` that select CoreDNS's pods:
-//! `kube-dns` itself, and those that monitoring charts create. Each node listens on its bridge address. If pods with
-//! CoreDNS's label exist, they are used instead.
+//! Makes the nodes' built-in DNS servers the backends of the Services in `kube-system` that select
+//! CoreDNS's pods. These are `kube-dns` itself, and the Services that monitoring charts create.
+//! Each node's DNS server listens on the node's bridge address. If pods with CoreDNS's label exist,
+//! those pods are the backends instead.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -39,7 +40,7 @@ pub fn labels() -> BTreeMap<String, String> {
 }
 
 /// Whether the Service selects CoreDNS's pods. The Service `kube-dns` also counts if it has no
-/// selector, because release 0.3.0 created it without one.
+/// selector, because release 0.3.0 created that Service without a selector.
 pub fn is_selected_by(service: &Service) -> bool {
     let selector = service
         .spec
@@ -52,13 +53,15 @@ pub fn is_selected_by(service: &Service) -> bool {
         }
 }
 
-/// Returns `kube-dns` for a pod with CoreDNS's label, since that Service selects it even without a selector.
+/// Returns `kube-dns` for a pod with CoreDNS's label, since that Service selects such a pod even
+/// without a selector.
 pub fn implicitly_selecting(pod: &Meta) -> Option<ObjectName> {
     let is_coredns =
         pod.namespace == NAMESPACE && pod.labels.get(LABEL).is_some_and(|app| app == NAME);
     is_coredns.then(|| ObjectName::new(NAMESPACE, NAME))
 }
 
+// The view `Summaries<DnsServer>` caches this summary of each Node that serves DNS.
 impl Summary for DnsServer {
     type Kind = Node;
 
@@ -81,6 +84,7 @@ pub fn servers(cluster: &Cluster, family: Family) -> Vec<DnsServer> {
 
 /// The Services whose backends are the nodes' DNS servers.
 pub fn services(cluster: &Cluster) -> Vec<ObjectName> {
+    // The index lists the matching Services under the empty key, and no other Services.
     static SELECTING: Index<Service> =
         Index::new(|service| Vec::from_iter(is_selected_by(service).then(String::new)));
     let services = cluster.lookup(&SELECTING, None, "");
@@ -112,6 +116,8 @@ mod tests {
         };
         let pod = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: kube-system, labels: {k8s-app: kube-dns}},
             spec: {containers: [{name: c, ports: [{name: metrics, containerPort: 99}]}]}, status: {podIP: 10.42.1.7}}";
+        // Only the node `new` has the annotation that it serves DNS. `expected` is the Service's
+        // backend.
         for (key, selector, coredns_pod, expected) in [
             ("kube-system/kube-dns", "", None, "10.42.1.1:9153"),
             (

@@ -23,6 +23,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "endpoints",
     identity: "endpoint-controller",
     workers: 5,
+    // Each handler returns the keys to enqueue when an object of that kind changes.
     wakes: &[
         on::<Service>(itself),
         on::<Pod>(backends::of_pod),
@@ -37,8 +38,9 @@ const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MAX_ADDRESSES: usize = 1000;
-/// A marker that each reconcile passes to the next through `Plan::waits`. It records that this
-/// leader has seen the Service exist, and is kept until the Service's Endpoints are deleted.
+/// A marker that records that this leader has seen the Service exist. A reconcile puts it into
+/// `plan.waits`, and the next reconcile finds it in `context.last.waited`. The marker is passed on
+/// until the Service's Endpoints are deleted.
 const SERVICE_DELETION: &str = "service deletion";
 
 /// Enqueues changed Endpoints only if this controller manages them. Endpoints that a user created
@@ -73,9 +75,11 @@ fn reconcile(
     let Some(selector) = backends::selector(&service) else {
         return Ok(plan);
     };
+    // An Endpoints object lists only the addresses of the Service's primary IP family.
     let mut found = backends::find(cluster, &service, &selector, families(&service)[0]);
     let mut ports = service.spec.iter().flat_map(|spec| &spec.ports).flatten();
     if ports.next().is_some() {
+        // Omit the pods that have none of the Service's target ports.
         found.retain(|backend| !backend.ports.is_empty());
     }
     let (subsets, truncated) = subsets(found, backends::publishes_unready(&service));
@@ -108,8 +112,9 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Whether Endpoints without a Service are left over from a deleted one. That is assumed if this
-/// leader has seen the Service, or if the Endpoints are older than its leadership.
+/// Whether Endpoints without a Service are left over from a deleted Service. That is assumed if
+/// this leader has seen the Service, or if the Endpoints were created before this server became the
+/// leader (`context.since`).
 ///
 /// Other Endpoints must be kept: a restore creates them before their Service, and older clients use
 /// them for leader election.
@@ -193,6 +198,8 @@ mod tests {
                 "{{apiVersion: v1, kind: Endpoints, metadata: {{name: db, namespace: a, creationTimestamp: '{created}', annotations: {{{annotation}: x}}}}}}"
             );
             let settings = &Settings::default();
+            // The first reconcile sees only the Service, if any. The second sees only the
+            // Endpoints, and gets the first one's marker.
             let before = cluster(had_service.then_some(service).as_slice())
                 .await
                 .0

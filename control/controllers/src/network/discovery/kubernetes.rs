@@ -1,10 +1,10 @@
-//! Maintains the Service `default/kubernetes`, and lists the live servers in its Endpoints and its
-//! EndpointSlice.
+//! Maintains the Service `default/kubernetes`, and lists the live control plane servers in its
+//! Endpoints and its EndpointSlice.
 //!
 //! Follows `pkg/controlplane/controller/kubernetesservice` and its lease reconciler. The list is
-//! checked every 10 s, or every second while a server is missing from it. A server that the leader
-//! has not heard from for 15 s is removed, but the list is never emptied. Liveness comes from the
-//! Raft leader's heartbeats and not from stored leases, so nothing is written while nothing
+//! checked every 10 s, or every second while a server is missing from it. A server that the Raft
+//! leader has not heard from for 15 s is removed, but the list is never emptied. Liveness comes
+//! from the leader's heartbeats and not from stored leases, so nothing is written while nothing
 //! changes.
 
 use std::fmt;
@@ -53,9 +53,10 @@ const MAX_SILENCE: Duration = Duration::from_secs(15);
 /// A server, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// The address of its API server.
+    /// The address at which the server serves the API.
     pub address: SocketAddr,
-    /// The time since the leader last heard from it, or `None` if a new leader does not know yet.
+    /// The time since the leader last heard from the server, or `None` if a new leader does not
+    /// know yet.
     pub silent: Option<Duration>,
 }
 
@@ -104,7 +105,8 @@ fn reconcile(
     } else {
         INCOMPLETE_PERIOD_SECONDS
     };
-    plan.again(time::after(context.now, period));
+    let requeue_at = time::after(context.now, period);
+    plan.again(requeue_at);
     let Some(first) = servers.first() else {
         return Ok(plan);
     };
@@ -126,11 +128,13 @@ fn reconcile(
         }
         Some(_) => {}
     }
-    slice(cluster, &servers, port, &mut plan)?;
+    reconcile_slice(cluster, &servers, port, &mut plan)?;
     Ok(plan)
 }
 
-/// The servers that belong behind the Service, sorted by address. All servers of a cluster listen on the same port.
+/// The servers that belong behind the Service, sorted by address. A server whose silence is unknown
+/// is included only if the `old` Endpoints list it. The Service has one target port, so a server
+/// whose port differs from the first server's is left out.
 fn live(servers: &[Server], old: Option<&Endpoints>) -> Vec<SocketAddr> {
     let listed = |address: IpAddr| {
         old.into_iter()
@@ -205,7 +209,7 @@ fn subset(servers: &[SocketAddr], port: u16) -> EndpointSubset {
     }
 }
 
-fn slice(
+fn reconcile_slice(
     cluster: &Cluster,
     servers: &[SocketAddr],
     port: u16,
@@ -241,7 +245,8 @@ fn slice(
     };
     match cluster.get::<v1::EndpointSlice>(&key())? {
         None => plan.push(Action::create(&wanted)),
-        // A slice's address type is immutable, so it is deleted, and the next reconcile creates a new one.
+        // A slice's address type is immutable, so the slice is deleted, and the next reconcile
+        // creates a new one.
         Some(old) if old.address_type != wanted.address_type => plan.push(Action::delete(&*old)),
         Some(old) if old.endpoints != wanted.endpoints || old.ports != wanted.ports => {
             plan.push(Action::update(&v1::EndpointSlice {

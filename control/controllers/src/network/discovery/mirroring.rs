@@ -1,7 +1,9 @@
-//! Mirrors the Endpoints of a Service without a selector into EndpointSlices, which are what nodes read.
+//! Mirrors the Endpoints of a Service without a selector into EndpointSlices, because nodes read
+//! only EndpointSlices.
 //!
-//! Follows `pkg/controller/endpointslicemirroring`: at most 1000 addresses of a subset are mirrored, and Endpoints with
-//! the label `skip-mirror` are skipped. It never changes the slices of other managers.
+//! Follows `pkg/controller/endpointslicemirroring`: at most 1000 addresses of a subset are
+//! mirrored, and Endpoints with the label `skip-mirror` are skipped. The controller never changes
+//! slices that have another `managed-by` label.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,9 +36,12 @@ pub const CONTROLLER: Controller = Controller {
 
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
+/// An Endpoints object with this annotation is a leader election lock, and is not mirrored.
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MAX_ADDRESSES: usize = 1000;
 
+/// Whether the Service has no selector. The Service `kube-dns` is treated as having one, even if
+/// release 0.3.0 created it without a selector.
 fn has_no_selector(service: &Service) -> bool {
     let selector = service
         .spec
@@ -81,7 +86,8 @@ fn reconcile(
     }
     // The loop below pops slices from the end.
     wanted.values_mut().for_each(|slices| slices.reverse());
-    // All updates share one copy of the labels, for the reason that `create` gives.
+    // To save memory, all updates share one copy of the labels. `update_later` builds each updated
+    // slice only when it is written.
     let labels = Arc::new(endpoints.as_deref().map(slice_labels));
     let mut plan = Plan::nothing();
     for slice in service_slices::managed(cluster, key, MANAGER) {
@@ -104,6 +110,7 @@ fn reconcile(
         .into_values()
         .flat_map(|slices| slices.into_iter().rev());
     if let Some(endpoints) = &endpoints {
+        // One reconcile creates at most `BURST` slices.
         plan.actions.extend(
             missing
                 .take(BURST)
@@ -138,8 +145,9 @@ fn shape(slice: &EndpointSlice) -> Shape {
     (slice.address_type.clone(), ports.collect())
 }
 
-/// Returns an action that builds the slice only when it is written. Every slice gets a copy of all
-/// labels of the Endpoints, which could take much memory if all were built at once.
+/// Returns an action that builds the slice only when the action is executed. Every slice gets a
+/// copy of all labels of the Endpoints, which could take much memory if all slices were built at
+/// once.
 fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
     Action::create_later(move || {
         let labels = slice_labels(&endpoints);

@@ -27,7 +27,8 @@ pub struct Proxies<'a> {
 }
 
 impl Proxies<'_> {
-    /// Creates or corrects a slice for each family of a stored Service.
+    /// Returns the writes that create or correct one EndpointSlice for each IP family of the
+    /// Service. The Service must already exist, because the slices refer to its UID.
     pub fn slices(&self, cluster: &Cluster, service: &Service) -> Result<Vec<Action>, Undecodable> {
         let families = caravel_net::balancer::families(service).into_iter();
         let actions = families.map(|family| self.slice(cluster, service, family));
@@ -98,6 +99,7 @@ pub fn set_controller(
     uid: &str,
 ) {
     let owners = metadata.owner_references.get_or_insert_default();
+    // Remove other controllers, and any reference to the new controller that lacks the flag.
     owners.retain(|owner| (owner.controller == Some(true)) == (owner.uid == uid));
     if owners.iter().all(|owner| owner.uid != uid) {
         owners.push(OwnerReference {

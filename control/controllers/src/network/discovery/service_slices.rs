@@ -39,6 +39,7 @@ pub fn managed(cluster: &Cluster, service: &ObjectName, manager: &str) -> Vec<Ar
 /// Returns the Services that a changed slice belonged to before and after the change. If `manager`
 /// is given, slices with another `managed-by` label are ignored.
 pub fn services(changed: &Changed<'_>, manager: Option<&str>) -> Vec<ObjectName> {
+    // The slice's versions from before and after the change.
     let versions = entries(changed).into_iter().flatten();
     let mut names: Vec<_> = versions
         .filter(|entry| manager.is_none_or(|manager| is_managed_by(&entry.meta, manager)))

@@ -1,8 +1,9 @@
 //! Maintains the EndpointSlices of each Service with a selector. A slice has at most 100 endpoints, and endpoints move
 //! between slices as little as possible.
 //!
-//! Follows `k8s.io/endpointslice/reconciler.go`: terminating pods stay listed and are marked as such, and a Service
-//! without pods has one empty slice. It never changes the slices of other managers.
+//! Follows `k8s.io/endpointslice/reconciler.go`: terminating pods stay listed and are marked as
+//! such, and a Service without pods has one empty slice. This controller never changes the slices
+//! of other managers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,6 +32,7 @@ pub const CONTROLLER: Controller = Controller {
     // More workers than the workload controllers have: after a failure, routing traffic matters more than their
     // statuses.
     workers: 32,
+    // Each entry watches one kind, and maps a changed object to the Services to reconcile.
     wakes: &[
         on::<Service>(itself),
         on::<Pod>(backends::of_pod),
@@ -46,7 +48,8 @@ const MANAGER: &str = "endpointslice-controller.k8s.io";
 const MAX_ENDPOINTS: usize = 100;
 const ZONE: &str = "topology.kubernetes.io/zone";
 
-/// The Services with an endpoint on a node that was created, was deleted or has another zone.
+/// If a node was created or deleted, or its zone has changed, returns the Services with an endpoint
+/// on it.
 fn if_node_differs(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = entries(changed).map(|node| Some(node?.meta.labels.get(ZONE)));
     if before == after {
@@ -71,26 +74,26 @@ fn reconcile(
         return Ok(Plan::nothing());
     };
     let mut existing = service_slices::managed(cluster, key, MANAGER);
-    let publish = backends::publishes_unready(&service);
+    let publish_unready = backends::publishes_unready(&service);
     let distribution =
         (service.spec.as_ref()).and_then(|spec| spec.traffic_distribution.as_deref());
     // If an autoscaler can scale the Service's pods to zero, an annotation on the slices tells the
-    // Ingress proxies whether to hold its requests.
-    let sleep = sleep::state_of(cluster, key);
+    // Ingress proxies whether to hold requests until a pod is running.
+    let scale_to_zero = sleep::state_of(cluster, key);
     let mut actions = Vec::new();
     for family in balancer::families(&service) {
         let mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>> = BTreeMap::new();
         for backend in backends::find(cluster, &service, &selector, family) {
             let node = backend.node.as_deref();
             let node = node.map(|name| cluster.entry(&Node::resource_type().key("", name)));
-            // Skip a pod whose Node was deleted. It exists until the pod garbage collector removes
-            // it.
-            if matches!(node, Some(None)) && !publish {
+            // Skip a pod whose Node was deleted. Such a pod remains until the pod garbage collector
+            // removes it.
+            if matches!(node, Some(None)) && !publish_unready {
                 continue;
             }
             let zone = node.and_then(|node| node?.meta.labels.get(ZONE).cloned());
             let ports = backend.ports.to_vec();
-            let mut endpoint = endpoint(backend, publish, zone);
+            let mut endpoint = endpoint(backend, publish_unready, zone);
             endpoint.hints = distribution.and_then(|distribution| hints(&endpoint, distribution));
             wanted.entry(ports).or_default().push(endpoint);
         }
@@ -100,7 +103,7 @@ fn reconcile(
         actions.extend(arrange(
             &service,
             family,
-            sleep,
+            scale_to_zero,
             &Vec::from_iter(own),
             wanted,
         ));
@@ -109,15 +112,17 @@ fn reconcile(
     Ok(Plan::of(actions))
 }
 
-/// Whether the Service owns the slice. An orphaned or restored slice is replaced, because nothing would delete it with
-/// the Service. A terminating Service is exempt, since it may be orphaning its slices.
+/// Whether the Service owns the slice. An orphaned or restored slice is replaced, because nothing
+/// would delete that slice together with the Service. For a terminating Service this is always
+/// true, since the Service may be orphaning its slices.
 fn belongs_to(slice: &EndpointSlice, service: &Service) -> bool {
     let mut owners = slice.metadata.owner_references.iter().flatten();
     service.metadata.deletion_timestamp.is_some()
         || owners.any(|owner| owner.uid == service.metadata.uid())
 }
 
-/// The topology hints, for third-party proxies. The nodes' own rules read `trafficDistribution` instead.
+/// The topology hints, for third-party proxies. Caravel's own Service proxy reads
+/// `trafficDistribution` instead.
 fn hints(endpoint: &Endpoint, distribution: &str) -> Option<EndpointHints> {
     let node = (endpoint.node_name.clone()).filter(|_| distribution == "PreferSameNode");
     let hints = EndpointHints {
@@ -145,12 +150,12 @@ fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> En
 }
 
 /// Plans the writes that make the slices hold `wanted`. Existing endpoints stay in their slices,
-/// new ones fill the free space, and the rest get new slices. `sleep` is the value for the slices'
-/// scale-to-zero annotation.
+/// new ones fill the free space, and the rest get new slices. `scale_to_zero` is the value for the
+/// slices' `SCALE_TO_ZERO` annotation.
 fn arrange(
     service: &Arc<Service>,
     family: Family,
-    sleep: Option<&'static str>,
+    scale_to_zero: Option<&'static str>,
     existing: &[Arc<EndpointSlice>],
     mut wanted: BTreeMap<Vec<Port>, Vec<Endpoint>>,
 ) -> Vec<Action> {
@@ -168,7 +173,7 @@ fn arrange(
                 slice.metadata.labels = Some((*labels).clone());
                 slice.ports = Some(ports.clone());
                 slice.endpoints = Some(endpoints.clone());
-                annotate(slice, sleep);
+                annotate(slice, scale_to_zero);
             })
         };
     let (mut missing, mut updates) = (Vec::new(), Vec::new());
@@ -203,6 +208,8 @@ fn arrange(
             );
         }
         let rest: Vec<Endpoint> = pending.collect();
+        // A Service without endpoints keeps exactly one empty slice. Other empty slices are
+        // surplus.
         let mut needs_empty_slice = rest.is_empty() && kept.iter().all(Vec::is_empty);
         for (slice, contents) in with_these_ports.into_iter().zip(kept) {
             if contents.is_empty() && !std::mem::take(&mut needs_empty_slice) {
@@ -210,7 +217,7 @@ fn arrange(
                 continue;
             }
             if slice.metadata.labels.as_ref() != Some(&*labels)
-                || annotation(&slice.metadata, SCALE_TO_ZERO) != sleep
+                || annotation(&slice.metadata, SCALE_TO_ZERO) != scale_to_zero
                 || contents != slice.endpoints.as_deref().unwrap_or_default()
             {
                 updates.push(update(slice, ports.clone(), contents));
@@ -227,16 +234,17 @@ fn arrange(
     }
     let mut creates = Vec::new();
     for (ports, chunk) in missing {
-        // A surplus slice is reused. That saves a write, and works in a terminating namespace.
+        // A surplus slice is reused. That saves a write, and works even in a terminating namespace,
+        // which refuses creates.
         if let Some(surplus) = unused.pop() {
             updates.push(update(surplus, ports, chunk));
         } else if service.metadata.deletion_timestamp.is_none() {
-            // A terminating Service gets no new slice: the garbage collector may be deleting its slices, and the
-            // Service may wait for that.
+            // A terminating Service gets no new slice: the garbage collector may be deleting its
+            // slices, and the Service's deletion may be waiting for all of them to be gone.
             let service = service.clone();
             creates.push(Action::create_later(move || {
                 let mut slice = slice(&service, family, ports.clone(), chunk.clone());
-                annotate(&mut slice, sleep);
+                annotate(&mut slice, scale_to_zero);
                 Action::create(&slice)
             }));
         }
@@ -246,10 +254,10 @@ fn arrange(
     creates.into_iter().chain(updates).chain(deletes).collect()
 }
 
-fn annotate(slice: &mut EndpointSlice, sleep: Option<&str>) {
+fn annotate(slice: &mut EndpointSlice, scale_to_zero: Option<&str>) {
     let mut annotations = slice.metadata.annotations.take().unwrap_or_default();
     annotations.remove(SCALE_TO_ZERO);
-    annotations.extend(sleep.map(|state| (SCALE_TO_ZERO.to_owned(), state.to_owned())));
+    annotations.extend(scale_to_zero.map(|state| (SCALE_TO_ZERO.to_owned(), state.to_owned())));
     slice.metadata.annotations = (!annotations.is_empty()).then_some(annotations);
 }
 
@@ -391,9 +399,9 @@ endpoints: {endpoints}
         let http = "[{name: http, port: 8080, protocol: TCP}]";
         let one = "[{addresses: [10.0.0.1], conditions: {ready: true, serving: true, terminating: false}, nodeName: n, targetRef: {kind: Pod, namespace: a, name: p1, uid: p1}}]";
         let first = pod("p1", "10.0.0.1", "True", "");
-        for (story, objects, expected) in [
+        for (case, objects, expected) in [
             (
-                "as it should be",
+                "the slice is up to date",
                 vec![SERVICE.to_owned(), first.clone(), slice("x", http, one)],
                 "",
             ),
@@ -436,7 +444,7 @@ endpoints: {endpoints}
                 "delete endpointslice a/y\n",
             ),
             (
-                "the placeholder is filled",
+                "the empty slice gets the first pod",
                 vec![SERVICE.to_owned(), first.clone(), slice("x", "[]", "[]")],
                 "update endpointslice a/x\n",
             ),
@@ -461,7 +469,7 @@ endpoints: {endpoints}
                 "update endpointslice a/x\n",
             ),
             (
-                "the last pod goes",
+                "the last pod is deleted",
                 vec![SERVICE.to_owned(), slice("x", http, one)],
                 "update endpointslice a/x\n",
             ),
@@ -469,7 +477,7 @@ endpoints: {endpoints}
             assert_eq!(
                 plan(&super::CONTROLLER, "a/web", &objects).await,
                 expected,
-                "{story}"
+                "{case}"
             );
         }
     }

@@ -3,7 +3,8 @@
 //!
 //! A Gateway's Service of type LoadBalancer gets an address from a pool if there is one. Otherwise
 //! it uses the nodes' addresses, where only one Service can have port 80. The built-in Ingress
-//! proxy listens there too, and one Gateway can *share* the port with the Ingresses.
+//! proxy needs that port too. One Gateway can *share* it with the Ingresses, and the Ingress proxy
+//! then serves both.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use serde::Deserialize as _;
 
 use super::configs::Configs;
 use super::object::{GROUP, Kind, Object};
-use super::service::{self, Frontend};
+use super::service::{self, Frontend as GatewayWithService};
 use super::spec;
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::ReconcileContext;
@@ -30,12 +31,14 @@ use crate::network::shared_ports::{self, Records};
 const HTTP: u16 = 80;
 pub const NOT_SHARED: &str = "a Gateway has port 80 of the nodes, and does not share it yet";
 
-/// Indexes the Services that have port 80 on the nodes' addresses, under the empty key.
+/// An index of the Services that have port 80 on the nodes' addresses. All are listed under one
+/// key, the empty string.
 static WITH_NODES_PORT_80: Index<Service> = Index::new(|service| {
     let has_it = shared_ports::held(service).contains(&caravel_net::Port::tcp(HTTP));
     Vec::from_iter(has_it.then(String::new))
 });
 
+/// The store's key range of all Gateways.
 pub fn range() -> KeyRange {
     KeyRange::prefix(&format!("{}{GROUP}/gateways/", key::ROOT))
 }
@@ -43,28 +46,31 @@ pub fn range() -> KeyRange {
 /// Whether the Ingress proxy uses the nodes' port 80, for an Ingress or for a Gateway that shares
 /// it.
 fn proxy_has_port(cluster: &Cluster) -> bool {
+    // `built_in` lists the Ingresses that the proxy serves. `Records` tracks the shared ports.
     built_in(cluster).next().is_some() || cluster.view::<Records>().0.is_in_use()
 }
 
-/// Whether a Gateway that could share the nodes' port 80 still has it exclusively, so that the
-/// challenges for Ingresses cannot reach the Ingress proxy.
+/// Whether a Gateway's Service is eligible to share the nodes' port 80, but has not switched to
+/// sharing yet. Until it switches, all traffic to that port goes to the Gateway, so no challenge
+/// reaches the Ingress proxy.
 pub fn has_port_alone(cluster: &Cluster) -> bool {
     decoded::<Service, _>(cluster.lookup(&WITH_NODES_PORT_80, None, "")).any(|service| {
         shared_ports::may_share(&service)
+            // The Service requests no specific load balancer address.
             && annotation(&service.metadata, service::REQUESTED).is_none()
             && granted_ports(&service).contains(&caravel_net::Port::tcp(HTTP))
     })
 }
 
 /// Adds port 80, without listeners, to the proxy configuration of a Gateway that requests
-/// certificates. If something else already has the port, it is not added, since the Gateway's whole
-/// Service would then get no address.
+/// certificates. The port is not added if another Service or the Ingress proxy has it, because the
+/// conflict would leave the Gateway's Service without any address.
 ///
 /// Returns `true` if the port is needed but taken.
 pub fn open_port(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
-    frontend: &Frontend<'_>,
+    with_service: &GatewayWithService<'_>,
     context: &ReconcileContext<'_>,
     config: &mut config::Gateway,
 ) -> bool {
@@ -76,6 +82,7 @@ pub fn open_port(
         return false;
     }
     let balancer = context.settings.load_balancer.as_ref();
+    // The port can conflict only if the built-in load balancer uses the nodes' addresses.
     let is_free = balancer.is_none_or(|balancer| !balancer.pools.is_empty())
         || match cluster.lookup(&WITH_NODES_PORT_80, None, "").next() {
             Some(service_with_port) => {
@@ -86,33 +93,36 @@ pub fn open_port(
     if is_free {
         config.ports.push(config::Port {
             port: HTTP,
-            node_port: frontend.node_port(HTTP).unwrap_or(0),
+            node_port: with_service.node_port(HTTP).unwrap_or(0),
             ..config::Port::default()
         });
     }
     !is_free
 }
 
-/// The certificate requests of a namespace's Gateways. `terms` computes an object's index keys: its
-/// namespace if it may have the annotation `caravel.io/acme`, and otherwise none.
+/// Returns the certificate requests of a namespace's Gateways.
+///
+/// The Gateways are found through an index, whose keys `index_keys` computes. If a Gateway may have
+/// the annotation `caravel.io/acme`, its key is its namespace. Other Gateways have no key.
 pub fn requesters(
     cluster: &Cluster,
-    terms: &(impl Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static),
+    index_keys: &(impl Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static),
     namespace: &str,
 ) -> Vec<Requester> {
     let Some(resource_type) = Kind::Gateway.resource_type(cluster) else {
         return Vec::new();
     };
+    // `Configs` tracks the published proxy configurations.
     let configs = cluster.view::<Configs>();
     let observe = |entry: &Arc<Entry>| {
         let gateway = Object::<spec::Gateway>::parse(entry)?;
         let (mut requester, name) = (requester(&gateway)?, gateway.name());
         requester.is_served = configs.gateways().any(|served| *served == name);
-        requester.frontend = frontend(cluster, &gateway).map_err(Unreachable);
+        requester.frontend = challenge_proxy(cluster, &gateway).map_err(Unreachable);
         add_listeners(&mut requester, &gateway);
         Some(requester)
     };
-    let annotated = cluster.search(&resource_type, "acme", terms, namespace);
+    let annotated = cluster.search(&resource_type, "acme", index_keys, namespace);
     annotated.filter_map(observe).collect()
 }
 
@@ -154,11 +164,11 @@ fn add_listeners(requester: &mut Requester, gateway: &Object<spec::Gateway>) {
 }
 
 /// Returns the proxy that receives the Gateway's HTTP-01 challenges, or the reason why none does.
-fn frontend(
+fn challenge_proxy(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
 ) -> Result<acme::Frontend, &'static str> {
-    let observed = Frontend::observe(cluster, gateway).ok();
+    let observed = GatewayWithService::observe(cluster, gateway).ok();
     let observed = observed.filter(|observed| !observed.addresses().is_empty());
     let observed = observed.ok_or("the Gateway has no address")?;
     let is_tls = |listener: &spec::Listener| {

@@ -1,5 +1,8 @@
-//! Finds the BackendTLSPolicy that applies to a port of a Service, and writes each policy's status for the Gateways
-//! that route to its Services.
+//! Finds the BackendTLSPolicy that applies to a port of a Service, and writes each policy's status.
+//! The status has one entry for each Gateway that routes to one of the policy's Services.
+//!
+//! A policy's target may name a *section* of a Service, which is the name of a port. A `Problem` is
+//! the reason and the message of a condition that is False.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -32,6 +35,7 @@ fn oldest_policy(cluster: &Cluster, service: &ObjectName, section: Option<&str>)
             && target.name == service.name
             && target.section_name.as_deref() == section
     };
+    // Look up the policies that refer to the Service in an index.
     let mut entries = wakes::search(cluster, KIND, &wakes::term("Service", service));
     entries.retain(|entry| entry.meta.namespace == service.namespace);
     entries.sort_by_key(|entry| entry.meta.created);
@@ -39,9 +43,9 @@ fn oldest_policy(cluster: &Cluster, service: &ObjectName, section: Option<&str>)
     policies.find(|policy| policy.spec.target_refs.iter().any(is_target))
 }
 
-/// Returns the policy's TLS settings, or `None` if it has no valid CA, and the first problem with
-/// its references. `bytes_read` counts the certificate data that this reconcile has read, which is
-/// limited.
+/// Returns the policy's TLS settings, and the first problem with its references. The settings are
+/// `None` if the policy has no valid CA. `bytes_read` counts the certificate data that this
+/// reconcile has read, because that amount is limited.
 fn resolve(
     cluster: &Cluster,
     policy: &Policy,
@@ -65,8 +69,8 @@ fn resolve(
     (tls, unresolved)
 }
 
-/// The TLS settings for a Service's port: `None` without a policy, and `Some(None)` if the policy is invalid. Requests
-/// must then fail, and not be sent in clear text.
+/// The TLS settings for a Service's port: `None` without a policy, and `Some(None)` if the policy
+/// is invalid. With an invalid policy, requests must fail instead of being sent in clear text.
 pub fn of_port(
     Referrer {
         cluster,
@@ -86,6 +90,7 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
         return Plan::nothing();
     };
     let (tls, unresolved) = resolve(cluster, &policy, &Cell::default());
+    // `Configs` summarizes the configurations that have been published for all Gateways.
     let configs = cluster.view::<Configs>();
     let mut refusal = tls
         .is_none()
@@ -115,12 +120,13 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
             refusal.get_or_insert(problem("TargetNotFound", why));
         }
     }
+    // Each condition is True unless there is a problem.
     let conditions = vec![
         Condition::unless("Accepted", refusal.as_ref()),
         Condition::unless("ResolvedRefs", unresolved.as_ref()),
     ];
     let old = &policy.status()["ancestors"];
-    let others = condition::items(old)
+    let other_controllers_entries = condition::items(old)
         .filter(|ancestor| ancestor["controllerName"] != CONTROLLER_NAME)
         .count();
     let ancestor = |gateway: ObjectName| {
@@ -129,7 +135,7 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
     };
     let own = gateways
         .into_iter()
-        .take(MAX_ANCESTORS.saturating_sub(others));
+        .take(MAX_ANCESTORS.saturating_sub(other_controllers_entries));
     let own = own.map(ancestor).collect();
     let ancestors = condition::merge((old, "ancestorRef"), own, &policy.meta, context.now);
     let update = policy.update_status(cluster, KIND, json!({"ancestors": ancestors}));

@@ -1,9 +1,9 @@
-//! Finds the Gateway or route that named a host first, which decides which namespaces may order an
-//! ACME certificate for it.
+//! Finds the Gateway or route that first named a host. That object determines which namespaces may
+//! order an ACME certificate for the host.
 //!
-//! A *claim* is a hostname with the revision at which an object was first published with it, in its
-//! ConfigMap for the proxies. The object's age would not do, because a tenant can add a host to an
-//! old object.
+//! Each Gateway and route is *published* to the nodes' proxies in a ConfigMap. A *claim* is a
+//! hostname, with the revision at which that ConfigMap first listed the hostname. The object's age
+//! cannot be used instead, because a tenant can add a host to an old object.
 //!
 //! A Gateway can *share* the nodes' ports 80 and 443 with the Ingresses. A second list of claims,
 //! the `Records`, decides who serves a host on those ports.
@@ -28,7 +28,7 @@ use crate::network::shared_ports::Records;
 /// A hostname, the revision at which it was claimed, and the claiming object, named `KIND/NAME`.
 type Claim = (String, u64, ObjectName);
 
-/// An index of all claims that the store keeps up to date, each with the Gateways that serve it.
+/// All claims, each with the Gateways that serve its host. The store keeps this index up to date.
 #[derive(Clone, Default)]
 struct Claims(OrdMap<Claim, Arc<[ObjectName]>>);
 
@@ -70,9 +70,11 @@ impl View for Claims {
 ///
 /// A matching wildcard counts as a claim too, with two exceptions. One is a wildcard for a whole
 /// top-level domain. The other is a wildcard whose Gateways all have addresses of their own,
-/// because it takes no traffic from other namespaces.
+/// because such a wildcard takes no traffic from other namespaces.
 pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
     let claims = cluster.view::<Claims>();
+    // A Gateway may share an address if its Service has none yet, or if that Service has been
+    // granted ports on the nodes' own addresses.
     let may_share_address = |gateway: &ObjectName| {
         let service = cluster.get::<Service>(&service::name(gateway));
         let service = service.ok().flatten();
@@ -85,8 +87,8 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
         let record = records.0.get(&name_of(&Kind::Gateway.key(gateway)).name);
         record.is_some_and(|record| !record.ports.is_empty())
     };
-    // A claim is skipped if all its Gateways use shared ports and it is either in the `Records` or
-    // a wildcard. `on_shared_ports` then decides, by who actually serves the host.
+    // Skip a claim that is a wildcard or is in the `Records`, if all its Gateways use shared ports.
+    // For such a claim, `on_shared_ports` decides, according to who actually serves the host.
     let is_superseded = |(hostname, _, source): &Claim, gateways: &[ObjectName]| {
         let record = records.0.get(&name_of(source).name);
         let is_recorded = record.is_some_and(|record| record.hosts.contains_key(hostname));
@@ -118,6 +120,8 @@ pub fn on_shared_ports(
     host: &str,
 ) -> Option<(u64, Vec<String>)> {
     let records = cluster.view::<Records>();
+    // A Gateway's claim that names no host matches every host. Such a claim counts only if an
+    // Ingress claims this host too. `is_in_use` means that some Gateway shares a port.
     let is_contested = ingresses.host_claim(host).is_some();
     let claim = match records.0.owner(ingresses, host) {
         Owner::Gateway(claim) if records.0.is_in_use() && (!claim.is_hostless || is_contested) => {

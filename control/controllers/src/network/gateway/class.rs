@@ -1,5 +1,6 @@
-//! Reconciles GatewayClasses: creates the built-in one once its CRD exists, and accepts every class
-//! that names this controller.
+//! Reconciles GatewayClasses: creates the built-in class once the GatewayClass CRD exists, and
+//! accepts every class that names this controller. `context.settings.ingress` is false if the
+//! built-in proxy is disabled.
 
 use caravel_api::ObjectName;
 use caravel_ingress_rules::CLASS;
@@ -12,8 +13,8 @@ use crate::cluster::Cluster;
 use crate::engine::controller::ReconcileContext;
 use crate::engine::writes::action::{Action, Plan};
 
-/// The supported features, by their names in upstream's conformance suite, which tests exactly these. The CRD requires
-/// them to be sorted.
+/// The supported features, by their names in upstream's conformance suite, which tests exactly
+/// the listed features. The CRD requires the list to be sorted.
 const FEATURES: &str = "BackendTLSPolicy BackendTLSPolicySANValidation GRPCRoute GRPCRouteNamedRouteRule Gateway GatewayAddressEmpty \
     GatewayBackendClientCertificate GatewayFrontendClientCertificateValidation GatewayHTTPListenerIsolation \
     GatewayHTTPSListenerDetectMisdirectedRequests GatewayInfrastructurePropagation GatewayPort8080 GatewayStaticAddresses HTTPRoute \
@@ -51,7 +52,7 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
 fn create(cluster: &Cluster) -> Option<Action> {
     let resource_type = Kind::GatewayClass.resource_type(cluster)?;
     let crd = resource_type.group_resource();
-    let is_deleted = cluster
+    let is_crd_terminating = cluster
         .catalog()
         .definition(&crd)?
         .metadata
@@ -63,7 +64,7 @@ fn create(cluster: &Cluster) -> Option<Action> {
         "metadata": {"name": CLASS},
         "spec": {"controllerName": CONTROLLER_NAME, "description": "Caravel's built-in proxy"},
     });
-    (!is_deleted).then_some(Action::Create {
+    (!is_crd_terminating).then_some(Action::Create {
         resource_type,
         namespace: String::new(),
         object: object.into(),
@@ -85,11 +86,13 @@ fn update_status(
             "the servers have `disable: [ingress]`",
         ))
     };
+    // The condition is True unless there is a refusal.
     let accepted = [Condition::unless("Accepted", refusal.as_ref())];
     let conditions = condition::render(&accepted, class.status(), &class.meta, context.now);
-    // CRDs before Gateway API 1.4 prune `supportedFeatures`. If its absence caused a write, the
-    // status would be written for ever. It is therefore written only if the conditions have
-    // changed, or if the stored list is present but outdated.
+    // CRDs before Gateway API 1.4 prune `supportedFeatures`. If the missing field triggered a
+    // write, the status would be rewritten endlessly. The status is therefore written only if the
+    // conditions have changed, or if the stored features are present but outdated. `update_status`
+    // returns `None` if the given fields are already stored.
     let mut action = class.update_status(
         cluster,
         Kind::GatewayClass,

@@ -23,8 +23,10 @@ pub fn problem(reason: &'static str, message: impl Into<String>) -> Problem {
 
 #[derive(Clone)]
 pub struct Condition {
+    /// The condition's `type`.
     kind: &'static str,
     is_true: bool,
+    /// The condition's reason and message, even if nothing is wrong.
     cause: Problem,
 }
 
@@ -47,7 +49,8 @@ impl Condition {
     }
 }
 
-/// Renders the list `conditions`. A condition keeps its `lastTransitionTime` if it has the same status in `old`.
+/// Renders `conditions` as a JSON list. `old` is the stored status or entry that has the previous
+/// list. A condition keeps its `lastTransitionTime` unless it has changed between True and False.
 pub fn render(conditions: &[Condition], old: &Value, meta: &Meta, now: Timestamp) -> Value {
     let render = |condition: &Condition| {
         let status = if condition.is_true { "True" } else { "False" };

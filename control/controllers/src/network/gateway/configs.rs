@@ -1,14 +1,14 @@
 //! Writes the ConfigMaps from which the nodes' proxies read Gateways and routes, and keeps totals
-//! over all of them.
+//! over those ConfigMaps, such as the routes that are attached to each listener.
 //!
 //! - A *config* is the resolved form of one Gateway or route. To *publish* it is to write it into
 //!   its ConfigMap.
 //! - A *key* names a Gateway or route by namespace, kind and name, as in `shop/HTTPRoute/web`.
 //! - The *cost* of a config estimates its memory in a proxy. Each namespace has a *budget* for the
 //!   total cost of its configs.
-//! - A *closed* route is published in place of one that is not accepted. It makes the requests for
-//!   some of the route's paths fail, so that they do not reach a broader rule. Closed routes have a
-//!   separate budget.
+//! - A *closed* route is a stand-in that is published for a route that is not accepted. It makes
+//!   the requests for some of that route's paths fail, so that they do not reach a broader rule.
+//!   Closed routes have a separate budget.
 //! - A *claim* is a hostname with the revision at which it was first published. The earliest claim
 //!   decides who may order a certificate for the host.
 
@@ -36,8 +36,9 @@ const CLAIMS: &str = "claims";
 const MAX_HOSTNAMES: usize = 64;
 /// The maximum length of a hostname.
 pub const MAX_LENGTH: usize = 253;
-/// The requeue interval of an object that is not accepted or has lost a host. No event enqueues it
-/// when budget becomes free in its namespace, or when an Ingress's wildcard releases the host.
+/// The requeue interval of a Gateway or route that is not accepted, or whose host belongs to
+/// someone else. It must be polled, because no event enqueues it when budget becomes free in its
+/// namespace, or when an Ingress's wildcard no longer covers the host.
 pub const RETRY_SECONDS: i64 = 30;
 
 /// A parsed ConfigMap. `source` is the key of its Gateway or route, and `config` is `None` if it cannot be parsed.
@@ -78,7 +79,8 @@ impl Stored {
 /// Totals over all published configs. The store updates them whenever a ConfigMap changes.
 #[derive(Clone, Default)]
 pub struct Configs {
-    /// The used budget, by namespace and by whether it is that of closed routes.
+    /// The used part of each budget. The key is a namespace, and `true` for its budget for closed
+    /// routes.
     costs: OrdMap<(String, bool), usize>,
     /// The number of attached routes, by a Gateway's UID and the name of its listener.
     attached: OrdMap<(String, String), usize>,
@@ -88,6 +90,7 @@ pub struct Configs {
     gateways: OrdMap<ObjectName, usize>,
 }
 
+/// Adds `step` to the sum for `key`, and removes a sum that reaches zero.
 fn count<K: Ord + Clone>(sums: &mut OrdMap<K, usize>, key: K, step: isize) {
     match sums.get(&key).unwrap_or(&0).saturating_add_signed(step) {
         0 => sums.remove(&key),
@@ -96,6 +99,7 @@ fn count<K: Ord + Clone>(sums: &mut OrdMap<K, usize>, key: K, step: isize) {
 }
 
 impl Configs {
+    /// Adds a ConfigMap to the totals if `sign` is 1, and subtracts it if `sign` is -1.
     fn change(&mut self, entry: &Arc<Entry>, sign: isize) {
         let Some(stored) = Stored::of(entry) else {
             return;
@@ -172,7 +176,7 @@ pub fn digest(text: &str) -> String {
         .collect()
 }
 
-/// The name of the ConfigMap for a controller key: `shop/HTTPRoute/web` gives `httproute.shop.web`.
+/// The name of the ConfigMap for a key: `shop/HTTPRoute/web` gives `httproute.shop.web`.
 pub fn name_of(key: &ObjectName) -> ObjectName {
     let (kind, name) = key.name.split_once('/').unwrap_or_default();
     let prefix = format!("{}.{}", kind.to_ascii_lowercase(), key.namespace);
@@ -244,9 +248,9 @@ fn record_claims(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> 
     serde_json::to_string(&BTreeMap::from_iter(claims)).unwrap_or_default()
 }
 
-/// Creates or updates the ConfigMap of an object, or deletes it if `config` is `None`. The `Record`
-/// lists the object's ports and hosts on the nodes' ports 80 and 443, which it shares with
-/// Ingresses.
+/// Creates or updates the ConfigMap of an object, or deletes it if `config` is `None`. Gateways
+/// share the nodes' ports 80 and 443 with Ingresses, and the `Record` lists which of these ports
+/// and which hosts the object uses.
 pub fn publish(
     cluster: &Cluster,
     key: &ObjectName,

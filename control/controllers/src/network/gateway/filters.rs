@@ -1,5 +1,6 @@
-//! Translates a filter of an HTTPRoute or a GRPCRoute into the form that the proxies read. A filter
-//! that cannot be applied makes its requests fail, since it may have guarded access.
+//! Translates a filter of an HTTPRoute or a GRPCRoute into the form that the proxies read. If a
+//! filter cannot be translated, the requests that it applies to fail, because the filter may have
+//! been meant to restrict access.
 
 use caravel_gateway::filters::Filter;
 use serde::Deserialize;
@@ -31,9 +32,9 @@ pub fn translate(filter: &Value) -> Result<Translated, String> {
             let mirror = &filter["requestMirror"];
             let number = |value: &Value| u32::deserialize(value).ok();
             let fraction = &mirror["fraction"];
-            let part = number(&mirror["percent"]).or(number(&fraction["numerator"]));
+            let numerator = number(&mirror["percent"]).or(number(&fraction["numerator"]));
             let share = [
-                part.unwrap_or(100),
+                numerator.unwrap_or(100),
                 number(&fraction["denominator"]).unwrap_or(100),
             ];
             return Ok(Translated::Mirror(field(mirror, "backendRef")?, share));

@@ -1,5 +1,10 @@
 //! Reconciles a Gateway. It writes the Gateway's status, its Service of type LoadBalancer, and its
-//! *config*: the resolved listeners, which are *published* in a ConfigMap for the nodes' proxies.
+//! *config*. The config holds the resolved listeners, and is *published* in a ConfigMap for the
+//! nodes' proxies.
+//!
+//! A `Problem` is the reason and the message for a condition. `Condition::unless` builds a
+//! condition that is True unless it is given a problem. A *refusal* is the problem for which a
+//! Gateway or a listener is not accepted.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,10 +34,14 @@ pub fn reconcile(
     let (key, mut plan) = (Kind::Gateway.key(name), Plan::nothing());
     let gateway = class::own_gateway(cluster, name, context);
     let Some(gateway) = gateway.filter(|gateway| !gateway.meta.is_terminating()) else {
+        // The Gateway is deleted, or its class is not an accepted class of this controller. Delete
+        // its config and its Service.
         plan.actions.extend(configs::publish(cluster, &key, None)?);
         plan.actions.extend(service::remove(cluster, name)?);
         return Ok(plan);
     };
+    // The referrer resolves the Gateway's references to certificates. `read` counts the bytes that
+    // this reconcile reads, which are limited.
     let referrer = Referrer {
         cluster,
         kind: Kind::Gateway,
@@ -41,42 +50,53 @@ pub fn reconcile(
     };
     let resolve = |listener| Listener::resolve(referrer, &gateway.spec, listener);
     let listeners = Vec::from_iter(gateway.spec.listeners.iter().map(resolve));
-    let reference = gateway.spec.tls.backend.client_certificate_ref.as_ref();
-    let client =
-        reference.map(|reference| referrer.certificate(reference, "InvalidClientCertificateRef"));
-    let client = client.transpose();
+    let client_certificate_ref = gateway.spec.tls.backend.client_certificate_ref.as_ref();
+    let client_certificate = client_certificate_ref
+        .map(|reference| referrer.certificate(reference, "InvalidClientCertificateRef"));
+    let client_certificate = client_certificate.transpose();
     // The frontend is the Gateway's Service, which provides its addresses and node ports.
     let frontend = Frontend::observe(cluster, &gateway)?;
-    let mut config = config(
+    let mut config = build_config(
         &gateway,
         &listeners,
         &frontend,
-        client.clone().unwrap_or(None),
+        client_certificate.clone().unwrap_or(None),
     );
+    // If ACME's HTTP-01 challenges need port 80, it is added to the config, unless another Service
+    // or the Ingress proxy has that port.
     let is_port_80_taken = acme::open_port(cluster, &gateway, &frontend, context, &mut config);
     let ports = BTreeSet::from_iter(config.ports.iter().map(|port| port.port));
     // On the nodes' ports 80 and 443, the Gateway competes with Ingresses for hostnames.
+    // `shared` lists which of these ports and which hostnames the Gateway uses. `conflict` is a
+    // condition that names the hostnames that Ingresses serve instead.
     let shared = sharing::of_gateway(cluster, &frontend, &config);
     let conflict = sharing::conflict(cluster, &shared);
     let config = Config::Gateway(config);
     let mut refusal = refusal(&gateway.spec, &listeners);
     if refusal.is_none() {
+        // The config is refused if it is too large, or exceeds its namespace's size budget.
         refusal = configs::admit(cluster, &key, &config).err();
         if refusal.is_some() || is_port_80_taken || conflict.is_some() {
+            // Other objects can resolve each of these problems, so requeue the Gateway.
             plan.again(time::after(context.now, configs::RETRY_SECONDS));
         }
     }
     let invalid = refusal
         .as_ref()
         .map(|refusal| problem("Invalid", &refusal.message));
+    // The reason why the Gateway is not programmed, if any.
     let pending = invalid.or_else(|| frontend.problem(&ports, context));
     let mut conditions = vec![
         accepted(refusal.as_ref(), &listeners),
         Condition::unless("Programmed", pending.as_ref()),
     ];
-    conditions.extend(reference.map(|_| Condition::unless("ResolvedRefs", client.as_ref().err())));
+    conditions.extend(
+        client_certificate_ref
+            .map(|_| Condition::unless("ResolvedRefs", client_certificate.as_ref().err())),
+    );
     conditions.extend(conflict);
     let address = |ip: IpAddr| json!({"type": "IPAddress", "value": ip});
+    // `Configs` has totals over all published configs, such as the routes of each listener.
     let configs = cluster.view::<Configs>();
     let status =
         |listener| listener_status(&gateway, listener, &configs, pending.as_ref(), context);
@@ -85,7 +105,7 @@ pub fn reconcile(
         "conditions": condition::render(&conditions, gateway.status(), &gateway.meta, context.now),
         "listeners": Value::from_iter(listeners.iter().map(status)),
     });
-    // The Service is written last, because a failed write stops the ones after it. If a quota
+    // The Service is written last, because a failed write skips all later writes. If a quota
     // rejects the Service, the status must still be written to report that.
     let config = refusal.is_none().then_some((&config, &shared));
     plan.actions
@@ -129,10 +149,11 @@ fn accepted(refusal: Option<&Problem>, listeners: &[Listener<'_>]) -> Condition 
         return Condition::unless("Accepted", refusal);
     }
     let why = format!("these listeners are not accepted: {}", names.join(", "));
+    // The condition is True, but its reason and message report the refused listeners.
     Condition::because("Accepted", &problem("ListenersNotValid", why))
 }
 
-fn config(
+fn build_config(
     gateway: &Object<spec::Gateway>,
     listeners: &[Listener<'_>],
     frontend: &Frontend<'_>,

@@ -1,4 +1,9 @@
-//! Resolves each listener of a Gateway: its mode, the route kinds that it accepts, its certificates, and its problems.
+//! Resolves each listener of a Gateway: its mode, the route kinds that it accepts, its
+//! certificates, and its problems. A `Problem` is the reason and message of a condition that is not
+//! met.
+//!
+//! `spec::Listener` is a listener as the Gateway's spec has it, and [`Listener`] is the result of
+//! resolving it. A `Referrer` looks up the Secrets and ConfigMaps that the Gateway refers to.
 
 use caravel_api::ObjectName;
 use caravel_gateway::config::Mode;
@@ -11,10 +16,11 @@ use super::spec;
 pub struct Listener<'a> {
     pub spec: &'a spec::Listener,
     pub certificates: Vec<ObjectName>,
+    /// The PEM bundle of the CAs that client certificates are validated against.
     pub client_ca: Option<String>,
     /// The reason why the listener is not accepted, if any.
     pub refusal: Option<Problem>,
-    /// The first problem with its references, for the condition `ResolvedRefs`.
+    /// The first problem with the listener's references, for the condition `ResolvedRefs`.
     unresolved: Option<Problem>,
     is_conflicted: bool,
 }
@@ -48,16 +54,16 @@ impl spec::Listener {
         kinds
     }
 
-    /// The listener's conflict with another one on its port, if any. Neither of the two is
-    /// accepted.
+    /// Returns this listener's conflict with another listener on the same port, if any. Neither of
+    /// two conflicting listeners is accepted.
     fn conflict(&self, all: &[Self]) -> Option<Problem> {
-        let is_plain = |listener: &Self| listener.mode() == Some(Mode::Http);
-        let is_rival = |other: &&Self| {
+        let is_plain_http = |listener: &Self| listener.mode() == Some(Mode::Http);
+        let shares_port = |other: &&Self| {
             other.port == self.port && other.name != self.name && other.mode().is_some()
         };
-        all.iter().filter(is_rival).find_map(|other| {
+        all.iter().filter(shares_port).find_map(|other| {
             let why = |what| format!("the listener {} has the same port and {what}", other.name);
-            if is_plain(other) != is_plain(self) {
+            if is_plain_http(other) != is_plain_http(self) {
                 Some(problem("ProtocolConflict", why("an incompatible protocol")))
             } else {
                 (other.hostname == self.hostname)
@@ -122,6 +128,8 @@ impl<'a> Listener<'a> {
         }
     }
 
+    /// Resolves the CAs for client certificates. `frontend` is the Gateway's `tls.frontend`, which
+    /// has a default and overrides for single ports.
     fn resolve_client_ca(&mut self, referrer: Referrer<'_>, frontend: &spec::FrontendSide) {
         let for_port = frontend
             .per_port
@@ -167,6 +175,8 @@ impl<'a> Listener<'a> {
             .failure()
             .map(|failure| problem("Invalid", &failure.message));
         let pending = pending.map(|pending| problem("Pending", &pending.message));
+        // `unless` builds a condition that is True unless there is a problem, and `because` builds
+        // one that is True because of a problem.
         let mut conditions = vec![
             Condition::unless("Accepted", self.refusal.as_ref()),
             Condition::unless("ResolvedRefs", self.unresolved.as_ref()),

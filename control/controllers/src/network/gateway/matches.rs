@@ -1,5 +1,6 @@
-//! Translates the matches of HTTPRoutes and GRPCRoutes for the proxies. A gRPC service and method
-//! become a path.
+//! Translates the matches of HTTPRoutes and GRPCRoutes into the form that the Gateway's proxies
+//! use. A match on a gRPC service and method becomes a match on the path `/service/method`. `Typed`
+//! is a match of a path, a header or a query parameter as the route's spec has it.
 
 use std::collections::HashSet;
 
@@ -57,6 +58,7 @@ fn parameters(given: &[Typed], normalize: fn(&str) -> String) -> Vec<Parameter> 
         .collect()
 }
 
+/// Adds a match on a gRPC service and method to `translated`.
 fn grpc(translated: &mut Match, is_regex: bool, service: Option<&str>, method: Option<&str>) {
     match (service, method) {
         _ if is_regex => {
@@ -67,8 +69,8 @@ fn grpc(translated: &mut Match, is_regex: bool, service: Option<&str>, method: O
             translated.path = Path::Exact(format!("/{service}/{method}"))
         }
         (Some(service), None) => translated.path = Path::Prefix(format!("/{service}")),
-        // A method without a service is matched on the pseudo-header `:path`. As a path match, it
-        // would take precedence over the matches that name a service.
+        // A method without a service is matched on the pseudo-header `:path`. If it were translated
+        // to a path match, it would take precedence over the matches that name a service.
         (None, Some(method)) => translated.headers.push(Parameter {
             name: ":path".to_owned(),
             value: format!("/[^/]+/{method}"),

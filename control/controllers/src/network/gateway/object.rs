@@ -57,6 +57,7 @@ impl Kind {
     /// The kind's resource type, or `None` if its CRD is not installed.
     pub fn resource_type(self, cluster: &Cluster) -> Option<ResourceTypeRef> {
         let definition = format!("{}.{GROUP}", KINDS[self as usize].2);
+        // `reaching` finds a type for the CRD's objects even if none of its versions is served.
         cluster.catalog().reaching(&definition)
     }
 
@@ -73,7 +74,8 @@ impl Kind {
     }
 }
 
-/// A stored custom resource, with the part of its spec that the controller reads as `S`.
+/// A stored custom resource, with its spec parsed as `S`, which has only the fields that the
+/// controller needs.
 pub struct Object<S> {
     pub meta: Arc<Meta>,
     pub spec: S,
@@ -107,7 +109,8 @@ impl<S: DeserializeOwned> Object<S> {
         &self.whole["status"]
     }
 
-    /// Sets these fields of the status, unless they have these values already.
+    /// Returns the write that sets `fields` in the status, or `None` if the status has these values
+    /// already.
     pub fn update_status(&self, cluster: &Cluster, kind: Kind, fields: Value) -> Option<Action> {
         let fields = fields.as_object()?;
         let is_empty = |value: &Value| value.as_array().map_or(value.is_null(), Vec::is_empty);

@@ -1,4 +1,5 @@
-//! Attaches a route to the listeners that its `parentRefs` name and that allow it.
+//! Attaches a Gateway API route to Gateway listeners. A listener must be named by one of the
+//! route's `parentRefs`, and must allow the route.
 
 use caravel_api::{Kind as _, Selector};
 use caravel_gateway::config::Parent;
@@ -14,8 +15,8 @@ use crate::engine::controller::ReconcileContext;
 
 type Predicate<'a> = &'a dyn Fn(&spec::Listener) -> bool;
 
-/// The listeners that one `parentRef` attaches the route to, or the reason why there are none.
-/// Returns `None` if the parent is not a Gateway of this controller.
+/// Returns the listeners to which the `parentRef` in `reference` attaches the route, or the reason
+/// why there are none. Returns `None` if the parent is not a Gateway of this controller.
 pub fn attach(
     route: Referrer<'_>,
     hostnames: &[String],
@@ -42,7 +43,8 @@ pub fn attach(
                 .iter()
                 .any(|name| hostname::intersect(name, &listener.hostname))
     };
-    // Each step narrows the listeners down. If none is left, its reason and message are reported.
+    // Each step narrows the listeners down. If a step leaves no listener, that step's reason and
+    // message are reported.
     let steps: [(Predicate<'_>, _, _); 3] = [
         (
             &is_named,

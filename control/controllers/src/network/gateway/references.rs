@@ -1,6 +1,7 @@
 //! Resolves the references of Gateways, routes and policies to Secrets, ConfigMaps and Services. A
-//! reference to another namespace needs a ReferenceGrant there. Without one, the reported problem
-//! does not reveal whether the target exists.
+//! reference to another namespace needs a ReferenceGrant in that namespace. Without a grant, the
+//! reported `Problem` (a reason and a message for a status condition) does not reveal whether the
+//! target exists.
 
 use std::cell::Cell;
 
@@ -16,8 +17,8 @@ use crate::cluster::Cluster;
 
 /// The maximum size of one ConfigMap's CA bundle, in bytes.
 const MAX_CA: usize = 256 << 10;
-/// The maximum bytes of certificates and keys that one reconcile parses and copies. Each reference counts as at least
-/// `MIN_READ`.
+/// The maximum bytes of certificates and keys that one reconcile parses and copies. Each reference
+/// counts as at least `MIN_READ` bytes.
 const MAX_READ: usize = 16 << 20;
 const MIN_READ: usize = 16 << 10;
 const TOO_MANY: &str = "the object refers to too many certificates";
@@ -39,8 +40,8 @@ impl Referrer<'_> {
         self.read.get() <= MAX_READ
     }
 
-    /// Returns the target's name if the reference is permitted. `wrong_kind` is the problem's
-    /// reason if the reference is not to this `kind` of the core group.
+    /// Returns the target's name if the reference is permitted. The target must be a `kind` of the
+    /// core API group. Otherwise the problem has the reason `wrong_kind`.
     fn permitted(
         &self,
         reference: &Reference,
@@ -51,8 +52,9 @@ impl Referrer<'_> {
         if !reference.is("", kind) {
             return Err(problem(wrong_kind, format!("{target} is not a {kind}")));
         }
-        let term = wakes::grant_term(&target.namespace, self.kind.name(), self.namespace);
-        let grants = wakes::search(self.cluster, Kind::ReferenceGrant, &term);
+        // Use an index to find the ReferenceGrants that may allow this reference.
+        let index_key = wakes::grant_term(&target.namespace, self.kind.name(), self.namespace);
+        let grants = wakes::search(self.cluster, Kind::ReferenceGrant, &index_key);
         let mut grants = grants
             .iter()
             .filter_map(|entry| Object::<spec::Grant>::parse(entry));
@@ -71,13 +73,15 @@ impl Referrer<'_> {
         Err(problem("RefNotPermitted", why))
     }
 
-    /// Resolves a reference to a Secret with a valid certificate and key. `invalid` is the problem's reason otherwise.
+    /// Resolves a reference to a Secret with a valid certificate and key. If the Secret is missing
+    /// or unusable, the problem has the reason `invalid`.
     pub fn certificate(
         &self,
         reference: &Reference,
         invalid: &'static str,
     ) -> Result<ObjectName, Problem> {
         let name = self.permitted(reference, "Secret", invalid)?;
+        // A Secret counts as `MIN_READ`.
         if !self.charge_read(0) {
             return Err(problem(invalid, TOO_MANY));
         }
@@ -95,8 +99,8 @@ impl Referrer<'_> {
         }
     }
 
-    /// Resolves references to ConfigMaps with CA certificates. Returns the valid ones as one PEM
-    /// bundle, if there are any, and the first problem.
+    /// Resolves references to ConfigMaps with CA certificates. Returns the certificates of all
+    /// valid references as one PEM bundle, and the problem of the first invalid reference.
     pub fn ca_bundle(
         &self,
         references: &[Reference],

@@ -1,11 +1,11 @@
-//! Reconciles an HTTPRoute, a GRPCRoute or a TLSRoute. It writes the route's status for each
-//! Gateway of this controller, and its *config*: the resolved rules, which are *published* in a
-//! ConfigMap for the nodes' proxies.
+//! Reconciles an HTTPRoute, a GRPCRoute or a TLSRoute. The reconcile writes the route's status for
+//! each Gateway of this controller. It also *publishes* the route's *config*, the resolved rules,
+//! in a ConfigMap for the nodes' proxies.
 //!
 //! A route is *refused* (not accepted) if it is invalid or exceeds its namespace's memory *budget*
-//! in the proxies. Its *closed* form is then published instead. That keeps only the matches of
-//! rules that redirect or have no backend, and makes their requests fail. Such a rule may hide a
-//! path, which a broader rule would otherwise expose.
+//! in the proxies. Its *closed* form is then published instead. The closed form keeps only the
+//! rules that redirect or have no backend, and fails every request that they match. Such a rule may
+//! exist to block a path. Without it, a broader rule of another route would expose that path.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -38,6 +38,8 @@ pub fn reconcile(
         plan.actions.extend(configs::publish(cluster, &key, None)?);
         return Ok(plan);
     };
+    // `Referrer` resolves the route's references. `read` counts the bytes that it reads, to limit
+    // them.
     let referrer = Referrer {
         cluster,
         kind,
@@ -75,13 +77,14 @@ pub fn reconcile(
         services: std::mem::take(&mut resolver.services),
         is_closed: false,
     };
-    // On the nodes' ports 80 and 443, the route competes with Ingresses for hostnames. `shared`
-    // lists those that it asks for, and the object that asked first gets each.
-    let mut shared = sharing::of_route(cluster, &key, &config)?;
-    let conflict = sharing::conflict(cluster, &shared);
+    // On the nodes' ports 80 and 443, the route competes with Ingresses for hostnames. `claims`
+    // lists the hostnames that the route claims. Each hostname goes to the object that claimed it
+    // first.
+    let mut claims = sharing::of_route(cluster, &key, &config)?;
+    let conflict = sharing::conflict(cluster, &claims);
     let config = Config::Route(config);
-    // The budget is checked before the route is compiled, because it limits the number and size of
-    // the regular expressions to compile.
+    // The budget is checked before the route is compiled, because the budget limits the number and
+    // size of the regular expressions to compile.
     let mut refusal = is_attached
         .then(|| configs::admit(cluster, &key, &config).err())
         .flatten();
@@ -93,13 +96,14 @@ pub fn reconcile(
         refusal = invalid.map(|why| problem("UnsupportedValue", why.to_string()));
     }
     if refusal.is_some() {
-        sharing::retain_stored(cluster, &key, &mut shared);
+        // A refused route keeps the hostnames that it already had, but claims no new ones.
+        sharing::retain_stored(cluster, &key, &mut claims);
     }
     let config = match config {
         Config::Route(route) if refusal.is_some() => {
             // If the closed form would be empty, the route is still published without rules, so
             // that it does not lose its hostnames to an Ingress.
-            let without_rules = (!shared.hosts.is_empty()).then(|| config::Route {
+            let without_rules = (!claims.hosts.is_empty()).then(|| config::Route {
                 name: route.name.clone(),
                 parents: route.parents.clone(),
                 hostnames: route.hostnames.clone(),
@@ -123,12 +127,13 @@ pub fn reconcile(
         conditions.extend(conflict.clone().filter(|_| refusal.is_none()));
         (json!(reference), conditions)
     });
+    // The stored entries, and the field that identifies an entry.
     let old = (&route.status()["parents"], "parentRef");
     let status = condition::merge(old, statuses.collect(), &route.meta, context.now);
     plan.actions.extend(configs::publish(
         cluster,
         &key,
-        config.as_ref().map(|config| (config, &shared)),
+        config.as_ref().map(|config| (config, &claims)),
     )?);
     plan.actions
         .extend(route.update_status(cluster, kind, json!({"parents": status})));
@@ -225,7 +230,7 @@ impl<'a> Resolver<'a> {
             .ok()?;
         let tls = backend_tls::of_port(self.referrer, &name, port.name.as_deref());
         // A Service with an invalid BackendTLSPolicy (`Some(None)`) gets no requests. It is still
-        // listed, so that the policy's status names this route's Gateways.
+        // added to `services`, so that the policy's status names this route's Gateways.
         self.services.push(config::Service {
             name,
             port: reference.port.unwrap_or(0),
@@ -240,6 +245,7 @@ impl<'a> Resolver<'a> {
     }
 
     fn conditions(&self, refusal: Option<&Problem>) -> Vec<Condition> {
+        // `unless` gives a condition that is True unless there is a problem.
         let mut conditions = vec![
             Condition::unless("Accepted", refusal),
             Condition::unless("ResolvedRefs", self.unresolved.as_ref()),

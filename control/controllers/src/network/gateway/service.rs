@@ -1,11 +1,12 @@
-//! Maintains a Gateway's Service of type LoadBalancer, which gives it an address.
+//! Maintains the Service of type LoadBalancer that gives a Gateway its address.
 //!
 //! The Service's endpoints are the nodes that run the proxy, at the Service's own node ports. Node
 //! ports are unique in the cluster, so the proxy can tell from the port which Gateway a connection
 //! is for.
 //!
-//! Without an address pool, the Service uses the nodes' addresses. The Ingress proxy has ports 80
-//! and 443 there, and one Gateway can *share* them with the Ingresses.
+//! If the load balancer has no address pool, the Service uses the nodes' own addresses. The proxy
+//! already serves Ingresses on ports 80 and 443 of those addresses, and one Gateway can *share*
+//! these two ports with the Ingresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -35,12 +36,14 @@ use crate::query::summary::{Summaries, Summary};
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 /// The annotation by which a Service requests specific addresses from the load balancer.
 pub const REQUESTED: &str = "caravel.io/load-balancer-ips";
-/// The annotation that lists the labels and annotations that the controller has set, so that it can remove them later.
+/// The annotation in which this controller lists the keys of the labels and annotations that it has
+/// set on the Service, so that it can remove them later.
 const MANAGED: &str = "gateway.caravel.io/managed-keys";
 /// The maximum number of addresses in a Gateway's status.
 const MAX_ADDRESSES: usize = 16;
 
-/// The internal addresses and the labels of a Ready node that runs the proxy.
+/// The internal addresses and the labels of a Ready node that can run the proxy. The store caches
+/// this `Summary` for each such Node.
 #[derive(PartialEq)]
 pub struct ProxyNode {
     addresses: Vec<IpAddr>,
@@ -61,6 +64,7 @@ impl Summary for ProxyNode {
 /// The name of a Gateway's Service.
 pub fn name(gateway: &ObjectName) -> ObjectName {
     let readable = format!("{}-caravel", gateway.name);
+    // The functions in `names` return a list of validation errors.
     if names::dns_1035_label(&readable).is_empty() {
         ObjectName::new(&gateway.namespace, readable)
     } else {
@@ -71,7 +75,8 @@ pub fn name(gateway: &ObjectName) -> ObjectName {
     }
 }
 
-/// The UID of the object's controller, if that is a Gateway with this name.
+/// The UID of the Service's owner, if the owner is a Gateway named `gateway` and this controller
+/// manages the Service.
 fn owner<'a>(metadata: &'a ObjectMeta, gateway: &str) -> Option<&'a str> {
     let mut owners = metadata.owner_references.iter().flatten();
     let owner = owners.find(|owner| owner.controller == Some(true))?;
@@ -99,9 +104,10 @@ pub fn remove(cluster: &Cluster, gateway: &ObjectName) -> Result<Option<Action>,
 pub struct Frontend<'a> {
     cluster: &'a Cluster,
     gateway: &'a Object<spec::Gateway>,
+    /// The name of the Service.
     name: ObjectName,
     service: Option<Arc<Service>>,
-    /// Whether a Service that does not belong to this Gateway has the name.
+    /// Whether `name` is already used by a Service that does not belong to this Gateway.
     is_taken: bool,
 }
 
@@ -125,9 +131,9 @@ impl<'a> Frontend<'a> {
         })
     }
 
-    /// The Service's port, if its type is still LoadBalancer. A tenant could change the type to
-    /// ExternalName, for which node ports are not validated, and so make the proxy listen on any
-    /// port.
+    /// The Service's port with this number, if the Service is still a LoadBalancer. A tenant could
+    /// otherwise change the type to ExternalName, for which node ports are not validated, and so
+    /// make the proxy listen on any port.
     fn port(&self, number: u16) -> Option<&ServicePort> {
         let spec = self.service.as_ref()?.spec.as_ref();
         let spec = spec.filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
@@ -147,19 +153,20 @@ impl<'a> Frontend<'a> {
         all.take(MAX_ADDRESSES).collect()
     }
 
-    /// Which of the ports 80 and 443 the Service has on the nodes' addresses, shared or
-    /// exclusively.
+    /// Returns those of the ports 80 and 443 that the Service uses on the nodes' addresses, whether
+    /// or not it shares them.
     pub fn held_ports(&self) -> BTreeSet<Port> {
         let service = self.service.as_deref();
         service.map(shared_ports::held).unwrap_or_default()
     }
 
+    /// The ports that the Service shares with the Ingresses.
     pub fn shared_ports(&self) -> BTreeSet<Port> {
         let service = self.service.as_deref().filter(|_| self.fits_proxy_ports());
         service.map(balancer::shared_ports).unwrap_or_default()
     }
 
-    /// Whether the Service has port 80 or 443 on the nodes' addresses exclusively.
+    /// Whether the Service uses port 80 or 443 on the nodes' addresses without sharing it.
     pub fn has_port_alone(&self) -> bool {
         let granted = self.service.as_deref().map(balancer::granted_ports);
         granted.is_some_and(|granted| !granted.is_disjoint(&self.held_ports()))
@@ -198,6 +205,7 @@ impl<'a> Frontend<'a> {
             &condition.message
         });
         let is_assigned = |text: &&str| text.parse().is_ok_and(|ip| addresses.contains(&ip));
+        // The writes that failed in the previous reconcile of this Gateway.
         let mut refusals = context.last.refused.iter();
         let refused = refusals.find(|(attempt, _)| {
             [Verb::Create, Verb::Update]
@@ -233,6 +241,7 @@ impl<'a> Frontend<'a> {
             return Ok(vec![Action::create(&wanted)]);
         };
         let mut actions = Vec::from_iter((**stored != wanted).then(|| Action::update(&wanted)));
+        // The EndpointSlices list the nodes that are selected to run the proxy.
         let selector = ingress::selector(self.cluster).unwrap_or_else(Selector::nothing);
         let nodes = self.cluster.view::<Summaries<ProxyNode>>();
         let nodes = nodes
@@ -248,6 +257,7 @@ impl<'a> Frontend<'a> {
         Ok(actions)
     }
 
+    /// The desired Service: the stored one, if any, with the fields that this controller sets.
     fn wanted(&self, ports: &BTreeSet<u16>) -> Service {
         let (meta, infrastructure) = (&self.gateway.meta, &self.gateway.spec.infrastructure);
         let (mut labels, mut annotations) = (

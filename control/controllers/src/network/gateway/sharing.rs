@@ -1,10 +1,14 @@
-//! Computes the hosts that a Gateway or route asks for on the nodes' ports 80 and 443, where it
-//! competes with Ingresses.
+//! Computes the hosts that a Gateway or route asks for on the nodes' ports 80 and 443, which are
+//! shared with Ingresses.
 //!
-//! A *claim* is one such hostname. Its *rank* is usually the revision at which it was made, and the
-//! lowest rank gets the whole host. An object's claims are stored as a `Record` in its ConfigMap
-//! for the proxies. Two ranks are special: `FIRST` precedes all others, and a wildcard with
-//! `YIELDING` added to its rank loses to every Ingress for a host below it.
+//! A *claim* is one such hostname. Its *rank* is usually the store's revision at which the claim
+//! was made, and the claim with the lowest rank gets the whole host. Two ranks are special. `FIRST`
+//! precedes all others. A wildcard claim with `YIELDING` added to its rank loses every matching
+//! host that an Ingress names.
+//!
+//! Each Gateway and route has a ConfigMap that the proxies read, and its claims are stored there as
+//! a `Record`. The view `Records` indexes all stored claims, and the view `Routes` is the routing
+//! table of the Ingresses. A `Frontend` is a Gateway together with its Service.
 //!
 //! ```text
 //! revision 10   an Ingress in namespace a names shop.test
@@ -35,12 +39,14 @@ use crate::network::shared_ports::Records;
 /// also inherit those of 64 listeners from each of two Gateways, one for each port.
 const MAX_HOSTNAMES: usize = 144;
 
-/// Computes a Gateway's claims and its shared ports. A listener with an exact hostname claims it. A
-/// listener with a wildcard or no hostname claims nothing, and its routes claim their own hosts.
-/// The exception is a port that requires client certificates: every listener there claims its
-/// hostname, so that no Ingress serves those hosts without the check.
+/// Computes a Gateway's claims and its shared ports. A listener with an exact hostname claims that
+/// hostname. A listener with a wildcard or no hostname claims nothing, and its routes claim their
+/// own hosts. The exception is a port that requires client certificates: every listener there
+/// claims its hostname, so that no Ingress serves those hosts without the check.
 pub fn of_gateway(cluster: &Cluster, frontend: &Frontend<'_>, gateway: &config::Gateway) -> Record {
     let key = Kind::Gateway.key(&gateway.name);
+    // `held` has those of the ports 80 and 443 that the Gateway's Service uses on the nodes.
+    // `shared` has the ports that the Service actually shares with Ingresses.
     let (held, shared) = (frontend.held_ports(), frontend.shared_ports());
     let mut record = Record::default();
     for port in &gateway.ports {
@@ -64,6 +70,7 @@ pub fn of_route(
     key: &ObjectName,
     route: &config::Route,
 ) -> Result<Record, Undecodable> {
+    // An empty hostname matches every host.
     let any = [String::new()];
     let hostnames = Some(&route.hostnames[..]).filter(|all| !all.is_empty());
     let mut record = Record::default();
@@ -102,7 +109,8 @@ pub fn retain_stored(cluster: &Cluster, key: &ObjectName, record: &mut Record) {
         .retain(|name, _| stored.is_some_and(|stored| stored.hosts.contains_key(name)));
 }
 
-/// Adds a hostname to `record`. It keeps the rank of the object's stored claim, if there is one.
+/// Adds a claim for the hostname `name` to `record`. If the object `key` already has a stored claim
+/// for that hostname, the rank is kept.
 fn add_claim(
     cluster: &Cluster,
     key: &ObjectName,
@@ -120,21 +128,26 @@ fn add_claim(
     }
 }
 
-/// The rank of a new claim. It never takes a host from an Ingress that is served in another
-/// namespace. It inherits an earlier rank for the same host from its own namespace, so that a site
-/// can move from an Ingress to a route, or between routes, without losing the host.
+/// The rank of a new claim. The claim never takes a host that is served by another namespace's
+/// Ingress. If its own namespace has an earlier claim for the same host, the new claim inherits
+/// that rank, so that a site can move from an Ingress to a route, or between routes, without losing
+/// the host.
 fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, frontend: &Frontend<'_>) -> u64 {
-    let (records, routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
+    let (records, ingress_routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
     let mut claims = records.0.claims(name);
     let sibling = claims.find(|claim| claim.source.namespace == key.namespace);
     let is_top_level = |suffix: &str| suffix.matches('.').count() < 2;
     let next = cluster.revision().0 + 1;
-    let own_rank = match (name.strip_prefix('*'), routes.0.host_claim(name)) {
+    // Match on the suffix of a wildcard, and on the rank and namespace of the Ingress that has the
+    // host.
+    let own_rank = match (name.strip_prefix('*'), ingress_routes.0.host_claim(name)) {
         _ if frontend.has_port_alone() && predates_records(cluster, key) => FIRST,
         (Some(suffix), _) if is_top_level(suffix) => YIELDING + next,
         (Some(suffix), _) if is_shared_domain(cluster, suffix, &key.namespace) => YIELDING + next,
         (None, Some((rank, owner))) if owner == key.namespace => match rank {
             Rank::Revision(revision) => revision,
+            // An earlier release ranked this Ingress by its creation time, which precedes every
+            // revision.
             Rank::Created(_) => FIRST,
         },
         _ => next,
@@ -143,14 +156,15 @@ fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, frontend: &Frontend
 }
 
 /// Whether release 0.4.0 wrote the object's ConfigMap, which then has no `Record`. In that release,
-/// a Gateway could get the port only if no Ingress existed yet, so its claims come first.
+/// a Gateway could get the port only if no Ingress existed yet, so the claims of such an object
+/// come first.
 fn predates_records(cluster: &Cluster, key: &ObjectName) -> bool {
     let stored = cluster.get::<ConfigMap>(&configs::name_of(key));
     matches!(stored, Ok(Some(stored)) if stored.data.iter().all(|data| !data.contains_key(KEY)))
 }
 
-/// Whether another namespace's Ingress has a host with this suffix. One tenant's wildcard must not take such a domain
-/// from the others.
+/// Whether another namespace's Ingress has a host with this suffix. One tenant's wildcard must not
+/// take such a domain from the other tenants.
 fn is_shared_domain(cluster: &Cluster, suffix: &str, namespace: &str) -> bool {
     fn reversed(host: &str) -> String {
         host.chars().rev().collect()
@@ -160,16 +174,18 @@ fn is_shared_domain(cluster: &Cluster, suffix: &str, namespace: &str) -> bool {
         rules.iter().flat_map(Rules::hosts).map(reversed).collect()
     });
     let start = reversed(suffix);
+    // `~` sorts after every character of a hostname.
     let end = format!("{start}~");
     let mut below = cluster.lookup_range(&BY_REVERSED_HOST, start.as_str()..end.as_str());
     below.any(|entry| entry.meta.namespace != namespace)
 }
 
-/// The condition that lists the claimed hostnames that Ingresses serve instead, if any.
+/// Returns a condition that lists the hostnames in `record` that were lost to Ingresses, or `None`
+/// if there are none.
 pub fn conflict(cluster: &Cluster, record: &Record) -> Option<Condition> {
     let is_lost = |name: &&String| {
-        let (records, routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
-        records.0.owner(&routes.0, name) == Owner::Ingress
+        let (records, ingress_routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
+        records.0.owner(&ingress_routes.0, name) == Owner::Ingress
     };
     let lost = record.hosts.keys().filter(is_lost);
     let lost = Vec::from_iter(lost.map(|name| if name.is_empty() { "*" } else { name }));

@@ -1,4 +1,5 @@
-//! The parts of the Gateway API's objects that the controller reads. The CRDs have validated them, and filled in their defaults.
+//! The parts of the Gateway API's objects that the controller reads. The API server has validated
+//! the objects against their CRDs, and filled in the defaults.
 
 use std::collections::BTreeMap;
 
@@ -25,8 +26,8 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// Whether the reference is to this group and kind. An omitted group or kind matches, since it means the field's
-    /// default.
+    /// Whether the reference is to this group and kind. An omitted group or kind stands for the
+    /// field's default, and always matches.
     pub fn is(&self, group: &str, kind: &str) -> bool {
         self.group.as_ref().is_none_or(|own| own == group)
             && self.kind.as_ref().is_none_or(|own| own == kind)
@@ -38,6 +39,7 @@ impl Reference {
     }
 }
 
+/// The spec of a GatewayClass.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Class {
@@ -204,6 +206,7 @@ pub struct Backend {
     pub filters: Vec<Value>,
 }
 
+/// The spec of a ReferenceGrant.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct Grant {
@@ -211,6 +214,7 @@ pub struct Grant {
     pub to: Vec<Reference>,
 }
 
+/// The spec of a BackendTLSPolicy.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Policy {

@@ -2,8 +2,8 @@
 //! ConfigMap for the proxies.
 //!
 //! The tests change one object at a time, and reconcile only the keys that the controller's event
-//! handlers (*wakes*) return. Afterwards, no key may have work left, which would show a missing
-//! event.
+//! handlers (*wakes*) return. Afterwards, reconciling any key must plan no write. A write would
+//! show that an event handler missed a change.
 
 mod sharing;
 
@@ -32,6 +32,7 @@ struct World {
 
 fn crd(kind: Kind) -> String {
     let singular = kind.name().to_lowercase();
+    // Correct the plurals of GatewayClass and BackendTLSPolicy.
     let plural = format!("{singular}s")
         .replace("sss", "sses")
         .replace("cys", "cies");
@@ -213,6 +214,8 @@ async fn a_backend_in_another_namespace_is_served_only_while_it_is_granted() {
     world
         .route("a.test", json!([{"backendRefs": [backend]}]))
         .await;
+    // The backend's index in the config's list of Services. It is null if the backend is not
+    // served.
     let service = |world: &World| world.served()["rules"][0]["backends"][0]["service"].clone();
     assert_eq!(world.reasons(), "Accepted RefNotPermitted");
     let from = json!([{"group": GROUP, "kind": "HTTPRoute", "namespace": "shop"}]);
@@ -235,7 +238,11 @@ async fn a_backend_in_another_namespace_is_served_only_while_it_is_granted() {
     let validation = json!({"hostname": "api", "caCertificateRefs": [{"name": "ca"}]});
     let policy = json!({"spec": {"targetRefs": [{"name": "api"}], "validation": validation}});
     world.put("BackendTLSPolicy data tls", policy).await;
-    assert_eq!(service(&world), Value::Null, "no clear text without a CA");
+    assert_eq!(
+        service(&world),
+        Value::Null,
+        "a missing CA must not cause a fallback to plain HTTP"
+    );
     let ca = rcgen::generate_simple_self_signed(["ca".to_owned()])
         .unwrap()
         .cert
@@ -255,7 +262,7 @@ async fn a_backend_in_another_namespace_is_served_only_while_it_is_granted() {
 }
 
 #[tokio::test]
-async fn a_route_follows_its_namespace_its_gateway_and_the_class() {
+async fn a_route_is_reconciled_when_its_namespace_or_gateway_class_changes() {
     let mut world = World::new().await;
     let attached = |world: &World| {
         world.get("Gateway infra public")["status"]["listeners"][0]["attachedRoutes"].clone()
@@ -285,6 +292,8 @@ async fn a_route_follows_its_namespace_its_gateway_and_the_class() {
     );
 }
 
+/// A route that is too costly or unsupported reports the reason in its status, and its requests
+/// fail instead of reaching a backend.
 #[tokio::test]
 async fn costly_and_unsupported_routes_say_why_and_open_nothing() {
     let mut world = World::new().await;
@@ -395,8 +404,10 @@ async fn a_gateway_that_requests_certificates_takes_port_80_only_if_it_is_free()
 
 /// The object that named a host first has the *claim* to it, and may order its certificate.
 #[tokio::test]
-async fn a_host_is_claimed_from_when_it_is_named_whatever_the_age_of_the_object() {
+async fn a_host_belongs_to_the_object_that_named_it_first_and_not_to_the_oldest() {
     let mut world = World::new().await;
+    // Columns: the Gateway that is written, in the namespace `old` or `new`, its hostnames, and the
+    // namespace that then owns bank.example.
     for (gateway, hostnames, expected) in [
         ("Gateway old web", &["other.example"][..], None),
         ("Gateway new web", &["bank.example"], Some("new")),
@@ -423,7 +434,7 @@ async fn a_host_is_claimed_from_when_it_is_named_whatever_the_age_of_the_object(
 }
 
 #[tokio::test]
-async fn a_restored_service_is_adopted_beside_its_other_owner() {
+async fn a_gateway_adopts_its_restored_service_and_keeps_the_other_owner_reference() {
     let mut world = World::new().await;
     let id = "Service infra public-caravel";
     let mut service = world.get(id);

@@ -1,9 +1,13 @@
-//! The event handlers (*wakes*) of the Gateway controller. Each returns the keys of the Gateways,
-//! routes and policies that a change affects, and so enqueues them.
+//! The event handlers of the Gateway controller. Each handler returns the keys of the Gateways,
+//! routes and policies that a change affects. The caller enqueues (*wakes*) those keys.
 //!
 //! Each of those objects is indexed under one *term* for every object that it refers to, such as
 //! `Service/shop/web`. A *published config* is the ConfigMap in which the controller passes a
 //! resolved Gateway or route to the proxies.
+//!
+//! `entries(changed)` and `versions(changed)` return the changed object before and after the
+//! change, as stored and as decoded. `differs` tells whether the object was created or deleted, or
+//! the selected fields have changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -40,8 +44,8 @@ pub fn term(kind: &str, name: &ObjectName) -> String {
     format!("{kind}/{}/{}", name.namespace, name.name)
 }
 
-/// The term that links ReferenceGrants with the objects that need them. It stands for references
-/// into `namespace` from objects of `from_kind` in `from_namespace`.
+/// The term that links ReferenceGrants with the objects that need a grant. The term stands for
+/// references into `namespace` from objects of `from_kind` in `from_namespace`.
 pub fn grant_term(namespace: &str, from_kind: &str, from_namespace: &str) -> String {
     format!("grant/{namespace}/{from_kind}/{from_namespace}")
 }
@@ -50,15 +54,19 @@ fn text<'a>(object: &'a Value, field: &str) -> Option<&'a str> {
     object[field].as_str()
 }
 
+/// The terms under which an object is indexed: its namespace, every object that it refers to, and
+/// the grants that it gives or needs.
 fn terms(entry: &Arc<Entry>) -> Vec<String> {
     let object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
     let (spec, own_namespace) = (&object["spec"], entry.meta.namespace.as_str());
     let kind = text(&object, "kind").unwrap_or_default();
     let mut terms = BTreeSet::from([term("Namespace", &ObjectName::cluster(own_namespace))]);
+    // A Gateway also depends on its class, and on the Service that is created for the Gateway.
     if let Some(class) = text(spec, "gatewayClassName") {
         terms.insert(term("GatewayClass", &ObjectName::cluster(class)));
         terms.insert(term("Service", &service::name(&entry.key.object())));
     }
+    // Only a ReferenceGrant has `from`.
     for from in items(&spec["from"]) {
         let field = |name| text(from, name).unwrap_or_default();
         terms.insert(grant_term(own_namespace, field("kind"), field("namespace")));
@@ -82,6 +90,7 @@ fn terms(entry: &Arc<Entry>) -> Vec<String> {
     terms.into_iter().collect()
 }
 
+/// The objects of one kind that are indexed under `term`.
 pub fn search(cluster: &Cluster, kind: Kind, term: &str) -> Vec<Arc<Entry>> {
     let Some(resource_type) = kind.resource_type(cluster) else {
         return Vec::new();
@@ -107,7 +116,10 @@ fn with_common_term(cluster: &Cluster, entry: &Arc<Entry>, prefix: &str) -> Vec<
     shared.flat_map(|term| referrers(cluster, &term)).collect()
 }
 
+/// Wakes a changed object of the Gateway API. If the object was created or deleted, or its spec has
+/// changed, also wakes the objects that depend on it.
 pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
+    // The prefix of the object's key in the store ends with `GROUP/PLURAL/`.
     let mut segments = changed.entry.key.kind_prefix().rsplit('/').skip(1);
     let plural = segments.next().filter(|_| segments.next() == Some(GROUP));
     let Some(kind) = plural.and_then(Kind::of_plural) else {
@@ -141,6 +153,7 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
+/// Wakes the built-in GatewayClass when the CRD of GatewayClasses changes.
 pub fn of_crd(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_of_classes = changed.meta().name.strip_prefix("gatewayclasses.") == Some(GROUP);
     Vec::from_iter(is_of_classes.then(|| Kind::GatewayClass.key(&ObjectName::cluster(CLASS))))
@@ -158,7 +171,8 @@ fn of_owned(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Wakes the Gateway of an EndpointSlice. The slice is owned by the Gateway's Service, and named after it.
+/// Wakes the Gateway of an EndpointSlice. The slice is owned by the Gateway's Service, and is named
+/// after that Service.
 pub fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut slice = changed.name();
     let Some((service, "ipv4" | "ipv6")) = slice.name.rsplit_once('-') else {
@@ -170,6 +184,9 @@ pub fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
     gateways.iter().map(key).collect()
 }
 
+/// Wakes the objects that refer to the Service, if its type or ports have changed. A Gateway's own
+/// Service always wakes that Gateway. It also wakes the Gateway's routes if its use of the nodes'
+/// ports 80 and 443 has changed.
 pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut keys = referrers(changed.cluster, &term("Service", &changed.name()));
     let fields = |service: &Service| {
@@ -191,9 +208,10 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// Wakes the Gateways and routes that compete with the Ingress for a host that it has added or
-/// removed.
+/// Wakes the Gateways and routes that compete with the Ingress for a host that was added to the
+/// Ingress or removed from it.
 pub fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
+    // `Records` indexes the hostnames that Gateways and routes claim.
     let records = changed.cluster.view::<Records>();
     if records.0.is_empty() {
         return Vec::new();
@@ -219,9 +237,10 @@ pub fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// If the ConfigMap is a CA bundle, wakes the objects that use it. If it is a published config,
-/// wakes the object that it was made from. For a route's config, it also wakes the route's Gateways
-/// and the BackendTLSPolicies of its Services, because their statuses depend on it.
+/// If the ConfigMap is a CA bundle, wakes the objects that use the bundle. If the ConfigMap is a
+/// published config, wakes the Gateway or route that it describes. For a route, also wakes the
+/// route's Gateways and the BackendTLSPolicies of the route's Services, because their statuses
+/// depend on the published config.
 pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, config_map_term) = (changed.cluster, term("ConfigMap", &changed.name()));
     let mut keys = referrers(cluster, &config_map_term);
@@ -276,6 +295,8 @@ fn published_gateways(cluster: &Cluster) -> Vec<ObjectName> {
         .collect()
 }
 
+/// Wakes all Gateways when a node that can run the proxy appears, disappears, or changes its
+/// addresses or labels.
 pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if Kind::Gateway.resource_type(changed.cluster).is_some() && ProxyNode::has_changed(changed) {
         published_gateways(changed.cluster)

@@ -1,6 +1,8 @@
-//! Counts the Secrets that built-in Ingresses name. The proxies receive only a limited number of
-//! Secrets, for each namespace and in total, and the counts show cheaply whether a limit is
-//! exceeded.
+//! Counts the Secrets that are referenced by Ingresses of the built-in class. The Ingress proxies
+//! receive only a limited number of Secrets, for each namespace and in total. The counts show
+//! cheaply whether a limit is exceeded.
+//!
+//! The counts are a [`View`], which the store updates as Ingresses are added and removed.
 
 use std::sync::Arc;
 
@@ -13,11 +15,11 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 #[derive(Clone, Default)]
 pub(super) struct NamedSecrets {
-    /// How often each Secret is named, by namespace and name.
+    /// The number of references to each Secret, by namespace and name.
     references: OrdMap<String, OrdMap<String, isize>>,
     /// The number of distinct Secrets in all namespaces.
     total: usize,
-    /// The namespaces that name too many Secrets.
+    /// The namespaces that reference too many Secrets.
     over_limit: OrdSet<String>,
 }
 
@@ -26,6 +28,7 @@ impl NamedSecrets {
         self.total > MAX_SECRETS || !self.over_limit.is_empty()
     }
 
+    /// Adds `step`, which is 1 or -1, to the count of each Secret that the Ingress references.
     fn count(&mut self, entry: &Arc<Entry>, step: isize) {
         let Some(ingress) = entry
             .decode::<Ingress>()
@@ -39,8 +42,9 @@ impl NamedSecrets {
         self.total -= references.len();
         // A Secret for basic authentication is sent to the proxies under a derived name, and so
         // counts separately from a TLS Secret with the same name.
-        let users = auth_users(&ingress).map(|(layout, secret)| layout.feed_name(&secret).name);
-        for name in secret_names(&ingress).chain(users.as_deref()) {
+        let auth_secret =
+            auth_users(&ingress).map(|(layout, secret)| layout.feed_name(&secret).name);
+        for name in secret_names(&ingress).chain(auth_secret.as_deref()) {
             let count = references.remove(name).unwrap_or(0) + step;
             references.extend((count != 0).then(|| (name.to_owned(), count)));
         }

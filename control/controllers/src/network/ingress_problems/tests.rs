@@ -14,11 +14,11 @@ use crate::engine::writes::action::name_of;
 use crate::settings::Settings;
 use crate::testing::{cluster, decide};
 
-fn ingress(namespace: &str, name: &str, second: u32, spec: &Value) -> Value {
+fn ingress(namespace: &str, name: &str, created_second: u32, spec: &Value) -> Value {
     let mut spec = spec.clone();
     spec["ingressClassName"] = "caravel".into();
     json!({"apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "spec": spec,
-        "metadata": {"namespace": namespace, "name": name, "creationTimestamp": format!("2026-01-01T00:00:0{second}Z")}})
+        "metadata": {"namespace": namespace, "name": name, "creationTimestamp": format!("2026-01-01T00:00:0{created_second}Z")}})
 }
 
 fn rule(host: &str, path: &str, path_type: &str) -> Value {
@@ -48,6 +48,7 @@ fn random_ingress(random: &mut StdRng, number: u32) -> Value {
     )
 }
 
+/// Reconciles `key`, and returns the reason and message of each Event that the controller emits.
 fn events(cluster: &caravel_store::Snapshot, key: &str) -> Vec<(String, String)> {
     let settings = Settings {
         ingress: true,
@@ -105,6 +106,7 @@ async fn a_change_enqueues_every_ingress_whose_problems_it_changes() {
         let after = store.snapshot();
         let text = |field: &str| object["metadata"][field].as_str().unwrap();
         let key = Ingress::resource_type().key(text("namespace"), text("name"));
+        // `of_ingress` returns the keys that the controller enqueues for this change.
         let enqueued = of_ingress(&Changed {
             entry: &after.entry(&key).unwrap(),
             previous: before.entry(&key).as_ref(),
@@ -137,13 +139,14 @@ async fn secrets_beyond_the_limit_are_reported() {
         let spec = json!({"rules": Vec::from_iter(rules), "tls": Vec::from_iter(tls)});
         ingress("a", name, 0, &spec).to_string()
     };
-    for (last, expected) in [(512, 0), (513, 1)] {
+    // The limit is 512 Secrets. `SECRET_LIMITS` is the work queue key whose reconcile checks it.
+    for (secret_count, event_count) in [(512, 0), (513, 1)] {
         let objects = [
             with_secrets("first", 0..500),
-            with_secrets("second", 500..last),
+            with_secrets("second", 500..secret_count),
         ];
         let snapshot = cluster(&objects).await.0.snapshot();
-        assert_eq!(events(&snapshot, SECRET_LIMITS).len(), expected);
+        assert_eq!(events(&snapshot, SECRET_LIMITS).len(), event_count);
         assert!(
             events(&snapshot, "a/second")[0]
                 .1

@@ -1,6 +1,8 @@
-//! Detects whether MetalLB serves a Service without a class, so that the Service can be handed over to it and back.
+//! Detects whether MetalLB serves a LoadBalancer Service that has no `loadBalancerClass`. With
+//! that, the built-in load balancer can hand the Service over to MetalLB, and take it back.
 //!
-//! MetalLB can serve only while it has a pool. A Service keeps its built-in addresses until MetalLB has assigned others.
+//! MetalLB can serve only while an IPAddressPool exists. A Service keeps the addresses from the
+//! built-in load balancer until MetalLB has assigned others.
 
 use caravel_api::Key;
 use caravel_api::storage::annotation;
@@ -11,8 +13,8 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 
 pub(super) const POOL_CRD: &str = "ipaddresspools.metallb.io";
-/// MetalLB writes one of these annotations with each address, and leaves the annotation and the address behind when it
-/// is uninstalled.
+/// MetalLB writes one of these annotations with each address, and leaves the annotation and the
+/// address behind when MetalLB is uninstalled.
 pub(super) const ALLOCATED: [&str; 2] = [
     "metallb.io/ip-allocated-from-pool",
     "metallb.universe.tf/ip-allocated-from-pool",
@@ -38,8 +40,8 @@ pub(super) fn has_assigned(service: &Service) -> bool {
         .any(|key| annotation(&service.metadata, key).is_some())
 }
 
-/// Whether a controller other than MetalLB and the built-in one wrote the Service's addresses, so
-/// that MetalLB's annotation is a leftover.
+/// Whether a third controller, which is neither MetalLB nor the built-in load balancer, wrote the
+/// Service's addresses. MetalLB's annotation is then a leftover.
 pub(super) fn has_successor(service: &Entry) -> bool {
     let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
     let entries = object["metadata"]["managedFields"].as_array();
@@ -50,6 +52,7 @@ pub(super) fn has_successor(service: &Entry) -> bool {
         let owns = |key: &&str| annotations[format!("f:{key}")].is_object();
         // `controller` is the name of MetalLB's program.
         let is_metallb = manager == "controller" || ALLOCATED.iter().any(owns);
+        // The built-in load balancer writes as `kube-controller-manager`.
         let is_third =
             !is_metallb && manager != "kube-controller-manager" && !manager.starts_with("kubectl");
         is_third && fields["f:status"]["f:loadBalancer"]["f:ingress"].is_object()

@@ -1,4 +1,5 @@
-//! The fields of a Node that the load balancer reads.
+//! The summary of a Node that the controller for LoadBalancer Services works with: only the fields
+//! that it reads.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,7 +21,7 @@ pub(super) struct NodeNetwork {
     /// At most one address of each IP family.
     pub public_addresses: Vec<IpAddr>,
     pub internal_addresses: Vec<IpAddr>,
-    /// The CIDRs that the node reaches without a router.
+    /// The node's network segments: the CIDRs that it reaches without a router.
     pub segments: Vec<IpNet>,
     pub ports_in_use: BTreeSet<Port>,
     /// Whether the node's proxy can share a port between Ingresses and a Gateway. The proxy of

@@ -1,11 +1,14 @@
 //! Publishes LoadBalancer Services on the addresses of the Ready nodes. Each port of those
-//! addresses can serve only one Service, and stays with the one that had it first. This module is
-//! pure.
+//! addresses can serve only one Service, and stays with the Service that had it first. This module
+//! does no I/O.
 //!
 //! Nodes normally *translate* a Service's port to its endpoints with NAT. Ports 80 and 443 belong
 //! to the Ingress proxy while an Ingress exists, but one Gateway's Service can *share* each of
 //! them. Nodes do not translate a shared port, and the proxy serves both the Gateway and the
 //! Ingresses on it.
+//!
+//! A `Request` is what one Service needs, and an `Outcome` is what it gets. `Outcome::ports` has
+//! the translated ports, and `Outcome::shared` the shared ones.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -45,7 +48,7 @@ pub(super) fn assign(
     for request in requests {
         let mut held = &granted_ports(&request.service) & &request.ports;
         // A port in the node port range is allowed only while it is the Service's own node port.
-        // After that, it may have been allocated to another Service.
+        // Once the Service releases that node port, another Service may be allocated it.
         held.retain(|port| reserved_for(config, request, *port).is_none());
         held.retain(|port| {
             family_ports(request, *port)
@@ -57,7 +60,9 @@ pub(super) fn assign(
         taken.extend(held.iter().flat_map(|port| family_ports(request, *port)));
         granted.push((held, shared));
     }
+    // While any port is shared, the proxy keeps its ports even without an Ingress.
     let has_ingress = has_ingress || !all_shared.is_empty();
+    // The proxy of an earlier release cannot share ports, so every node must support it.
     let can_share = has_ingress && usable.iter().all(|node| node.shares_ports);
     // Then each Service gets its remaining ports, if all of them are free.
     let mut outcomes = Vec::new();
@@ -90,6 +95,7 @@ pub(super) fn assign(
         ) {
             (Some(why), _) => Outcome::pending(Mode::Nodes, "PortInUse", why),
             (None, Err(why)) => Outcome::pending(Mode::Nodes, "InvalidAddress", why.clone()),
+            // The Service requests the address that the Ingresses have from the load balancer pool.
             (None, Ok(requested)) if request.is_at_ingress_address => Outcome {
                 mode: Mode::Nodes,
                 addresses: requested.clone(),
@@ -116,9 +122,8 @@ pub(super) fn assign(
     outcomes
 }
 
-/// Handles ports that are both translated and shared. During the first [`HANDOVER_SECONDS`], it
-/// returns the time at which that period ends. Afterwards, it removes them from the translated
-/// ports.
+/// Stops translating the ports that have become shared, once [`HANDOVER_SECONDS`] have passed.
+/// Until then, returns the time at which the handover ends.
 pub(super) fn hand_over(
     request: &Request,
     outcome: &mut Outcome,
@@ -127,6 +132,7 @@ pub(super) fn hand_over(
     if outcome.ports.is_disjoint(&outcome.shared) {
         return None;
     }
+    // The handover begins when the shared ports are written to the Service's status condition.
     let is_written = balancer::shared_ports(&request.service) == outcome.shared;
     let condition = balancer::condition(&request.service).filter(|_| is_written);
     let since = condition.map_or(now, |condition| condition.last_transition_time.0);
@@ -196,7 +202,8 @@ fn publish(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
         );
         Some(("PortInUse", why))
     });
-    // A Service without any endpoint keeps its addresses, since some clients wait for one.
+    // With the traffic policy `Local`, only the nodes with an endpoint are listed. If no node has
+    // an endpoint, all stay listed, since some clients wait for the Service to get an address.
     let has_endpoint = |node: &&NodeNetwork| {
         (request.endpoint_nodes.as_ref()).is_none_or(|all| all.contains(&node.name))
     };

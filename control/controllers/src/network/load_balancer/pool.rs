@@ -1,5 +1,9 @@
 //! Gives each LoadBalancer Service its own address from the configured pools. A Service keeps the
-//! address that it already has. This module is pure.
+//! address that it already has. This module does no I/O.
+//!
+//! A `Request` is one Service with its IP families, its ports and the addresses that it asks for.
+//! An `Outcome` has the addresses that the Service gets. `balancer::addresses` returns those that
+//! the Service's status lists now.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,14 +15,16 @@ use super::nodes::NodeNetwork;
 use super::request::{Outcome, Request};
 use crate::settings::LoadBalancer;
 
-/// Whether the Service gets its address from a pool. It does not if no pool has one of its IP families, or if it
-/// requests a node's address or that of the Ingresses.
+/// Whether the Service gets its address from a pool. At least one pool must be of one of the
+/// Service's IP families, and the Service must request neither a node's address nor the address at
+/// which Ingresses are served.
 pub(super) fn serves(config: &LoadBalancer, nodes: &[&NodeNetwork], request: &Request) -> bool {
     let is_of_node = |address: &IpAddr| {
-        let has_it = |node: &&NodeNetwork| node.public_addresses.contains(address);
+        let has_address = |node: &&NodeNetwork| node.public_addresses.contains(address);
+        // A pool address that the Service already has does not count, even if a node reports it.
         let is_held = Mode::of(&request.service) == Some(Mode::Pool)
             && balancer::addresses(&request.service).any(|held| held == *address);
-        !is_held && nodes.iter().any(has_it)
+        !is_held && nodes.iter().any(has_address)
     };
     (config.pools.iter()).any(|pool| request.families.contains(&pool.family()))
         && !request.is_at_ingress_address
@@ -27,7 +33,8 @@ pub(super) fn serves(config: &LoadBalancer, nodes: &[&NodeNetwork], request: &Re
 
 struct Allocator<'a> {
     config: &'a LoadBalancer,
-    /// The addresses of nodes, servers and the API, and those of other controllers' Services.
+    /// The addresses that must not be allocated: those of nodes, servers and the API, and those of
+    /// Services that other load balancer controllers manage.
     reserved: BTreeSet<IpAddr>,
     /// The Services that use each allocated address.
     holders: BTreeMap<IpAddr, Vec<&'a Request>>,
@@ -50,6 +57,7 @@ pub(super) fn assign(
         reserved: config.api_address.into_iter().collect(),
         holders: BTreeMap::new(),
     };
+    // First, each Service keeps the addresses that it already has, if it still wants them.
     let mut outcomes = Vec::new();
     for request in requests {
         let held = balancer::addresses(&request.service).filter(|&address| {
@@ -70,15 +78,18 @@ pub(super) fn assign(
             problem: (request.requested.clone().err()).map(|why| ("InvalidAddress", why)),
         });
     }
-    // The addresses of nodes and others are reserved only now, after the Services have kept theirs.
-    // Otherwise a node could take a Service's address away by reporting it as its own.
+    // The nodes' addresses and the `foreign` ones are reserved only after the Services have kept
+    // their addresses. Otherwise a node could take a Service's address away by reporting it as its
+    // own.
     allocator.reserved.extend(of_nodes.chain(foreign));
     // An address that a Service is giving up becomes free only once no status lists it.
     let listed = requests
         .iter()
         .flat_map(|request| balancer::addresses(&request.service));
     (allocator.reserved).extend(listed.filter(|address| !allocator.holders.contains_key(address)));
-    // Requested addresses are allocated first, so that no other Service is given one of them by chance.
+    // The first pass allocates the addresses that Services request explicitly, and the second gives
+    // any free address to the remaining Services. In this order, no Service is given another's
+    // requested address by chance.
     for only_requested in [true, false] {
         for (request, outcome) in requests.iter().zip(&mut outcomes) {
             for &family in request
@@ -101,6 +112,7 @@ pub(super) fn assign(
         }
     }
     for (request, outcome) in requests.iter().zip(&mut outcomes) {
+        // The address of the Service's primary IP family comes first.
         (outcome.addresses).sort_by_key(|address| !request.families[0].has(*address));
         let unannounced = || {
             outcome
@@ -160,11 +172,12 @@ impl<'a> Allocator<'a> {
 }
 
 /// Whether two Services may share an address: they must be in one namespace, both request it, and
-/// use different ports. With `externalTrafficPolicy: Local`, they must have endpoints on the same
-/// nodes, so both must have that policy and the same selector, as in MetalLB.
+/// use different ports. With `externalTrafficPolicy: Local`, they must also have endpoints on the
+/// same nodes. As in MetalLB, that is assumed if both have that policy and the same selector.
 fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
-    let is_willing = |request: &Request| request.requested(Family::of(address)).is_some();
+    let requests_an_address = |request: &Request| request.requested(Family::of(address)).is_some();
     let selector = |request: &Request| request.service.spec.as_ref()?.selector.clone();
+    // `endpoint_nodes` is `Some` only with the policy `Local`.
     let have_same_nodes = match (&a.endpoint_nodes, &b.endpoint_nodes) {
         (None, None) => true,
         (Some(_), Some(_)) => selector(a).is_some() && selector(a) == selector(b),
@@ -172,14 +185,14 @@ fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
     };
     a.service.metadata.namespace == b.service.metadata.namespace
         && have_same_nodes
-        && is_willing(a)
-        && is_willing(b)
+        && requests_an_address(a)
+        && requests_an_address(b)
         && a.ports.is_disjoint(&b.ports)
 }
 
 /// Returns a problem if no node can announce the address to the network, as with ARP. If some nodes
-/// are on the address's network segment, only those can. With `externalTrafficPolicy: Local`, a
-/// node also needs an endpoint.
+/// are on the address's network segment, only those nodes can announce it. With
+/// `externalTrafficPolicy: Local`, a node also needs one of the Service's endpoints.
 fn unannounced(request: &Request, nodes: &[&NodeNetwork], address: IpAddr) -> Option<Problem> {
     let is_on_segment = |node: &NodeNetwork| {
         let mut segments = node.segments.iter();

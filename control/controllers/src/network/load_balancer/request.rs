@@ -2,7 +2,8 @@
 //! Service.
 //!
 //! The built-in Ingress proxy uses ports 80 and 443, on the nodes' addresses or on an address from
-//! the pool. A Gateway's Service can *share* those ports, and the proxy then serves both.
+//! the load balancer's address pool. A Gateway's Service can *share* those ports, and the proxy
+//! then serves both the Gateway and the Ingresses on them.
 
 use crate::cluster::Cluster;
 use std::collections::BTreeSet;
@@ -20,8 +21,8 @@ use crate::engine::writes::action::name_of;
 use crate::network::discovery::service_slices;
 use crate::network::{ingress_address, shared_ports};
 
-/// The annotations that request one address, or one for each IP family. Those of other load balancers work too, since
-/// charts use them.
+/// The annotations that request one address, or one for each IP family. The annotations of other
+/// load balancers work too, since Helm charts use them.
 const ANNOTATIONS: [&str; 4] = [
     "caravel.io/load-balancer-ips",
     "metallb.io/loadBalancerIPs",
@@ -39,19 +40,23 @@ pub(super) struct Request {
     pub endpoint_nodes: Option<BTreeSet<String>>,
     /// The ports that a Gateway can share with the Ingresses.
     pub shareable: BTreeSet<Port>,
-    /// Whether the Service has only shareable ports, and requests the pool address that the Ingresses have.
+    /// Whether the Service has only shareable ports, and requests the pool address that the
+    /// Ingresses have.
     pub is_at_ingress_address: bool,
 }
 
-/// The addresses and ports that a Service gets. It may have both addresses and a problem.
+/// The addresses and ports that a Service gets. A Service can get addresses and still have a
+/// problem.
 #[derive(Debug)]
 pub(super) struct Outcome {
+    /// Whether the Service uses the nodes' addresses, or addresses from the pool.
     pub mode: Mode,
     pub addresses: Vec<IpAddr>,
-    /// The ports that the Service has exclusively on the nodes' addresses. It keeps them even while
-    /// no node can serve it.
+    /// The ports that the Service has exclusively on the nodes' addresses. The Service keeps these
+    /// ports even while no node can serve it.
     pub ports: BTreeSet<Port>,
-    /// The ports on which the proxy serves it together with the Ingresses. It keeps these too.
+    /// The ports on which the proxy serves the Service together with the Ingresses. The Service
+    /// keeps these ports too while no node can serve it.
     pub shared: BTreeSet<Port>,
     /// The reason and message of a warning.
     pub problem: Option<(&'static str, String)>,
@@ -76,12 +81,13 @@ impl Request {
         let endpoint_nodes = is_local.then(|| endpoint_nodes(cluster, &service));
         let ports = BTreeSet::from_iter(Port::of_service(&service));
         let mut shareable = &ports & &INGRESS_PORTS.into();
+        // A Service with source ranges cannot share, because a shared port would not enforce them.
         shareable.retain(|_| shared_ports::may_share(&service));
         let requested = requested(&service, &families);
-        let is_of_ingresses = |ip| ingress_address::assigned(cluster).contains(ip);
+        let is_ingress_address = |ip| ingress_address::assigned(cluster).contains(ip);
         let addresses = requested.as_deref().unwrap_or_default();
         let is_at_ingress_address =
-            shareable == ports && !addresses.is_empty() && addresses.iter().all(is_of_ingresses);
+            shareable == ports && !addresses.is_empty() && addresses.iter().all(is_ingress_address);
         // A shared port is open on all addresses of the Ingresses. A Gateway that requests some
         // other specific address therefore cannot share.
         shareable.retain(|_| addresses.is_empty() || is_at_ingress_address);

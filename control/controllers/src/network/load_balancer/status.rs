@@ -1,8 +1,8 @@
 //! Builds the writes that record the load balancer's decision (an `Outcome`) in a Service's status.
 //!
 //! Besides the addresses, the status gets a condition with a message like `Addresses: 192.0.2.1.
-//! Ports: TCP/80.` It repeats the addresses that were written, which shows whether another
-//! controller has replaced them since.
+//! Ports: TCP/80.` The message repeats the addresses that this controller wrote. Comparing it with
+//! the status shows whether another controller has replaced the addresses since.
 
 use caravel_api::storage::annotation;
 use caravel_api::time;
@@ -18,14 +18,14 @@ use crate::engine::writes::action::{Action, reference};
 
 pub(super) const IDENTITY: &str = "service-controller";
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-/// The annotation that shows that this controller added the finalizer, even if the status is lost,
-/// as after a restore.
+/// The annotation that shows that this controller added the finalizer. Unlike the condition, it
+/// survives the loss of the status, as after a restore.
 const MANAGED: &str = "caravel.io/load-balancer-managed";
 /// The minimum interval between two writes of addresses that another controller keeps clearing.
 const CONTEST_SECONDS: i64 = 10;
 /// The longer interval that applies while MetalLB is installed and the addresses and ports are
-/// unchanged. MetalLB clears the status even if it has no pool, and the nodes still read the
-/// addresses from the condition.
+/// unchanged. MetalLB clears the addresses in the status even if it has no address pool. Waiting is
+/// harmless, because the nodes read the addresses from the condition.
 const METALLB_CONTEST_SECONDS: i64 = 300;
 
 fn describe(ingress: &[LoadBalancerIngress]) -> String {
@@ -61,23 +61,25 @@ pub(super) fn left_to_metallb(service: &Service, now: Timestamp) -> Option<Actio
         .then_some(Action::Emit(event))
 }
 
-/// Whether another controller manages the Service's addresses. Either it has replaced them, or
-/// MetalLB has adopted the same addresses that this controller wrote.
+/// Whether another controller manages the Service's addresses. Either that controller has replaced
+/// the addresses, or MetalLB has adopted the same addresses that this controller wrote.
 pub(super) fn is_foreign(service: &Service) -> bool {
     !balancer::ingress(service).is_empty() && (!is_as_written(service) || is_of_metallb(service))
 }
 
 /// Whether MetalLB has assigned the Service's addresses, according to MetalLB's annotation.
 ///
-/// The annotation is ignored for a Service on the nodes' addresses. A tenant could forge it there,
-/// to keep those addresses without this controller checking its ports.
+/// The annotation is ignored for a Service that is served on the nodes' own addresses. Otherwise a
+/// tenant could forge the annotation, and keep those addresses while this controller no longer
+/// checks the Service's ports.
 pub(super) fn is_of_metallb(service: &Service) -> bool {
     let is_on_nodes = Mode::of(service) == Some(Mode::Nodes) && is_as_written(service);
     metallb::has_assigned(service) && !is_on_nodes
 }
 
 /// The time before which a Service whose addresses were cleared is not written again. This avoids a
-/// write loop with the controller that cleared them. Nodes keep serving the addresses meanwhile.
+/// write loop with the controller that cleared the addresses. Nodes keep serving the addresses
+/// meanwhile.
 pub(super) fn contested_until(
     service: &Service,
     outcome: &Outcome,
@@ -118,8 +120,8 @@ fn stripped(service: &Service, ingress: Option<Vec<LoadBalancerIngress>>) -> Ser
     new
 }
 
-/// Stops managing a Service: removes the condition and the finalizer, and the addresses unless another controller has
-/// taken them over.
+/// Stops managing a Service: removes the condition and the finalizer. It also removes the
+/// addresses, unless another controller has taken them over.
 pub(super) fn release(service: &Service, has_metallb: bool) -> Vec<Action> {
     if !is_managed(service) {
         return Vec::new();
@@ -143,6 +145,8 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
         Some((reason, _)) if ingress.is_empty() => ("False", *reason),
         _ => ("True", outcome.mode.reason()),
     };
+    // `shared` has the ports that the Service shares with Ingresses, and `ports` has its exclusive
+    // ones.
     for (label, ports) in [(SHARED, &outcome.shared), (PORTS, &outcome.ports)] {
         if !ports.is_empty() {
             let ports = Vec::from_iter(ports.iter().map(ToString::to_string));
@@ -183,6 +187,7 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
     let mut new = stripped(service, Some(ingress));
     (new.metadata.finalizers.get_or_insert_default()).push(FINALIZER.to_owned());
     let annotations = new.metadata.annotations.get_or_insert_default();
+    // Remove the annotations by which MetalLB marks the addresses that it has assigned.
     annotations.retain(|key, _| !metallb::ALLOCATED.contains(&key.as_str()));
     annotations.insert(MANAGED.to_owned(), "true".to_owned());
     let conditions = &mut new.status.get_or_insert_default().conditions;

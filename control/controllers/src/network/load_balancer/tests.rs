@@ -1,10 +1,11 @@
 //! Tests the addresses and warnings that Services get, for given Services and nodes.
 //!
-//! With an empty pool, Services get the nodes' addresses. With `None`, the load balancer is
-//! disabled. Three nodes always exist: 192.0.2.1, 192.0.2.2 (whose port 81 is in use), and
-//! 192.0.2.3 (which is not ready). Port 22 and the pool address 192.0.2.9 are reserved. An expected
-//! result like `a: 1 2 b: PortInUse` means that Service `a` gets the addresses that end in 1 and 2,
-//! and that `b` gets only a warning.
+//! The *pool* is the range of addresses that the built-in load balancer assigns. If it is
+//! `Some("")`, Services get the nodes' addresses. If it is `None`, the load balancer is disabled.
+//! Three nodes always exist: 192.0.2.1, 192.0.2.2 (whose port 81 is in use), and 192.0.2.3 (which
+//! is not ready). Port 22 and the pool address 192.0.2.9 are reserved. An expected result like
+//! `a: 1 2 b: PortInUse` means that Service `a` gets the addresses that end in 1 and 2, and that
+//! `b` gets only a warning. A Service whose status stays unchanged does not appear in the result.
 
 use caravel_net::Port;
 use serde_json::{Value, json};
@@ -31,7 +32,8 @@ fn service(name: &str, port: u16, extra_spec: Value) -> Value {
 }
 
 /// Puts the address `in_status` into the Service's status, with a condition that says that this
-/// controller wrote `in_condition`. They differ if another controller has replaced the address.
+/// controller wrote `in_condition`. The two differ if another controller has replaced the address.
+/// `reason` says where the address came from: `NodeAddresses` or `PoolAddress`.
 fn holding(mut service: Value, reason: &str, in_condition: &str, in_status: &str) -> Value {
     let ports = if reason == "NodeAddresses" {
         " Ports: TCP/80."
@@ -140,6 +142,7 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
 
 #[tokio::test]
 async fn an_address_that_only_excluded_nodes_could_announce_is_reported() {
+    // A node can announce only addresses in the network segments that its annotation lists.
     let on_segment = |number, labels: Value| {
         let mut node = node(number, "True", "");
         node["metadata"]["annotations"]["network.caravel.io/segments"] = json!("192.0.2.0/24");
@@ -204,6 +207,7 @@ async fn services_of_other_controllers_are_left_to_them() {
     let plain = || service("a", 80, json!({}));
     let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
     let held = |ip| holding(plain(), "NodeAddresses", "192.0.2.1", ip);
+    // A Service that was restored from a backup has the controller's annotation, but no status.
     let mut restored = plain();
     restored["metadata"]["annotations"] = json!({"caravel.io/load-balancer-managed": "true"});
     let mut foreign = plain();
@@ -232,6 +236,8 @@ async fn metallb_takes_over_once_it_can_serve_and_hands_back_when_it_cannot() {
     let plain = |name| service(name, 80, json!({}));
     let class = |class: &str| service("a", 80, json!({"loadBalancerClass": class}));
     let held = |ip| holding(plain("a"), "PoolAddress", ip, ip);
+    // Another controller has cleared the addresses that were written at the time `written`. They
+    // are restored only after a delay, which is longer if MetalLB is installed.
     let cleared = |ip, written: &str| {
         let mut service = held(ip);
         service["status"]["loadBalancer"] = json!({});
@@ -316,7 +322,8 @@ fn addresses_that_were_cleared_from_the_status_are_read_from_the_condition() {
     }
 }
 
-/// The Ingress proxy has ports 80 and 443. One Gateway's Service can share each with the Ingresses.
+/// The Ingress proxy has ports 80 and 443. Each of these ports can be shared with the Service of
+/// one Gateway.
 #[tokio::test]
 async fn one_gateway_shares_each_port_of_the_ingresses() {
     let gateway_with = |name: &str, extra_spec: Value| {
@@ -326,7 +333,8 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
     };
     let gateway = |name| gateway_with(name, json!({}));
     let requesting = |ip: &str| gateway_with("a", json!({"loadBalancerIP": ip}));
-    let ranges = || gateway_with("a", json!({"loadBalancerSourceRanges": ["192.0.2.0/24"]}));
+    let with_source_ranges =
+        || gateway_with("a", json!({"loadBalancerSourceRanges": ["192.0.2.0/24"]}));
     let with_ports = |service, ports: &str| {
         let mut service = holding(service, "NodeAddresses", "", "192.0.2.3");
         service["status"]["conditions"][0]["message"] =
@@ -339,13 +347,14 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
     };
     // The ports in a Service's condition. Port 80 is either exclusive or shared, or both for a few
     // seconds during the change from exclusive to shared.
-    let [alone, both, shared] = [
+    let [exclusive, both, shared] = [
         "Ports: TCP/80.",
         "Shared: TCP/80. Ports: TCP/80.",
         "Shared: TCP/80.",
     ];
     let mut just_shared = with_ports(gateway("a"), both);
     just_shared["status"]["conditions"][0]["lastTransitionTime"] = crate::testing::NOW.into();
+    // A node of an older release cannot share ports.
     let mut old_node = node(4, "True", "");
     old_node["status"]["declaredFeatures"] = json!([]);
     let mut ingress_service = holding(
@@ -366,23 +375,23 @@ async fn one_gateway_shares_each_port_of_the_ingresses() {
     #[rustfmt::skip] // a table
     let cases = [
         // The columns are the pool, the objects, and the ports that each written Service gets.
-        ("", vec![gateway("a")], vec![alone]),
+        ("", vec![gateway("a")], vec![exclusive]),
         ("", vec![ingress(), three_ports], vec![stored.split_once(". ").unwrap().1]),
         ("", vec![ingress(), gateway("a"), gateway("b")], vec![shared, pending]),
         ("", vec![ingress(), gateway("a"), with_ports(gateway("b"), shared)], vec![pending, shared]),
-        ("", vec![ingress(), gateway("a"), with_ports(service("b", 80, json!({})), alone)], vec![pending, alone]),
+        ("", vec![ingress(), gateway("a"), with_ports(service("b", 80, json!({})), exclusive)], vec![pending, exclusive]),
         ("", vec![ingress(), requesting("192.0.2.1")], vec![pending]),
         // The Gateway had the port before the first Ingress was created.
-        ("", vec![ingress(), with_ports(gateway("a"), alone)], vec![both]),
+        ("", vec![ingress(), with_ports(gateway("a"), exclusive)], vec![both]),
         ("", vec![ingress(), just_shared], vec![both]),
         ("", vec![ingress(), with_ports(gateway("a"), both)], vec![shared]),
-        ("", vec![ingress(), with_ports(requesting("192.0.2.1"), alone)], vec![alone]),
+        ("", vec![ingress(), with_ports(requesting("192.0.2.1"), exclusive)], vec![exclusive]),
         // The last Ingress has been deleted.
         ("", vec![with_ports(gateway("a"), shared), service("b", 443, json!({}))], vec![shared, pending]),
-        ("", vec![ingress(), with_ports(ranges(), shared)], vec![pending]),
-        ("", vec![ingress(), with_ports(ranges(), alone)], vec![alone]),
+        ("", vec![ingress(), with_ports(with_source_ranges(), shared)], vec![pending]),
+        ("", vec![ingress(), with_ports(with_source_ranges(), exclusive)], vec![exclusive]),
         ("", vec![ingress(), old_node.clone(), gateway("a")], vec![pending]),
-        ("", vec![ingress(), old_node, with_ports(gateway("a"), alone)], vec![alone]),
+        ("", vec![ingress(), old_node, with_ports(gateway("a"), exclusive)], vec![exclusive]),
         ("192.0.2.10-192.0.2.11", vec![ingress_service, requesting("192.0.2.10")], vec![shared]),
     ];
     for (row, (pool, objects, expected)) in cases.into_iter().enumerate() {

@@ -1,5 +1,6 @@
 //! Tracks the allocated pod CIDRs, so that the cost of finding a free one does not grow with the
-//! number of nodes. It is a `View`, which the store updates whenever a Node changes.
+//! number of nodes. [`Allocated`] is a `View`: derived data that the store updates whenever a Node
+//! changes.
 
 use std::sync::Arc;
 
@@ -11,8 +12,9 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::Value;
 
-/// The allocated ranges as steps: +1 at the first address of each, and -1 after its last. The steps of adjacent ranges
-/// cancel out, so the map has two entries for each gap and none for each node.
+/// The allocated ranges as steps: +1 at the first address of each range, and -1 just after its last
+/// address. The steps of adjacent ranges cancel out, so the map's size depends on the number of
+/// gaps and not on the number of nodes.
 ///
 /// ```text
 /// 10.42.0.0/24 and 10.42.1.0/24   ->   {10.42.0.0: +1, 10.42.2.0: -1}
@@ -40,6 +42,7 @@ impl Allocated {
         }
     }
 
+    /// Adds `range` if `step` is 1, and removes it if `step` is -1.
     fn count(&mut self, range: IpNet, step: i64) {
         let family = Family::of(range.addr());
         let start = (number(range.network()), step);
@@ -54,6 +57,7 @@ impl Allocated {
     /// The first and the last address of each unallocated interval.
     fn gaps(&self, family: Family) -> Vec<(u128, u128)> {
         let mut gaps = Vec::new();
+        // The number of allocated ranges that contain the address `from`.
         let mut covering = 0;
         let mut from = 0;
         for (&(_, address), step) in self.0.range((family, 0)..=(family, u128::MAX)) {
@@ -67,7 +71,8 @@ impl Allocated {
         gaps
     }
 
-    /// The subnets of `range` with this prefix length that overlap no node's, the lowest first.
+    /// The subnets of `range` with this prefix length that overlap no node's pod CIDR, the lowest
+    /// first.
     pub fn free(&self, range: IpNet, prefix_len: u8) -> impl Iterator<Item = IpNet> + use<> {
         let family = Family::of(range.addr());
         let host_bits = range.max_prefix_len().checked_sub(prefix_len);
@@ -105,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn free_subnets_are_those_that_overlap_none() {
+    fn a_subnet_is_free_if_it_overlaps_no_allocated_range() {
         let random = &mut StdRng::seed_from_u64(1);
         let range: IpNet = "10.42.0.0/19".parse().unwrap();
         let mut allocated = Allocated::default();

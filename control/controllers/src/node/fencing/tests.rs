@@ -2,8 +2,8 @@
 //! and the node's return.
 //!
 //! The *coverage*, an annotation of the Lease, lists the pods that the node stops by itself if it
-//! cannot renew the Lease in time. After that time, the leader replaces it with a *revocation*,
-//! taints the node, and deletes those pods.
+//! cannot renew the Lease in time. After that time, the leader replaces the coverage with a
+//! *revocation*, taints the node, and deletes the covered pods.
 
 use super::*;
 use crate::testing::{cluster, plan_after};
@@ -39,18 +39,21 @@ async fn only_covered_pods_are_deleted_and_only_after_the_revocation_and_the_tai
     #[rustfmt::skip] // a table
     let cases = [
         // The columns are the seconds since the Lease changed, the Lease, whether the node has the
-        // fencing taint, the pod, and the start of each line of the plan.
+        // fencing taint, the pod, and the first two words of each planned action. "again at" is a
+        // requeue.
         (19, lease(COVERAGE, HELD), false, running(), "again at"),
         (20, lease(COVERAGE, HELD), false, running(), "update lease"),
-        // A node of a release without fencing writes no coverage, or leaves an outdated one.
+        // A node that runs a release without fencing writes no coverage, or leaves an outdated one.
         (999, lease("", HELD), false, running(), ""),
         (999, lease(COVERAGE, &HELD.replace("01.0", "02.0")), false, running(), ""),
+        // The Lease is revoked: the node is tainted, and then its covered pods are deleted.
         (0, lease(REVOCATION, ""), false, running(), "update node"),
         (0, lease(REVOCATION, ""), true, running(), deleted),
         (0, lease(REVOCATION, ""), true, uncovered(), ""),
         (0, lease(REVOCATION, ""), true, pod("p", "n2", "Running", &[]), ""),
         (0, lease(REVOCATION, ""), true, pod("p", "n1", "Succeeded", &[]), ""),
-        // The node is back.
+        // The node has renewed its Lease again: the taint is removed, any covered pod is still
+        // deleted, and finally the revocation is removed.
         (0, lease(REVOCATION, HELD), true, running(), "update node"),
         (0, lease(REVOCATION, HELD), false, running(), deleted),
         (0, lease(REVOCATION, HELD), false, uncovered(), "update lease"),
@@ -91,9 +94,9 @@ async fn a_revocation_omits_a_volume_that_an_uncovered_pod_also_uses() {
         .get::<Lease>(&ObjectName::new(LEASES, "n1"))
         .unwrap()
         .unwrap();
-    let revoked = revoked(&cluster, &lease, Coverage::of(&lease).unwrap()).unwrap();
+    let revoked_lease = revoked(&cluster, &lease, Coverage::of(&lease).unwrap()).unwrap();
     assert_eq!(
-        Revocation::of_silent_node(&revoked).unwrap().volumes,
+        Revocation::of_silent_node(&revoked_lease).unwrap().volumes,
         ["own".to_owned()].into()
     );
 }
@@ -105,7 +108,7 @@ async fn a_revocation_is_not_a_heartbeat() {
         lease(REVOCATION, ""),
     ];
     let cluster = Cluster::from(cluster(&objects).await.0.snapshot());
-    let revoked = cluster
+    let revoked_revision = cluster
         .entry(&Lease::resource_type().key(LEASES, "n1"))
         .unwrap()
         .revision;
@@ -115,7 +118,17 @@ async fn a_revocation_is_not_a_heartbeat() {
         now,
         settings: &crate::Settings::default(),
         since: now,
-        seen: &|revision| time::after(now, if revision == revoked { 0 } else { -999 }),
+        // The leader first saw the revocation just now, and every other revision long ago.
+        seen: &|revision| {
+            time::after(
+                now,
+                if revision == revoked_revision {
+                    0
+                } else {
+                    -999
+                },
+            )
+        },
     };
     let node = cluster
         .get::<Node>(&ObjectName::cluster("n1"))

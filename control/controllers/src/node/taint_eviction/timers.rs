@@ -1,8 +1,8 @@
 //! Computes how long a pod may still stay on a tainted node.
 //!
-//! Each taint key has a timer. The pod has another, which runs while the node has any taint that
-//! the pod tolerates for a limited time, so that alternating taints cannot keep the pod there for
-//! ever.
+//! Each taint key has a timer. One more timer, the *pod's timer*, runs while the node has any taint
+//! that the pod tolerates for a limited time. That timer keeps alternating taints from holding the
+//! pod on the node forever.
 //!
 //! ```text
 //! the pod tolerates not-ready and unreachable for 300 s each
@@ -11,9 +11,10 @@
 //!   300 s   the pod's timer reaches the longest toleration, and the pod is evicted
 //! ```
 //!
-//! A timer runs, on the leader's monotonic clock, while consecutive plans list its name in `waits`.
-//! The start of the pod's timer is also stored as a pod condition (the *mark*), which a new leader
-//! reads once.
+//! Each reconcile returns a [`Plan`]. A timer runs, on the leader's monotonic clock, for as long as
+//! every plan lists the timer's name in `plan.waits`. The next reconcile reads the elapsed time
+//! from `context.last.waited`. The start of the pod's timer is also stored as a pod condition (the
+//! *mark*), which a new leader reads once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +32,8 @@ use crate::workload::pods;
 
 const CONDITION: &str = "caravel.io/TaintEvictionScheduled";
 
-/// The time left, given how long the pod tolerates each taint key. Keeps the timers running in `plan`.
+/// Returns the time until the pod must be evicted. `tolerated` says how long the pod tolerates each
+/// taint key. Adds the timers to `plan`, so that they keep running.
 pub fn left(
     pod: &Pod,
     tolerated: &BTreeMap<&str, Duration>,
@@ -53,9 +55,9 @@ pub fn left(
     let by_taints = by_taints.min().unwrap_or_default();
     let elapsed = waited("pod");
 
-    // Keeps a number of seconds until the next reconcile, in the counter `times` of `Plan::tried`.
-    // Two are kept: how long the pod's timer had run under earlier leaders, and the longest
-    // toleration since that timer started.
+    // `remember` passes a number of seconds on to the next reconcile, by storing it as a counter in
+    // `plan.tried`. Two numbers are passed on. `inherited` is how long the pod's timer had run
+    // under earlier leaders, and `longest` is the longest toleration since that timer started.
     let mut remember = |what: &str, update: &dyn Fn(Option<u64>) -> u64| {
         let name = format!("{uid} {what}");
         let seconds = update(last.tried.get(&name).map(|known| known.times.into()));
@@ -73,6 +75,7 @@ pub fn left(
 
 /// Whether the pod has the condition that stores its timer.
 pub fn is_marked(pod: &Entry) -> bool {
+    // Search the raw JSON for the name first, which is cheaper than decoding the status.
     mentions::word(pod, CONDITION) && PodStatus::of(pod).has_condition(CONDITION)
 }
 
@@ -122,8 +125,10 @@ mod tests {
     use crate::testing::{cluster, decide_deferred};
     use crate::{Outcomes, Settings};
 
-    /// The pod's next plan, as text, after steps that each set a taint (`KEY=VALUE`, or none) for a
-    /// number of seconds. The current time is always 01:00, in minutes and seconds.
+    /// Runs one reconcile for each step, and returns the last plan as text. A step is the node's
+    /// only taint (`KEY=VALUE`, or empty for none), and the seconds that pass after the reconcile.
+    /// The wall clock always shows 01:00 (minutes and seconds). In the text, `status pod` is a
+    /// write of the pod's status, and `again at` is a requeue.
     async fn after(status: &str, steps: &[(&str, u64)]) -> String {
         let pod = format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, status: {{{status}}}, spec: {{nodeName: n1, tolerations: [\
@@ -174,13 +179,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn timers_outlive_taints_leaders_and_refusals() {
+    async fn timers_continue_across_taint_changes_leader_changes_and_failed_evictions() {
         let marked = |at: &str| {
             format!(
                 "conditions: [{{type: {CONDITION}, status: 'True', lastTransitionTime: '2026-01-01T00:{at}Z'}}]"
             )
         };
-        let (evicted, in_ten) = (
+        let (evicted, requeued_in_10s) = (
             "status pod a/p; delete pod a/p; ",
             "status pod a/p; again at 01:10Z; ",
         );
@@ -189,13 +194,13 @@ mod tests {
                 "the value changes",
                 String::new(),
                 &[("a=1", 20), ("a=2", 0)][..],
-                in_ten,
+                requeued_in_10s,
             ),
             (
                 "another key takes over",
                 String::new(),
                 &[("a=", 20), ("b=", 0)],
-                in_ten,
+                requeued_in_10s,
             ),
             (
                 "keys alternate",
@@ -207,10 +212,10 @@ mod tests {
                 "a time without taints resets the timers",
                 String::new(),
                 &[("a=", 25), ("", 1), ("a=", 20), ("a=", 0)],
-                in_ten,
+                requeued_in_10s,
             ),
             (
-                "a shorter toleration starts with its taint",
+                "the timer of a shorter toleration starts when its taint is added",
                 String::new(),
                 &[("a=", 20), ("short=", 0)],
                 "status pod a/p; again at 01:05Z; ",

@@ -13,12 +13,13 @@ use crate::cluster::Cluster;
 use crate::query::ownership;
 use crate::workload::scaling::resolve;
 
-/// How many pods there should be, and how many of them must be healthy.
+/// Returns how many pods there should be, and how many of them must be healthy.
 pub fn expected(
     cluster: &Cluster,
     spec: &PodDisruptionBudgetSpec,
     pods: &[&Arc<Entry>],
 ) -> Result<(i32, i32), String> {
+    // `resolve` converts a number or a percentage of `total` to a count, and `true` rounds it up.
     match (&spec.min_available, &spec.max_unavailable) {
         (Some(IntOrString::Int(min_available)), _) => Ok((pods.len() as i32, *min_available)),
         (None, None) => Ok((0, 0)),
@@ -42,8 +43,8 @@ pub fn needs_controllers(spec: &PodDisruptionBudgetSpec) -> bool {
 /// by that Deployment.
 fn total_replicas(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
     let mut owners = BTreeMap::new();
-    // Neighbouring pods usually have the same controller, so only the first of each such run is
-    // examined.
+    // Neighbouring pods usually have the same controller, so only the first pod of each such group
+    // is examined.
     let siblings = pods.chunk_by(|a, b| a.meta.controller() == b.meta.controller());
     for pod in siblings
         .map(|pods| pods[0])
@@ -91,6 +92,8 @@ fn replicas(cluster: &Cluster, owner: &Entry) -> Result<i32, String> {
             "{resource} does not implement the scale subresource"
         ));
     }
+    // A custom resource's CRD says which field has the replicas. Built-in kinds have
+    // `spec.replicas`, which is read without decoding the whole object.
     let wanted = match caravel_registry::replicas(resource_type) {
         Some(custom) => {
             let value: Value = serde_json::from_slice(&owner.json).map_err(|_| unreadable())?;

@@ -22,9 +22,10 @@ fn controlled_by(api_version: &str, kind: &str, uid: &str) -> Value {
     json!([{"apiVersion": api_version, "kind": kind, "name": uid, "uid": uid, "controller": true}])
 }
 
-/// Builds a pod from a word that names its controller: an object in `OWNERS`, a ReplicaSet from
-/// `plan`, or one of the special cases below. A `bare` pod has no controller. A trailing `?` makes
-/// the pod unready, and a `!` makes it terminating.
+/// Builds a pod from a word that names its controller: an object in `OWNERS`, a ReplicaSet that the
+/// function [`plan`] creates, or one of the special cases below. Any other word, such as `deleted`,
+/// names a ReplicaSet that does not exist. A `bare` pod has no controller. A trailing `?` makes the
+/// pod unready, and a `!` makes it terminating.
 fn pod(number: usize, word: &str) -> String {
     let owners = match word.trim_end_matches(['?', '!']) {
         "bare" => Value::Null,
@@ -154,7 +155,7 @@ async fn counts_follow_the_pods_and_their_controllers() {
 }
 
 #[tokio::test]
-async fn a_failed_count_allows_nothing_and_keeps_the_last_counts() {
+async fn an_error_in_counting_pods_allows_no_disruption_and_keeps_the_last_counts() {
     let last = "expectedPods: 4, desiredHealthy: 3, currentHealthy: 4, disruptionsAllowed: 1";
     let plan = plan(&[budget("b", "maxUnavailable: 1", last)], "set job").await;
     assert_eq!(counts(&plan), [4, 3, 4, 0]);
@@ -166,6 +167,8 @@ async fn a_failed_count_allows_nothing_and_keeps_the_last_counts() {
 
 #[tokio::test]
 async fn a_disrupted_pod_is_unhealthy_for_two_minutes() {
+    // It is now 00:01:00. `p0` was evicted a minute ago. `p1` was evicted three minutes ago and
+    // still exists. `p2` is terminating, and `gone` does not exist.
     let recent = "2026-01-01T00:00:00Z";
     let listed = format!(
         "disruptedPods: {{p0: '{recent}', p1: '2025-12-31T23:58:00Z', p2: '{recent}', gone: '{recent}'}}"

@@ -17,11 +17,12 @@ use crate::query::mentions;
 
 const NANO: i128 = 1_000_000_000;
 
-/// The usage of all objects of kind `K`, by namespace, by the properties that a quota's scopes select on, and by
-/// resource name.
+/// The usage of all objects of kind `K`, keyed by namespace, `ScopeFacts` and resource name.
+/// `ScopeFacts` are the properties of an object that a quota's scopes select on, such as a pod's
+/// priority class.
 ///
-/// Terminating pods count in full, because a view cannot depend on the time. The reader calls
-/// [`Totals::release`] for those whose grace period has expired.
+/// Terminating pods count in full, because a view cannot depend on the time. Code that reads the
+/// totals calls [`Totals::release`] for each pod whose grace period has expired.
 #[derive(Clone)]
 pub struct Totals<K>(OrdMap<(String, ScopeFacts, String), Sum>, PhantomData<K>);
 
@@ -32,7 +33,7 @@ struct Sum {
     nanos: i128,
     summands: i128,
     /// The number of summands with a binary suffix, such as `1Gi`. If there are any, the sum is
-    /// formatted with one too.
+    /// formatted with a binary suffix too.
     binary_summands: i128,
 }
 
@@ -57,6 +58,7 @@ impl<K> Default for Totals<K> {
 impl<K: Kind> Totals<K> {
     /// The namespace's usage that a quota with these scopes covers.
     pub fn of(&self, namespace: &str, scopes: &[Scope]) -> ResourceList {
+        // `ScopeFacts::Other` sorts first, so this is the namespace's lowest key.
         let first = (namespace.to_owned(), ScopeFacts::Other, String::new());
         let sums = self.0.range(first..);
         let mut used = ResourceList::new();
@@ -96,14 +98,16 @@ impl<K: Kind> Totals<K> {
     }
 }
 
-/// What an object uses before any grace period has expired.
+/// Returns an object's usage as of the earliest possible time, so that a terminating pod counts in
+/// full.
 fn full_usage<K: Kind>(object: &K) -> ResourceList {
     usage::of_object(K::resource_type(), object, Timestamp::MIN)
 }
 
-/// Whether two revisions of a pod certainly have the same usage, judged without decoding them. That
-/// holds if both are in generation 1, so that the pod was never resized, and if neither is
-/// terminating, has terminated, or has ResourceClaims.
+/// Whether two revisions of a pod certainly have the same usage, judged by searching their JSON
+/// instead of decoding it. The usage is the same if both revisions have generation 1, which means
+/// that the pod was never resized, and if neither is terminating, has terminated, or has
+/// ResourceClaims.
 pub fn is_same_usage(old: &Entry, new: &Entry) -> bool {
     let is_plain = |pod: &Entry| {
         pod.meta.generation == 1
@@ -134,7 +138,8 @@ impl<K: Kind> View for Totals<K> {
 }
 
 impl Totals<Pod> {
-    /// Stops counting the resources of a pod whose grace period has expired. It still counts as an object.
+    /// Stops counting the resources of a pod whose grace period has expired. The pod still counts
+    /// towards the number of pod objects.
     pub fn release(&mut self, entry: &Arc<Entry>) {
         let Ok(pod) = entry.decode::<Pod>() else {
             return;

@@ -6,6 +6,7 @@ use caravel_api::csi::attachment_name;
 
 use crate::testing::plan_waited;
 
+/// The volume's name in a Node's status: the driver `d` and the handle `h`.
 const UNIQUE: &str = "kubernetes.io/csi/d^h";
 
 /// The node `n1`. `in_use` puts the volume in its `volumesInUse`, and `listed` in its
@@ -49,7 +50,7 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
     let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
     let needs_no_attach = "{apiVersion: storage.k8s.io/v1, kind: CSIDriver, metadata: {name: d}, spec: {attachRequired: false}}";
     let undecodable = "{apiVersion: v1, kind: Pod, metadata: {name: b, namespace: a}, spec: {nodeName: n1}, status: undecodable}";
-    // The Lease of `n1`, with an annotation which says that the node has lost its right to use
+    // The Lease of `n1`, with an annotation that says that the node has lost its right to use
     // `volume`. The annotation no longer applies once the node renews the Lease, which sets
     // `holderIdentity`.
     let revoked = |volume: &str, spec: &str| {
@@ -109,6 +110,7 @@ async fn a_shared_volume_needs_no_attacher_and_never_times_out() {
     };
     let idle = || node(true, false, false, "");
     let tainted = "taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]";
+    // The columns are the objects and the expected steps, long after any timeout.
     #[rustfmt::skip] // a table
     let cases = [
         (vec![idle(), pod("ReadWriteMany")], ""),

@@ -1,5 +1,8 @@
 //! The event handlers (*wakes*) of the attach controller. Each returns the nodes to reconcile
 //! because a change can affect their VolumeAttachments.
+//!
+//! `versions` returns the changed object before and after the change. `differs` tells whether the
+//! given `fields` differ between the two. `super::source` returns a volume's CSI source, if any.
 
 use caravel_api::ObjectName;
 use caravel_api::storage::claims_of;
@@ -18,6 +21,8 @@ use crate::storage::indexes::{claim_name, pods_of};
 pub(super) const ALL: &[Wake] = &[
     on::<Pod>(of_pod),
     on::<Node>(of_node),
+    // The Lease of an unreachable node may get a *revocation*, which lists its pods that are known
+    // to have stopped.
     on::<Lease>(crate::node::revocation::changed_node),
     on::<VolumeAttachment>(of_attachment),
     on::<PersistentVolumeClaim>(of_claim),
@@ -37,6 +42,7 @@ fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
         (node, caravel_pod::status::is_terminal(pod))
     };
+    // `mentions` only searches the pod's JSON text, which avoids decoding most pods.
     let matters = mentions::volume_claim(changed.entry)
         && changed
             .entry
@@ -58,6 +64,7 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
         (volumes, is_ready, super::is_out_of_service(node))
     };
     if differs(changed, fields) {
+        // The key to reconcile is the Node's own name.
         itself(changed)
     } else {
         Vec::new()
@@ -82,8 +89,8 @@ fn of_attachment(changed: &Changed<'_>) -> Vec<ObjectName> {
     nodes
 }
 
-/// Returns the nodes of a claim's pods when its CSI volume changes. A pod with `nodeName` can be on
-/// a node before its claim is bound.
+/// Returns the nodes of a claim's pods when the claim's binding to a CSI volume changes. A pod with
+/// `nodeName` can be on a node before its claim is bound.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<PersistentVolumeClaim>(changed)
         .map(|claim| binding::volume_of(&*claim?).map(ObjectName::cluster));

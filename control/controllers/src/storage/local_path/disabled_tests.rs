@@ -24,6 +24,8 @@ fn disabled() -> Settings {
 #[tokio::test]
 async fn a_claim_waits_for_the_external_provisioner() {
     let snapshot = cluster(&[NODE, CLASS, CLAIM]).await.0.snapshot();
+    // Each case has the settings, and the start of the plan: the actions that one reconcile
+    // decides.
     for (settings, expected) in [
         (Settings::default(), "provision pvc-c on n1"),
         (disabled(), "event Normal ExternalProvisioning"),
@@ -35,8 +37,8 @@ async fn a_claim_waits_for_the_external_provisioner() {
 
 #[tokio::test]
 async fn only_volumes_that_the_built_in_provisioner_created_are_still_deleted() {
-    // The first column adds metadata to the volume. Only the built-in provisioner sets that
-    // annotation or that finalizer.
+    // The first column replaces the text `annotations: {` in the volume. It adds nothing, an
+    // annotation or a finalizer. Only the built-in provisioner sets either of these two.
     for (mark, is_deleted) in [
         ("annotations: {", false),
         ("annotations: {caravel.io/size-enforced: 'false', ", true),

@@ -22,7 +22,7 @@ use crate::engine::writes::action::name_of;
 use crate::query::summary::{Summaries, Summary};
 use crate::storage::{binding, indexes};
 
-/// The annotation on a volume that names the node with its directory.
+/// The annotation on a volume that names the node on which the volume's directory is.
 pub const ON_NODE: &str = "local.path.provisioner/selected-node";
 
 /// A request for the space of one volume.
@@ -65,6 +65,7 @@ pub enum Fit {
 }
 
 /// The file system of each of a node's volume directories, from an annotation that the node writes.
+/// The store caches this `Summary` for each Node.
 #[derive(Debug, PartialEq)]
 struct ReportedDisks(Disks);
 
@@ -84,7 +85,8 @@ struct Usage {
     bytes: i128,
 }
 
-/// The local-path volumes, by node and directory.
+/// The number and total size of the local-path volumes, by node and parent directory. It implements
+/// `View`, so the store keeps it up to date.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Provisioned(OrdMap<String, BTreeMap<String, Usage>>);
 
@@ -126,8 +128,9 @@ impl View for Provisioned {
     }
 }
 
-/// The claims that have a selected node but no volume yet, by class. Unsupported claims are excluded: they never get a
-/// volume, and a tenant could keep any number of them.
+/// The claims that have a selected node but no volume yet, by class. Claims that the provisioner
+/// refuses are excluded. They never get a volume, so a tenant could otherwise reserve any amount of
+/// space with them.
 static PENDING: Index<PersistentVolumeClaim> = Index::new(|claim| {
     let is_pending = binding::volume_of(claim).is_none()
         && annotation(&claim.metadata, SELECTED_NODE).is_some()
@@ -147,6 +150,7 @@ impl Ledger {
     /// Reads the disks and volumes of all nodes. A pending claim is included if `is_counted` holds for it.
     pub fn read(cluster: &Cluster, is_counted: impl Fn(&PersistentVolumeClaim) -> bool) -> Ledger {
         let mut pending = Provisioned::default();
+        // `small` lists all objects of a kind whose objects are small.
         let classes = cluster.small::<StorageClass>(None);
         for class in classes.filter(|class| class.provisioner == LOCAL_PATH) {
             let claims = cluster.lookup(&PENDING, None, &name_of(&*class).name);
@@ -185,6 +189,7 @@ impl Ledger {
         u64::try_from(bytes).unwrap_or(u64::MAX)
     }
 
+    /// The file system of a directory. The error is the `Fit` of any request for that directory.
     fn disk(&self, node: &str, path: &str) -> Result<Disk, Fit> {
         let disks = self.disks.get(&ObjectName::cluster(node));
         let reported = disks.and_then(|disks| disks.0.get(path));

@@ -1,11 +1,12 @@
-//! Detects claims that a local directory cannot satisfy, such as those for shared access or a block
-//! device.
+//! Detects PersistentVolumeClaims that a directory on a node cannot satisfy, such as claims for
+//! shared access or for a block device.
 
 use caravel_api::storage::LOCAL_PATH;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;
 
 use crate::storage::matching::claim_spec;
 
+/// Returns why the local-path provisioner cannot serve `claim`, or `None` if it can.
 pub(super) fn refusal(claim: &PersistentVolumeClaim) -> Option<String> {
     let spec = claim_spec(claim);
     let shared = spec

@@ -24,7 +24,8 @@ fn with_nodes(objects: String) -> Vec<String> {
 }
 
 /// Reconciles `key`, and returns one word for each planned action: the node's name for a directory
-/// operation, and otherwise the verb. `refusal` is an action that failed in the previous reconcile.
+/// operation, and otherwise the verb. `refusal` is the verb and error of an action that failed in
+/// the previous reconcile.
 async fn steps(
     controller: &Controller,
     key: &str,
@@ -38,6 +39,7 @@ async fn steps(
         refused,
         ..Outcomes::default()
     };
+    // Run one reconcile at the time 0, and print its plan with one action on each line.
     let plan = decide_deferred(
         0,
         &last,
@@ -53,6 +55,7 @@ async fn steps(
             Some((_, node)) => Some(node),
             None => line.split(' ').next(),
         });
+    // The line that starts with `again` is the plan's requeue time, not an action.
     Vec::from_iter(words.filter(|word| *word != "again")).join(" ")
 }
 

@@ -1,11 +1,17 @@
-//! Tests three rules that every controller must keep in every reconcile, while users and nodes
-//! change the cluster at random. A reconcile returns a *plan*: a list of writes, and an optional
-//! time to reconcile again (its *timer*). A refused write stops the rest of the plan, unless it is
-//! in an *isolated* group.
+//! Tests three rules that every controller must obey in every reconcile, while users and nodes
+//! change the cluster at random:
 //!
 //! - If time alone would make a controller write, its plan sets a timer.
 //! - A refused write blocks only the writes that depend on it.
 //! - In a list that several parties write, a controller changes only its own entries.
+//!
+//! A reconcile returns a *plan*: a list of writes, and an optional time to reconcile again (its
+//! *timer*). A refused write stops the rest of the plan, or only the rest of its group if it is in
+//! an *isolated* group.
+//!
+//! The `Harness` runs all controllers, and calls a `Rule` function for each reconcile. That
+//! function returns the violations. It can repeat the reconcile with `reconcile.plan`, whose
+//! arguments are a delay in seconds and the outcomes of the previous plan.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,8 +33,8 @@ use crate::identity::certificates::Issuer;
 use crate::testing::{NOW, now};
 use crate::{Action, ApiService, CONTROLLERS, Outcomes, Plan, Server};
 
-/// The writes whose refusal may stop the rest of their plan, each with the reason: later writes
-/// depend on them, or upstream stops there too.
+/// The writes whose refusal may stop the rest of their plan, each with the reason. Either later
+/// writes depend on such a write, or upstream stops there too.
 const MAY_BLOCK: &[(&str, &str)] = &[
     (
         "deployment: Update replicasets",
@@ -61,8 +67,10 @@ const ONLY_EVENTS: [&str; 1] = [crate::network::ingress_problems::CONTROLLER.nam
 
 const LIFECYCLE: &str = include_str!("lifecycle.yaml");
 const DAY: i64 = 86_400;
+/// Marks the list entries that belong to another party than the controllers.
 const FOREIGN: &str = "example.com/foreign";
-/// Lists that several parties write, each with the field that identifies an entry.
+/// Lists that several parties write, each with the JSON pointer to the field that identifies an
+/// entry. A finalizer is its own identifier.
 const SHARED_LISTS: [(&str, &str); 4] = [
     ("/metadata/finalizers", ""),
     ("/metadata/ownerReferences", "/uid"),
@@ -199,6 +207,7 @@ pub async fn lifecycle(rule: Rule) -> BTreeMap<String, String> {
     harness.violations
 }
 
+/// Checks `rule` during `lifecycle` and during random changes, and returns all violations.
 async fn violations(rule: Rule) -> BTreeMap<String, String> {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(1, |seeds| seeds.parse().unwrap());
     let originals = [parse(SHARED), application(1)].concat();
@@ -229,8 +238,8 @@ fn summary(attempt: &Attempt) -> String {
     format!("{:?} {}", attempt.verb, kind.unwrap_or("objects"))
 }
 
-/// Returns the writes that an idle reconcile would plan one second before its timer, or after a day
-/// if it has none. There must be none.
+/// Takes a reconcile that plans no writes now, and repeats it one second before its timer, or after
+/// a day if it sets no timer. Returns the writes that it plans then, each of which is a violation.
 fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
     let first = reconcile.plan(0, &Outcomes::default());
     // A plan with writes needs no timer, because it is followed by another reconcile.
@@ -242,6 +251,8 @@ fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
     });
     let seconds = (until_timer - 1).max(0);
     let waited = Duration::from_secs(seconds.unsigned_abs());
+    // Pass on what the first plan left for the next: its stopwatches, advanced by the wait, and its
+    // back-off counters.
     let last = Outcomes {
         waited: first.waits.into_iter().map(|what| (what, waited)).collect(),
         tried: first.tried,
@@ -280,8 +291,8 @@ fn blocks(plan: Plan, refused: &Attempt) -> bool {
         .any(|later| later.verb != Verb::Emit && later.object != refused.object)
 }
 
-/// Returns the writes that would still block others in the next plan, after they have been refused
-/// once.
+/// Refuses each planned write once, and returns those that would still block other writes in the
+/// next plan.
 fn blocking_writes(reconcile: &Reconcile<'_>) -> Vec<String> {
     let first = reconcile.plan(0, &Outcomes::default()).map(writes);
     let attempts = Vec::from_iter(first.iter().flatten().map(Attempt::of));

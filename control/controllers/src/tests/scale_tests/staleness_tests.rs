@@ -1,9 +1,9 @@
 //! Tests that no controller deletes or scales down anything because of a stale status.
 //!
 //! A status is stale if its `observedGeneration` is behind the object's generation. The first test
-//! fakes that. A status is also stale while it still counts pods that its controller has just
-//! deleted. That happens only when several controllers interleave, which the second test does at
-//! random.
+//! fakes such statuses. A status is also stale while it still counts pods that its controller has
+//! just deleted. That matters only when the reconciles of several controllers interleave, so the
+//! second test runs them in random order.
 
 use std::collections::BTreeSet;
 
@@ -45,8 +45,9 @@ fn removals(reconcile: &Reconcile<'_>, cluster: &Cluster) -> BTreeSet<String> {
     actions.filter_map(removal).collect()
 }
 
-/// A copy of the cluster with stale statuses: that of the object `only`, or else all. A stale
-/// status reports all replicas as available if `is_healthy`, and otherwise none.
+/// A copy of the cluster in which the status of the object `only` is stale. If `only` is `None`,
+/// all statuses are stale. A stale status reports all replicas as available if `is_healthy`, and no
+/// replicas otherwise.
 fn outdated(snapshot: &Snapshot, only: Option<&Key>, is_healthy: bool) -> Cluster {
     let objects = snapshot.list(&KeyRange::all()).map(|entry| {
         let mut object: Value = serde_json::from_slice(&entry.json).unwrap();
@@ -78,8 +79,9 @@ fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
     if removals(reconcile, reconcile.cluster).is_empty() {
         return Vec::new();
     }
-    // Besides making all statuses stale at once, try each dependent alone. A controller that checks
-    // one status may stop there, which would hide that it does not check another.
+    // Besides making all statuses stale at once, make only one stale, for each object that the
+    // reconciled object owns. A controller may stop at the first stale status, which would hide
+    // that it fails to check another status.
     let mut choices = vec![None];
     for entry in reconcile.snapshot.list(&KeyRange::all()) {
         let owner = entry.meta.controller();
@@ -99,8 +101,11 @@ fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
     found
 }
 
+/// Checks that no deletion or scale-down depends on the contents of a stale status.
 #[tokio::test]
 async fn no_deletion_rests_on_a_stale_status() {
+    // Check every reconcile, first while all kinds of objects are created and deleted, and then
+    // during rollouts.
     let mut found = lifecycle(removals_based_on_stale_status).await;
     let mut harness = Harness::new().await;
     harness.rule = Some(removals_based_on_stale_status);
@@ -195,8 +200,9 @@ async fn rollouts_stay_available_in_any_order_of_controllers() {
             {
                 start_pod(&harness, pod).await;
             }
-            // One step applies one reconcile's writes. They never make a pod ready, so the number
-            // of ready pods is lowest after the last write, and checking it then is enough.
+            // One step applies one reconcile's writes. Those writes never make a pod ready, so the
+            // number of ready pods is lowest after the last write. It is therefore enough to check
+            // the number once for each step.
             harness.step(random).await;
             let pods = pods(&harness);
             for workload in &workloads {

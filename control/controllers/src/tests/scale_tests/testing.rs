@@ -1,9 +1,9 @@
-//! Runs all controllers step by step on one thread, on a clock that only the test advances, and counts what they read.
+//! Runs all controllers step by step on one thread, on a clock that only the test advances, and
+//! counts what they read.
 //!
 //! A *wake* is a controller's event handler, which maps a changed object to the keys to reconcile.
 //! Those keys are then *woken* (queued). A *plan* is the list of writes that a reconcile returns,
-//! with an optional time to reconcile again (its *timer*). A *rule* is a property that a test
-//! checks for every reconcile.
+//! with an optional time to reconcile again (the plan's *timer*).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,7 +29,7 @@ use crate::{
 /// an object that a test has damaged may keep a controller busy for ever.
 const MAX_ROUNDS: usize = 25;
 
-/// A controller that misses a change is excused if its timer requeues the key within this many
+/// A change that wakes no key does not count as missed if a timer requeues the key within this many
 /// seconds.
 const SOON_SECONDS: i64 = 60;
 
@@ -49,7 +49,8 @@ pub struct Harness {
     requeued: BTreeMap<Item, bool>,
     /// Whether the keys of a round are all planned on one snapshot, as concurrent workers may.
     pub plans_concurrently: bool,
-    /// By controller, the most entries visited in one wake or reconcile.
+    /// For each controller, the most stored objects and index entries that one wake or reconcile
+    /// read.
     pub peak_visits: BTreeMap<&'static str, u64>,
     /// The rule that every reconcile is checked against.
     pub rule: Option<Rule>,
@@ -59,7 +60,7 @@ pub struct Harness {
     pub writers: BTreeSet<&'static str>,
 }
 
-/// Returns the ways in which a reconcile breaks a rule.
+/// A property that a test checks for every reconcile. The function returns the violations.
 pub type Rule = fn(&Reconcile<'_>) -> Vec<String>;
 
 /// One reconcile, which a rule can repeat under other circumstances.
@@ -82,12 +83,15 @@ impl Reconcile<'_> {
         }
     }
 
-    /// The plan `seconds` later, if no object has changed meanwhile.
+    /// Returns the plan that the controller would make `seconds` later, if no object changed
+    /// meanwhile. `last` holds the outcomes of the key's previous plan.
     pub fn plan(&self, seconds: i64, last: &Outcomes) -> Option<Plan> {
         let mut last = last.clone();
         if self.elapsed > 0 {
-            for what in self.plan_at(self.elapsed, &Outcomes::default())?.waits {
-                *last.waited.entry(what).or_default() +=
+            // A plan names the conditions that it waits for. Tell the controller that it has waited
+            // for each of them since the start of the test.
+            for condition in self.plan_at(self.elapsed, &Outcomes::default())?.waits {
+                *last.waited.entry(condition).or_default() +=
                     Duration::from_secs(self.elapsed.unsigned_abs());
             }
         }
@@ -99,6 +103,8 @@ impl Reconcile<'_> {
             last,
             now: time::after(now(), seconds),
             settings: self.settings,
+            // `now()` is the fixed start of the test. This server has been the leader since then,
+            // and saw every revision at that time.
             since: now(),
             seen: &|_| now(),
         };
@@ -114,6 +120,7 @@ pub fn key_of(object: &Value) -> Key {
     resource_type.key(&text(&metadata["namespace"]), &text(&metadata["name"]))
 }
 
+/// The plan's actions, except those that emit Events.
 pub fn writes(plan: Plan) -> Vec<Action> {
     let actions = flattened(plan.actions).into_iter();
     actions
@@ -168,7 +175,7 @@ impl Harness {
         self.executor.put(object).await.unwrap();
     }
 
-    /// Deletes an object and creates it again, as a client would have to.
+    /// Replaces the stored object with `object`, by deleting it and creating it again.
     pub async fn restore(&mut self, object: &Value) {
         self.delete(&key_of(object)).await;
         self.dispatch();
@@ -197,7 +204,7 @@ impl Harness {
     pub fn has_reconciled(&self, name: &str) -> bool {
         self.requeued
             .keys()
-            .any(|(at, _)| CONTROLLERS[*at].name == name)
+            .any(|(index, _)| CONTROLLERS[*index].name == name)
     }
 
     /// Advances the clock and wakes every key. Any condition that a controller waits for counts as
@@ -238,8 +245,9 @@ impl Harness {
         }
     }
 
-    /// Finds missed changes: returns the plans that have writes, of keys that no wake, timer or
-    /// retry would reconcile. Those keys are then woken.
+    /// Finds missed changes. It reconciles each key that no wake, timer or retry would requeue, and
+    /// returns the plans that have writes, each with its controller's name. The keys of those plans
+    /// are then woken.
     pub fn plans_without_a_wake(&mut self) -> Vec<(&'static str, String)> {
         let cluster = Cluster::from(self.store.snapshot());
         let mut plans = Vec::new();
@@ -262,12 +270,12 @@ impl Harness {
         plans
     }
 
-    fn prepare<'a>(&'a self, cluster: &'a Cluster, (at, key): &'a Item) -> Reconcile<'a> {
+    fn prepare<'a>(&'a self, cluster: &'a Cluster, (index, key): &'a Item) -> Reconcile<'a> {
         Reconcile {
             cluster,
             snapshot: self.store.snapshot(),
             elapsed: self.elapsed,
-            controller: &CONTROLLERS[*at],
+            controller: &CONTROLLERS[*index],
             key,
             settings: &self.settings,
         }
@@ -309,6 +317,7 @@ impl Harness {
             let action = with_name(action.built(), self.store.snapshot().revision());
             if self.executor.apply(epoch, "test", action).await.is_err() {
                 requeued = true;
+                // If the plan was made from an outdated snapshot, retry it in the next round.
                 if before != cluster.revision() {
                     self.woken.insert(item.clone());
                 }
@@ -322,8 +331,8 @@ impl Harness {
         self.dispatch();
     }
 
-    fn record_visits(&mut self, at: usize, visited: u64) {
-        let peak = self.peak_visits.entry(CONTROLLERS[at].name).or_default();
+    fn record_visits(&mut self, index: usize, visited: u64) {
+        let peak = self.peak_visits.entry(CONTROLLERS[index].name).or_default();
         *peak = visited.max(*peak);
     }
 
@@ -336,6 +345,7 @@ impl Harness {
         let before = std::mem::replace(&mut self.dispatched, after.clone());
         let cluster = Cluster::from(after.clone());
         for (old, new) in after.changes_since(&before) {
+            // The last two arguments of `wake` are the previous object, and whether it was deleted.
             match (&old, &new) {
                 (Some(old), Some(new)) if old.meta.uid != new.meta.uid => {
                     self.wake(&cluster, old, Some(old), true);
@@ -361,13 +371,13 @@ impl Harness {
             deleted,
             cluster,
         };
-        for (at, controller) in CONTROLLERS.iter().enumerate() {
+        for (index, controller) in CONTROLLERS.iter().enumerate() {
             for wake in controller.wakes.iter().filter(|wake| wake.applies(cluster)) {
                 if (wake.kind)().is_none_or(|kind| kind.prefix(None).contains(&entry.key)) {
                     let (keys, visited) = measured(|| (wake.keys)(&changed));
                     // A wake that returns many keys is as expensive as one that reads many entries.
-                    self.record_visits(at, visited.max(keys.len() as u64));
-                    self.woken.extend(keys.into_iter().map(|key| (at, key)));
+                    self.record_visits(index, visited.max(keys.len() as u64));
+                    self.woken.extend(keys.into_iter().map(|key| (index, key)));
                 }
             }
         }

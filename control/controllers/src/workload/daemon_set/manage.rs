@@ -1,10 +1,12 @@
-//! Decides which pods to create and delete so that each eligible node has one, no other node has any, and none has
-//! terminated.
+//! Decides which pods of a DaemonSet to create and delete. Each eligible node should have exactly
+//! one pod, and other nodes should have none. Terminated pods are replaced.
 //!
 //! Follows `podsShouldBeOnNode` of `pkg/controller/daemon/daemon_controller.go`.
 //!
 //! `Daemon` is the DaemonSet with its nodes and pods, as one reconcile sees them. A pod is *new* if
-//! it has the current template, and otherwise *old*.
+//! it has the current template, and otherwise *old*. A DaemonSet *surges* if its `maxSurge` is
+//! positive. A node's `fitness` says whether the node should get a pod (`should_run`), and whether
+//! an existing pod may stay on it (`should_continue_running`).
 
 use super::rollout::surges;
 use super::{Daemon, NodePods, PodChanges, event};
@@ -25,8 +27,8 @@ pub fn decide<'a>(daemon: &Daemon<'a>, plan: &mut Plan) -> PodChanges<'a> {
                 is_backing_off,
             } = delete_terminated(daemon, node, &mut changes, plan);
             // With `maxSurge`, a terminated pod is replaced without waiting for its deletion, but
-            // not during the back-off. Upstream creates a pod then too, so its failed pods pile up
-            // and take hours to delete.
+            // not during the back-off. Upstream also creates pods during the back-off, so failed
+            // pods pile up there and take hours to delete.
             if surges(daemon.set)
                 && running.is_empty()
                 && node.fitness.should_run
@@ -47,11 +49,12 @@ pub fn decide<'a>(daemon: &Daemon<'a>, plan: &mut Plan) -> PodChanges<'a> {
 /// The state of a node after its terminated pods were handled.
 struct Remaining<'a> {
     running: Vec<Member<'a>>,
-    /// Whether a failed pod waits for its replacement.
+    /// Whether the back-off still delays the replacement of a failed pod.
     is_backing_off: bool,
 }
 
-/// Deletes a node's terminated pods, the failed ones after a back-off. Returns the pods that remain.
+/// Deletes a node's terminated pods. A failed pod is deleted only after a back-off. Returns the
+/// pods that have not terminated.
 fn delete_terminated<'a>(
     daemon: &Daemon<'_>,
     node: &NodePods<'a>,
@@ -81,12 +84,14 @@ fn delete_terminated<'a>(
                     continue;
                 }
                 let message = format!("Found failed {description}, will try to kill it");
-                plan.push(event(daemon, true, "FailedDaemonPod", message));
+                let is_warning = true;
+                plan.push(event(daemon, is_warning, "FailedDaemonPod", message));
                 changes.delete.push(*pod);
             }
             _ => {
                 let message = format!("Found succeeded {description}, will try to delete it");
-                plan.push(event(daemon, false, "SucceededDaemonPod", message));
+                let is_warning = false;
+                plan.push(event(daemon, is_warning, "SucceededDaemonPod", message));
                 changes.delete.push(*pod);
             }
         }
@@ -97,8 +102,8 @@ fn delete_terminated<'a>(
     }
 }
 
-/// Keeps only the oldest of a node's pods. With `maxSurge`, an old and a new pod may coexist until the new one is
-/// available.
+/// Deletes all of a node's pods except the first in `running`, which is sorted by creation time.
+/// With `maxSurge`, an old and a new pod may coexist until the new one is available.
 fn delete_duplicates<'a>(
     daemon: &Daemon<'_>,
     mut running: Vec<Member<'a>>,

@@ -134,7 +134,7 @@ fn add_tolerations(spec: &mut PodSpec) {
     }
 }
 
-/// The node that a pod is bound to, or else the one that its node affinity pins it to.
+/// The node that a pod is bound to, or else the node that the pod's node affinity selects by name.
 pub fn target(pod: &Pod) -> Option<&str> {
     let spec = pod.spec.as_ref()?;
     if let Some(node) = spec.node_name.as_deref().filter(|node| !node.is_empty()) {
@@ -150,7 +150,8 @@ pub fn target(pod: &Pod) -> Option<&str> {
     named.values.as_ref()?.first().map(String::as_str)
 }
 
-/// Builds the pod for a node. The scheduler binds it once it fits there.
+/// Builds the pod for a node. `hash` is the hash of the DaemonSet's current revision. The scheduler
+/// binds the pod once it fits on the node.
 pub fn pod(set: &DaemonSet, hash: &str, node: &str) -> Pod {
     let mut pod = template::pod(set, &set.spec.template);
     let labels = pod.metadata.labels.get_or_insert_default();

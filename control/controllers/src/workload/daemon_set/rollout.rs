@@ -3,7 +3,8 @@
 //! Follows `rollingUpdate` of `pkg/controller/daemon/update.go`.
 //!
 //! `Daemon` is the DaemonSet with its nodes and pods, as one reconcile sees them. A pod is *new* if
-//! it has the current template, and otherwise *old*.
+//! it has the current template, and otherwise *old*. A node's `fitness.should_run` says whether
+//! the DaemonSet wants a pod on that node.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, RollingUpdateDaemonSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -35,14 +36,16 @@ fn resolve_limit(value: &IntOrString, nodes: usize) -> usize {
 
 /// Whether a rollout creates a node's new pod before it deletes the old one.
 pub fn surges(set: &DaemonSet) -> bool {
+    // Any positive number of nodes would do, because a percentage is rounded up.
     is_rolling(set) && surge(set, 100) > 0
 }
 
+/// Returns the pods to delete, and the nodes on which to create one, for the rollout's next step.
 pub fn decide<'a>(daemon: &Daemon<'a>) -> PodChanges<'a> {
     let wanted = daemon.nodes.iter().filter(|node| node.fitness.should_run);
     let wanted = wanted.count();
     match surge(daemon.set, wanted) {
-        // At least one pod may be unavailable, or the rollout could never start.
+        // Allow at least one unavailable pod, because the rollout could otherwise never start.
         0 => replace(daemon, unavailable(daemon.set, wanted).max(wanted.min(1))),
         surge => replace_with_surge(daemon, surge, wanted),
     }
@@ -83,7 +86,8 @@ fn replace<'a>(daemon: &Daemon<'a>, max_unavailable: usize) -> PodChanges<'a> {
     }
 }
 
-/// Creates new pods beside old ones, and deletes an old one when the new one is available.
+/// Creates new pods beside old ones, and deletes a node's old pod once its new pod is available.
+/// `wanted` is the number of nodes that should run a pod.
 fn replace_with_surge<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) -> PodChanges<'a> {
     let mut changes = PodChanges::default();
     let (mut surging, mut available) = (0, 0);
@@ -96,6 +100,7 @@ fn replace_with_surge<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) 
             (_, None) => {}
             (Some(new), Some(old)) if daemon.is_available(new) => changes.delete.push(*old),
             (Some(_), Some(_)) => surging += 1,
+            // Only an available old pod counts against `maxSurge` when its successor is created.
             (None, Some(old)) => match (node.fitness.should_run, has_available_pod) {
                 (true, true) => candidates.push(node.name.clone()),
                 (true, false) => changes.create.push(node.name.clone()),
@@ -108,8 +113,8 @@ fn replace_with_surge<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) 
         .into_iter()
         .take(max_surge.saturating_sub(surging));
     changes.create.extend(more);
-    // An available pod on a node that should no longer run one is deleted only when enough others
-    // are available.
+    // An available pod on a node that should no longer run one is deleted only while more than
+    // `wanted` pods are available.
     let spare = available.saturating_sub(wanted);
     changes.delete.extend(misplaced.into_iter().take(spare));
     changes

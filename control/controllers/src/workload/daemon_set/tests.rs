@@ -1,7 +1,7 @@
 //! Tests which pods are created and deleted on each node, and that a rollout keeps its limits.
 //!
 //! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
-//! for a requeue.
+//! for a requeue. The time of a planned reconcile is 2026-01-01T00:01:00Z.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::{Action, Executor, Outcomes, ReconcileContext, Settings};
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
 
-fn set(image: &str, strategy: &str, more: &str) -> String {
+fn daemon_set(image: &str, strategy: &str, extra_pod_spec: &str) -> String {
     format!(
         "
 apiVersion: apps/v1
@@ -27,12 +27,13 @@ metadata: {{name: d, namespace: a, uid: d, generation: 1}}
 spec:
   selector: {{matchLabels: {{app: d}}}}
   updateStrategy: {{{strategy}}}
-  template: {{metadata: {{labels: {{app: d}}}}, spec: {{containers: [{{name: c, image: {image}}}]{more}}}}}
+  template: {{metadata: {{labels: {{app: d}}}}, spec: {{containers: [{{name: c, image: {image}}}]{extra_pod_spec}}}}}
 "
     )
 }
 
-/// The ControllerRevision of a [`set`] with no additional fields. Its hash is the string `now`.
+/// The ControllerRevision of a [`daemon_set`] without `extra_pod_spec`. Its hash is the string
+/// `now`.
 fn revision(image: &str) -> String {
     format!(
         "
@@ -51,7 +52,8 @@ fn node(name: &str, taints: &str) -> String {
     )
 }
 
-/// A pod on `node`. It is up to date if `hash` is `now`, and any other hash means an old template.
+/// A pod on `node`, from the revision `hash`. The hash `now` selects the template of [`revision`],
+/// and any other hash stands for an older template.
 fn pod(node: &str, hash: &str, phase: &str, ready: bool) -> String {
     let ready = if ready { "True" } else { "False" };
     format!(
@@ -73,16 +75,16 @@ async fn each_node_has_its_pod() {
     let base_objects = || vec![node("m", ""), node("n", ""), revision("v1")];
     let on_two_nodes = |strategy: &str, objects: Vec<String>| {
         let mut all = base_objects();
-        all.push(set("v1", strategy, ""));
+        all.push(daemon_set("v1", strategy, ""));
         all.extend(objects);
         all
     };
     for (case, objects, expected) in [
-        ("the ControllerRevision is created before any pod", vec![set("v1", rolling, ""), node("n", "")], "create controllerrevision a/d-*\n".to_owned()),
+        ("the ControllerRevision is created before any pod", vec![daemon_set("v1", rolling, ""), node("n", "")], "create controllerrevision a/d-*\n".to_owned()),
         ("each node gets a pod", on_two_nodes(rolling, vec![]), format!("create pod a/d-*\ncreate pod a/d-*\n{status}")),
-        ("a node with an untolerated taint gets no pod", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), node("n", "{key: node.kubernetes.io/not-ready, effect: NoExecute}")], format!("create pod a/d-*\n{status}")),
-        ("an existing pod stays despite a NoSchedule taint", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), pod("m", "now", "Running", true)], status.to_owned()),
-        ("an existing pod is deleted for a NoExecute taint", vec![set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoExecute}"), pod("m", "now", "Running", true)], format!("delete pod a/m-now\n{status}")),
+        ("a node with an untolerated taint gets no pod", vec![daemon_set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), node("n", "{key: node.kubernetes.io/not-ready, effect: NoExecute}")], format!("create pod a/d-*\n{status}")),
+        ("an existing pod stays despite a NoSchedule taint", vec![daemon_set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoSchedule}"), pod("m", "now", "Running", true)], status.to_owned()),
+        ("an existing pod is deleted for a NoExecute taint", vec![daemon_set("v1", rolling, ""), revision("v1"), node("m", "{key: k, effect: NoExecute}"), pod("m", "now", "Running", true)], format!("delete pod a/m-now\n{status}")),
         ("a failed pod is deleted", on_two_nodes(rolling, vec![pod("m", "now", "Running", true), pod("n", "now", "Failed", false)]), format!("event Warning FailedDaemonPod: Found failed daemon pod a/n-now on node n, will try to kill it\ndelete pod a/n-now\n{status}")),
         ("old pods are deleted one at a time", on_two_nodes(rolling, vec![pod("m", "old", "Running", true), pod("n", "old", "Running", true)]), format!("delete pod a/m-old\n{status}")),
         ("no old pod is deleted while a new one is unavailable", on_two_nodes(rolling, vec![pod("m", "now", "Running", false), pod("n", "old", "Running", true)]), status.to_owned()),
@@ -104,11 +106,11 @@ async fn each_node_has_its_pod() {
 }
 
 #[tokio::test]
-async fn every_pod_within_min_ready_seconds_sets_a_timer() {
+async fn a_pod_that_waits_for_min_ready_seconds_causes_a_requeue() {
     let surging = "type: RollingUpdate, rollingUpdate: {maxUnavailable: 0, maxSurge: 1}";
-    let set = set("v1", surging, "").replace("\nspec:", "\nspec:\n  minReadySeconds: 30");
-    let young = pod("m", "now", "Running", true).replace("00:00:00Z", "00:00:50Z");
-    for (story, mut objects) in [
+    let set = daemon_set("v1", surging, "").replace("\nspec:", "\nspec:\n  minReadySeconds: 30");
+    let just_ready = pod("m", "now", "Running", true).replace("00:00:00Z", "00:00:50Z");
+    for (case, mut objects) in [
         ("the only pod", vec![node("m", "")]),
         (
             "a surge pod",
@@ -123,12 +125,12 @@ async fn every_pod_within_min_ready_seconds_sets_a_timer() {
             NAMESPACE.to_owned(),
             set.clone(),
             revision("v1"),
-            young.clone(),
+            just_ready.clone(),
         ]);
         let text = plan(&super::CONTROLLER, "a/d", &objects).await;
         assert_eq!(
             text, "status daemonset a/d\nagain at 2026-01-01T00:01:20Z\n",
-            "{story}"
+            "{case}"
         );
     }
 }
@@ -155,7 +157,7 @@ async fn a_rollout_keeps_its_limits() {
         };
         let mut objects = vec![
             NAMESPACE.to_owned(),
-            set("v2", &strategy, ""),
+            daemon_set("v2", &strategy, ""),
             revision("v1"),
         ];
         for at in 0..nodes {
@@ -183,11 +185,11 @@ async fn a_rollout_keeps_its_limits() {
             // For each node, the number of its pods, and how many of them are ready.
             let mut by_node: BTreeMap<String, (i32, i32)> = BTreeMap::new();
             for pod in all_pods(&snapshot) {
-                let here = by_node
+                let counts = by_node
                     .entry(super::target(&pod).unwrap().to_owned())
                     .or_default();
-                here.0 += 1;
-                here.1 += i32::from(pods::is_ready(&pod));
+                counts.0 += 1;
+                counts.1 += i32::from(pods::is_ready(&pod));
             }
             let serving = by_node.values().filter(|(_, ready)| *ready > 0).count() as i32;
             let doubled = by_node.values().filter(|(count, _)| *count > 1).count() as i32;
@@ -201,6 +203,7 @@ async fn a_rollout_keeps_its_limits() {
                 "seed {seed}: {doubled} nodes with two pods"
             );
 
+            // Either reconcile and apply some of the plan's actions, or make one pod ready.
             if random.random_range(0..2) == 0 {
                 let last = Outcomes::default();
                 let context = ReconcileContext {

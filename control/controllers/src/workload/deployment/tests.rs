@@ -2,7 +2,7 @@
 //! lags behind its spec.
 //!
 //! Expected results are *plans* as text: one line for each write of the reconcile, and `again at`
-//! for a requeue.
+//! for a requeue. A line that starts with `status` is a status update. A *set* is a ReplicaSet.
 
 use crate::testing::plan;
 
@@ -55,7 +55,7 @@ fn web(image: &str, edit: &[(&str, &str)]) -> String {
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn a_rollout_goes_step_by_step() {
-    for (story, objects, expected) in [
+    for (case, objects, expected) in [
         (
             "a new template gets a new ReplicaSet",
             vec![web("v2", &[]), set("one", "v1", 4, 4, 1)],
@@ -80,7 +80,7 @@ async fn a_rollout_goes_step_by_step() {
             "update replicaset a/one\nevent Normal ScalingReplicaSet: Scaled down replica set one from 4 to 3\nstatus deployment a/web\nagain at 2026-01-01T00:11:01Z\n",
         ),
         (
-            "the new set grows as old ones shrink",
+            "the new set grows as the old set shrinks",
             vec![
                 web("v2", &[("'1'", "'2'")]),
                 set("one", "v1", 2, 2, 1),
@@ -161,7 +161,7 @@ async fn a_rollout_goes_step_by_step() {
                     + "\n"
             })
             .collect::<String>();
-        assert_eq!(text, expected, "{story}");
+        assert_eq!(text, expected, "{case}");
     }
 }
 
@@ -174,29 +174,29 @@ async fn a_stale_status_never_justifies_a_scale_down() {
     // The Deployment has four replicas and a `maxUnavailable` of 1, so three pods must stay
     // available. A set with more available pods than replicas still counts pods that it has
     // deleted.
-    for (story, sets, expected) in [
+    for (case, sets, expected) in [
         (
-            "the old set counts deleted pods",
+            "the old set's status still counts deleted pods",
             vec![old(4, 9), new(1, 0)],
             vec!["one from 4 to 3"],
         ),
         (
-            "the new set counts deleted pods",
+            "the new set's status still counts deleted pods",
             vec![old(3, 3), new(2, 4)],
             vec!["one from 3 to 1"],
         ),
         (
-            "an empty set counts deleted pods",
+            "an empty set's status still counts deleted pods",
             vec![older(0, 4), old(4, 4), new(1, 0)],
             vec!["one from 4 to 3"],
         ),
         (
-            "the old set's status is behind",
+            "the old set has not observed its latest generation",
             vec![unobserved(old(4, 4)), new(1, 0)],
             vec![],
         ),
         (
-            "the new set's status is behind",
+            "the new set has not observed its latest generation",
             vec![old(3, 3), unobserved(new(2, 2))],
             vec![],
         ),
@@ -207,7 +207,7 @@ async fn a_stale_status_never_justifies_a_scale_down() {
         let scaled = text
             .lines()
             .filter_map(|line| Some(line.split_once("Scaled down replica set ")?.1));
-        assert_eq!(Vec::from_iter(scaled), expected, "{story}");
+        assert_eq!(Vec::from_iter(scaled), expected, "{case}");
     }
 }
 

@@ -1,11 +1,11 @@
-//! Creates the PersistentVolumeClaims of a StatefulSet's pods before the pods, and applies the set's retention policy
-//! to them.
+//! Creates the PersistentVolumeClaims of a StatefulSet's pods before the pods, and applies the
+//! set's retention policy to the claims.
 //!
-//! Follows `pkg/controller/statefulset/stateful_pod_control.go`. A claim that is to be deleted with the set or with a
-//! pod gets an owner reference to it, and the garbage collector deletes the claim.
+//! Follows `pkg/controller/statefulset/stateful_pod_control.go`. A claim that is to be deleted with
+//! the set or with a pod gets that object as its owner, so the garbage collector deletes the claim.
 //!
 //! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. A `Plan` is the list of
-//! API writes that the reconcile returns.
+//! API writes that the reconcile returns. `member::name` is the name of the pod with an ordinal.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +21,8 @@ use crate::engine::writes::action::{Action, Note, Plan, reference};
 use crate::query::ownership::OwnerId;
 use crate::workload::adoption;
 
-/// The name of each claim template, with the name of this pod's claim for it.
+/// Returns the name of each claim template, paired with the name of the claim that the pod
+/// `ordinal` gets from that template.
 pub fn names(set: &StatefulSet, ordinal: i64) -> Vec<(&str, String)> {
     let pod = member::name(set, ordinal);
     let templates = set.spec.volume_claim_templates.iter().flatten();
@@ -33,9 +34,10 @@ pub fn names(set: &StatefulSet, ordinal: i64) -> Vec<(&str, String)> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Claims {
     Ready,
-    /// Some are missing, and the plan creates them.
+    /// Some claims are missing, and the plan creates them.
     Creating,
-    /// One is being deleted, or will be deleted with a previous pod. The next pod must wait for a new claim.
+    /// A claim is being deleted, or will be deleted together with the previous pod of this ordinal.
+    /// The next pod must wait for a new claim.
     Terminating,
 }
 
@@ -77,6 +79,7 @@ pub fn prepare(
     missing.truncate(*budget);
     *budget -= missing.len();
     for (template, name) in missing {
+        // The claim is built only when its write is sent, so the closure needs an `Arc` of the set.
         let set = stateful.shared.clone();
         let owner = owner(stateful, ordinal).map(|owner| owner.reference);
         plan.push(Action::create_later(move || {
@@ -85,6 +88,7 @@ pub fn prepare(
                 member::name(&set, ordinal),
                 set.metadata.name()
             );
+            // The Events that report the result. The engine replaces `{error}` with the error.
             let note = Note {
                 about: reference(&*set),
                 done: (
@@ -96,7 +100,7 @@ pub fn prepare(
                     format!("Create Claim {name} for {about} failed error: {{error}}"),
                 ),
             };
-            Action::create(&new(&set, template, name.clone(), owner.clone())).noted(note)
+            Action::create(&new_claim(&set, template, name.clone(), owner.clone())).noted(note)
         }));
     }
     Ok(Claims::Creating)
@@ -122,7 +126,7 @@ fn get(
 }
 
 /// Builds a claim from the set's template with the index `template`.
-fn new(
+fn new_claim(
     set: &StatefulSet,
     template: usize,
     name: String,
@@ -216,6 +220,7 @@ fn has_owner(claim: &PersistentVolumeClaim, claim_owner: &ClaimOwner) -> bool {
 /// The owner that the retention policy requires for this pod's claims, if any.
 fn owner(stateful: &Stateful<'_>, ordinal: i64) -> Option<ClaimOwner> {
     let policy = retention_policy(stateful);
+    // `range` has the ordinals that should have a pod.
     if policy.deletes_on_scale_down && !stateful.range().contains(&ordinal) {
         Some(ClaimOwner::pod(stateful, ordinal))
     } else {
@@ -235,28 +240,28 @@ pub fn apply_retention_policy(
         ClaimOwner::pod(stateful, ordinal),
     ];
     let policy = retention_policy(stateful);
-    let keeps = !policy.deletes_with_set && !policy.deletes_on_scale_down;
+    let retains_claims = !policy.deletes_with_set && !policy.deletes_on_scale_down;
     for (_, name) in names(stateful.set, ordinal) {
         let Some(found) = get(stateful, &name)? else {
             continue;
         };
         let owners = found.metadata.owner_references.clone().unwrap_or_default();
-        // The policy does not apply to a claim that has another controller, or whose owner is an earlier set or pod of
-        // the same name.
+        // The policy does not apply to a claim that has another controller, or whose owner is an
+        // earlier set or pod of the same name.
         let is_foreign =
             |owner: &OwnerReference| match ours.iter().find(|claim_owner| claim_owner.is(owner)) {
                 Some(claim_owner) => claim_owner.reference.uid != owner.uid,
                 None => owner.controller == Some(true),
             };
-        let conflicts = !keeps && owners.iter().any(is_foreign);
+        let conflicts = !retains_claims && owners.iter().any(is_foreign);
         if conflicts {
             let message = format!(
                 "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"
             );
             plan.push(warning(stateful, "ConflictingController", message));
             // If the claim refers to an earlier set or pod of the same name, it is left unchanged.
-            // That owner no longer exists, so removing the reference to the current one would make
-            // the garbage collector delete the claim.
+            // That owner no longer exists, so if the reference to the current set or pod were
+            // removed, the garbage collector would delete the claim.
             let is_stale =
                 |owner| is_foreign(owner) && ours.iter().any(|claim_owner| claim_owner.is(owner));
             if owners.iter().any(is_stale) {
@@ -287,8 +292,8 @@ pub fn apply_retention_policy(
     Ok(())
 }
 
-/// Removes the set's owner reference from its claims if `whenDeleted` is `Retain`, even from those whose pod is missing
-/// or unhealthy. Returns whether it planned any update.
+/// Removes the set's owner reference from its claims if `whenDeleted` is `Retain`, even from claims
+/// whose pod is missing or unhealthy. Returns whether any update was planned.
 pub fn release(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     if retention_policy(stateful).deletes_with_set {
         return Ok(false);
@@ -303,9 +308,11 @@ pub fn release(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecod
         Some(templates.contains(template))
     };
     let (set, before) = (OwnerId::from(&stateful.set.metadata), plan.actions.len());
+    // These are the stored entries of the claims that the set owns.
     for entry in set.entries::<PersistentVolumeClaim>(stateful.cluster) {
         if is_from_template(&entry.meta.name) == Some(true) {
             let uid = set.uid.to_owned();
+            // Fail now if the claim cannot be decoded, because the update decodes it only later.
             entry.decode::<PersistentVolumeClaim>()?;
             plan.push(Action::update_stored(
                 entry.clone(),

@@ -4,9 +4,11 @@
 //!
 //! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. A reconcile writes
 //! nothing itself. It returns a *plan*: the API writes to make, in order. A write that fails stops
-//! the rest of the plan, unless it was added as *isolated*. As in upstream, a pod is *condemned* if
-//! its ordinal is outside the set's range. A pod is *healthy* if it is available and not
-//! terminating.
+//! the rest of the plan, unless that write was added as *isolated*.
+//!
+//! As in upstream, a pod is *condemned* if its ordinal is outside the set's range, and *healthy* if
+//! it is available and not terminating. A *claim* is a PersistentVolumeClaim. The module `member`
+//! builds the pod for an ordinal.
 
 use caravel_api::{Kind, ObjectMetaExt};
 use caravel_store::Undecodable;
@@ -21,6 +23,8 @@ use crate::workload::{backoff, pods};
 
 /// Plans the creations and deletions. Returns whether a rolling update may proceed after them.
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
+    // `claims::release` removes the set's owner reference from claims that are to be retained. If
+    // it plans such an update, the pods are left to the next reconcile.
     Ok(
         !claims::release(stateful, plan)?
             && replicas(stateful, plan)?
@@ -28,8 +32,8 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecoda
     )
 }
 
-/// Creates or replaces the pods whose ordinals are in range. Returns whether the reconcile may continue with the
-/// surplus pods.
+/// Creates or replaces the pods whose ordinals are in range. Returns whether the reconcile may
+/// continue with the condemned pods.
 fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     let ordered = stateful.is_ordered();
     // The number of pods and claims that this plan may still create or wait for.
@@ -39,6 +43,7 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
             return Ok(false);
         }
         let Some(pod) = stateful.pods.get(&ordinal) else {
+            // The pod is missing. `claims::prepare` first creates its missing claims.
             if claims::prepare(stateful, ordinal, &mut budget, plan)? == Claims::Ready {
                 if is_name_taken(stateful, ordinal) {
                     // A pod that the set does not own has this name, so the creation will fail. It
@@ -56,7 +61,8 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
             continue;
         };
         if pods::is_terminal(pod) {
-            // A pod with an old template is replaced without back-off, since the new template may fix the failure.
+            // A pod with an old template is replaced at once, because the new template may fix the
+            // failure. Any other pod is replaced only when its back-off has expired.
             let is_outdated = !has_revision(pod, member::revision_for(stateful, ordinal));
             if !is_terminating(pod)
                 && (is_outdated
@@ -74,11 +80,13 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
         }
         claims::apply_retention_policy(stateful, ordinal, plan)?;
         if ordered && !stateful.is_healthy(pod) {
+            // A pod that is stuck on an old template is deleted, so that it gets the newest one.
             if recovery::is_stuck(stateful, ordinal, pod) {
                 plan.push(delete(stateful, pod));
             }
             return Ok(false);
         }
+        // Add any missing identity labels, which an adopted pod may lack.
         plan.actions.extend(member::identify(pod, ordinal));
     }
     Ok(true)
@@ -93,9 +101,9 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
         claims::apply_retention_policy(stateful, *ordinal, plan)?;
     }
     // With `OrderedReady`, all pods in range are healthy by now. An unavailable condemned pod is
-    // normally not deleted until it recovers. The exception is the lowest unhealthy one, since the
-    // scale-down could otherwise wait for ever. A terminated pod never recovers, so it is deleted
-    // without waiting, and does not count as that lowest pod.
+    // normally not deleted until it recovers. There are two exceptions. The unhealthy pod with the
+    // lowest ordinal is deleted, because the scale-down could otherwise wait for ever. And a
+    // terminated pod is deleted, because it never recovers. It is ignored for the first exception.
     let mut unhealthy = condemned
         .clone()
         .filter(|(_, pod)| !stateful.is_healthy(pod) && !pods::is_terminal(pod));
@@ -130,6 +138,8 @@ fn create(stateful: &Stateful<'_>, ordinal: i64) -> Action {
     let set = stateful.shared.clone();
     let revision = member::revision_for(stateful, ordinal).clone();
     let is_large = revision.is_large();
+    // To save memory, the pod is built only when its write is sent. Only a few large objects are
+    // built at a time, so a large template is marked as such.
     Action::create_later(move || {
         let pod = member::pod(&set, &revision.whole(), ordinal);
         let note = note(&set, "Create", &pod, ("SuccessfulCreate", "FailedCreate"));

@@ -2,9 +2,9 @@
 //!
 //! Follows `newVersionedStatefulSetPod`, `updateIdentity` and `updateStorage` of `pkg/controller/statefulset`.
 //!
-//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in its status, the
-//! *update* revision has the newest template, and the *current* revision has the template from
-//! before the rollout. An `Outline` is a copy of an object without its large fields.
+//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in a StatefulSet's
+//! status, the *update* revision has the newest template, and the *current* revision has the
+//! template from before the rollout. An `Outline` is a copy of an object without its large fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,10 +52,11 @@ pub fn revision_for<'a>(
         Some(rolling) => {
             ordinal < stateful.range().start + i64::from(rolling.partition.unwrap_or(0))
         }
-        // Without a partition, a pod keeps the current revision until the rollout, which proceeds
-        // from the highest ordinal downwards, reaches it. Upstream derives the rollout's position
-        // from `status.currentReplicas`. Here that may still count a pod that was just deleted, so
-        // the position is taken from the existing pods.
+        // Without a partition, a pod keeps the current revision until the rollout reaches it. The
+        // rollout proceeds from the highest ordinal downwards. Upstream derives the rollout's
+        // position from `status.currentReplicas`, but in Caravel that field may still count a pod
+        // that was just deleted. So the position is `highest_current`, the highest ordinal whose
+        // pod has the current revision. `rolling()` is `None` for the strategy `OnDelete`.
         None => stateful.rolling().is_some() && Some(ordinal) < stateful.highest_current,
     };
     if keeps_current {
@@ -81,6 +82,7 @@ pub fn pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i64) -> Po
     let spec = pod.spec.get_or_insert_default();
     spec.hostname = Some(host_name(&name));
     spec.subdomain.clone_from(&set.spec.service_name);
+    // Each entry has the name of a volume claim template, and the name of this pod's claim for it.
     let claims = claims::names(set, ordinal);
     let volumes = spec.volumes.get_or_insert_default();
     let templates: BTreeSet<&str> = claims.iter().map(|(template, _)| *template).collect();
@@ -104,7 +106,8 @@ fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
     ])
 }
 
-/// Returns an update that adds the identity labels if the pod lacks any, as an adopted pod does.
+/// Returns an update that adds the identity labels if the pod lacks any of them, as an adopted pod
+/// may.
 pub fn identify(pod: &Outline<Pod>, ordinal: i64) -> Option<Action> {
     let wanted = identity(pod.metadata.name(), ordinal);
     let label = |key: &String| pod.metadata.labels.as_ref()?.get(key);

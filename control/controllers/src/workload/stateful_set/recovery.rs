@@ -1,7 +1,8 @@
 //! Replaces a broken pod of an outdated template, which would otherwise block a StatefulSet for ever.
 //!
-//! Upstream waits for such a pod to become ready even after a rollback, until somebody deletes it. Here a pod is replaced only
-//! if that cannot spread a bad template: a pod that is briefly unready in the middle of a rollout is left alone.
+//! Upstream waits for such a pod to become ready even after a rollback, until somebody deletes it.
+//! This module replaces the pod automatically, but only if the replacement cannot spread a bad
+//! template. A pod that is briefly unready in the middle of a rollout is left alone.
 //!
 //! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in its status, the
 //! *update* revision has the newest template, and the *current* revision has the template from
@@ -19,13 +20,15 @@ use crate::workload::pods;
 /// start, the pod has never been ready.
 const START_SECONDS: i64 = 2;
 
-/// Whether `pod`, the lowest one that is not available, is to be deleted so that it is created from the newest template.
+/// Whether `pod` should be deleted, so that it is recreated from the newest template. `pod` is the
+/// unavailable pod with the lowest ordinal.
 pub fn is_stuck(stateful: &Stateful<'_>, ordinal: i64, pod: &Pod) -> bool {
+    // The update strategy `OnDelete` has no rolling update, and replaces no pod.
     let Some(rolling) = stateful.rolling() else {
         return false;
     };
-    let range = stateful.range();
-    let partition = range.start + i64::from(rolling.partition.unwrap_or(0));
+    let ordinals = stateful.range();
+    let partition = ordinals.start + i64::from(rolling.partition.unwrap_or(0));
     if ordinal < partition
         || is_terminating(pod)
         || pods::is_ready(pod)
@@ -35,18 +38,18 @@ pub fn is_stuck(stateful: &Stateful<'_>, ordinal: i64, pod: &Pod) -> bool {
     }
     let mut higher = stateful
         .pods
-        .range(ordinal + 1..range.end)
+        .range(ordinal + 1..ordinals.end)
         .map(|(_, pod)| pod);
     let is_updated = |pod: &Pod| has_revision(pod, &stateful.update);
     if has_revision(pod, &stateful.current) {
-        // The pod's template has worked before, or is the set's first one, so the pod may only be
-        // briefly unready. It is replaced only if it cannot start, and the rollout would reach it
-        // next anyway.
+        // The pod's template has worked before, or is the set's first template, so the pod may be
+        // only briefly unready. The pod is replaced only if it cannot start and is the next pod
+        // that the rollout would update.
         cannot_start(pod) && higher.all(|pod| is_updated(pod) && stateful.is_healthy(pod))
     } else {
         // The pod is from an abandoned rollout. It is replaced unless the newest template is
-        // failing in another pod. A rollback returns to a template that has worked, so then it is
-        // always replaced.
+        // failing in another pod. A rollback returns to a template that has worked, so during a
+        // rollback the pod is always replaced.
         is_rollback(stateful) || higher.all(|pod| !is_updated(pod) || stateful.is_healthy(pod))
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Follows `updateStatefulSetAfterInvariantEstablished` of `pkg/controller/statefulset/stateful_set_control.go`.
 //!
-//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. Its `update` is the
+//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. Its `pods` are keyed by
+//! ordinal, and `range()` is the range of ordinals that should have a pod. Its `update` is the
 //! revision with the newest template. A pod is *healthy* if it is available and not terminating.
 
 use k8s_openapi::api::core::v1::Pod;
@@ -16,6 +17,7 @@ use crate::workload::pods;
 use crate::workload::scaling::resolve;
 
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) {
+    // With the strategy `OnDelete`, there is no rolling update.
     let Some(rolling) = stateful.rolling() else {
         return;
     };
@@ -23,10 +25,11 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) {
     let wanted = usize::try_from(range.end - range.start).unwrap_or(0);
     let one = IntOrString::Int(1);
     let max_unavailable = rolling.max_unavailable.as_ref().unwrap_or(&one);
+    let round_up = false;
     let max_unavailable = resolve(
         Some(max_unavailable),
         stateful.spec.replicas.unwrap_or(1),
-        false,
+        round_up,
     );
     let max_unavailable = usize::try_from(max_unavailable).unwrap_or(0).max(1);
 
@@ -41,19 +44,20 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) {
         .rev();
     let old = old.filter(|(_, pod)| !has_revision(pod, &stateful.update) && pods::is_active(pod));
     // Skip a pod that would be created again from the revision that it already has. It would
-    // otherwise be replaced for ever.
+    // otherwise be replaced again and again.
     let old =
         old.filter(|(ordinal, pod)| !has_revision(pod, member::revision_for(stateful, **ordinal)));
     let (healthy, broken): (Vec<&Outline<Pod>>, Vec<&Outline<Pod>>) = old
         .map(|(_, pod)| pod)
         .partition(|pod| stateful.is_healthy(pod));
-    // `broken` is empty unless the policy is `Parallel`. With `OrderedReady`, this function is
+    // `replaceable` selects the broken pods that are replaced regardless of `maxUnavailable`. There
+    // are broken pods only with the policy `Parallel`, because with `OrderedReady` this function is
     // called only when all pods are healthy.
     let broken = recovery::replaceable(stateful, broken);
-    let more = healthy
+    let within_limit = healthy
         .into_iter()
         .take(max_unavailable.saturating_sub(unavailable));
-    let replaced = broken.into_iter().chain(more);
+    let replaced = broken.into_iter().chain(within_limit);
     plan.actions
         .extend(replaced.map(|pod| delete(stateful, pod)));
 }

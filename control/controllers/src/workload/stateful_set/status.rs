@@ -2,9 +2,8 @@
 //!
 //! Follows `updateStatus` and `completeRollingUpdate` of `pkg/controller/statefulset`.
 //!
-//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in its status, the
-//! *update* revision has the newest template, and the *current* revision has the template from
-//! before the rollout.
+//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. Its `update` revision
+//! has the newest template, and its `current` revision has the template from before the rollout.
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
@@ -14,7 +13,8 @@ use crate::engine::writes::action::{Action, Plan};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// Returns the new status, and requeues for the time at which the next pod becomes available.
+/// Returns the new status, and makes `plan` requeue the StatefulSet for the time at which the next
+/// pod becomes available.
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> StatefulSetStatus {
     let count = |predicate: &dyn Fn(&Pod) -> bool| {
         let matching = stateful
@@ -51,6 +51,7 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> StatefulSetStatus {
     let complete = status.updated_replicas == all
         && status.ready_replicas == all
         && status.replicas == stateful.spec.replicas.unwrap_or(1);
+    // A finished rolling update makes the update revision current. `OnDelete` does not.
     if complete && stateful.rolling().is_some() {
         status.current_replicas = status.updated_replicas;
         status.current_revision.clone_from(&status.update_revision);

@@ -1,6 +1,6 @@
 //! Tests the StatefulSet controller. Tables check the writes of single reconciles. A simulation
-//! checks that two pods of the same name never run at the same time, whatever users, nodes and
-//! reconciles of stale snapshots do.
+//! checks that two pods of the same name never run at the same time. In it, users and nodes act at
+//! random, and the controller may read stale snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +22,8 @@ use crate::{Action, Executor, Settings};
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
 const OWNER: &str = "ownerReferences: [{apiVersion: apps/v1, kind: StatefulSet, name: s, uid: s, controller: true}]";
 
+/// The StatefulSet `a/s`, with further fields in its `spec`. The finalizer `test/process` keeps a
+/// deleted pod until the simulated node has stopped its process.
 fn set(spec: &str) -> String {
     format!(
         "
@@ -221,7 +223,7 @@ async fn pods_are_created_and_deleted_by_the_policy() {
             "delete s-2",
         ),
         (
-            "a pod of an abandoned template is kept while the newest one fails too",
+            "a pod of an abandoned template is kept while the newest template fails too",
             three,
             vec![(0, "old", '+'), (1, "bad", '-'), (2, "new", '-')],
             "",
@@ -239,7 +241,7 @@ async fn pods_are_created_and_deleted_by_the_policy() {
             "",
         ),
         (
-            "a pod of the first template that never started is replaced",
+            "a pod that never started is replaced even if it has the current revision",
             three,
             old("?"),
             "delete s-0",
@@ -251,7 +253,7 @@ async fn pods_are_created_and_deleted_by_the_policy() {
             "",
         ),
         (
-            "an update waits for an old pod that was ready before",
+            "an update waits for an old pod that runs but is unready",
             three,
             old("++-"),
             "",
@@ -393,12 +395,13 @@ struct Simulation {
     store: Store,
     executor: Arc<FakeExecutor>,
     snapshots: Vec<Snapshot>,
-    /// The uid of the pod whose process runs, by the pod's name.
+    /// Maps a pod name to the UID of the pod whose process is running under that name.
     processes: BTreeMap<String, String>,
     random: StdRng,
 }
 
 impl Simulation {
+    /// Applies a write as the current leader, and returns whether it succeeded.
     async fn apply(&mut self, action: Action) -> bool {
         let epoch = self.store.leadership().borrow().unwrap();
         let done = self.executor.apply(epoch, "test", action).await.is_ok();
@@ -443,7 +446,7 @@ impl Simulation {
         self.apply(Action::update(&set)).await;
     }
 
-    /// Starts a pod's process, or stops that of a terminating pod.
+    /// Starts a pod's process, or stops the process if the pod is terminating.
     async fn step_node(&mut self) {
         let pods = self.pods();
         if pods.is_empty() {
@@ -478,7 +481,8 @@ impl Simulation {
     }
 
     /// Reconciles a snapshot that is at most `max_lag` writes old, and applies its writes until one
-    /// is refused or the controller crashes.
+    /// is refused. If `max_lag` is not zero, it may also stop at random, like a controller that
+    /// crashes.
     async fn reconcile(&mut self, max_lag: usize) {
         let back = self
             .random

@@ -2,6 +2,9 @@
 //!
 //! The route's Gateway can have the nodes' port 80 exclusively, or *share* it with the Ingresses.
 //! An object *claims* a host by naming it, and on a shared port the earliest claim wins.
+//!
+//! A `World` is a test cluster with the Gateway `infra/public`. `Records` and `Routes` are views of
+//! its store: the claims of Gateways and routes, and the routing table of the Ingresses.
 
 use caravel_ingress_rules::shared_ports::Owner;
 
@@ -14,8 +17,8 @@ const HOST: &str = "www.shop.test";
 
 #[derive(Clone, Copy)]
 enum Step {
-    /// The load balancer gives port 80 to the Gateway. The text is the label in its condition:
-    /// `Shared` for a shared port, and `Ports` for an exclusive one.
+    /// The load balancer gives port 80 to the Gateway. The text is the word that precedes the port
+    /// in the Service's condition: `Shared` for a shared port, and `Ports` for an exclusive one.
     Port(&'static str),
     /// Creates an Ingress with this namespace and host.
     Ingress(&'static str, &'static str),
@@ -42,6 +45,7 @@ async fn play(steps: &[Step]) -> World {
                 world.put(id, service).await;
             }
             Ingress(namespace, host) => {
+                // `r812x1` would mean that the Ingress made one claim, at revision 812.
                 let rank = format!("r{}x1", world.store.snapshot().revision().0 + 1);
                 let ingress = json!({"metadata": {"annotations": {"caravel.io/ingress-claims": rank}},
                     "spec": {"ingressClassName": "caravel", "rules": [{"host": host}]}});
@@ -105,7 +109,7 @@ fn outcome(world: &World) -> String {
 }
 
 #[tokio::test]
-async fn no_claim_takes_a_host_that_is_served() {
+async fn a_later_claim_does_not_take_over_a_host_that_is_already_served() {
     let (shared, other, wildcard) = (Port("Shared"), Ingress("other", HOST), Route("*.shop.test"));
     #[rustfmt::skip] // a table
     let cases: [(&[Step], &str); 17] = [
@@ -113,17 +117,21 @@ async fn no_claim_takes_a_host_that_is_served() {
         (&[shared, other], "ingress"),
         (&[shared, other, Route(HOST)], "ingress condition"),
         (&[shared, Route(HOST), other], "gateway event"),
-        // A claim counts from when its Gateway has the port.
+        // A route's claim counts only from the time when its Gateway gets the port.
         (&[Route(HOST), other, shared], "ingress condition"),
         (&[Route(HOST), Port("Ports"), other, shared], "gateway event"),
         (&[Route(HOST), Port("Ports"), other, Upgrade, shared], "gateway event"),
         // A site moves from an Ingress to a route while another namespace waits for its host.
         (&[shared, Ingress("shop", HOST), other, Route(HOST)], "ingress condition"),
         (&[shared, Ingress("shop", HOST), other, Route(HOST), Delete("shop")], "gateway event"),
+        // A route for an exact host beats an earlier wildcard Ingress only in the same namespace.
         (&[shared, Ingress("shop", "*.shop.test"), Route(HOST)], "gateway"),
         (&[shared, Ingress("other", "*.shop.test"), Route(HOST)], "ingress condition"),
+        // A route keeps its claim while it is invalid, but a route that was never valid has none.
         (&[shared, Route(HOST), other, Refuse, Route(HOST)], "gateway event"),
         (&[shared, Refuse, other], "ingress"),
+        // A wildcard claims its domain. The exceptions are a top-level domain (unless release 0.4.0
+        // served it), and a domain in which another namespace's Ingress already had a host.
         (&[Route("*.test"), Port("Ports"), other, Upgrade, shared], "gateway event"),
         (&[shared, wildcard, other], "gateway event"),
         (&[shared, Ingress("third", "a.b.shop.test"), wildcard, other, Delete("third")], "ingress"),
@@ -133,6 +141,7 @@ async fn no_claim_takes_a_host_that_is_served() {
         let world = play(steps).await;
         assert_eq!(outcome(&world), expected, "row {row}");
         if expected != "nobody" {
+            // These namespaces may get a certificate for the host through the Gateway API.
             let owners = acme::gateway_owners(&world.store.snapshot().into(), HOST).join(" ");
             let serving = if expected.starts_with("gateway") {
                 "infra shop"
@@ -153,7 +162,9 @@ async fn a_gateway_shares_port_80_for_plain_http_and_answers_challenges_there() 
             "spec": {"gatewayClassName": "caravel", "listeners": listeners}});
         world.put("Gateway infra public", gateway).await;
         let cluster = Cluster::from(world.store.snapshot());
-        assert_eq!(cluster.view::<Records>().0.is_in_use(), shares);
+        let is_port_shared = cluster.view::<Records>().0.is_in_use();
+        assert_eq!(is_port_shared, shares);
+        // On a shared port, the Ingress proxy serves the Gateway's ACME challenges.
         let frontend = acme::requesters(&cluster, "infra").remove(0).frontend;
         assert_eq!(
             frontend.ok(),
