@@ -1,6 +1,7 @@
-//! Looks up Events through a datastore index: those about one object, and the warnings that keep
-//! repeating. An Event is indexed under the UID of its object, and also under [`REPEATED`] if it is
-//! a repeating warning.
+//! Looks up Events through a datastore index: the Events about one object, and the warnings that
+//! keep repeating. An Event is indexed under the UID of its object, and also under [`REPEATED`] if
+//! it is a repeating warning. A `Scan` is the view of the cluster's objects from which a health
+//! report is built.
 
 use crate::scan::{GRACE_SECONDS, Index, Scan};
 use caravel_store::Entry;
@@ -11,17 +12,20 @@ use std::sync::Arc;
 
 const INDEX: Index = ("health", index_keys);
 const REPEATED: &str = "repeated";
-/// A warning repeats if it was seen this often, over at least this many seconds.
+/// A warning counts as repeating if it was seen at least `MIN_COUNT` times, over at least
+/// `MIN_SPAN` seconds.
 const MIN_COUNT: i64 = 3;
 const MIN_SPAN: i64 = 30;
-/// After about this many events, an event recorder's spam filter passes only one in five minutes.
+/// After about this many events, the spam filter of client-go's event recorder passes only one
+/// event in five minutes.
 pub(crate) const SPAM_FILTER_BURST: i64 = 20;
 /// The seconds between two events that pass the spam filter, with a margin.
 const FILTERED_INTERVAL: i64 = 330;
 /// The longest expected gap between repetitions, in seconds. The slowest controllers repeat a
 /// warning every 30 minutes.
 pub(crate) const MAX_INTERVAL: i64 = 35 * 60;
-/// The seconds by which the time of an event may differ from that of the update that it reports.
+/// How many seconds an Event's timestamp may differ from the time of the update that the Event
+/// reports.
 pub(crate) const SKEW_SECONDS: i64 = 2;
 
 #[derive(Default, Deserialize)]
@@ -108,7 +112,8 @@ fn index_keys(entry: &Arc<Entry>) -> Vec<String> {
     index_keys
 }
 
-/// The warnings about a namespaced object, newest first. Claims, Ingresses and Gateways also have their normal events.
+/// The warnings about a namespaced object, newest first. For PersistentVolumeClaims, Ingresses and
+/// Gateways, the result also includes Events of the type Normal.
 pub(crate) fn of(scan: &Scan<'_>, object: &Entry) -> Vec<Event> {
     let index_key = format!("uid={}", object.meta.uid.as_str());
     let entries = scan.search("events", Some(&object.meta.namespace), INDEX, &index_key);

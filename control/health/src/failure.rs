@@ -1,6 +1,6 @@
 //! Predicts the impact of each machine's failure on the quorum, on workloads and on volumes. For a
 //! machine that is already down, it reports the workloads and volumes that cannot recover without
-//! it.
+//! that machine.
 //!
 //! Predictions are kept apart from the problems that `caravel doctor` reports, because a healthy
 //! cluster may well have a single copy of something.
@@ -23,19 +23,22 @@ use std::collections::BTreeSet;
 const MAX_IMPACTS: usize = 5000;
 const MAX_IMPACTS_PER_MACHINE: usize = 500;
 
+/// The parameters of a prediction.
 pub struct Question<'a> {
     /// The machine whose failure is assumed. `None` predicts the failure of each machine in turn.
     pub machine: Option<&'a str>,
     pub voters: &'a [Voter],
     pub scheduler: &'a Config,
-    /// Limits only the simulated scheduling. The other checks continue after it has passed.
+    /// Limits only the simulated scheduling. The other checks continue after this deadline.
     pub deadline: Deadline,
 }
 
-/// Predicts the failures. The requesting user must be allowed to list all nodes and pods. Blocks,
-/// at most until `request.is_overdue` returns true.
+/// Predicts the failures. The requesting user must be allowed to list all nodes and pods. This
+/// function blocks, at most until `request.is_overdue` returns true.
 pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'_>) -> Report {
     let catalog = snapshot.catalog();
+    // All objects are read through the scan, which enforces the user's permissions and a limit on
+    // the work.
     let scan = Scan::new(snapshot, &catalog, request);
     let mut machines = machine::all(&scan, question.voters);
     let volumes = data::Volumes::read(&scan, &mut machines);
@@ -62,6 +65,7 @@ pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'
         impacts_left -= report.impacts.len();
         reports.push(report);
     }
+    // Report what the scan could not read.
     let gaps = scan.into_gaps();
     let forbidden = gaps
         .forbidden

@@ -17,13 +17,14 @@ pub use checks::backups;
 pub use report::{Finding, Fix, Reference, Report, Severity};
 pub use scan::{BuiltIns, Certificate, Request};
 
-/// Blocks while it reads up to 256 MiB of JSON.
+/// Runs all checks. Blocks while it reads up to 256 MiB of JSON.
 pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Report {
     let catalog = snapshot.catalog();
     let scan = scan::Scan::new(snapshot, &catalog, request);
     // Only the first finding about an object is kept, so the specific checks come before the general ones.
     checks::conditions::check_nodes(&scan);
     let pods = checks::pods::Pods::read(&scan);
+    // These are the pod labels of the workloads that have no ready pod.
     let idle_templates = checks::workloads::check(&scan, &pods);
     checks::jobs::check(&scan, &pods);
     pods.check(&scan);

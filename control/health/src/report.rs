@@ -12,12 +12,12 @@ pub struct Report {
     pub findings: Vec<Finding>,
     /// The number of findings beyond the report's limits.
     pub omitted: usize,
-    /// The number of findings that their objects' annotations have silenced.
+    /// The number of findings that are left out because an annotation on the object silences them.
     #[serde(default)]
     pub silenced: usize,
     /// The number of objects that were checked.
     pub objects: usize,
-    /// The number of kinds that these objects have.
+    /// The number of different kinds among the checked objects.
     pub kinds: usize,
     /// The number of pods and workloads that are still starting or stopping.
     pub in_progress: usize,

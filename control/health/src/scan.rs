@@ -1,10 +1,11 @@
 //! A [`Scan`] is one pass of the health checks over a snapshot of the datastore. A check reports an
-//! unhealthy object as a *finding*. Checks read objects and add findings only through the scan. It
-//! can thus enforce the work budget, the report's limits, and the permissions of the *viewer*, the
-//! user who requested the report.
+//! unhealthy object as a *finding*. Checks read objects and add findings only through the scan. The
+//! scan can thus enforce the work budget, the report's limits, and the permissions of the *viewer*,
+//! the user who requested the report.
 //!
-//! The *budget* bounds the work of a scan, in total and for each namespace. Parsing an object is charged to its
-//! namespace. Once a namespace has used up its budget, its other objects are skipped, and the report says so:
+//! The *budget* bounds the work of a scan, in total and for each namespace. The cost of parsing an
+//! object is charged to the object's namespace. Once a namespace has used up its budget, its
+//! remaining objects are skipped, and the report says so:
 //!
 //! ```text
 //! incomplete: namespace shop has too many objects
@@ -21,11 +22,12 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Seconds for which a failure is ignored, because it may be a race between objects that were applied together.
+/// Seconds for which a failure is ignored, because it may be caused by a race between objects that
+/// were applied together.
 pub(crate) const SETTLE_SECONDS: i64 = 10;
 /// Seconds that a controller gets to act on a difference between spec and status.
 pub(crate) const GRACE_SECONDS: i64 = 60;
-/// Seconds that pulling an image, or provisioning something, can take.
+/// Seconds that slow start-up work, such as pulling an image or provisioning, may take.
 pub(crate) const STARTUP_SECONDS: i64 = 120;
 
 /// The budget of a whole scan. Work is counted in bytes of parsed JSON.
@@ -39,22 +41,24 @@ const MAX_FINDINGS: usize = 500;
 /// The maximum number of findings of one namespace in a cluster-wide report, so that one tenant
 /// cannot crowd out the others.
 const MAX_FINDINGS_PER_NAMESPACE: usize = 50;
+/// The maximum number of reasons that a report gives for being incomplete.
 const MAX_INCOMPLETE: usize = 10;
 pub(crate) const MAX_REASON_BYTES: usize = 64;
 pub(crate) const MAX_CAUSE_BYTES: usize = 600;
 
 /// The annotation that suppresses findings about its object. Its value is a comma-separated list of
-/// their reasons.
+/// the reasons to suppress.
 const SILENCE: &str = "caravel.io/silence";
 
 pub struct Request<'a> {
     /// `None` for the whole cluster.
     pub namespace: Option<&'a str>,
     pub now: Timestamp,
-    /// Whether the viewer may list a kind: in `namespace`, if the kind is namespaced.
+    /// Whether the viewer may list a kind. For a namespaced kind, the check applies to `namespace`.
     pub may_list: &'a dyn Fn(&ResourceType) -> bool,
-    /// Ends the scan early once it returns true. This is needed besides the budget, which does not
-    /// count all work: a selector that matches nothing is free, for example.
+    /// Whether the scan's deadline has passed, which ends the scan early. A deadline is needed
+    /// because the budget does not count all work: a selector that matches nothing is free, for
+    /// example.
     pub is_overdue: &'a dyn Fn() -> bool,
     pub certificates: &'a [Certificate],
     /// The Services for which every proxied request of the last minute got a 5xx response.
@@ -93,9 +97,9 @@ pub(crate) type Index = (&'static str, fn(&Arc<Entry>) -> Vec<String>);
 
 pub(crate) struct Scan<'a> {
     pub request: &'a Request<'a>,
-    /// The snapshot in the form that the controllers' functions take. Reads through it bypass the
-    /// scan, so a check that uses it must itself check the viewer's permissions and charge the
-    /// budget.
+    /// The snapshot in the form that the controllers' functions take. A health check that reads
+    /// this field bypasses the scan, and so must itself verify the viewer's permissions and charge
+    /// the budget.
     pub cluster: Cluster,
     snapshot: &'a Snapshot,
     catalog: &'a Catalog,
@@ -103,7 +107,9 @@ pub(crate) struct Scan<'a> {
     kinds: BTreeMap<String, (&'a ResourceType, OnceCell<bool>)>,
     spent: Cell<usize>,
     spent_by_namespace: RefCell<BTreeMap<&'a str, usize>>,
+    /// The findings by namespace, the most severe first.
     findings: RefCell<BTreeMap<String, Vec<Finding>>>,
+    /// The objects that have a finding, even if that finding exceeded a limit and was dropped.
     reported: RefCell<BTreeSet<Reference>>,
     silenced: RefCell<BTreeSet<Reference>>,
     report: RefCell<Report>,
@@ -111,7 +117,8 @@ pub(crate) struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     pub fn new(snapshot: &'a Snapshot, catalog: &'a Catalog, request: &'a Request<'a>) -> Self {
-        // Nodes are in scope even for one namespace, because their state explains that of its pods.
+        // Nodes are in scope even for one namespace, because a node's state can explain why a pod
+        // in that namespace is unhealthy.
         let in_scope = catalog.stored().filter(|kind| {
             request.namespace.is_none() || kind.is_namespaced() || kind.group_resource() == "nodes"
         });
@@ -132,7 +139,7 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// Seconds since `time`. An unknown time is long ago.
+    /// Returns the seconds since `time`. `None` counts as 1970, and so as very old.
     pub fn age(&self, time: Option<Timestamp>) -> i64 {
         self.request.now.as_second() - time.unwrap_or_default().as_second()
     }
@@ -145,7 +152,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Looks up a resource. Returns `None` if it is not installed, or if the viewer may not list
-    /// it. The latter is noted in the report.
+    /// it. A missing permission is noted in the report.
     pub fn listable_kind(&self, resource: &str) -> Option<&'a ResourceType> {
         let kind = self.if_allowed(resource);
         if kind.is_none() && self.kinds.contains_key(resource) {
@@ -157,7 +164,7 @@ impl<'a> Scan<'a> {
         kind
     }
 
-    /// The kinds that have objects, and that the viewer may list.
+    /// The kinds that have objects and that the viewer may list, except Events.
     pub fn visible_kinds(&self) -> impl Iterator<Item = &'a ResourceType> {
         let used = self.kinds.iter().filter(|(resource, (kind, _))| {
             *resource != "events" && self.entries(kind).next().is_some()
@@ -205,6 +212,7 @@ impl<'a> Scan<'a> {
             && std::str::from_utf8(&entry.json).is_ok_and(|json| json.contains(text))
     }
 
+    /// Whether `namespace` is in the scope of this scan.
     pub fn covers(&self, namespace: &str) -> bool {
         self.request.namespace.is_none_or(|own| own == namespace)
     }
@@ -218,8 +226,9 @@ impl<'a> Scan<'a> {
             .next()
     }
 
-    /// The objects in the namespace of `charged_to` that match `selector`. `None` if the viewer may
-    /// not list them, or the budget is spent.
+    /// The objects in the namespace of `charged_to` that match `selector`. The work is charged to
+    /// that namespace. Returns `None` if the viewer may not list the objects, or if the budget is
+    /// spent.
     pub fn select(
         &self,
         resource: &str,
@@ -298,7 +307,8 @@ impl<'a> Scan<'a> {
             return None;
         }
         let parsed = serde_json::from_slice(&entry.json).ok();
-        // A custom resource need not follow the conventions.
+        // Report only built-in kinds, because a custom resource need not have the fields and types
+        // that `T` expects.
         if parsed.is_none() && caravel_api::kinds::by_key(&entry.key).is_some() {
             self.incomplete(format!("{} cannot be parsed", entry.key.as_str()));
         }
@@ -321,7 +331,8 @@ impl<'a> Scan<'a> {
         self.charge_budget(entry, entry.decoded_size())
     }
 
-    /// A report without findings, in which `forbidden` and `incomplete` are filled in.
+    /// Returns only what the scan could not read: a report without findings, in which `forbidden`
+    /// and `incomplete` are filled in.
     pub fn into_gaps(self) -> Report {
         self.report.into_inner()
     }
@@ -351,7 +362,8 @@ impl<'a> Scan<'a> {
         }
     }
 
-    /// The workload that controls the object, or else the object itself. For a Deployment's pod, it is the Deployment.
+    /// Returns the workload that controls the object, or else the object itself. For a Deployment's
+    /// pod, it returns the Deployment and not the ReplicaSet.
     pub fn workload_of(&self, entry: &Entry) -> Reference {
         let workload = entry.meta.controller().and_then(|owner| {
             let hash = entry.meta.labels.get("pod-template-hash");
@@ -374,12 +386,13 @@ impl<'a> Scan<'a> {
         workload.unwrap_or_else(|| self.reference(entry))
     }
 
-    /// Whether the object already has a finding. A silenced one counts, because it also explains
-    /// the object's other symptoms.
+    /// Whether the object already has a finding. A silenced finding counts too, because it still
+    /// explains the object's other symptoms.
     pub fn is_reported(&self, about: &Reference) -> bool {
         self.reported.borrow().contains(about) || self.silenced.borrow().contains(about)
     }
 
+    /// Counts a pod or workload that is still starting or stopping.
     pub fn count_in_progress(&self) {
         self.report.borrow_mut().in_progress += 1;
     }
@@ -392,7 +405,7 @@ impl<'a> Scan<'a> {
             .is_some_and(|reasons| reasons.split(',').any(|listed| listed.trim() == reason))
     }
 
-    /// Adds a finding, unless it is silenced, or there already is one about the same object.
+    /// Adds a finding, unless it is silenced or its object already has a finding.
     pub fn add(&self, mut finding: Finding) {
         if self.is_silenced(&finding) {
             self.silenced.borrow_mut().insert(finding.about);
@@ -422,8 +435,8 @@ impl<'a> Scan<'a> {
             report.kinds += 1;
             report.objects += self.entries(kind).count();
         }
-        // If there are too many findings, problems are kept before warnings, and within a severity
-        // the namespaces are served round-robin.
+        // If there are too many findings, those of severity *problem* are kept before those of
+        // severity *warning*. Within a severity, findings are taken from the namespaces in turn.
         let mut ranked = Vec::from_iter(
             self.findings
                 .take()

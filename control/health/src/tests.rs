@@ -1,10 +1,16 @@
 //! Tests the health checks (`diagnose`) and the prediction of machine failures (`predict`),
 //! including their permission checks and limits. The *viewer* is the user who requests a report.
 //!
-//! Most tests run the cases of `cases.txt` or `failure/cases.txt`. A case is a paragraph with one
-//! object on each line. `= TEXT` is the start of the next expected result, `> TEXT` is a part of an
-//! expected remedy, `in NAMESPACE` limits the report to a namespace, and `forbid RESOURCE` denies
-//! the viewer a resource. `let $NAME = TEXT` defines a macro.
+//! Most tests run the cases of `cases.txt` or `failure/cases.txt`. A case is a paragraph. A line
+//! that starts with a capital letter is an object. The other lines are:
+//!
+//! - `= TEXT`: the start of the next expected result.
+//! - `> TEXT`: a part of an expected remedy.
+//! - `in NAMESPACE`: limits the report to a namespace.
+//! - `forbid RESOURCE`: the viewer may not list this resource.
+//! - `voters ...`: the voting members of the Raft cluster.
+//! - `overdue`: there is no time left to simulate scheduling.
+//! - `let $NAME = TEXT`: defines a macro.
 
 use crate::failure::{Question, Voter, predict};
 use crate::{BuiltIns, Certificate, Finding, Report, Request, diagnose};
@@ -84,7 +90,8 @@ fn report(
     diagnose(snapshot, &request)
 }
 
-fn line(
+/// Formats a finding as the `= TEXT` lines of a case spell it.
+fn format_finding(
     Finding {
         severity,
         about,
@@ -131,7 +138,13 @@ fn lasting_faults_are_reported_and_transient_ones_are_not() {
             option("forbid ").unwrap_or_default(),
             &[],
         );
-        let found = Vec::from_iter(report.findings.iter().map(line).chain(report.incomplete));
+        let found = Vec::from_iter(
+            report
+                .findings
+                .iter()
+                .map(format_finding)
+                .chain(report.incomplete),
+        );
         let expected = Vec::from_iter(case.lines().filter_map(|line| line.strip_prefix("= ")));
         if found.len() != expected.len()
             || found
@@ -221,6 +234,9 @@ fn one_namespace_cannot_hide_the_findings_of_others() {
             "x".repeat(bytes)
         ))
     };
+    // `many` has 600 failed pods, but a cluster-wide report has at most 50 findings per namespace,
+    // and any report at most 500. `large` has 33 MiB of pods, which exceeds the 32 MiB that are
+    // scanned per namespace.
     let many = (0..600).map(|index| failed(format!("many/p{index}"), 1000));
     let (_, large) = failed("large/p".to_owned(), 1 << 20);
     let large = (0..33).map(|index| {
@@ -275,7 +291,7 @@ fn a_certificate_is_reported_when_its_renewal_is_overdue() {
 }
 
 #[test]
-fn the_cost_of_a_failure_is_predicted() {
+fn the_impact_of_a_machine_failure_is_predicted() {
     let mut mismatches = String::new();
     for (case, snapshot) in cases(include_str!("failure/cases.txt")) {
         let lines = |prefix: &'static str| {

@@ -1,5 +1,6 @@
-//! Finds faults in a volume's backups and in a StorageClass's backup settings. The report of
-//! `caravel doctor`, the prediction of a machine's failure and the metrics all use these checks.
+//! Finds faults in a volume's backups and in a StorageClass's backup settings. These checks are
+//! shared by `caravel doctor`, the metrics, and the prediction of what the loss of a machine would
+//! affect.
 
 use crate::report::Severity;
 use crate::scan::{GRACE_SECONDS, Scan};
@@ -56,7 +57,7 @@ pub struct Destination {
 }
 
 enum Password {
-    /// The user who requested the report may not list Secrets.
+    /// The user who requested the report is not allowed to list Secrets.
     Unknown,
     Missing,
     Digest(String),
@@ -91,7 +92,9 @@ impl Destination {
         now: Timestamp,
     ) -> Vec<Fault> {
         let status = Status::of(volume);
+        // The volume's running or most recent operation, such as a backup or a verification.
         let operation = Operation::of(volume, OPERATION);
+        // This is set if the last backup went to another repository than the class now uses.
         let previous_repository = status.other_repository(&self.policy.repository);
         let damage = status
             .damage
@@ -149,6 +152,8 @@ impl Destination {
             .collect()
     }
 
+    /// A backup is overdue once it is older than twice the interval, and older than the grace
+    /// period.
     fn overdue(&self, volume: &PersistentVolume, now: Timestamp) -> Option<String> {
         let last = last_backup(volume);
         let since = last.or(volume
@@ -173,7 +178,7 @@ impl Destination {
         ))
     }
 
-    /// Why it is unknown whether the last backup can be restored.
+    /// Returns the reason, if there is one, to doubt that the last backup can be restored.
     fn why_unverified(&self, status: &Status) -> Option<&'static str> {
         let Some(last) = status.last.as_ref().filter(|last| last.checked.is_some()) else {
             return Some("an earlier release made it, and did not check the repository");
@@ -192,7 +197,7 @@ impl Destination {
 
 /// Describes the last backup's failure, if it failed. The volume's latest operation takes
 /// precedence over its backup status, because the status misses two cases: a cancelled backup, and
-/// a failure while the leader ran release 0.5.0.
+/// a failure at a time when the cluster's leader ran Caravel 0.5.0.
 fn failed(status: &Status, operation: Option<&Operation>) -> Option<String> {
     let failed = operation.filter(|operation| {
         operation.request == Request::Backup && operation.phase == Phase::Failed
@@ -218,7 +223,8 @@ fn stuck(operation: &Operation, now: Timestamp) -> Option<String> {
     })
 }
 
-/// Whether the claim is a pod's generic ephemeral volume, which is backed up only on request.
+/// Whether the claim belongs to a pod's generic ephemeral volume, which is backed up only on
+/// request.
 pub fn is_ephemeral(claim: &Meta) -> bool {
     let mut owners = claim.owners.iter();
     owners.any(|owner| owner.kind == "Pod" && claim.name.starts_with(&format!("{}-", owner.name)))

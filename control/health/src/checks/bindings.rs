@@ -33,8 +33,10 @@ pub(crate) fn check(scan: &Scan<'_>) {
             "Role" => (ROLES, entry.meta.namespace.as_str()),
             _ => (CLUSTER_ROLES, ""),
         };
+        // A role counts as missing only if the user may list roles of its kind.
         let is_missing = scan.listable_kind(resource).is_some()
             && scan.get(resource, namespace, &name).is_none();
+        // Skip a new binding, because its role may be created in the next few seconds.
         if !is_missing || scan.age(entry.meta.created) <= SETTLE_SECONDS {
             continue;
         }

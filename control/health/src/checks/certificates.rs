@@ -63,6 +63,7 @@ fn of_secret(
     })
 }
 
+/// Reports the frontend's latest Event about ACME certificates, if that Event is a warning.
 fn of_frontend(scan: &Scan<'_>, entry: &Entry) -> Option<Finding> {
     let mut events = events::of(scan, entry).into_iter();
     let event = events

@@ -1,5 +1,6 @@
 //! Health checks that apply to any kind, including custom resources: unhealthy conditions, and
-//! deletions that do not finish. The conditions of Nodes have a check of their own here.
+//! deletions that do not finish. `check_nodes` is a separate check for Nodes. A [`Scan`] is one run
+//! of all checks: it provides the objects, and collects the findings.
 
 use crate::object::{AnyObject, AnyStatus, Condition, Conditions, Object};
 use crate::report::Finding;
@@ -22,7 +23,9 @@ const BUILT_IN: [&str; 3] = [
     "CustomResourceDefinition",
 ];
 
-/// A condition's type, its unhealthy statuses, the seconds for which they are tolerated, and the finding's severity.
+/// A condition's type, its unhealthy statuses, the seconds for which they are tolerated, and the
+/// finding's severity. The tolerances are, from shortest to longest, `SETTLE_SECONDS`,
+/// `GRACE_SECONDS` and `STARTUP_SECONDS`.
 const UNHEALTHY: &[(&str, &[&str], i64, Severity)] = &[
     ("AbleToScale", &["False"], SETTLE_SECONDS, Problem),
     // New pods have no metrics at first.
@@ -128,17 +131,21 @@ pub(crate) fn check_all_kinds(scan: &Scan<'_>) {
     }
 }
 
+/// The seconds since the condition last changed, but at most the object's age.
 fn age(scan: &Scan<'_>, entry: &Entry, condition: &Condition) -> i64 {
     scan.age(condition.last_transition_time.max(entry.meta.created))
 }
 
 fn overdue_deletion<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
     let overdue = scan.age(entry.meta.deletion);
+    // A scan limits its work for each namespace. `charge_budget` is false once that budget is used
+    // up.
     if overdue <= TERMINATION_SECONDS || !scan.charge_budget(entry, entry.json.len()) {
         return None;
     }
     let cause = if entry.meta.finalizers.is_empty() {
-        // A namespace's conditions say what remains in it.
+        // Without finalizers, look for the cause in the conditions. A Namespace's conditions say
+        // which objects remain in it.
         let conditions = scan.parse::<AnyObject>(entry)?.status.conditions;
         let blocking = conditions
             .iter()
@@ -166,7 +173,7 @@ fn unhealthy_condition<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding>
         .iter()
         .chain(nested_conditions)
         .find_map(|condition| {
-            let &(name, statuses, allowed, severity) = UNHEALTHY
+            let &(name, statuses, tolerated_seconds, severity) = UNHEALTHY
                 .iter()
                 .find(|(name, ..)| *name == condition.r#type)?;
             let age = age(scan, entry, condition);
@@ -178,7 +185,7 @@ fn unhealthy_condition<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding>
             } else {
                 &condition.reason
             };
-            (is_unhealthy && age > allowed).then(|| Finding {
+            (is_unhealthy && age > tolerated_seconds).then(|| Finding {
                 severity,
                 extent: format!("{name}={} for {}", condition.status, time::human(age)),
                 ..Finding::problem(&scan.reference(entry), reason, &condition.message)

@@ -2,8 +2,12 @@
 //! Ingress controller's own functions on the current objects, instead of reading Events, so a
 //! finding lasts exactly as long as its cause.
 //!
-//! A host conflict depends on objects that the requesting user may not be allowed to see. Its
-//! message is the same as that of the Ingress's Event, which names none of them.
+//! A host conflict depends on objects that the requesting user may not be allowed to see. The
+//! finding therefore uses the message of the Ingress's Event, which names none of those objects.
+//!
+//! A `Scan` is one run of the health checks. It has a budget of work, and `charge_budget` returns
+//! false if the work does not fit. `listable_kind` returns `None` if the user may not list a
+//! resource. A `Problem` is a reason and a message.
 
 use crate::object::{AnyObject, Object};
 use crate::report::{Finding, Fix};
@@ -20,11 +24,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 const INGRESSES: &str = "ingresses.networking.k8s.io";
-/// The reasons that mean that requests fail or reach another backend. With any other reason, the
-/// rest of the Ingress works. `IngressClosed` means that the proxy rejects the Ingress's requests,
-/// because it cannot serve them as configured.
+/// The reasons of the problems that make requests fail or reach another backend. With any other
+/// reason, the rest of the Ingress works. `IngressClosed` means that the proxy rejects the
+/// Ingress's requests, because the proxy cannot serve them as configured.
 const REFUSALS: [&str; 3] = ["IngressClosed", "HostConflict", "BudgetExceeded"];
-/// Prefixes of the annotations that request a certificate, whose Secret appears only after a while.
+/// Prefixes of the annotations that request a certificate. The Secret for such a certificate
+/// appears only after a while.
 const ISSUERS: [&str; 3] = [
     "caravel.io/acme",
     "cert-manager.io/",
@@ -158,7 +163,8 @@ fn of_certificates<'a>(scan: &Scan<'a>, entry: &'a Entry, rules: &Rules) -> Opti
     scan.listable_kind("secrets")?;
     rules.secrets.iter().find_map(|name| {
         let secret = scan.get("secrets", &name.namespace, &name.name);
-        // A Secret whose certificate has expired has a finding of its own.
+        // A Secret whose certificate has expired already has a finding of its own, so the Ingress
+        // gets none.
         let is_reported = secret.is_some_and(|secret| scan.is_reported(&scan.reference(secret)));
         let cost = secret.map_or(VISIT_COST, |secret| CERTIFICATE_COST + secret.json.len());
         if is_reported || !scan.charge_budget(entry, cost) {

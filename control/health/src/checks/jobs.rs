@@ -1,5 +1,8 @@
 //! Finds Jobs that have failed, keep retrying or get no pods. A CronJob with a failed Job is
 //! reported until a later Job succeeds.
+//!
+//! A [`Scan`] is one run of the health checks. It reads the cluster's objects, and collects the
+//! *findings* about them.
 
 use crate::checks::pods::Pods;
 use crate::checks::workloads::stuck;
@@ -75,11 +78,13 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
             continue;
         };
         let job = scan.reference(entry);
+        // The owner is the Job's CronJob, or else the Job itself.
         let owner = scan.workload_of(entry);
         if status.conditions.if_true("Complete").is_some() {
             failures.remove(&owner);
         } else if let Some(failed) = status.conditions.if_true("Failed") {
-            // A history limit may have removed the Job that succeeded.
+            // Ignore this failure if the CronJob has succeeded since. The time comes from the
+            // CronJob's status, because a history limit may have removed the successful Job.
             let cron_job = cron_jobs.get(&owner);
             let succeeded = cron_job.and_then(|cron_job| cron_job.status.last_successful_time);
             if succeeded <= failed.last_transition_time.or(entry.meta.created) {
@@ -91,13 +96,15 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
                 );
             }
         } else if !spec.suspend && spec.parallelism != Some(0) {
-            let allowed = if status.failed > 0 {
+            let allowed_seconds = if status.failed > 0 {
                 GRACE_SECONDS + MAX_BACKOFF
             } else {
                 GRACE_SECONDS
             };
             let unchanged_seconds = scan.age(metadata.changed());
             let default_reason = ("NoPods", "It has not finished, and has no active pod.");
+            // Report a Job that has no active pod, and none that is starting or stopping, once it
+            // has been unchanged for too long. Otherwise check whether its pods keep failing.
             if status.active == 0
                 && !pods.in_transition.contains(&job)
                 && let Some(finding) = stuck(
@@ -105,7 +112,7 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
                     entry,
                     &job,
                     unchanged_seconds,
-                    allowed,
+                    allowed_seconds,
                     default_reason,
                 )
             {
@@ -127,10 +134,12 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
         if cron_job.is_some_and(|cron_job| cron_job.spec.suspend) {
             finding.severity = Severity::Warning;
         }
+        // Add the reason why the Job's newest failed pod failed.
         pods.append_failure(scan, &job, &mut finding);
         scan.add(finding);
     }
-    // Only the first finding about a CronJob is kept, so failed Jobs were added before those that still retry.
+    // The scan keeps only the first finding about a CronJob. Jobs that are still retrying are added
+    // last, so that a failed Job takes precedence.
     for finding in retrying {
         scan.add(finding);
     }

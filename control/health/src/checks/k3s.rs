@@ -1,9 +1,13 @@
 //! Finds objects, labels and annotations that configure a component bundled with k3s, such as
-//! Traefik or CoreDNS, and have no effect in Caravel. Each of these is called an *input*.
+//! Traefik or CoreDNS, and have no effect in Caravel. Such an object, label or annotation is called
+//! an *input*.
 //!
 //! An input is not reported if Caravel's replacement for the component is disabled, or if the
 //! original component runs as an add-on. The latter can only be checked if the requesting user may
 //! list the workloads of all namespaces.
+//!
+//! A `Scan` is one run of the health checks. `Scan::mentioning` parses only the objects whose JSON
+//! contains a given text.
 
 use crate::object::{AnyObject, Labels, Object};
 use crate::report::Finding;
@@ -21,9 +25,9 @@ const HELM_KINDS: [&str; 2] = [
     "helmchartconfigs.helm.cattle.io",
 ];
 const TRAEFIK_GROUPS: [&str; 2] = ["traefik.io", "traefik.containo.us"];
-/// The Traefik resources that are reported. Middlewares are not: one takes effect only through one
-/// of these resources or through an Ingress. Caravel rejects the requests of such an Ingress, and
-/// reports that separately.
+/// The Traefik resources that are reported. Middlewares are left out, because a Middleware takes
+/// effect only through one of these resources or through an Ingress. If an Ingress uses a
+/// Middleware, Caravel rejects the requests for that Ingress, and reports it separately.
 const TRAEFIK_KINDS: [&str; 5] = [
     "ingressroutes",
     "ingressroutetcps",
@@ -78,6 +82,7 @@ struct Variable {
 type Input<'a> = (&'a Arc<Entry>, String);
 
 pub(crate) fn check(scan: &Scan<'_>) {
+    // Which of Caravel's replacements are enabled.
     let built_ins = scan.request.built_ins;
     let mut inputs = [of_helm_controller(scan), of_flannel(scan)].concat();
     if built_ins.dns {
@@ -172,6 +177,8 @@ fn of_local_path<'a>(scan: &Scan<'a>) -> Vec<Input<'a>> {
     inputs
 }
 
+/// Reports an installed local-path provisioner that has the name of the built-in one. Without
+/// `PROVISIONER_NAME`, it has that name by default.
 fn check_second_provisioner(scan: &Scan<'_>) {
     for (entry, name) in running(scan, "local-path-provisioner") {
         if name.is_none_or(|name| name == LOCAL_PATH) {
@@ -202,7 +209,8 @@ fn annotated<'a>(scan: &Scan<'a>, resource: &str, prefix: &str, remedy: &str) ->
     inputs.collect()
 }
 
-/// Returns no inputs if a workload runs one of the images, or if the user cannot see all workloads.
+/// Returns `inputs`, or nothing if a workload runs one of the images, or if the user cannot see all
+/// workloads.
 fn unless_installed<'a>(
     scan: &Scan<'a>,
     images: &[&str],

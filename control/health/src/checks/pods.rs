@@ -1,5 +1,7 @@
 //! Groups the pods that are not healthy by their workload, so that a health report has one
 //! *finding* for each workload. A datastore index selects these pods, so healthy pods are not read.
+//!
+//! A `Scan` is one run of the health checks: it reads the objects and collects the findings.
 
 mod cause;
 mod state;
@@ -15,6 +17,7 @@ use std::sync::Arc;
 
 /// Indexes every pod that may be unhealthy under one key, the empty string.
 const INDEX: Index = ("health", |entry| {
+    // A settled pod is healthy whatever the current time is.
     let is_settled =
         serde_json::from_slice::<Pod>(&entry.json).is_ok_and(|pod| state::is_settled(&pod));
     Vec::from_iter((!is_settled || entry.meta.is_terminating()).then(String::new))
@@ -54,12 +57,14 @@ impl<'a> Pods<'a> {
                 State::Healthy => {}
                 State::Starting => group.is_starting = true,
                 State::Stopping => group.is_stopping = true,
+                // The pod has failed, and its controller either replaces it or reports the failure.
                 State::Replaced => {
                     let since_failure =
                         scan.age(pod.status.conditions.changed().max(entry.meta.created));
                     let lifetime = scan.age(entry.meta.created) - since_failure;
                     if lifetime < STABLE_RUN_SECONDS {
                         group.short_lived += 1;
+                        // Give the replacement twice this pod's lifetime to fail too.
                         group.may_fail_again |= since_failure < 2 * lifetime + GRACE_SECONDS;
                     }
                     if group
@@ -71,6 +76,7 @@ impl<'a> Pods<'a> {
                 }
                 State::Unhealthy(severity, reason) => {
                     group.affected += 1;
+                    // A more serious severity sorts lower.
                     if group
                         .worst
                         .as_ref()
@@ -109,6 +115,7 @@ impl<'a> Pods<'a> {
         if about.kind != "Pod" {
             finding.extent = format!("{} affected", count(group.affected, "pod"));
         }
+        // Add why this pod is unhealthy.
         cause::append(scan, entry, &mut finding);
         Some(finding)
     }
@@ -157,9 +164,9 @@ impl<'a> Pods<'a> {
     }
 }
 
-/// Whether the pod's readiness is flapping. The event counts the failed probes. If they account for
-/// less than three quarters of the time that the event spans, the probe must have passed in
-/// between.
+/// Whether the pod's readiness is flapping. The event counts the failed probes, and each stands for
+/// one probe interval. If those intervals cover less than three quarters of the time that the event
+/// spans, the probe must have passed in between.
 pub(crate) fn is_flapping<'a>(scan: &Scan<'a>, entry: &'a Entry, event: &Event) -> bool {
     event.message.starts_with(READINESS_PROBE)
         && scan.parse::<Pod>(entry).is_some_and(|pod| {

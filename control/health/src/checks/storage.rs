@@ -1,5 +1,9 @@
 //! Finds PersistentVolumeClaims that are lost, unbound or not expanded, volumes that could not be
 //! reclaimed or backed up, and misconfigured StorageClasses.
+//!
+//! A [`Scan`] gives access to the cluster's objects, and collects the findings. A state is reported
+//! only after it has lasted for `SETTLE_SECONDS` (a failure), `GRACE_SECONDS` (a controller has not
+//! acted) or `STARTUP_SECONDS` (slow work, such as an expansion).
 
 use crate::checks::backups::{Destination, Fault, Reason, fault_of_class};
 use crate::events;
@@ -16,9 +20,11 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The reasons of the Events of a claim that is bound only once its pod is scheduled.
+/// The Event reasons which mean that a claim will be bound only once its pod is scheduled.
 const WAITS_FOR_POD: [&str; 2] = ["WaitForFirstConsumer", "WaitForPodScheduled"];
 
+/// The fields that are needed from the spec of either a claim or a volume. `Labels` is any map of
+/// strings.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
@@ -92,13 +98,14 @@ fn check_classes<'a>(scan: &Scan<'a>) -> BTreeMap<&'a str, Destination> {
         let about = scan.reference(entry);
         let found = fault_of_class(class)
             .map(|fault| finding(&about, fault.reason, fault.cause))
-            .or_else(|| unused(scan, &about, class, default));
+            .or_else(|| ineffective_class(scan, &about, class, default));
         if let Some(found) = found {
             scan.add(Finding {
                 fix: Fix::Edit(about),
                 ..found
             });
         }
+        // A `Policy` holds the class's backup settings.
         if let Ok(Some(policy)) = Policy::of(class) {
             destinations.insert(entry.meta.name.as_str(), Destination::read(scan, policy));
         }
@@ -108,7 +115,7 @@ fn check_classes<'a>(scan: &Scan<'a>) -> BTreeMap<&'a str, Destination> {
 
 /// Reports a class whose invalid parameters prevent provisioning, or that is marked as the default
 /// although another default class takes precedence.
-fn unused(
+fn ineffective_class(
     scan: &Scan<'_>,
     about: &Reference,
     class: &StorageClass,
@@ -165,7 +172,8 @@ fn unexpanded(scan: &Scan<'_>, entry: &Entry, claim: &Object<Spec, Status>) -> O
     } = claim;
     let wanted = spec.resources.requests.get("storage")?;
     let actual = status.capacity.get("storage")?;
-    // A file system that no pod has mounted grows at its next mount.
+    // A claim is not reported while it waits for a pod, because an unmounted file system is
+    // expanded only at its next mount.
     let waits_for_pod = status.conditions.if_true("FileSystemResizePending");
     if Quantity::parse(wanted).ok()?.nanos() <= Quantity::parse(actual).ok()?.nanos()
         || waits_for_pod.is_some()
@@ -183,11 +191,12 @@ fn unexpanded(scan: &Scan<'_>, entry: &Entry, claim: &Object<Spec, Status>) -> O
 }
 
 fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged_seconds: i64) -> Option<Finding> {
-    // A claim that waits for its first consumer is not reported, because that pod is reported if it
-    // cannot be scheduled. Only Events show that a claim is waiting, so the check needs the
-    // permission to list them.
+    // A claim that waits for its first consumer is not reported, because the consuming pod is
+    // reported if it cannot be scheduled. Only Events show that a claim is waiting, so nothing is
+    // reported without the permission to list Events.
     scan.listable_kind("events")?;
     let about = scan.reference(entry);
+    // The first Event is the newest.
     match events::of(scan, entry).first() {
         Some(event) if WAITS_FOR_POD.contains(&event.reason.as_str()) => None,
         Some(event) if event.is_warning() || event.reason == "FailedBinding" => (unchanged_seconds

@@ -9,7 +9,7 @@ use caravel_api::time;
 use caravel_store::Entry;
 use std::collections::BTreeSet;
 
-/// Reports repeating warnings about objects that are not reported yet. The objects in
+/// Reports repeating warnings about objects that have no finding yet. The objects in
 /// `in_transition` have pods that are starting or stopping, so their warnings are expected and left
 /// out.
 pub(crate) fn check(scan: &Scan<'_>, in_transition: &BTreeSet<Reference>) {
@@ -27,6 +27,7 @@ fn repeating<'a>(
 ) -> Option<Finding> {
     let event: Event = scan.parse(entry)?;
     let since_last_seen = scan.age(event.last_seen());
+    // A warning counts as resolved if it has not repeated for `timeout` seconds.
     if since_last_seen.abs() > event.timeout() {
         return None;
     }
@@ -40,39 +41,39 @@ fn repeating<'a>(
     // A kubelet gives its node's name as the UID.
     let is_same =
         ["", target.meta.uid.as_str(), target.meta.name.as_str()].contains(&involved.uid.as_str());
-    // A tenant could create Events about any cluster-scoped object, so those count only in the
-    // namespaces that the system uses for them.
+    // A tenant could create Events about any cluster-scoped object, so such Events count only in
+    // `default` and `kube-system`, where system components create them.
     let is_trusted =
         [target.meta.namespace.as_str(), "default", "kube-system"].contains(&namespace);
     let reference = scan.reference(target);
-    let about = scan.workload_of(target);
-    // A pod whose readiness flaps always looks as if it were starting, or had changed since its
-    // last warning. Neither of these hides its warnings below.
+    let workload = scan.workload_of(target);
+    // The checks below skip a pod that is starting, or that has changed since its last warning. A
+    // pod whose readiness flaps always looks like that, so it is exempt from both checks.
     let is_flapping = resource == "pods"
         && event.count() >= SPAM_FILTER_BURST
         && pods::is_flapping(scan, target, &event);
     // An autoscaler is judged by its conditions instead, which say whether its warnings still hold.
     let is_expected = in_transition.contains(&reference)
-        || in_transition.contains(&about)
+        || in_transition.contains(&workload)
         || resource == "horizontalpodautoscalers.autoscaling";
     if !is_same
         || !is_trusted
         || (is_expected && !is_flapping)
         || scan.is_being_deleted(target)
         || scan.is_reported(&reference)
-        || scan.is_reported(&about)
+        || scan.is_reported(&workload)
     {
         return None;
     }
-    // If the object has changed since the last warning, the fault may be repaired, so it is not
-    // reported. For a Node, only a changed condition counts, because heartbeats update it
-    // constantly.
-    let changed = scan.parse::<AnyObject>(target).and_then(|object| {
+    // If the object has changed since the last warning, the fault may be repaired, so the warning
+    // is not reported. For a Node, only a changed condition counts, because heartbeats update the
+    // object constantly.
+    let changed_at = scan.parse::<AnyObject>(target).and_then(|object| {
         let written = object.metadata.changed().filter(|_| resource != "nodes");
         written.max(object.status.conditions.changed())
     });
-    (is_flapping || scan.age(changed) > since_last_seen + SKEW_SECONDS).then(|| Finding {
-        about,
+    (is_flapping || scan.age(changed_at) > since_last_seen + SKEW_SECONDS).then(|| Finding {
+        about: workload,
         extent: format!("{} times in {}", event.count(), time::human(event.span())),
         ..Finding::warning(&reference, &event.reason, &event.message)
     })

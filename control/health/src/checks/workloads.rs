@@ -1,5 +1,8 @@
 //! Finds workloads whose replicas differ from their spec. A difference is reported once no pod is
 //! starting or stopping.
+//!
+//! A [`Scan`] reads the cluster's objects and collects the findings. A finding is `about` one
+//! object, and its `extent` says how much is affected, such as `0 of 3 ready`.
 
 use crate::checks::pods::Pods;
 use crate::events;
@@ -74,6 +77,7 @@ struct Status {
 pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) -> IdleTemplates {
     let mut idle = IdleTemplates::new();
     let entries = RESOURCES.iter().flat_map(|resource| scan.list(resource));
+    // A Deployment's ReplicaSets are reported through the Deployment.
     for entry in entries.filter(|entry| {
         entry
             .meta
@@ -115,6 +119,7 @@ fn evaluate<'a>(
         .conditions
         .iter()
         .find(|condition| is_observed && condition.reason == "ProgressDeadlineExceeded");
+    // A failing pod explains the problem best. So do pods that keep failing and being replaced.
     let failure_loop = || {
         pods.failure_loop(scan, &about, false)
             .filter(|_| desired > 0)
@@ -183,8 +188,9 @@ fn evaluate<'a>(
 /// The finding about a workload that differs from its spec and has not changed for
 /// `unchanged_seconds`.
 ///
-/// If there was a Warning event since that change, the event gives the reason and cause. Otherwise the workload counts
-/// as in progress for `allowed` seconds, and then gets the given `reason` and `cause`.
+/// If there was a Warning event since the last change, the finding has that event's reason and
+/// message, and appears after `SETTLE_SECONDS`. Otherwise it has the given `reason` and `cause`,
+/// and appears after `allowed` seconds. Until then, the workload counts as in progress.
 pub(crate) fn stuck(
     scan: &Scan<'_>,
     entry: &Entry,

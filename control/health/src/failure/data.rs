@@ -1,5 +1,6 @@
 //! Finds the volumes that only one machine stores, and whether their backups can be restored. This
-//! is a part of predicting the impact of that machine's failure.
+//! is a part of predicting the impact of that machine's failure. The cluster's objects are read
+//! from a [`Scan`].
 
 use super::machine::Machine;
 use super::report::{Impact, Outcome};
@@ -37,6 +38,7 @@ pub(super) struct Volumes {
 impl Volumes {
     /// Finds the machine that stores each volume. Deleted nodes that claims still depend on are added to `machines`.
     pub fn read(scan: &Scan<'_>, machines: &mut Vec<Machine>) -> Self {
+        // Maps each address and each name of a machine to the machine's name.
         let mut machine_names = BTreeMap::new();
         for machine in &*machines {
             machine_names.extend(
@@ -63,7 +65,8 @@ impl Volumes {
             )
         }));
         let mut volumes = Self::default();
-        // Called for its side effect: the report then says if the user may not list claims.
+        // This call is made only for its side effect: if the user may not list claims, the report
+        // says so.
         scan.listable_kind("persistentvolumeclaims");
         for entry in scan.list("persistentvolumes") {
             let Some(object) = scan.decode::<PersistentVolume>(entry) else {
@@ -101,6 +104,7 @@ impl Volumes {
                 Some(server) => machine_names.get(server).cloned(),
                 None => only_node(&object).map(|node| {
                     let known = machine_names.entry(node.clone()).or_insert_with(|| {
+                        // The volume's Node has been deleted, so add a machine that is down.
                         machines.push(Machine::without_node(&node, true));
                         node
                     });
@@ -166,6 +170,8 @@ fn nfs_server(spec: &PersistentVolumeSpec) -> Option<String> {
 }
 
 impl Volume {
+    /// Describes what the loss of the volume's machine means for the volume. `is_down` says that
+    /// the machine has already failed.
     fn impact(&self, scan: &Scan<'_>, is_down: bool) -> Impact {
         let class = scan.get(
             "storageclasses.storage.k8s.io",
@@ -173,6 +179,8 @@ impl Volume {
             volume_class(&self.object),
         );
         let class = class.and_then(|class| scan.decode::<StorageClass>(class));
+        // `policy` is the StorageClass's backup settings, and `age` is the age of the last backup
+        // in seconds.
         let (policy, policy_error) = match class.map_or(Ok(None), |class| Policy::of(&class)) {
             Ok(policy) => (policy, None),
             Err(error) => (None, Some(error)),
@@ -193,7 +201,8 @@ impl Volume {
             )
         });
         let reason = restore_risk.as_ref().map(|fault| fault.reason);
-        // The StorageClass no longer points to the backup's repository, but an operator can point it there again.
+        // Whether a backup exists, but the StorageClass no longer names the backup's repository. An
+        // operator can set that repository in the class again.
         let is_repository_unlinked = age.is_some()
             && policy_error.is_none()
             && (policy.is_none() || reason == Some(Reason::BackupRepositoryChanged));
@@ -202,7 +211,9 @@ impl Volume {
             Some(_) if is_repository_unlinked || reason == Some(Reason::BackupDamaged) => {
                 Outcome::OnlyCopy
             }
+            // A backup is old after two backup intervals.
             Some(age) if age.unsigned_abs() / 2 > interval.unwrap_or(DAY) => Outcome::OldBackup,
+            // `OldBackup` also stands for a backup that may not be restorable.
             Some(_) if policy_error.is_some() || restore_risk.is_some() => Outcome::OldBackup,
             Some(_) => Outcome::BackedUp,
         };

@@ -1,5 +1,5 @@
-//! The machines whose failure can be predicted: Nodes, and control-plane servers that are not
-//! Nodes.
+//! Lists the machines for which the effects of a failure can be predicted: Nodes, and control-plane
+//! servers that are not Nodes.
 
 use crate::scan::Scan;
 use caravel_api::ObjectMetaExt as _;
@@ -42,8 +42,8 @@ impl Machine {
         let is_down =
             conditions.any(|condition| condition.type_ == "Ready" && condition.status == "Unknown");
         let mut machine = Self::without_node(node.metadata.name(), is_down);
-        // External addresses do not identify a machine, because those behind one router share
-        // theirs.
+        // External addresses do not identify a machine, because all machines behind one NAT router
+        // have the same one.
         let addresses = node
             .status
             .iter()
@@ -63,11 +63,13 @@ impl Machine {
         machine
     }
 
+    /// Whether the server `voter` runs on this machine.
     pub fn runs(&self, voter: &Voter) -> bool {
         self.name == voter.name || self.addresses.contains(&voter.address)
     }
 }
 
+/// Returns all machines. `scan` reads the cluster's stored objects.
 pub(super) fn all(scan: &Scan<'_>, voters: &[Voter]) -> Vec<Machine> {
     let nodes = scan.list("nodes").filter_map(|entry| scan.decode(entry));
     let mut machines = Vec::from_iter(nodes.map(Machine::of));

@@ -7,8 +7,9 @@ use crate::report::{Reference, count};
 /// The impact of the machine's failure on the quorum, or `None` if the machine runs no voter.
 pub(super) fn impact(machine: &Machine, voters: &[Voter]) -> Option<Impact> {
     let machine_voter = voters.iter().find(|voter| machine.runs(voter))?;
-    // A machine counts as down when its Node stops reporting, but its server may still run. So for
-    // such a machine, only the voter's actual reachability counts.
+    // If the machine is up, its failure is hypothetical, and its voter is counted as lost. If the
+    // machine is already down, that means only that its Node has stopped reporting. Its server may
+    // still run, so its voter remains if it is reachable.
     let remains = |voter: &&Voter| voter.is_reachable && (machine.is_down || !machine.runs(voter));
     let remaining = voters.iter().filter(remains).count();
     let needed = voters.len() / 2 + 1;

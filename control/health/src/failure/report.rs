@@ -24,6 +24,7 @@ pub struct MachineReport {
     pub summary: String,
     /// The impacts, worst first.
     pub impacts: Vec<Impact>,
+    /// The number of impacts that were left out to limit the report's size.
     pub omitted: usize,
 }
 

@@ -18,7 +18,8 @@ use caravel_scheduler::failover::{Displaced, Placement, Simulation};
 use resident::{AffectedPod, Recovery};
 use std::collections::BTreeMap;
 
-/// An outcome, its explanation and its remedy.
+/// An outcome, its explanation and its remedy. The outcome `Stranded` means that the pod is not
+/// replaced until a person acts or the machine returns.
 type Verdict = (Outcome, String, String);
 
 pub(super) fn impacts(
@@ -39,6 +40,7 @@ pub(super) fn impacts(
                 lingers: matches!(affected.recovery, Recovery::Evicted(_)),
             }),
     );
+    // Simulate the node's failure. This gives one placement for each displaced pod, in order.
     let placements = simulation
         .zip(machine.node.as_ref())
         .map(|(simulation, node)| simulation.fail(node, &displaced));
@@ -51,7 +53,8 @@ pub(super) fn impacts(
             None
         };
         let mut verdict = verdict(affected, placement, machine);
-        // Outcomes are ordered worst first, so this selects the milder ones.
+        // Without a quorum no pod is replaced, which overrides every outcome that is milder than
+        // `Unschedulable`. Milder outcomes compare as greater.
         if !has_quorum && verdict.0 > Outcome::Unschedulable {
             verdict = (
                 Outcome::Stranded,

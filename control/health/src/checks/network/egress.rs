@@ -1,7 +1,8 @@
 //! Finds NetworkPolicies that leave a pod without DNS.
 //!
-//! Policies add up, so a pod is affected only if none of the egress policies that select it allows DNS. A rule that
-//! might allow it, such as one with an `ipBlock`, counts as one that does.
+//! Policies are additive, so a pod is affected only if none of the egress policies that select it
+//! allows DNS. If a rule might allow DNS, as a rule with an `ipBlock` might, it is assumed to allow
+//! DNS.
 
 use crate::object::Object;
 use crate::report::{Finding, Fix};
@@ -33,7 +34,8 @@ struct PodStatus {
     phase: String,
 }
 
-/// The egress policies of one namespace, by the pods that they select.
+/// The pod selectors of one namespace's egress policies, divided by whether the policy may allow
+/// DNS.
 #[derive(Default)]
 struct Policies<'a> {
     with_dns: Vec<Selector>,
@@ -59,6 +61,7 @@ pub(super) fn check(scan: &Scan<'_>) {
         if rules.any(|rule| may_allow_dns(rule, namespace)) {
             policies.with_dns.push(selector);
         } else if scan.age(entry.meta.created) > SETTLE_SECONDS {
+            // A very new policy is skipped, because a policy for DNS may be about to follow.
             policies.without_dns.push((entry, selector));
         }
     }
@@ -80,7 +83,8 @@ pub(super) fn check(scan: &Scan<'_>) {
 }
 
 /// Returns the name of a pod that needs DNS, and is matched by `selector` but by no selector of
-/// `with_dns`.
+/// `with_dns`. The search stops when the scan has used up its budget of work for the policy's
+/// namespace.
 fn blocked_pod<'a>(
     scan: &Scan<'a>,
     policy: &'a Entry,

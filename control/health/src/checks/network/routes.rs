@@ -1,4 +1,4 @@
-//! Finds Ingresses, HTTPRoutes and GRPCRoutes that nothing serves, or whose backends fail.
+//! Finds Ingresses, HTTPRoutes and GRPCRoutes that no controller serves, or whose backends fail.
 
 use super::services::{LoadBalancer, Port, backend_failure};
 use crate::checks::pods::Pods;
@@ -85,52 +85,57 @@ struct Status {
 pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
     // The failure, if any, of each backend that was already checked, since routes often share
     // backends.
-    let mut resolved = BTreeMap::new();
+    let mut checked_backends = BTreeMap::new();
     for (entry, route) in RESOURCES
         .iter()
         .flat_map(|resource| scan.objects::<Route>(resource))
     {
+        // A recently changed route is skipped, since its backends may not have been created yet.
         let unchanged_seconds = scan.age(route.metadata.changed());
         if unchanged_seconds <= SETTLE_SECONDS {
             continue;
         }
-        let about = scan.reference(entry);
-        let mut backends = backends(&route.spec, &about.namespace);
+        let route_ref = scan.reference(entry);
+        let mut backends = backends(&route.spec, &route_ref.namespace);
         let mut redirect_urls = REDIRECTS
             .iter()
             .filter_map(|name| route.metadata.annotations.get(*name));
-        if about.kind == "Ingress" && redirect_urls.any(|url| !url.trim().is_empty()) {
+        if route_ref.kind == "Ingress" && redirect_urls.any(|url| !url.trim().is_empty()) {
             backends.clear();
         }
         let total = backends.len();
         let mut failures = backends.into_iter().filter_map(|backend| {
-            if let Some(known) = resolved.get(&backend) {
+            if let Some(known) = checked_backends.get(&backend) {
                 return Option::clone(known);
             }
-            // Charge the scan's work budget for the message that may be cached.
+            // A scan limits the work that it does for each namespace. Count the largest message
+            // that this check could cache, and skip the backend if the limit is reached.
             if !scan.charge_budget(entry, MAX_CAUSE_BYTES) {
                 return None;
             }
             let failure = backend_failure(scan, pods, &backend.0, &backend.1)
                 .map(|(reason, cause)| (reason, truncated(&cause, MAX_CAUSE_BYTES)));
-            resolved.insert(backend, failure.clone());
+            checked_backends.insert(backend, failure.clone());
             failure
         });
+        // A failing backend is reported at once. A route that is not served is reported only after
+        // its controller has had `GRACE_SECONDS` to act.
         let finding = if let Some((reason, cause)) = failures.next() {
             let extent = format!("{} of {}", 1 + failures.count(), count(total, "backend"));
             Finding {
                 extent,
-                ..Finding::problem(&about, reason, cause)
+                ..Finding::problem(&route_ref, reason, cause)
             }
         } else if let Some(cause) =
-            not_served(&about.kind, &route).filter(|_| unchanged_seconds > GRACE_SECONDS)
+            not_served(&route_ref.kind, &route).filter(|_| unchanged_seconds > GRACE_SECONDS)
         {
-            Finding::warning(&about, "NotServed", cause)
+            Finding::warning(&route_ref, "NotServed", cause)
         } else {
             continue;
         };
+        // The suggested fix is to trace a request from the route to its Services and pods.
         scan.add(Finding {
-            fix: Fix::Follow(about),
+            fix: Fix::Follow(route_ref),
             ..finding
         });
     }
@@ -172,6 +177,7 @@ fn backends(spec: &Spec, namespace: &str) -> BTreeSet<(ObjectName, Port)> {
     backends
 }
 
+/// Returns why no controller serves the route, or `None` if its status shows no problem.
 fn not_served(
     kind: &str,
     Route {

@@ -1,4 +1,10 @@
-//! Finds Services without pods, ports or an address, and resolves a route's backend to its endpoints.
+//! Finds Services without pods, ports or an address, and checks whether a route's backend has
+//! working endpoints.
+//!
+//! A `Scan` is one pass of the health checks over the stored objects (`Entry`). Its queries return
+//! `None` if the viewer may not list the resource, or if the scan's work budget is spent. A problem
+//! is reported only after it has lasted for a while: `SETTLE_SECONDS`, `GRACE_SECONDS` and
+//! `STARTUP_SECONDS` are such delays, from the shortest to the longest.
 
 use crate::checks::pods::Pods;
 use crate::checks::workloads::IdleTemplates;
@@ -90,7 +96,8 @@ fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<
     }
     let about = scan.reference(entry);
     let unchanged_seconds = scan.age(service.metadata.changed());
-    // The built-in load balancer gives its reason in a condition, and others only in Events.
+    // The built-in load balancer gives its reason in a condition, and other load balancers only in
+    // Events.
     let cause = balancer_warning(service)
         .map(str::to_owned)
         .or_else(|| Some(events::of(scan, entry).into_iter().next()?.message));
@@ -107,8 +114,8 @@ fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<
     }
 }
 
-/// The warning in the built-in load balancer's condition, which says what it could not do for the
-/// Service.
+/// The warning in the built-in load balancer's condition, which says what the load balancer could
+/// not do for the Service.
 fn balancer_warning(service: &Service) -> Option<&str> {
     let condition = service.status.conditions.get(balancer::CONDITION)?;
     Some(condition.message.split_once(balancer::WARNING)?.1)
@@ -148,9 +155,9 @@ fn without_pods<'a>(
     {
         return None;
     }
-    // `idle` has the pod labels of the workloads without a ready pod. If one matches, the selector
-    // is correct: that workload is scaled to zero, or is reported itself. The check also gives up
-    // when the scan's work budget is spent.
+    // `idle` has the pod labels of the workloads without a ready pod. If the selector matches any
+    // of them, it is correct: that workload is scaled to zero, or gets a finding of its own. The
+    // check also gives up when the scan's work budget is spent.
     let mut templates = idle.get(&entry.meta.namespace).into_iter().flatten();
     if templates.any(|labels| {
         !scan.charge_budget(entry, VISIT_COST * spec.selector.len()) || selector.matches(labels)
@@ -220,6 +227,7 @@ pub(super) fn backend_failure(
     backend: &ObjectName,
     wanted: &Port,
 ) -> Option<(&'static str, String)> {
+    // Give up unless the scan can see the Services of that namespace.
     scan.listable_kind("services")
         .filter(|_| scan.covers(&backend.namespace))?;
     let name = &backend.name;
@@ -307,6 +315,8 @@ pub(super) fn backend_failure(
             )
         });
     }
+    // A workload is down if it already has a finding, or if its pods are neither starting nor
+    // stopping.
     let mut workloads = selected.iter().map(|pod| scan.workload_of(pod));
     let is_down = workloads.all(|workload| {
         scan.is_reported(&workload)

@@ -9,7 +9,8 @@ use caravel_pod::messages::{FAILED_TO_PULL, LIVENESS_PROBE, STARTUP_PROBE, start
 use caravel_scheduler::explain::without_preemption;
 use caravel_store::Entry;
 
-/// Appends the pod's cause to a finding about the pod or its workload.
+/// Appends the explanation for the pod in `entry` to a finding about that pod or its workload, and
+/// sets the finding's fix.
 pub(super) fn append<'a>(scan: &Scan<'a>, entry: &'a Entry, finding: &mut Finding) {
     if let Some(pod) = scan.parse::<Pod>(entry) {
         let (cause, fix) = of_pod(scan, entry, &pod, finding);
@@ -40,11 +41,14 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (Stri
         };
         return (cause, Fix::Explain(reference));
     }
+    // `resize()` is the condition of an unapplied resize. Use it only if the finding is about it.
     if let Some(resize) = status.resize().filter(|resize| resize.r#type == reason) {
         let cause = format!("Its resize has not been applied. {}", resize.message);
         return (cause, Fix::Describe(reference));
     }
     let warnings = events::of(scan, entry);
+    // Check the containers that are not ready first. Skip completed ones, unless they have
+    // restarted and are not ready.
     let mut containers = Vec::from_iter(status.all_containers().filter(|container| {
         !container.has_completed() || (container.restart_count > 0 && !container.ready)
     }));
@@ -76,6 +80,8 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (Stri
     })
 }
 
+/// Explains one container's failure, if it has one. `reference` names the pod. `owner` names the
+/// subject of the finding, which is the object that the user should edit.
 fn of_container(
     container: &ContainerStatus,
     pod: &Pod,
@@ -121,7 +127,8 @@ fn of_container(
             Fix::Edit(owner.clone()),
         )
     } else if exit.reason == "StartError" {
-        // The message begins with the container's ID, and there is no log.
+        // The container has no log, so the cause comes from the exit message, without the
+        // container's ID at its start.
         let why = start_error_cause(&exit.message);
         (
             format!(

@@ -1,4 +1,10 @@
-//! Decides whether one pod is healthy, is still starting or stopping, or has a fault.
+//! Decides whether one pod is healthy, is still starting or stopping, or has a fault. The structs
+//! declare only the fields of a Pod that the health checks read.
+//!
+//! A `Scan` is one run of the health checks, and `scan.age` returns the seconds since a given time.
+//! A fault is reported only after a delay: `SETTLE_SECONDS` allows for races between objects,
+//! `GRACE_SECONDS` for a controller to act, and `STARTUP_SECONDS` for slow work such as an image
+//! pull.
 
 use crate::checks::conditions::TERMINATION_SECONDS;
 use crate::events;
@@ -10,6 +16,7 @@ use caravel_store::Entry;
 use jiff::Timestamp;
 use serde::Deserialize;
 
+/// The reason that is reported for a pod that has no node.
 pub(super) const UNSCHEDULED: &str = "Pending";
 /// The number of restarts after which a running container with short runs counts as crash-looping.
 pub(super) const CRASH_LOOP_RESTARTS: usize = 3;
@@ -98,7 +105,7 @@ impl Spec {
         self.init_containers.iter().chain(&self.containers)
     }
 
-    /// The most seconds between two runs of a readiness probe.
+    /// The longest interval between two runs of any of the pod's readiness probes, in seconds.
     pub fn readiness_interval(&self) -> i64 {
         let intervals = self.all_containers().map(|container| {
             let probe = &container.readiness_probe;
@@ -154,12 +161,13 @@ impl ContainerStatus {
             .is_some_and(|exit| exit.exit_code == 0)
     }
 
-    /// Kubelets and container runtimes have no fixed list of waiting reasons, so this matches a part of the reason.
+    /// Whether the container is waiting because of an error. Kubelets and container runtimes have
+    /// no fixed list of waiting reasons, so this searches the reason for a substring.
     pub fn cannot_start(&self) -> bool {
         self.state.waiting.reason.contains("Err") || self.waits_for_image()
     }
 
-    /// Matches a part of the reason, like [`Self::cannot_start`].
+    /// Whether the container is waiting because of a problem with its image.
     pub fn waits_for_image(&self) -> bool {
         self.state.waiting.reason.contains("Image")
     }
@@ -180,13 +188,14 @@ impl ContainerStatus {
     }
 
     /// The reason to report if the container cannot start or is crash-looping. `may_complete` says
-    /// whether an exit with code 0 is normal for it.
+    /// whether an exit with code 0 is normal for the container.
     fn failure(&self, scan: &Scan<'_>, may_complete: bool) -> Option<&str> {
         if self.cannot_start() {
             return Some(&self.state.waiting.reason);
         }
         let last_run = self.short_run()?;
         let is_looping = match &self.state.running {
+            // A running container is still looping until it has clearly outlasted its last run.
             Some(run) => {
                 self.restart_count >= CRASH_LOOP_RESTARTS
                     && scan.age(run.started_at) < 2 * last_run + SETTLE_SECONDS
@@ -211,7 +220,8 @@ pub(super) enum State<'a> {
     Unhealthy(Severity, &'a str),
 }
 
-/// Whether the pod is healthy whatever the current time is, so that the index can leave it out.
+/// Whether the pod is healthy whatever the current time is, so that the index of pods that scans
+/// must check can omit it.
 pub(super) fn is_settled(Pod { status, .. }: &Pod) -> bool {
     let may_loop = status.all_containers().any(|container| {
         container.restart_count >= CRASH_LOOP_RESTARTS && container.short_run().is_some()
@@ -244,6 +254,8 @@ pub(super) fn of<'p>(
             .conditions
             .iter()
             .any(|condition| condition.reason == "SchedulingGated");
+        // A pod with a nominated node gets longer, because it waits for preempted pods to
+        // terminate.
         let allowed = if status.nominated_node_name.is_empty() {
             SETTLE_SECONDS
         } else {
@@ -280,8 +292,9 @@ pub(super) fn of<'p>(
     let is_running = status
         .all_containers()
         .any(|container| container.state.running.is_some());
-    // A pod without a running container may just be pulling a large image. It is reported early
-    // only if it has a Warning event from well after its last change.
+    // A pod without a running container may just be pulling a large image. Such a pod is reported
+    // before `STARTUP_SECONDS` only if it has a Warning event from well after its conditions last
+    // changed.
     let has_warning = || {
         events::of(scan, entry)
             .first()

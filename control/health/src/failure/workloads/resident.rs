@@ -1,6 +1,8 @@
-//! Decides what the controllers would do about each pod of a failed node, before scheduling is considered.
+//! Predicts what the controllers would do about each pod if a node failed. Whether a replacement
+//! can be scheduled is decided elsewhere. A `Scan` reads the cluster with the permissions of the
+//! user who requested the prediction, and within a memory budget.
 //!
-//! An [`AffectedPod`] runs on the machine, or needs a volume that is stored there. Its [`Recovery`]
+//! An [`AffectedPod`] runs on the node, or needs a volume that is stored there. Its [`Recovery`]
 //! says whether and when it is replaced. For example, with the default tolerations:
 //!
 //! ```text
@@ -29,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 const LEASES: &str = "leases.coordination.k8s.io";
+/// Indexes pods by the names of their PersistentVolumeClaims.
 const BY_CLAIM: Index = ("health-claims", |entry| {
     let mentions_claim = str::from_utf8(&entry.json).is_ok_and(|json| json.contains("claimName"));
     let pod = mentions_claim.then(|| entry.decode::<Pod>().ok()).flatten();
@@ -58,12 +61,12 @@ pub(super) enum Recovery {
     ToleratesForever,
     /// The pod's replacement tolerates the taint with this key, and so may be bound to the failed node.
     RebindsToNode(String),
-    /// The pod holds something exclusive, such as a StatefulSet name, so it is replaced only once it is known to have
-    /// stopped.
+    /// The pod holds something exclusive, so it is replaced only once it is known to have stopped.
+    /// The string names that thing in the report, such as `name` for a StatefulSet's pod.
     NeedsConfirmedStop(&'static str),
     /// The pod was evicted but cannot terminate, which blocks a rollout with the Recreate strategy.
     BlocksRollout,
-    /// The pod is fenced after this many seconds, and then replaced.
+    /// Fencing stops the pod after this many seconds, and the pod is then replaced.
     Fenced(i64),
     /// The pod is evicted this many seconds after the node is tainted as unreachable, and then replaced.
     Evicted(i64),
@@ -95,8 +98,8 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
             .as_ref()
             .is_some_and(|coverage| coverage.pods.contains(pod.metadata.uid()))
     };
-    // An exclusive claim can be used on only one node at a time. If a pod without fencing uses it,
-    // it stays blocked, also for the fenced pods that share it.
+    // An exclusive claim can be used on only one node at a time. If a pod that fencing does not
+    // cover uses the claim, the claim stays blocked, even for covered pods that share it.
     let uncovered = pods
         .iter()
         .filter(|(_, pod)| !is_covered(pod))
@@ -105,6 +108,7 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
     let mut owners = BTreeMap::new();
     let affected_pods = pods.into_iter().filter_map(|(entry, pod)| {
         let controller = entry.meta.controller();
+        // The controller of a mirror pod is its Node.
         if controller.is_some_and(|owner| matches!(owner.kind.as_str(), "DaemonSet" | "Node"))
             || (scan.is_being_deleted(entry) && !machine.is_down)
         {
@@ -117,10 +121,11 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
             let owner = scan.get(&workload.resource, &workload.namespace, &workload.name)?;
             scan.charge_memory(owner).then(|| scan.parse(owner))?
         });
-        let stored = claims(&pod).find(|claim| volumes.is_stored_on(machine, claim));
-        let lease = coverage.as_ref().filter(|_| is_covered(&pod));
+        let local_claim = claims(&pod).find(|claim| volumes.is_stored_on(machine, claim));
+        let pod_coverage = coverage.as_ref().filter(|_| is_covered(&pod));
         let has_blocked_claim = claims(&pod).any(|claim| blocked_claims.contains(&claim));
-        let recovery = match (owner, stored, lease) {
+        // `fenced()` is the taint that a node gets once it has had to stop its covered pods.
+        let recovery = match (owner, local_claim, pod_coverage) {
             (_, Some(claim), _) => Recovery::NeedsData(claim.name),
             _ if controller.is_none() => Recovery::NoController,
             (None, ..) => Recovery::OtherController,
@@ -131,14 +136,14 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
                 .unwrap_or(Recovery::Fenced(coverage.seconds.into())),
             (Some(owner), ..) => unfenced(&pod, &workload.kind, &owner["spec"], has_blocked_claim)?,
         };
-        let ready = if workload.kind == "Job" {
+        let ready_field = if workload.kind == "Job" {
             "ready"
         } else {
             "readyReplicas"
         };
         let ready_replicas = owner
             .as_ref()
-            .map(|owner| owner["status"][ready].as_u64().unwrap_or(0) as usize);
+            .map(|owner| owner["status"][ready_field].as_u64().unwrap_or(0) as usize);
         Some(AffectedPod {
             pod,
             workload,
@@ -149,18 +154,19 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
     affected_pods.collect()
 }
 
-/// The unfinished pods on the machine, and those elsewhere or pending that need a volume that it stores.
+/// The unfinished pods on the machine, and the other unfinished pods that need a volume that is
+/// stored on the machine.
 fn affected<'a>(
     scan: &Scan<'a>,
     machine: &Machine,
     volumes: &Volumes,
 ) -> Vec<(&'a Arc<Entry>, Arc<Pod>)> {
-    let users = volumes
+    let claim_users = volumes
         .claims_on(machine)
         .flat_map(|claim| scan.search("pods", Some(&claim.namespace), BY_CLAIM, &claim.name));
     let entries = BTreeMap::from_iter(
         scan.pods_on(&machine.name)
-            .chain(users)
+            .chain(claim_users)
             .map(|entry| (entry.key.as_str(), entry)),
     );
     let pods = entries
@@ -188,6 +194,7 @@ fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> 
     let taint = unreachable("NoExecute");
     let mut tolerations = pod.spec.iter().flat_map(|spec| &spec.tolerations).flatten();
     let toleration = tolerations.find(|toleration| !is_evicted && tolerates(toleration, &taint));
+    // A pod without a toleration is evicted at once.
     let Some(seconds) = toleration.map_or(Some(0), |toleration| toleration.toleration_seconds)
     else {
         return Some(Recovery::ToleratesForever);
@@ -206,8 +213,8 @@ fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> 
     }
 }
 
-/// Returns [`Recovery::RebindsToNode`] if the pod tolerates all `taints`, which the failed node has
-/// when the replacement is scheduled.
+/// Returns [`Recovery::RebindsToNode`] if the pod tolerates all `taints`. These are the failed
+/// node's taints at the time when the replacement is scheduled.
 fn may_return_to_node(pod: &Pod, taints: &[Taint]) -> Option<Recovery> {
     let tolerations = pod.spec.as_ref()?.tolerations.as_ref()?;
     let is_tolerated = |taint: &Taint| {
