@@ -108,6 +108,7 @@ impl<'a> MetricPath<'a> {
         }
         let resource_type = resource(kinds, resource_name)?;
         let complete = !request.name.is_empty() && !request.subresource.is_empty();
+        // The path must have a namespace exactly if the resource is namespaced.
         (complete && resource_type.is_namespaced() != namespace.is_empty()).then_some(Self {
             resource_type,
             namespace,
@@ -158,10 +159,12 @@ impl ComputedApi for CustomMetrics {
             request.labels("labelSelector")?,
         );
         let catalogue = catalogue(&self.adapter, &self.progress)?;
-        let objects = wanted.resource_type.group_resource();
+        let resource_name = wanted.resource_type.group_resource();
         let stock_kubelet_error = || self.stock_kubelet_error(&wanted, &object_selector);
         let missing =
-            || stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &objects));
+            || stock_kubelet_error().unwrap_or_else(|| not_found(wanted.metric, &resource_name));
+        // `entry` has the metric's series and rule. `label` is the label that holds the objects'
+        // names.
         let (entry, label) = catalogue
             .custom(&kinds, wanted.resource_type, wanted.tenant(), wanted.metric)
             .ok_or_else(missing)?;
@@ -177,7 +180,7 @@ impl ComputedApi for CustomMetrics {
             .await?;
         let mut items = Vec::new();
         for name in &names {
-            let object = format!("{objects} {name}");
+            let object = format!("{resource_name} {name}");
             match samples
                 .get(name)
                 .map(|sample| (sample, quantity(sample.value)))
@@ -194,6 +197,7 @@ impl ComputedApi for CustomMetrics {
                 }
                 // A request for `*` skips the objects that have no value.
                 _ if wanted.name == "*" => {}
+                // The value is not a valid quantity, for example NaN.
                 Some((sample, None)) => {
                     return Err(no_number(wanted.metric, &object, sample.value));
                 }
@@ -214,13 +218,15 @@ impl ComputedApi for CustomMetrics {
 }
 
 impl CustomMetrics {
-    /// Returns an error that explains a missing metric if one of the pods runs on a stock kubelet.
-    /// The pod may well export the metric, but only Caravel nodes scrape their pods.
+    /// Returns an error that explains a missing metric if one of the pods runs on a *stock*
+    /// kubelet, which is upstream's kubelet. The pod may well export the metric, but only Caravel
+    /// nodes scrape their pods.
     fn stock_kubelet_error(
         &self,
         wanted: &MetricPath<'_>,
         selector: &Selector,
     ) -> Option<ApiError> {
+        // `nodes` is `None` if the metrics come from a Prometheus instead of from the nodes.
         if self.adapter.nodes().is_none() || wanted.resource_type.plural != "pods" {
             return None;
         }
@@ -252,8 +258,8 @@ impl CustomMetrics {
         })
     }
 
-    /// Queries the metric, and returns its samples by object name. `label` is the label of the
-    /// series that holds that name.
+    /// Queries the metric, and returns its samples by object name. In each series, the label
+    /// `label` holds the object's name.
     async fn samples(
         &self,
         entry: &Entry,

@@ -19,7 +19,7 @@ const KIND: &str = "ExternalMetricValueList";
 /// Serves the API group by querying the adapter.
 pub struct ExternalMetrics {
     pub adapter: Arc<Adapter>,
-    /// Tells whether the nodes have been scraped since this server became the leader.
+    /// Reports whether the nodes have been scraped since this server became the leader.
     pub progress: Arc<Progress>,
 }
 
@@ -71,6 +71,7 @@ impl ComputedApi for ExternalMetrics {
         let entry = catalogue
             .external(namespace, metric)
             .ok_or_else(|| not_found(metric, &scope))?;
+        // Build the PromQL query for the metric's series in this namespace.
         let query = entry.rule.of_namespace(&entry.series, namespace, &selector);
         let query = query.map_err(|error| ApiError::bad_request(error.to_string()))?;
         let samples = match self
@@ -97,6 +98,7 @@ impl ComputedApi for ExternalMetrics {
                 timestamp: timestamp(sample),
                 value,
             };
+            // The item has no cells for a Table.
             Item::new(&item, Vec::new())
         });
         Ok(ComputedResponse::list(

@@ -122,6 +122,7 @@ impl ComputedApi for ResourceMetrics {
                 view.list(&snapshot, resource_type, metrics_kind, &selected)
             });
         }
+        // `?report=history` is an extension for the web UI's graphs.
         if request.parameter("report") == Some("history") {
             return caravel_host::blocking(|| {
                 crate::history::answer(&self.usages, &snapshot, resource_type, request)
@@ -254,12 +255,12 @@ impl UsageView<'_> {
     /// its name then belongs to an earlier pod.
     fn pod(&self, entry: &Entry) -> Option<Result<Item, ApiError>> {
         let meta = &entry.meta;
-        let window = self.usages.of_node(meta.node.as_deref()?)?;
+        let last_scrape = self.usages.of_node(meta.node.as_deref()?)?;
         let pod_age_seconds = self.now.duration_since(meta.created?).as_secs();
-        if window.age().as_secs() > u64::try_from(pod_age_seconds).unwrap_or(0) {
+        if last_scrape.age().as_secs() > u64::try_from(pod_age_seconds).unwrap_or(0) {
             return None;
         }
-        let containers = window.pod(&meta.namespace, &meta.name)?;
+        let containers = last_scrape.pod(&meta.namespace, &meta.name)?;
         let usages: Vec<Usage> = containers.iter().map(|container| container.usage).collect();
         let earliest = usages.iter().min_by_key(|usage| usage.at)?;
         let window_text = duration(earliest.window);

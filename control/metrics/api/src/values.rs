@@ -1,5 +1,6 @@
-//! What custom and external metrics have in common: a query's result as quantities, and the errors of both APIs.
-//! Upstream: sigs.k8s.io/custom-metrics-apiserver/pkg/provider.
+//! Helpers that the custom and external metrics APIs share. They convert a query's result to
+//! quantities, and build the APIs' errors. Upstream:
+//! sigs.k8s.io/custom-metrics-apiserver/pkg/provider.
 
 use caravel_adapter::promql::Sample;
 use caravel_adapter::{Adapter, Catalogue, QueryError};
@@ -21,8 +22,8 @@ pub(crate) fn quantity(value: f64) -> Option<String> {
     fits.then(|| Quantity::from_milli(milli as i64).canonical())
 }
 
-/// Returns the time at which the sample was scraped. If it combines several pods, that is the time
-/// of the oldest scrape.
+/// Returns the time at which the sample was scraped. If the sample combines several pods, this is
+/// the time of the oldest scrape.
 pub(crate) fn timestamp(sample: &Sample) -> String {
     let age = i64::try_from(sample.age_ms).unwrap_or(i64::MAX);
     let at = time::now().as_millisecond().saturating_sub(age);
@@ -64,8 +65,8 @@ pub(crate) fn catalogue(
     adapter: &Adapter,
     progress: &Progress,
 ) -> Result<Arc<Catalogue>, ApiError> {
-    // If the metrics come from the nodes, a new leader must scrape those first. A Prometheus
-    // already has its data.
+    // If the metrics come from the nodes, a new leader must scrape the nodes first. If the metrics
+    // come from a Prometheus server, they are available at once.
     if adapter.nodes().is_some() && !progress.is_known() {
         return Err(ApiError::unavailable(
             "this server has just become the leader and is still scraping the nodes; try again in a few seconds",
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quantities() {
+    fn values_become_quantities_unless_out_of_range() {
         for (value, expected) in [
             (501.484, Some("501484m")),
             (100.0, Some("100")),
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn selectors() {
+    fn a_selector_becomes_match_labels_and_expressions() {
         let convert = |text| selector(&Selector::parse(text).unwrap());
         assert_eq!(convert(""), Value::Null);
         assert_eq!(

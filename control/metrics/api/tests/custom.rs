@@ -34,7 +34,7 @@ struct Cluster {
 }
 
 /// Starts an API server whose metrics come from `adapter`. The gatherer, which scrapes the nodes,
-/// is given none, so its first round completes at once.
+/// gets an empty list of nodes, so its first round of scrapes completes at once.
 async fn cluster(adapter: &Arc<Adapter>) -> Cluster {
     let store = Store::memory().await.unwrap();
     let mut config = whole::config(store.clone(), whole::authority(), None);
@@ -119,17 +119,20 @@ const ROOT: &str = "/apis/custom.metrics.k8s.io/v1beta1";
 #[tokio::test(start_paused = true)]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn custom_metrics_come_from_the_series_of_a_node() {
+    // The adapter notifies `hurry` to request an extra scrape.
     let hurry = Arc::new(Notify::new());
     let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), hurry.clone());
     let adapter = Arc::new(adapter);
     let cluster = cluster(&adapter).await;
     let series = PodSeries::of(&adapter, Arc::new(OnePod)).unwrap();
+    // Wait until the gatherer has completed its first round.
     while !cluster.progress.is_known() {
         tokio::task::yield_now().await;
     }
     assert_eq!(cluster.get(&format!("{ROOT}/nodes/n1/jobs")).await[0], 404);
 
-    // The node's recent samples: two scrapes of the pod, 15 seconds apart.
+    // The node's recent samples: two scrapes of the pod, 15 seconds apart. Times are in
+    // milliseconds.
     let mut windows = Windows::new("n1");
     for (now, metrics) in [
         (0, "done_total 100\njobs 4\nodd NaN\n"),
@@ -141,10 +144,12 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
             pod: "web".into(),
             services: vec!["front".into()],
         };
-        let metrics = parse(Format::Text, metrics.as_bytes(), true, 10).unwrap();
+        let (is_complete, max_series) = (true, 10);
+        let metrics = parse(Format::Text, metrics.as_bytes(), is_complete, max_series).unwrap();
         windows.record(pod, now, metrics).unwrap();
     }
-    // Does the gatherer's work: passes the adapter's request to the node, and the response back.
+    // Does the gatherer's work. It passes the adapter's request (`question`) to the node, and gives
+    // the node's response to the adapter (`take`).
     let mut scrape_node = || {
         let request = SeriesRequest::decode(series.question("n1")).unwrap();
         let now = Instant::now();
@@ -300,6 +305,7 @@ async fn errors_of_a_prometheus_reach_the_client() {
     let answer = tokio::select! {
         answer = once_available => answer,
         () = prometheus(listener, body_for_path) => unreachable!(),
+        // `follow` keeps fetching the list of series from Prometheus.
         () = adapter.follow() => unreachable!(),
     };
     let message = "Internal error occurred: unable to fetch metrics: Prometheus rejected the query: query timed out";
