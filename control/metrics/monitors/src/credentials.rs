@@ -27,7 +27,9 @@ enum Authorization {
 }
 
 impl Settings {
-    /// Takes the settings out of `endpoint`. Adds a warning to `findings` for each ignored field.
+    /// Removes the fields that it parses from `endpoint`. For each nested object, `finish` checks
+    /// the remaining fields: an ignored one adds a warning to `findings`, and any other is an
+    /// error.
     pub fn read(endpoint: &mut Fields, findings: &mut Vec<Finding>) -> Result<Self, MonitorError> {
         let mut methods = Vec::new();
         let mut basic = endpoint.object("basicAuth")?;
@@ -68,6 +70,7 @@ impl Settings {
         self.authorization.is_some() || self.tls.as_ref().is_some_and(TlsSettings::has_references)
     }
 
+    /// Looks up the referenced Secrets and ConfigMaps in the monitor's `namespace`.
     pub fn resolve(&self, namespace: &dyn Namespace) -> Result<Credentials, MonitorError> {
         let mut credentials = Credentials {
             tls: Some(TlsSettings::resolve(self.tls.as_ref(), namespace)?),

@@ -7,7 +7,8 @@ use k8s_openapi::api::core::v1::{Pod, Service};
 use crate::port::Located;
 
 const META: &str = "__meta_kubernetes_";
-/// The labels that [`discover`] sets, after [`META`]. Those that end in `_` are prefixes.
+/// The labels that [`discover`] sets, without the prefix [`META`]. Names that end in `_` are
+/// prefixes.
 const DISCOVERED: &str = "namespace endpoint_port_name endpoint_port_protocol endpoint_node_name endpoint_ready \
     endpoint_address_target_kind endpoint_address_target_name endpoints_name endpoints_label_ endpoints_labelpresent_ \
     service_name service_label_ service_labelpresent_ service_annotation_ service_annotationpresent_ \
@@ -18,7 +19,7 @@ const DISCOVERED: &str = "namespace endpoint_port_name endpoint_port_protocol en
 const LONGEST_ANNOTATION: usize = 1024;
 
 /// Whether a relabeling may read this label. It is false for a `__meta_kubernetes_*` label that
-/// [`discover`] never sets, although Prometheus might.
+/// [`discover`] never sets, even if Prometheus would set it.
 pub(crate) fn is_discovered(label: &str) -> bool {
     label.strip_prefix(META).is_none_or(|rest| {
         DISCOVERED
@@ -27,6 +28,8 @@ pub(crate) fn is_discovered(label: &str) -> bool {
     })
 }
 
+/// Returns the labels of one target. `port` is the pod's port, with the Service port and the
+/// container that declare it, if any.
 pub(crate) fn discover(port: &Located<'_>, service: Option<&Service>, pod: &Pod) -> Labels {
     let mut labels = Labels::new();
     let mut set = |name: &str, value: Option<&str>| {

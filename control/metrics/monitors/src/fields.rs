@@ -10,7 +10,7 @@ use crate::error::{Cause, MonitorError};
 /// A warning about a part of a ServiceMonitor or PodMonitor that has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Finding {
-    /// Whether targets are not scraped because of it. Otherwise, only a setting is ignored.
+    /// True if some targets are not scraped as a result. False if only a setting is ignored.
     pub skipped: bool,
     pub message: String,
 }
@@ -95,7 +95,7 @@ impl Fields {
         })
     }
 
-    /// Takes a duration or a size, which is 0 if it is missing.
+    /// Takes a duration or a size. A missing field gives 0.
     pub fn amount(
         &mut self,
         name: &str,

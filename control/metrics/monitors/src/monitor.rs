@@ -1,5 +1,8 @@
 //! Parses the spec of a ServiceMonitor or PodMonitor. An invalid or unsupported endpoint is skipped
-//! and reported in a [`Finding`], and the monitor's other endpoints are still scraped.
+//! and reported in a warning (a [`Finding`]), and the monitor's other endpoints are still scraped.
+//!
+//! [`Fields`] is a JSON object whose fields are removed as they are parsed. Its method `finish`
+//! reports the remaining fields as ignored or unsupported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,7 +44,8 @@ pub(crate) struct Monitor {
 pub(crate) struct Endpoint {
     /// The endpoint's field path, such as `spec.endpoints[0]`.
     pub field: String,
-    /// The name of the operator's scrape job, such as `podMonitor/shop/web/0`.
+    /// The name that the Prometheus operator gives this scrape job, such as
+    /// `podMonitor/shop/web/0`.
     pub job: String,
     /// The value of the label `endpoint`.
     pub name: String,
@@ -51,7 +55,8 @@ pub(crate) struct Endpoint {
     pub timeout: String,
     pub credentials: Settings,
     pub relabelings: Vec<Relabeler>,
-    /// The scrape settings that all targets of this endpoint share. Each target starts as a copy.
+    /// The scrape settings that all targets of this endpoint share. Each target gets a copy to fill
+    /// in.
     pub template: Monitored,
 }
 
@@ -162,6 +167,8 @@ impl Endpoint {
                 "ignored for the labels namespace, node and pod",
             )));
         }
+        // Metric relabelings are compiled here only to validate them. The nodes get them as
+        // written.
         for rule in fields.list("metricRelabelings", MAX_RELABELINGS)? {
             template
                 .relabelings

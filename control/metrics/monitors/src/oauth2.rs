@@ -25,6 +25,7 @@ pub(crate) struct OAuth2 {
 }
 
 impl OAuth2 {
+    /// Parses the fields of `oauth2`. Warnings about ignored settings are added to `findings`.
     pub fn read(
         mut fields: Fields,
         findings: &mut Vec<Finding>,
@@ -55,6 +56,8 @@ impl OAuth2 {
         Ok(Some(oauth2))
     }
 
+    /// Builds the token request. It looks up a ready pod of the Service, and the referenced Secrets
+    /// and ConfigMaps, in the monitor's namespace.
     pub fn resolve(&self, namespace: &dyn Namespace) -> Result<TokenRequest, MonitorError> {
         let invalid = |why: String| MonitorError::field(&self.url_field, why);
         let (host, own_namespace) = (self.url.domain().unwrap_or_default(), namespace.name());

@@ -1,11 +1,15 @@
-//! Finds the ports of a pod that an endpoint of a ServiceMonitor or PodMonitor selects. In
-//! Prometheus, service discovery and the relabelings that the operator generates do this.
+//! Finds the ports of a pod that an endpoint of a ServiceMonitor or PodMonitor selects. With
+//! Prometheus, this is done by its service discovery and by the relabelings that the Prometheus
+//! Operator generates.
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, Service, ServicePort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
+/// How an endpoint selects its port.
 pub(crate) enum Port {
+    /// By the name of a Service port.
     OfService(String),
+    /// By the name or number of a container port.
     OfContainer(IntOrString),
     /// Every port. The endpoint's own relabelings usually keep only one of them.
     Any,
@@ -21,6 +25,7 @@ pub(crate) struct Located<'a> {
     pub container_port: Option<&'a ContainerPort>,
 }
 
+/// Returns the pod's ports that `port` selects. `service` is `None` for a PodMonitor.
 pub(crate) fn locate<'a>(
     port: &Port,
     service: Option<&'a Service>,
@@ -56,7 +61,8 @@ pub(crate) fn locate<'a>(
     all
 }
 
-/// The port of a pod that a Service's port routes to. The pod need not declare it.
+/// The port of a pod that a Service's port routes to. If the Service gives that port by number, the
+/// pod need not declare it.
 pub(crate) fn behind<'a>(service_port: &'a ServicePort, pod: &'a Pod) -> Option<Located<'a>> {
     let wanted = service_port.target_port.clone();
     let wanted = wanted.unwrap_or(IntOrString::Int(service_port.port));

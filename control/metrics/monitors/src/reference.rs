@@ -1,5 +1,6 @@
 //! A reference from a ServiceMonitor or PodMonitor to a key of a Secret or ConfigMap in the same
-//! namespace.
+//! namespace. A reference is parsed from [`Fields`], the not yet parsed fields of one JSON object
+//! in the monitor.
 
 use std::net::SocketAddr;
 
@@ -9,10 +10,11 @@ use serde::Deserialize;
 use crate::error::{Cause, MonitorError};
 use crate::fields::Fields;
 
-/// The size limit of a referenced value. A node receives a copy with every target that uses it.
+/// The size limit of a referenced value. Values are limited because a node receives a copy of the
+/// value with every scrape target that uses it.
 const MAX_VALUE_BYTES: usize = 64 << 10;
 
-/// The objects of one monitor's namespace.
+/// Looks up objects in one monitor's namespace.
 pub(crate) trait Namespace {
     fn name(&self) -> &str;
 
@@ -83,7 +85,7 @@ impl Reference {
         }
     }
 
-    /// The value, which is empty if there is no reference.
+    /// Returns the referenced value, or an empty one if there is no reference.
     pub fn optional(
         reference: Option<&Self>,
         namespace: &dyn Namespace,
@@ -97,7 +99,8 @@ impl Reference {
 }
 
 /// Whether this is a mirror pod, which must never be sent a referenced value. A node chooses the
-/// namespace and labels of its mirror pods, so it could otherwise obtain any monitor's credentials.
+/// namespace and labels of its mirror pods, so the node could otherwise obtain any monitor's
+/// credentials.
 pub(crate) fn is_mirror(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
     annotations.is_some_and(|all| all.contains_key("kubernetes.io/config.mirror"))

@@ -1,9 +1,10 @@
 //! Matches all ServiceMonitors and PodMonitors (*monitors*) against the Services and pods of a
 //! snapshot, and computes the scrape targets of each node.
 //!
-//! A *page* is one such target: a port and path of a pod that serves metrics. A *finding* is a
-//! warning about a monitor, which becomes an event. Every limit applies per namespace, or is
-//! divided fairly among namespaces, so that one tenant cannot crowd out the others.
+//! A *page* is one such target: a port and path of a pod that serves metrics. Its settings are a
+//! [`Monitored`]. A *finding* is a warning about a monitor, which becomes an Event. Every limit
+//! applies per namespace, or is divided fairly among namespaces with `share::split`, so that one
+//! tenant cannot crowd out the others.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap, HashSet};
@@ -31,15 +32,16 @@ const MAX_REGEX_BYTES: usize = 128 << 20;
 /// The memory limit for the compiled relabelings of one namespace's monitors.
 const MAX_REGEX_BYTES_PER_NAMESPACE: usize = 32 << 20;
 /// The bytes of labels that one namespace's monitors may relabel in one call of
-/// [`Monitors::select`]. That call serves all namespaces, so a slow one would delay the rest.
+/// [`Monitors::select`]. That call serves all namespaces, so a costly namespace would delay the
+/// others.
 pub(crate) const MAX_WORK_OF_NAMESPACE: usize = 256 << 20;
 const MAX_PAGES_PER_POD: usize = 16;
 /// The most ports of a pod that are considered for one endpoint of a monitor.
 const MAX_PORTS: usize = 32;
 /// The limit on the encoded pages of one node. It is half of what a node accepts in one request.
 const MAX_BYTES_PER_NODE: usize = 512 * 1024;
-/// The most findings that are reported for one monitor. More events with the same reason would be
-/// combined into one.
+/// The most findings that are reported for one monitor. If there were more Events with the same
+/// reason, they would be aggregated into one.
 const MAX_FINDINGS: usize = 9;
 
 /// The monitors as they were last read. Only those that changed are compiled again.
@@ -59,7 +61,7 @@ pub struct Selection {
     pub findings: Vec<(ObjectReference, Finding)>,
     /// Whether the cluster has a Prometheus object, for which the monitors were probably written.
     pub has_prometheus: bool,
-    /// The size of `pages`, by node and the pod's namespace.
+    /// The encoded size of `pages` in bytes, by node and by the namespace of the page's pod.
     bytes: HashMap<(String, String), usize>,
     /// By node, and in the order of `pages`: the namespace of each page's pod, and the index of its
     /// monitor.
@@ -93,6 +95,7 @@ impl Monitors {
             .into_iter()
             .filter_map(|(version, plural)| kinds.by_resource(GROUP, version, plural))
             .any(|resource_type| snapshot.list(&resource_type.prefix(None)).next().is_some());
+        // Divide `MAX_MONITORS` among the namespaces. Each monitor has the size 1.
         let mut demands = Demands::new();
         for (index, (_, entry)) in all.iter().enumerate() {
             demands
@@ -139,6 +142,7 @@ impl Monitors {
             findings_by_monitor[index].insert(Finding::skipped(TargetError::NodeIsFull));
         }
         for ((resource_type, entry), findings) in all.into_iter().zip(findings_by_monitor) {
+            // Findings about skipped targets sort last, and are the most important.
             let worst = findings.into_iter().rev().take(MAX_FINDINGS);
             selection
                 .findings
@@ -268,6 +272,7 @@ impl Selection {
         let namespace = &resolved.monitor.namespace;
         let mut work = self.work.get(namespace).copied().unwrap_or_default();
         'endpoints: for (endpoint, credentials) in &resolved.endpoints {
+            // Credentials from Secrets or ConfigMaps are never sent to static pods.
             if is_mirror(pod) && endpoint.credentials.has_references() {
                 let refusal = MonitorError::field(&endpoint.field, TargetError::MirrorPod);
                 findings.insert(Finding::skipped(refusal));
@@ -298,6 +303,7 @@ impl Selection {
             }
         }
         self.work.insert(namespace.clone(), work);
+        // Drop the least important findings, which sort first.
         while findings.len() > MAX_FINDINGS {
             findings.pop_first();
         }

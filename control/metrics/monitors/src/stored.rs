@@ -17,10 +17,11 @@ use crate::reference::{Namespace, Source, is_mirror};
 /// scrape targets are computed.
 const MAX_BYTES: usize = 32 << 20;
 
+/// One namespace of a snapshot, as that namespace's monitors may read it.
 pub(crate) struct Stored<'a> {
     pub snapshot: &'a Snapshot,
     pub namespace: &'a str,
-    /// The bytes that the namespace has decoded so far.
+    /// The bytes of objects that have been decoded for this namespace's monitors so far.
     pub decoded_bytes: &'a Cell<usize>,
 }
 
@@ -40,7 +41,7 @@ impl Stored<'_> {
                 format!("the namespace's monitors refer to more than {limit_mib} MiB").into(),
             );
         }
-        // The decoder's error could quote a Secret.
+        // Discard the decoder's error, because it could quote a Secret.
         let decoded = entry.decode().ok();
         decoded.ok_or_else(|| "the object cannot be decoded".into())
     }
@@ -62,8 +63,9 @@ impl Namespace for Stored<'_> {
         })
     }
 
-    /// Finds the pod by the Service's selector. EndpointSlices are not used, because a tenant can
-    /// write any address into them.
+    /// Returns the address of a ready pod behind a port of the Service, found by the Service's
+    /// selector. EndpointSlices are not used, because a tenant can write any address into them.
+    /// Mirror pods are skipped, because a node chooses their namespace and labels.
     fn backend(&self, service: &str, port: u16) -> Result<Option<SocketAddr>, Cause> {
         let service = self.get::<Service>(service)?;
         let Some(spec) = service.as_ref().and_then(|service| service.spec.as_ref()) else {

@@ -37,17 +37,19 @@ pub(crate) struct Target<'a> {
     pub endpoint: &'a Endpoint,
     pub service: Option<&'a Service>,
     pub pod: &'a Pod,
+    /// The pod's port, with the Service port and the container that declare it, if any.
     pub port: Located<'a>,
 }
 
 impl Target<'_> {
-    /// Returns `None` if a relabeling drops the target. Adds the bytes that were relabeled to `work`.
+    /// Applies the relabelings, and returns the target's scrape settings, or `None` if a relabeling
+    /// drops the target. The number of relabeled bytes is added to `work`.
     pub fn relabel(&self, work: &mut usize) -> Result<Option<Monitored>, MonitorError> {
-        self.relabeled(work)
+        self.try_relabel(work)
             .map_err(|cause| MonitorError::field(&self.endpoint.field, cause))
     }
 
-    fn relabeled(&self, work: &mut usize) -> Result<Option<Monitored>, String> {
+    fn try_relabel(&self, work: &mut usize) -> Result<Option<Monitored>, String> {
         let (meta, spec) = (&self.pod.metadata, self.pod.spec.as_ref());
         let node = spec.and_then(|spec| spec.node_name.as_deref());
         let pod_identity =
@@ -102,6 +104,7 @@ impl Target<'_> {
         let (monitor, endpoint) = (self.monitor, self.endpoint);
         let mut labels = Labels::new();
         if !endpoint.relabelings.is_empty() {
+            // These are the `__meta_kubernetes_*` labels, which only relabelings can read.
             labels = discover(&self.port, self.service, self.pod);
         }
         let mut set = |name: &str, value: &str| {
@@ -134,6 +137,7 @@ impl Target<'_> {
         if let Some(container) = self.port.container {
             set("container", &container.name);
         }
+        // The object that the monitor selects: the Service, or the pod for a PodMonitor.
         let selected = self
             .service
             .map_or(&self.pod.metadata, |service| &service.metadata);
@@ -143,7 +147,7 @@ impl Target<'_> {
         for name in &monitor.pod_labels {
             set(&label_name(name), label(&self.pod.metadata, name));
         }
-        // The last of these that is not empty wins.
+        // The last of these three values that is not empty becomes the label `job`.
         set("job", &monitor.name);
         set("job", self.service_name());
         set("job", label(selected, &monitor.job_label));

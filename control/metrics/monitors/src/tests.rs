@@ -11,7 +11,8 @@ use crate::monitor::Monitor;
 use crate::reference::{Namespace, Source};
 use crate::selection::{MAX_WORK_OF_NAMESPACE, Resolved};
 
-/// A namespace with the Service `login`, and the Secret `s`, in which each value is its key.
+/// A namespace with the Service `login`, and the Secret `s`, in which the value of each key is the
+/// key's own name.
 struct Shop;
 
 impl Namespace for Shop {
@@ -29,7 +30,8 @@ impl Namespace for Shop {
 }
 
 /// Applies a monitor in `shop` to the Service and its pod. Returns a line `:PORT/PATH {LABELS}` for
-/// each target, and then a line for each warning.
+/// each target, and then a line for each warning. If the monitor cannot be parsed, the error is
+/// returned instead.
 fn outcome(kind: &str, spec: &Value) -> String {
     outcome_in("shop", kind, spec)
 }
@@ -194,9 +196,9 @@ fn endpoints() {
 
 #[test]
 fn specs() {
-    let twice = json!({"selector": {}, "podTargetLabels": ["a.b/c"], "podMetricsEndpoints": [{"port": "http"}, {"portNumber": 8080}]});
+    let same_port_twice = json!({"selector": {}, "podTargetLabels": ["a.b/c"], "podMetricsEndpoints": [{"port": "http"}, {"portNumber": 8080}]});
     assert_eq!(
-        outcome("PodMonitor", &twice),
+        outcome("PodMonitor", &same_port_twice),
         ":8080/metrics {a_b_c: d, container: c, endpoint: http, instance: 10.0.0.9:8080, job: shop/m}"
     );
     for (spec, expected) in [
@@ -220,7 +222,7 @@ fn specs() {
 }
 
 #[test]
-fn namespaces_share_the_targets_of_a_node() {
+fn a_nodes_target_limit_is_divided_fairly_among_namespaces() {
     let spec = json!({"spec": {"selector": {}, "podMetricsEndpoints": [{"portNumber": 80, "path": "x".repeat(900)}]}});
     let monitor = Monitor::read(
         "PodMonitor",
@@ -232,6 +234,7 @@ fn namespaces_share_the_targets_of_a_node() {
     .unwrap();
     let mut selection = Selection::default();
     for (position, (namespace, pods)) in [("greedy", 700), ("modest", 5)].into_iter().enumerate() {
+        // Treat the pods of each namespace as selected by a separate monitor, with this index.
         selection.current = position;
         for number in 0..pods {
             let pod = from_value(json!({
@@ -243,7 +246,8 @@ fn namespaces_share_the_targets_of_a_node() {
             selection.add_pod(&resolved, None, &pod, &mut Default::default());
         }
     }
-    // Only the monitor at index 0, which selects the pods of `greedy`, loses targets.
+    // `share_nodes` applies the limit, and returns the monitors that lose targets. Only the monitor
+    // at index 0, which selects the pods of `greedy`, loses targets.
     assert_eq!(Vec::from_iter(selection.share_nodes()), [0]);
     let pages = &selection.pages["n1"];
     assert_eq!(
@@ -273,7 +277,7 @@ fn only_declared_ports_of_other_namespaces_are_scraped() {
 fn credentials() {
     let key = |key: &str| json!({"name": "s", "key": key});
     let oauth2 = |url: &str| json!({"oauth2": {"tokenUrl": url, "clientId": {"secret": key("a b")}, "scopes": ["x", "y"]}});
-    let foreign = "tokenUrl: must name a Service of this namespace";
+    let foreign_url_error = "tokenUrl: must name a Service of this namespace";
     for (endpoint, expected) in [
         (
             json!({"basicAuth": {"username": key("u"), "password": key("p")}}),
@@ -313,9 +317,9 @@ fn credentials() {
             oauth2("http://absent.shop/t"),
             "port 80 of Service absent has no ready pod",
         ),
-        (oauth2("http://login.bank.svc/t"), foreign),
-        (oauth2("http://login.shop.example.com/t"), foreign),
-        (oauth2("http://10.0.0.7/t"), foreign),
+        (oauth2("http://login.bank.svc/t"), foreign_url_error),
+        (oauth2("http://login.shop.example.com/t"), foreign_url_error),
+        (oauth2("http://10.0.0.7/t"), foreign_url_error),
     ] {
         let spec = json!({"spec": {"selector": {}, "endpoints": [endpoint]}}).to_string();
         let mut findings = Vec::new();
@@ -376,6 +380,7 @@ fn relabeling_is_bounded_for_each_target_and_namespace() {
         json!({"selector": {}, "podMetricsEndpoints": [{"port": "http", "relabelings": rules}]});
     let plain = json!({"selector": {}, "podMetricsEndpoints": [{"port": "http"}]});
     let mut selection = Selection::default();
+    // Leave the namespace `shop` only 50,000 bytes of its relabeling budget.
     selection
         .work
         .insert("shop".into(), MAX_WORK_OF_NAMESPACE - 50_000);

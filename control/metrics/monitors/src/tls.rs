@@ -1,5 +1,5 @@
-//! The `tlsConfig` of an endpoint of a ServiceMonitor or PodMonitor, or of that endpoint's
-//! `oauth2`.
+//! Parses the `tlsConfig` of an endpoint of a ServiceMonitor or PodMonitor, or of that endpoint's
+//! `oauth2`. A [`Reference`] names a key of a Secret or ConfigMap in the monitor's namespace.
 
 use caravel_scrape::wire::Tls;
 
@@ -44,7 +44,8 @@ impl TlsSettings {
         self.ca.is_some() || self.identity.is_some()
     }
 
-    /// Without settings, the certificate is verified with the node's CAs, as in Prometheus.
+    /// Reads the referenced values from `namespace`. Without settings, the target's certificate is
+    /// verified with the node's CAs, as in Prometheus.
     pub fn resolve(
         settings: Option<&Self>,
         namespace: &dyn Namespace,

@@ -28,7 +28,8 @@ pub(crate) fn bytes(text: &str) -> Option<u64> {
     })
 }
 
-/// Adds up numbers with units. An empty text is 0.
+/// Adds up a sequence of numbers with units, such as `1m30s`. `factor` returns the size of a unit.
+/// An empty text and a bare `0` both give 0.
 fn sum(mut text: &str, factor: impl Fn(&str) -> Option<f64>) -> Option<u64> {
     let mut total = 0.0;
     while !text.is_empty() && text != "0" {
