@@ -1,7 +1,14 @@
 //! Writes the kube-state-metrics series of nodes, namespaces, Services, storage and quotas.
 //!
-//! `out` adds the kind's prefix, such as `kube_node_`, and the object's labels to each series.
-//! `out.part` extends that prefix and those labels, and an empty name adds nothing to the prefix.
+//! `out` adds the kind's prefix, such as `kube_node_`, and the labels that identify the object to
+//! each series. Its methods are:
+//!
+//! - `part`: returns a writer with further labels. Its first argument extends the prefix.
+//! - `info`: a series of value 1, whose labels are read from JSON pointers.
+//! - `named`: a series of value 1, with the field's value as a label.
+//! - `one_of`: a series for each of the space-separated states, which is 1 for the current state.
+//! - `optional`: the field's numeric value, unless the field is unset.
+//! - `counts`: the numeric value of each field, or 0 if the field is unset.
 
 use serde_json::Value;
 

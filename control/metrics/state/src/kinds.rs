@@ -7,6 +7,8 @@ use serde_json::Value;
 use crate::page::{Page, Subject};
 use crate::{cluster, pods, workloads};
 
+/// Writes the series of one object. The `Subject` adds them to a `Page`, the text of the metrics
+/// endpoint, with the labels that identify the object.
 type Describe = fn(&mut Subject<'_>, &Value);
 
 /// Each row has an API version, a kind, and the function that writes the series of one object. A
@@ -53,7 +55,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn series() {
+    fn objects_render_as_kube_state_metrics_series() {
         let mut page = Page::default();
         for mut object in [
             json!({"kind": "Pod",
@@ -71,7 +73,7 @@ mod tests {
             object["metadata"]["labels"] = json!({"node-role.kubernetes.io/control-plane": ""});
             let (_, kind, describe) = DESCRIBED
                 .iter()
-                .find(|kind| object["kind"] == kind.1)
+                .find(|(_, kind, _)| object["kind"] == *kind)
                 .unwrap();
             describe(&mut page.subject(kind, &object), &object);
         }

@@ -1,5 +1,5 @@
-//! Builds the Prometheus text of `/metrics/state` (the *page*), with helpers for the patterns of
-//! kube-state-metrics series that many kinds share.
+//! Builds the Prometheus text of `/metrics/state` (the *page*), which has the same series as
+//! kube-state-metrics. [`Subject`] has helpers for the forms of series that many kinds share.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -27,7 +27,7 @@ impl Page {
     /// Returns the writer for an object, after writing the `_created` series that every kind has.
     pub fn subject(&mut self, kind: &str, object: &Value) -> Subject<'_> {
         let (kind, meta) = (kind.to_lowercase(), &object["metadata"]);
-        // `job` is Prometheus' own label.
+        // The label with the object's name is named after the kind. Prometheus reserves `job`.
         let label = if kind == "job" { "job_name" } else { &kind };
         let uid = if kind == "pod" || kind == "service" {
             text(&meta["uid"])
@@ -56,6 +56,7 @@ impl Page {
             } else {
                 "gauge"
             };
+            // This writes the `# HELP` and `# TYPE` lines.
             family(&mut out, &name, kind, "As in kube-state-metrics.");
             out += &lines;
         }
@@ -64,17 +65,18 @@ impl Page {
 }
 
 impl Subject<'_> {
-    fn family(&self, name: &str) -> String {
+    fn metric_name(&self, name: &str) -> String {
         match name {
             "" => self.prefix.clone(),
             name => format!("{}_{name}", self.prefix),
         }
     }
 
-    /// Returns a writer that appends `name`, unless it is empty, to the prefix, and adds `labels`.
+    /// Returns a writer for a part of the object. Its series have the additional `labels`. Unless
+    /// `name` is empty, it is appended to the prefix.
     pub fn part(&mut self, name: &str, labels: &[(&str, &str)]) -> Subject<'_> {
         Subject {
-            prefix: self.family(name),
+            prefix: self.metric_name(name),
             labels: self.labels.clone() + &format_labels(labels),
             page: self.page,
         }
@@ -83,7 +85,7 @@ impl Subject<'_> {
     /// Writes one series, whose name is the prefix followed by `name`.
     pub fn put(&mut self, name: &str, labels: &[(&str, &str)], value: impl Into<f64>) {
         let (name, labels) = (
-            self.family(name),
+            self.metric_name(name),
             self.labels.clone() + &format_labels(labels),
         );
         let lines = self.page.0.entry(name.clone()).or_default();
@@ -102,16 +104,16 @@ impl Subject<'_> {
         }
     }
 
-    /// Writes a series for each pair of a metric name and a field of `object`. A missing field
-    /// counts as 0, because the API omits zeros.
+    /// Writes numeric fields of `object`. Each entry of `fields` is a metric name and a field name.
+    /// A missing field counts as 0, because the API omits zeros.
     pub fn counts(&mut self, object: &Value, fields: &[(&str, &str)]) {
         for (name, field) in fields {
             self.put(name, &[], number(&object[field]).unwrap_or(0.0));
         }
     }
 
-    /// Writes a series of value 1, with a label for each pair of a label name and a JSON pointer
-    /// into `object`.
+    /// Writes a series of value 1 whose labels come from `object`. Each entry of `fields` is a
+    /// label name and the JSON pointer to the label's value.
     pub fn info(&mut self, name: &str, object: &Value, fields: &[(&str, &str)]) {
         let labels: Vec<_> = fields
             .iter()

@@ -1,7 +1,15 @@
 //! Writes the `kube_pod_*` series of kube-state-metrics.
 //!
 //! `out` adds the prefix `kube_pod_` and the pod's labels to each series. `out.part` extends that
-//! prefix and those labels, and an empty name adds nothing to the prefix.
+//! prefix and those labels, and an empty name adds nothing to the prefix. The first argument of the
+//! other methods is usually the rest of the metric's name:
+//!
+//! - `put` writes one series with the given labels and value.
+//! - `optional` writes a field's value, unless the field is unset.
+//! - `named` writes the value 1 with the field as a label, unless the field is unset.
+//! - `one_of` writes a series for each listed state, which is 1 for the current state.
+//! - `info` writes the value 1 with labels that are read from JSON pointers.
+//! - `counts` writes a series for each pair of a metric's name and a field.
 
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! Renders the `kube_*` metrics off the async workers, one request at a time.
+//! Renders the `kube_*` metrics on a blocking thread, one request at a time.
 
 use caravel_api::ApiError;
 use caravel_host::PerHost;
@@ -19,8 +19,8 @@ pub async fn page(store: &Store) -> Result<String, ApiError> {
         .map_err(ApiError::internal)
 }
 
-/// Runs `render` on a snapshot of the datastore. Its output grows with the cluster, so it runs on a
-/// blocking thread, and only one call runs at a time.
+/// Runs `render` on a snapshot of the datastore. The output grows with the cluster, so `render`
+/// runs on a blocking thread, and only one call runs at a time.
 ///
 /// # Errors
 /// As [`page`].
@@ -29,7 +29,8 @@ pub async fn with_snapshot<T: Send + 'static>(
     render: fn(&Snapshot) -> T,
 ) -> Result<T, ApiError> {
     let permit = RENDERING.acquire().await.map_err(ApiError::internal)?;
-    if !*store.contact().borrow() {
+    let reaches_quorum = *store.contact().borrow();
+    if !reaches_quorum {
         return Err(ApiError::unavailable(
             "this server cannot reach a majority of the servers; try another server",
         ));

@@ -1,7 +1,12 @@
 //! Writes the kube-state-metrics series of workloads, PodDisruptionBudgets and autoscalers.
 //!
 //! `out` adds the kind's prefix, such as `kube_deployment_`, and the object's labels to each
-//! series. `out.counts` takes pairs of a metric name and the field that holds its value.
+//! series. Its methods write these series:
+//!
+//! - `counts` writes one for each pair of a metric name and a field. A missing field counts as 0.
+//! - `optional` writes a field's value, unless the field is unset.
+//! - `named` and `info` write the value 1, with the given fields as labels.
+//! - `put` writes the given labels and value.
 
 use serde_json::Value;
 
