@@ -2,12 +2,13 @@
 //! needs. All Secrets share one connection.
 //!
 //! A Secret is *wanted* if an Ingress or a Gateway of that proxy refers to it. A stream sends a
-//! wanted Secret when its watch reports a change. It also *scans* at intervals: it compares the
-//! revisions of all wanted Secrets with those that it has sent, and sends the differences.
+//! wanted Secret when the stream's watch of Secrets reports a change. The stream also *scans* at
+//! intervals: it compares the revisions of all wanted Secrets with the revisions that it has sent,
+//! and sends the differences.
 //!
-//! The caller must be a node, whatever RBAC allows: monitoring often has a role for all
-//! non-resource URLs, which must not yield private keys. The node must also be one of those that
-//! are selected to serve Ingresses, and its stream ends when it no longer is.
+//! The caller must be a node, whatever RBAC allows. Monitoring systems often have a role for all
+//! non-resource URLs, and such a role must not give access to private keys. The node must also be
+//! selected to serve Ingresses, and its stream ends when the node is no longer selected.
 
 mod recipient;
 mod wanted;
@@ -34,24 +35,28 @@ pub use wanted::proxy_secrets;
 
 /// Lines are sent together up to this many bytes.
 const BATCH: usize = 64 * 1024;
-/// A stream lasts one to two times this many seconds; then the node is authorized again.
+/// A stream lasts a random time between this many seconds and twice as many. The node must then
+/// reconnect, and is authorized again.
 const LIFETIME: u64 = 1800;
 /// After a scan, a stream waits this many times the scan's duration before it scans again. Changes
 /// that the watch reports are still sent at once.
 const PAUSE: u32 = 20;
-/// The cost of checking one Secret. By the total cost, [`offload`] decides whether the work moves
+/// The estimated cost of checking one Secret. If the total cost is high, [`offload`] moves the work
 /// off the async worker threads.
 const COST_PER_SECRET: usize = 32;
 
 struct Stream {
     store: Store,
+    /// The node that reads the stream.
     recipient: Recipient,
     secrets: Watch,
+    /// Delivers each new set of wanted names.
     subscription: wanted::Subscription,
+    /// The wanted names as of the last scan.
     wanted: wanted::Names,
     /// The time of the next scan.
     scan_at: Instant,
-    /// The earliest time to which a change of `wanted` can bring the next scan forward.
+    /// A change of the wanted names triggers an early scan, but not before this time.
     paused_until: Instant,
     /// The Secrets that may differ from what was sent.
     pending: Vec<ObjectName>,
@@ -131,6 +136,7 @@ impl Handler for CertificateFeed {
 impl Stream {
     /// Waits for a change of a wanted Secret or for the next scan, which is also the heartbeat.
     async fn changed(&mut self) -> Option<()> {
+        // Wait until the wanted names have been computed for the first time.
         self.subscription
             .clone()
             .wait_for(Option::is_some)
@@ -152,6 +158,8 @@ impl Stream {
                 }
                 item = self.secrets.next() => if let WatchItem::Event(event) = item.ok()? {
                     let name = event.entry.key.object();
+                    // The Secret may be wanted under its own name, for its certificate, or under a
+                    // derived name for each `Layout` in which it can hold password hashes.
                     let users = Layout::ALL.map(|layout| layout.feed_name(&name));
                     let names = users.into_iter().chain([name]);
                     self.pending.extend(names.filter(|name| self.wanted.contains(name)));
@@ -176,10 +184,11 @@ impl Stream {
         self.paused_until = Instant::now() + started.elapsed() * PAUSE;
     }
 
+    /// Encodes the next pending updates as JSON lines, and adds `Synced` once none is left.
     fn batch(&mut self) -> Option<Bytes> {
         let (snapshot, mut out) = (self.store.snapshot(), Vec::new());
         // Check the node in the same snapshot that the Secrets are read from. A Secret that was
-        // written after the node lost its selecting label is then never sent.
+        // written after the node lost the label that selects it is then never sent.
         self.recipient.check(&snapshot).ok()?;
         while out.len() < BATCH
             && let Some(name) = self.pending.pop()
@@ -206,7 +215,7 @@ impl Stream {
 }
 
 /// The store key of the Secret behind a name in the feed. The password hashes of a Secret are sent
-/// under a name that is derived from the Secret's.
+/// under a name that is derived from the Secret's name.
 fn key(name: &ObjectName) -> Key {
     let of_users = Layout::of_feed_name(name);
     let secret = of_users.as_ref().map_or(name, |(_, secret)| secret);

@@ -1,4 +1,5 @@
-//! `pods/NAME/log?report=search`: searches the logs of running and deleted pods on all nodes, and merges them by time (ADR 68).
+//! `pods/NAME/log?report=search`: searches the logs of running and deleted pods on all nodes, and
+//! merges the matching lines by time (ADR 68).
 //!
 //! A search is authorized and audited as `get pods/log`. If the client disconnects, the connections
 //! to the nodes close, and the nodes stop searching.
@@ -34,6 +35,7 @@ const NODES_AT_ONCE: usize = 64;
 const NODE_DEADLINE: Duration = Duration::from_secs(25);
 /// The timeout of the whole search.
 const DEADLINE: Duration = Duration::from_secs(45);
+/// The most Jobs of one CronJob whose pods are searched.
 const MAX_JOBS: usize = 1000;
 
 /// A node's address, or the reason why the node is skipped.
@@ -61,20 +63,23 @@ impl Handler for LogSearch {
 
     async fn serve(&self, request: Request<'_>) -> Result<Response<Body>, ApiError> {
         if request.name() == ALL_PODS {
-            // A rule with `resourceNames` must not cover every pod, even if it names this placeholder.
+            // This placeholder name stands for all pods of the namespace. An RBAC rule with
+            // `resourceNames` must not allow that, even if the rule lists the placeholder.
             request.authorize_for_all_names()?;
         }
         let permit = self.searches.admit(request.holder())?;
-        // The nodes are told the namespace's identity. A stale replica could still have that of a
-        // deleted namespace with the same name, so read the current state.
+        // The request to the nodes identifies the namespace by its UID. A stale replica could still
+        // hold a deleted namespace of the same name, so read the current state.
         let snapshot = request.current_snapshot().await?;
         let request = &request;
         let prepare = move || {
             let nodes = nodes(&snapshot, request.parameter("node"))?;
             Ok::<_, ApiError>((node_request(request, &snapshot)?, nodes))
         };
+        // `offload` runs CPU-heavy work so that it does not block other requests.
         let (search, nodes) = offload::run_for(request.holder(), offload::LARGE, prepare).await?;
         let results = tokio::select! {
+            // The permit is revoked to make room for a holder that runs fewer searches.
             () = permit.revoked() => return Err(busy()),
             results = offload::run_future(offload::LARGE, gather(&self.dialer, &search, nodes)) => results?,
         };
@@ -130,7 +135,8 @@ fn nodes(snapshot: &Snapshot, only: Option<&str>) -> Result<BTreeMap<String, Tar
     }
 }
 
-/// Skips a node that is down, because it would delay every search by the connection timeout.
+/// Returns the node's address, unless the node cannot be searched. A node that is down is skipped,
+/// because it would delay every search by the connection timeout.
 fn target(node: &Node) -> Target {
     let mut conditions = node
         .status
@@ -146,6 +152,8 @@ fn target(node: &Node) -> Target {
     caravel_apiserver::target(node).map_err(|_| "the node has no address".to_owned())
 }
 
+/// Searches all `nodes`, and keeps the newest matching lines. If several sources were truncated,
+/// the result reports the truncation with the latest time.
 async fn gather(
     dialer: &Dialer,
     request: &wire::Request,
@@ -176,9 +184,9 @@ async fn gather(
             Err(reason) => results.failed_nodes.push(FailedNode { node, reason }),
         }
     }
-    let (lines, dropped) = newest.into_inner().finish();
+    let (lines, merge_truncation) = newest.into_inner().finish();
     results.lines = lines;
-    results.truncated = Truncated::later(results.truncated, dropped);
+    results.truncated = Truncated::later(results.truncated, merge_truncation);
     Ok(results)
 }
 

@@ -1,11 +1,12 @@
 //! Serves the *node feed*: one HTTP stream for each node, with the Services, EndpointSlices and
-//! Nodes that the node routes by (ADR 87).
+//! Nodes that the node needs to route traffic (ADR 87).
 //!
-//! A stream is a series of *batches*. The first has all objects, or the changes after the revision
-//! `since`, and each later one has the next changes. The [`Dispatcher`] encodes the batches once
-//! for all nodes, so a stream only copies bytes.
+//! A stream is a series of *batches*. The first batch has all objects, or only the changes after
+//! the revision `since` if the request names one. Each later batch has the next changes. The
+//! [`Dispatcher`] encodes the batches once for all nodes, so a stream only copies bytes.
 //!
-//! A large first batch needs a *slot*, which is a permit that limits how many are sent at a time.
+//! A large first batch needs a *slot*, which is a permit that limits how many such batches are sent
+//! at a time.
 
 use bytes::Bytes;
 use caravel_api::ApiError;
@@ -35,7 +36,8 @@ const LARGE: usize = 256 << 10;
 /// A request that has waited this long for its first batch gets 429. A node's own timeout is
 /// longer, so the node receives that response.
 const MAX_WAIT: Duration = Duration::from_secs(20);
-/// As for a watch, a stream lasts one to two times this many seconds. The node is then authorized again.
+/// Like a watch, a stream ends after a random time, which is one to two times this many seconds.
+/// The node's next request is authorized again.
 const LIFETIME: u64 = 1800;
 
 struct Stream {
@@ -43,7 +45,7 @@ struct Stream {
     /// The batch that is being sent.
     delivery: Delivery,
     slot: Option<Slot>,
-    /// Keeps this stream counted by the dispatcher until it is dropped.
+    /// The dispatcher counts this stream as open until this value is dropped.
     _subscription: Arc<CancellationToken>,
 }
 
@@ -82,6 +84,8 @@ impl Handler for NodeFeed {
     fn mount(&self) -> Mount {
         static RESOURCES: LazyLock<Vec<(&str, &str)>> =
             LazyLock::new(|| Kind::ALL.map(Kind::resource).into());
+        // Requests for `PATH` are limited like watches, and need permission to list and watch these
+        // resources.
         Mount::Watch(PATH, &RESOURCES)
     }
 
@@ -92,11 +96,11 @@ impl Handler for NodeFeed {
         let since = request.parameter(SINCE).map_or(Ok(0), str::parse);
         let since = since.map_err(|_| ApiError::bad_request("since must be a revision"))?;
         let abort = request.take_abort();
-        // The dispatcher limits the streams of each holder, which is the user that makes the
-        // request.
+        // The dispatcher limits the number of streams of each user (`holder`). At the limit, it
+        // ends the user's oldest stream through that stream's `abort` token.
         let subscription = self.dispatcher.subscribe(request.holder(), abort);
-        // Wait until this replica has every committed write. The node may already have seen one on
-        // another server or through a watch, and must not be sent an older state.
+        // Wait until this replica has every committed write. The node may already have seen such a
+        // write on another server or through a watch, and must not be sent an older state.
         request.current_snapshot().await?;
         let opened = timeout(
             MAX_WAIT,
@@ -116,7 +120,8 @@ impl Stream {
     /// Waits for the first batch, and for a slot if the batch is large.
     ///
     /// This happens before the response starts. A response's body is polled only while the client
-    /// reads it, so a client that waited for a slot there could block the queue by not reading.
+    /// reads it, so if the body waited for the slot, a client that stopped reading could block the
+    /// queue for slots.
     async fn open(
         dispatcher: Arc<Dispatcher>,
         since: u64,
@@ -136,7 +141,8 @@ impl Stream {
         })
     }
 
-    /// `None` ends the stream, and the node resumes from its last whole batch.
+    /// Returns the next bytes to send. `None` ends the stream, and the node then resumes after the
+    /// last batch that it received completely.
     async fn next(mut self) -> Option<(Bytes, Self)> {
         if self.delivery.is_sent() {
             drop(self.slot.take());

@@ -1,5 +1,6 @@
-//! Streams to a node what it needs to enforce NetworkPolicies: the policies, the labels of namespaces, and the labels, IP and
-//! named ports of pods. Nodes may not watch other nodes' pods, and do not need to.
+//! Streams to a node what it needs to enforce NetworkPolicies: the policies, the labels of
+//! namespaces, and the labels, IP and named ports of pods. With this stream, a node needs no
+//! permission to watch other nodes' pods.
 //!
 //! The stream has one JSON line for each object or change. A `Synced(revision)` line says that all
 //! changes up to that revision have been sent, and also serves as the heartbeat.
@@ -29,7 +30,8 @@ use lines::Initial;
 const BATCH: usize = 64 * 1024;
 /// The delay before `Synced` is sent again, if its revision was still lower than `Stream::awaited`.
 const CATCH_UP: Duration = Duration::from_millis(5);
-/// A stream lasts one to two times this many seconds; then the node is authorized again.
+/// A stream lasts one to two times this many seconds. The node must then send a new request, so
+/// that its authorization is checked again.
 const LIFETIME: u64 = 1800;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -39,8 +41,9 @@ enum Source {
     /// All pods, but only the changes that matter to policies: those of labels, IPs and named
     /// ports.
     Peers,
-    /// The pods on the requesting node. Their changes only trigger a `Synced`, because the node
-    /// does not start a pod until the stream has reached that pod's revision.
+    /// The pods on the requesting node. Their changes produce no line other than a `Synced`. The
+    /// node needs that line, because it does not start a pod until the stream has reached that
+    /// pod's revision.
     OwnPods,
 }
 
@@ -52,12 +55,14 @@ struct Stream {
     /// `OwnPods` comes last, so that `Stream::fill` writes the pending changes of the other watches
     /// before it handles a change of one of the node's pods.
     watches: Vec<(Source, Watch)>,
-    /// When `Synced` is sent at the latest.
+    /// When the next `Synced` is due.
     due: Instant,
     /// The revision of the latest change that the node is waiting for. `Synced` is repeated quickly
     /// until it reaches this revision.
     awaited: Revision,
+    /// Resolves when the stream's lifetime is over, or the server shuts down or loses its quorum.
     ended: BoxFuture<'static, ()>,
+    /// The lines that are ready to be sent.
     out: Vec<u8>,
 }
 
@@ -112,6 +117,7 @@ impl Handler for PolicyFeed {
             watches.push((source, watch));
         }
         if has_policies {
+            // Encoding the existing objects is costly, so wait for a permit for large work.
             offload::reserve(offload::LARGE).await;
         }
         let feed = Stream {
@@ -132,7 +138,8 @@ impl Handler for PolicyFeed {
     }
 }
 
-/// In every method, `None` ends the stream. A node applies lines only once `Synced` follows them.
+/// In every method, `None` ends the stream. Ending at any point is safe, because a node applies
+/// lines only once a `Synced` follows them.
 impl Stream {
     async fn next(&mut self) -> Option<Bytes> {
         loop {
@@ -156,7 +163,7 @@ impl Stream {
         }
     }
 
-    /// Writes what is available, up to a batch.
+    /// Appends the available lines to `out`, up to about `BATCH` bytes.
     fn fill(&mut self) -> Option<()> {
         if let Some(initial) = &mut self.initial
             && initial.write(&mut self.out, BATCH)

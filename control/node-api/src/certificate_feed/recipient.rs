@@ -18,9 +18,9 @@ impl Recipient {
         Self { node, selector }
     }
 
-    /// Checks that the node is registered and matches two selectors: this server's, and the one
-    /// that the leader has published on the built-in IngressClass. The second is needed because
-    /// this server may have been started without the flag.
+    /// Checks that the node is registered and matches two node selectors: this server's own, and
+    /// the one that the leader has published on the built-in IngressClass. The leader's selector is
+    /// needed because this server may have been started without `--ingress-node-selector`.
     pub(super) fn check(&self, snapshot: &Snapshot) -> Result<(), ApiError> {
         let class = snapshot.get::<IngressClass>(&ObjectName::cluster(CLASS));
         let Some(class) = class.ok().flatten().filter(|class| is_built_in(class)) else {

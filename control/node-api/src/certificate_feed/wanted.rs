@@ -1,9 +1,10 @@
-//! Computes the *wanted* Secrets: those that the Ingresses and Gateways of the built-in proxy refer
-//! to. Each node has a stream on which it receives these Secrets. One task computes the names for
-//! all streams, so that no stream has to decode Ingresses.
+//! Computes the names of the *wanted* Secrets, which are the Secrets that the Ingresses and
+//! Gateways of the built-in proxy refer to. Each node has a stream on which it receives these
+//! Secrets. One task computes the names for all streams, so that no stream has to decode Ingresses.
+//! A Gateway's Secrets are listed in the ConfigMap that holds its compiled configuration.
 //!
-//! The task starts when the first stream subscribes, and exits when the last one is closed. It also
-//! exits if one of its watches expires, which closes all streams.
+//! The task starts when the first stream subscribes, and exits when the last stream is closed. The
+//! task also exits if one of its watches expires, and all streams are then closed.
 
 use caravel_api::{Kind, ObjectName};
 use caravel_host::spawn_blocking;
@@ -46,10 +47,10 @@ async fn publish_names(store: &Store, sender: &watch::Sender<Option<Names>>) -> 
     let start = store.snapshot().revision();
     let ingresses = Ingress::resource_type().prefix(None);
     let ingresses = store.watch_where(ingresses, WatchFilter::default(), start);
-    let of_gateway = |event: &Event| gateways::is_gateway_config(&event.entry.meta);
-    let of_gateways = WatchFilter::default().when("is a Gateway's config", of_gateway);
+    let is_gateway_event = |event: &Event| gateways::is_gateway_config(&event.entry.meta);
+    let gateway_filter = WatchFilter::default().when("is a Gateway's config", is_gateway_event);
     let configs = ConfigMap::resource_type().prefix(Some(gateways::NAMESPACE));
-    let configs = store.watch_where(configs, of_gateways, start);
+    let configs = store.watch_where(configs, gateway_filter, start);
     let (mut ingresses, mut configs) = (ingresses.await.ok()?, configs.await.ok()?);
     loop {
         let snapshot = store.snapshot();
@@ -60,6 +61,7 @@ async fn publish_names(store: &Store, sender: &watch::Sender<Option<Names>>) -> 
         if let Some(names) = changed.await {
             sender.send_replace(Some(names));
         }
+        // Wait for a change that the snapshot did not include.
         loop {
             let item = tokio::select! {
                 item = ingresses.next() => item,
@@ -76,6 +78,7 @@ async fn publish_names(store: &Store, sender: &watch::Sender<Option<Names>>) -> 
 /// Returns the names of the wanted Secrets. It decodes the ConfigMap that holds each Gateway's
 /// configuration, so call it off the async worker threads.
 pub fn proxy_secrets(snapshot: &Snapshot) -> Names {
+    // This index has all Gateways' ConfigMaps under one key, the empty string.
     static GATEWAYS: Index<ConfigMap> =
         Index::of_meta(|meta| Vec::from_iter(gateways::is_gateway_config(meta).then(String::new)));
     let view = snapshot.view::<IngressSecrets>();
@@ -106,7 +109,8 @@ pub fn proxy_secrets(snapshot: &Snapshot) -> Names {
 #[derive(Clone, Default)]
 struct IngressSecrets {
     by_ingress: SecretNames,
-    /// The cached result of `by_ingress.used()`. It is cleared when an Ingress's Secrets change.
+    /// The cached result of `by_ingress.used()`, which returns the Secrets that fit within the
+    /// limits on what is sent to nodes. The cache is cleared when an Ingress's Secrets change.
     used: OnceLock<Names>,
 }
 

@@ -15,7 +15,8 @@ const MAX_NAME: usize = 253;
 const INVALID: &str = "the node sent an invalid response";
 const TOO_LARGE: &str = "the node sent more than a search may return";
 
-/// Adds the lines to `newest` as they arrive, so that waiting for many nodes takes little memory.
+/// Adds the node's log lines to `newest`, which keeps only the newest lines of all nodes. Lines are
+/// added as they arrive, so that waiting for many nodes takes little memory.
 pub(super) async fn read(
     response: Response<Body>,
     node: &str,

@@ -1,7 +1,8 @@
 //! Limits the log searches that this server runs at once, in total and for each holder.
 //!
 //! A *holder* is the user, or the namespace of the service account, that a request is charged to.
-//! When the total is reached, a new holder's search revokes one of the holder that has the most.
+//! When the total is reached, a search by a new holder aborts one search of the holder that is
+//! running the most.
 
 use caravel_api::ApiError;
 use caravel_apiserver::extra::Holder;

@@ -1,11 +1,12 @@
-//! Encodes the *node feed*, the stream of Services, EndpointSlices and Nodes that each node routes
-//! by.
+//! Encodes the *node feed*, the stream of Services, EndpointSlices and Nodes from which each node
+//! computes its routing rules.
 //!
 //! The dispatcher works in rounds. Each round encodes the store's changes once, and gives them as a
 //! *batch* to every stream that is waiting. A stream that is still sending its last batch skips the
 //! round, and later gets one batch with everything that it missed.
 //!
-//! Streams are limited for each *holder*: the user that a request is charged to, normally a node.
+//! The number of streams is limited for each *holder*, which is the user that a request is
+//! attributed to. That is normally a node.
 
 use super::slots::Slots;
 use super::view;
@@ -21,8 +22,8 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-/// A node needs only one stream. The limit is higher because its earlier streams may still be open
-/// on connections that it has abandoned.
+/// A node needs only one stream. The limit is higher because the node's earlier streams may still
+/// be open on connections that the node has abandoned.
 const STREAMS_PER_HOLDER: usize = 4;
 /// After a round with changes, the dispatcher pauses this long for each node, so that a server
 /// sends at most about 2,500 batches a second.
@@ -42,6 +43,7 @@ type Request = (Position, oneshot::Sender<Delivery>);
 
 #[derive(Default)]
 pub(crate) struct Dispatcher {
+    /// Limits how many nodes are sent a full snapshot at once.
     pub(super) slots: Slots,
     /// The tokens that abort each holder's streams, oldest first.
     streams: Mutex<HashMap<Holder, Vec<Weak<CancellationToken>>>>,
@@ -50,7 +52,8 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    /// Counts a stream until the result is dropped. A holder that is at its limit loses its oldest stream.
+    /// Registers a stream until the returned token is dropped. If the holder is at its limit, its
+    /// oldest stream is aborted.
     pub(super) fn subscribe(
         &self,
         holder: Holder,
@@ -75,6 +78,7 @@ impl Dispatcher {
         let (sender, delivery) = oneshot::channel();
         {
             let mut requests = self.requests.lock();
+            // Before the vector grows, remove the requests of closed streams.
             if requests.len() == requests.capacity() {
                 requests.retain(|(_, sender)| !sender.is_closed());
             }
@@ -85,15 +89,16 @@ impl Dispatcher {
     }
 
     /// Runs rounds, and never returns. While there are no streams, it does not read the store and
-    /// keeps no encoded data.
-    pub(crate) async fn run(&self, store: &Store, bytes: &IntCounterVec) {
+    /// keeps no encoded data. `sent_bytes` is the metric for the size of the batches.
+    pub(crate) async fn run(&self, store: &Store, sent_bytes: &IntCounterVec) {
         loop {
-            self.run_while_subscribed(store, bytes).await;
+            self.run_while_subscribed(store, sent_bytes).await;
             self.requested.notified().await;
         }
     }
 
-    async fn run_while_subscribed(&self, store: &Store, bytes: &IntCounterVec) {
+    async fn run_while_subscribed(&self, store: &Store, sent_bytes: &IntCounterVec) {
+        // The publisher remembers recent versions of the objects, and encodes batches from them.
         let mut publisher = Publisher::default();
         let mut waiting = Vec::new();
         let mut heartbeat = Instant::now() + HEARTBEAT;
@@ -109,16 +114,17 @@ impl Dispatcher {
             let (revision, has_changed) = caravel_host::blocking(|| {
                 let snapshot = store.snapshot();
                 let has_changed = publisher.publish(view::table(&snapshot));
-                deliver(&mut publisher, &mut waiting, is_heartbeat, bytes);
+                deliver(&mut publisher, &mut waiting, is_heartbeat, sent_bytes);
+                // Free the versions that no stream needs.
                 publisher.trim();
                 (snapshot.revision(), has_changed)
             });
-            let notified = if has_changed {
+            let stream_count = if has_changed {
                 self.streams.lock().len()
             } else {
                 0
             };
-            sleep((PAUSE_PER_NODE * notified as u32).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+            sleep((PAUSE_PER_NODE * stream_count as u32).clamp(MIN_PAUSE, MAX_PAUSE)).await;
             tokio::select! {
                 biased;
                 () = self.until_stream_is_behind(&publisher, &mut waiting) => {}
@@ -147,11 +153,12 @@ fn is_behind(publisher: &Publisher, position: &Position) -> bool {
     !matches!(position, Position::Cursor(cursor) if publisher.is_current(cursor))
 }
 
+/// Sends a batch to each waiting stream that is behind, or to all of them for a heartbeat.
 fn deliver(
     publisher: &mut Publisher,
     waiting: &mut Vec<Request>,
     is_heartbeat: bool,
-    bytes: &IntCounterVec,
+    sent_bytes: &IntCounterVec,
 ) {
     waiting.retain(|(_, sender)| !sender.is_closed());
     let due = waiting.extract_if(.., |(position, _)| {
@@ -163,8 +170,10 @@ fn deliver(
             Position::Revision(since) => ("resume", Some(publisher.open(since))),
             Position::Cursor(cursor) => ("change", publisher.advance(&cursor)),
         };
+        // `None` means that the stream cannot continue from its cursor. Dropping the sender makes
+        // `Dispatcher::next` return `None`.
         if let Some(delivery) = delivery {
-            bytes
+            sent_bytes
                 .with_label_values(&[label])
                 .inc_by(delivery.size as u64);
             // The client may have disconnected.

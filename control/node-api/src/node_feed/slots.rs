@@ -1,8 +1,8 @@
 //! Limits how many nodes are sent a snapshot of all Services, EndpointSlices and Nodes at a time,
 //! so that some nodes finish early rather than all of them late.
 //!
-//! A *slot* is a semaphore permit with a lease: it becomes free when it is dropped or when the
-//! lease expires.
+//! A *slot* is a semaphore permit with a lease: the slot becomes free when it is dropped or when
+//! the lease expires. A node needs a slot to be sent the snapshot.
 
 use futures::future::select_all;
 use std::convert::Infallible;
@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout_at};
 
 const SLOTS: usize = 64;
 /// The duration of a lease. A transfer that takes longer is limited by the client's link and not by
-/// this server, so it continues without a slot.
+/// this server, so the transfer continues without a slot.
 const LEASE: Duration = Duration::from_secs(1);
 
-/// Dropping it frees the slot.
+/// A slot in use. Nothing is ever sent on this channel: dropping the sender frees the slot.
 pub(super) type Slot = oneshot::Sender<Infallible>;
 
 /// The slots in use, oldest first. Each has its expiry, and a receiver that resolves when the slot
@@ -30,6 +30,7 @@ impl Slots {
         if leases.len() == SLOTS {
             let expiry = leases[0].0;
             let released = select_all(leases.iter_mut().map(|(_, release)| release));
+            // Take the first slot that is dropped, or else the oldest slot when its lease expires.
             let free = timeout_at(expiry, released)
                 .await
                 .map_or(0, |(_, index, _)| index);

@@ -13,22 +13,23 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 /// A kind that has a section in the table.
-trait Carried: caravel_api::Kind + Clone + Default {
+trait InTable: caravel_api::Kind + Clone + Default {
     const SECTION: Kind;
 }
 
-impl Carried for Node {
+impl InTable for Node {
     const SECTION: Kind = Kind::Node;
 }
 
-impl Carried for EndpointSlice {
+impl InTable for EndpointSlice {
     const SECTION: Kind = Kind::EndpointSlice;
 }
 
-impl Carried for Service {
+impl InTable for Service {
     const SECTION: Kind = Kind::Service;
 }
 
+/// The section of the kind `K`.
 #[derive(Clone, Default)]
 struct Projected<K>(Section, PhantomData<fn() -> K>);
 
@@ -36,7 +37,7 @@ fn key(entry: &Entry) -> String {
     format!("{}/{}", entry.meta.namespace, entry.meta.name)
 }
 
-impl<K: Carried> View for Projected<K> {
+impl<K: InTable> View for Projected<K> {
     type Kind = K;
 
     fn add(&mut self, entry: &Arc<Entry>) {
@@ -60,7 +61,7 @@ impl<K: Carried> View for Projected<K> {
 /// Returns the table at `snapshot`. This can take long, because it may have to project every
 /// object.
 pub(super) fn table(snapshot: &Snapshot) -> Table {
-    fn fill<K: Carried>(table: &mut Table, snapshot: &Snapshot) {
+    fn fill<K: InTable>(table: &mut Table, snapshot: &Snapshot) {
         *table.section_mut(K::SECTION) = snapshot.view::<Projected<K>>().0.clone();
     }
     let mut table = Table::default();
@@ -71,7 +72,8 @@ pub(super) fn table(snapshot: &Snapshot) -> Table {
     table
 }
 
-/// Returns when the table may differ from that at `revision`.
+/// Waits until a Node, EndpointSlice or Service has changed after `revision`, or until a watch
+/// fails.
 pub(super) async fn changed(store: &Store, revision: Revision) {
     let kinds = [
         Node::resource_type(),

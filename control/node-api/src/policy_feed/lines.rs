@@ -74,11 +74,13 @@ pub(super) fn encode(update: &Update) -> Option<Bytes> {
 }
 
 fn of_entry<K: Reported>(entry: &Entry) -> Option<Bytes> {
+    // A large object is encoded off the async workers.
     offload::run_now(entry.json.len(), || encode(&K::present(entry)?))
 }
 
 /// Returns the line for an event, or `None` if the event changes nothing that policies can match.
 pub(super) fn of_event<K: Reported>(event: &Event) -> Option<&Bytes> {
+    // The event caches its line, so only the first stream runs this closure.
     event.feed_line(|| {
         let line = of_entry::<K>(&event.entry);
         let (before, after) = match event.kind {
@@ -92,7 +94,7 @@ pub(super) fn of_event<K: Reported>(event: &Event) -> Option<&Bytes> {
     })
 }
 
-/// The line of every object of a kind.
+/// The line of every object of a kind. As a [`View`], it is kept up to date by the store.
 #[derive(Clone, Default)]
 struct Lines<K>(OrdMap<Key, Bytes>, PhantomData<fn() -> K>);
 
@@ -110,7 +112,8 @@ impl<K: Reported> View for Lines<K> {
     }
 }
 
-/// The lines of all existing objects, which a new stream sends first, and its position in them.
+/// The lines of all existing objects, which a new stream sends first. `from` is the stream's
+/// position in the first kind that is left.
 pub(super) struct Initial {
     kinds: VecDeque<OrdMap<Key, Bytes>>,
     from: Bound<Key>,
