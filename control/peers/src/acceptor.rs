@@ -27,8 +27,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The most connections that have not presented a server's certificate. Beyond it, the address with the most
-/// connections loses its oldest one.
+/// The most connections that have not presented a server's certificate. Beyond this limit, the
+/// address with the most connections loses its oldest one.
 const MAX_UNAUTHENTICATED: usize = 1024;
 /// The pause after a failed accept, which usually means that file descriptors ran out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
@@ -40,7 +40,8 @@ pub(crate) struct Acceptor {
 }
 
 impl Acceptor {
-    /// Accepts any client certificate of the cluster's CA. Each call then checks that it is a server's certificate.
+    /// Accepts any client certificate of the cluster's CA. Each gRPC call later checks that the
+    /// certificate belongs to a server.
     pub fn new(tls: &PeerTls) -> Result<Self, TlsError> {
         let clients = chain_verifier(&parse_pem(&tls.ca))?;
         let key = PrivateKeyDer::from_pem_slice(tls.key.as_bytes())
@@ -81,7 +82,8 @@ pub(crate) fn connections(
     let unauthenticated = Pool::new(MAX_UNAUTHENTICATED);
     let handshakes =
         accepted.map(move |stream| handshake(stream, acceptor.clone(), unauthenticated.clone()));
-    // Allow more handshakes than the pool holds, so that a full pool does not stop accepting.
+    // Allow more handshakes than the pool holds, so that new connections are still accepted while
+    // the pool is full.
     let done = handshakes.buffer_unordered(2 * MAX_UNAUTHENTICATED);
     done.filter_map(|done| {
         let done = done.inspect_err(|error| tracing::debug!(%error, "a peer's TLS handshake"));
@@ -95,6 +97,7 @@ async fn handshake(
     unauthenticated: Pool<IpAddr>,
 ) -> io::Result<Connection> {
     let too_many = || io::Error::other("too many connections without a server's certificate");
+    // The pool cancels this token if it evicts this connection for a newer one.
     let evicted = CancellationToken::new();
     let permit = unauthenticated.take_replacing(stream.peer_addr()?.ip(), 1, evicted.clone());
     let permit = permit.map_err(|_| too_many())?;
@@ -107,7 +110,8 @@ async fn handshake(
     let chain = stream.get_ref().1.peer_certificates();
     let chain = chain.unwrap_or_default().to_vec();
     let is_server = chain.first().and_then(|leaf| server_of(leaf)).is_some();
-    // A server's connection leaves the pool now. Any other stays in it, and can still be evicted.
+    // A server's connection leaves the pool now. Any other client's connection stays in the pool,
+    // and can still be evicted.
     let permit = (!is_server).then_some(permit);
     let distrusted = async move {
         while acceptor.changed().await.is_ok() {
@@ -195,6 +199,7 @@ mod tests {
     use caravel_auth::Authority;
     use caravel_auth::authority::DEFAULT_ISSUER;
 
+    /// At the limit, a new connection evicts the oldest one that has not finished its handshake.
     #[tokio::test]
     async fn silent_connections_to_the_peer_port_make_way_for_newer_ones() {
         let authority = Authority::create(DEFAULT_ISSUER).unwrap();

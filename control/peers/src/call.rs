@@ -1,4 +1,5 @@
-//! Converts between gRPC statuses and Raft's errors. Above all, it decides whether a failed call can have taken effect.
+//! Converts between gRPC statuses and Raft's errors. The main question is whether a failed call may
+//! have taken effect.
 
 use caravel_store::{ForwardError, TypeConfig};
 use openraft::AnyError;
@@ -18,7 +19,8 @@ pub(crate) fn unreached(status: &Status) -> bool {
     false
 }
 
-/// Whether the peer refuses this server, because of its certificate, its cluster or its membership.
+/// Whether the peer refuses this server, because of this server's certificate, cluster ID or
+/// membership.
 #[must_use]
 pub fn refuses(status: &Status) -> bool {
     matches!(
@@ -63,14 +65,16 @@ pub(crate) fn late() -> Status {
 /// Decides whether a write that was forwarded to the leader may have taken effect.
 /// `ForwardError::Nothing` means that it certainly did not.
 ///
-/// `Unavailable` proves this only if the peer itself sent that status. tonic reports the same code
-/// for a connection that went silent, where the peer may have processed the request.
+/// `Unavailable` proves that the write had no effect only if the peer itself sent that status.
+/// tonic reports the same code for a connection that went silent, where the peer may have processed
+/// the request.
 pub(crate) fn forwarded(status: &Status) -> ForwardError {
     // Only a status that tonic created locally has a source error.
     let is_from_peer = status.source().is_none();
     if unreached(status) || (is_from_peer && status.code() == Code::Unavailable) {
         ForwardError::Nothing
     } else if is_from_peer && status.code() == Code::ResourceExhausted {
+        // The leader's disk is full, so it refused the write.
         ForwardError::Full(status.message().to_owned())
     } else {
         ForwardError::Unknown

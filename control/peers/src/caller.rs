@@ -1,6 +1,7 @@
-//! Authenticates calls between servers. Each call names its sender in gRPC metadata, which is
-//! checked against the client certificate, the cluster ID and the *roster*. The roster records
-//! every server that has joined, the ID of its data directory, and whether it was removed.
+//! Authenticates calls between servers. Each call names its sender in gRPC metadata, and the
+//! receiver checks that metadata against the client certificate, the cluster ID and the *roster*.
+//! The roster records every server that has joined, the ID of its data directory, and whether it
+//! was removed.
 
 use crate::reports::REMOVED;
 use crate::{roster, tls};
@@ -17,6 +18,7 @@ const TO: &str = "caravel-to";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub cluster: u128,
+    /// The sender's server ID.
     pub from: u64,
     /// The random ID of the sender's data directory, or 0 for a joining server that has none yet.
     pub incarnation: u64,
@@ -67,7 +69,8 @@ impl Caller {
         caller.check_receiver(store.identity())?;
         match roster::admits(&store.snapshot(), caller.from, caller.incarnation) {
             Ok(()) => Ok(caller),
-            // A joining server has no disk yet.
+            // `OtherDisk` means that the ID of the data directory differs from the roster's. That
+            // is expected of a joining server, which has no such ID yet.
             Err(roster::RosterError::OtherDisk(_)) if caller.incarnation == 0 => Ok(caller),
             Err(error @ roster::RosterError::Removed(_)) => {
                 Err(removed(Status::permission_denied(error.to_string())))

@@ -2,7 +2,13 @@
 //! to each server, called *lanes*. `Lane::Bulk` carries log entries and snapshots, and
 //! `Lane::Prompt` carries everything else, so that a heartbeat never waits behind bulk data.
 //!
-//! Until [`GrpcTransport::speak_as`] is called, this server has no certificate, and every call fails.
+//! Until [`GrpcTransport::speak_as`] is called, this server has no certificate, and every call
+//! fails.
+//!
+//! `Caller::sign` adds the IDs of the cluster, the sender and the receiver to a request. The
+//! functions `rpc`, `streaming` and `forwarded` convert a gRPC status to the error types of Raft
+//! and the store. A response's flag `full` says that the peer's disk is full, and is unused in
+//! requests.
 
 use crate::call::{forwarded, late, malformed, refuses, rpc, streaming};
 use crate::commits::coalesce_commits;
@@ -42,16 +48,18 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-/// The timeout of a write or a read-index request that is forwarded to the leader, and of key transfers.
+/// The timeout for forwarding a write or a read-index request to the leader, and for transferring
+/// encryption keys.
 const FORWARD_WITHIN: Duration = Duration::from_secs(10);
 /// The timeout of a status request, for which a user may be waiting.
 const OBSERVE_WITHIN: Duration = Duration::from_secs(2);
 /// The timeout of a membership change, which may wait until a learner has caught up.
 const CHANGE_WITHIN: Duration = Duration::from_secs(90);
-/// The maximum size of a gRPC message. It fits the largest batch of writes, plus framing.
+/// The maximum size of a gRPC message. It is large enough for the largest batch of writes, plus
+/// framing.
 pub(crate) const MAX_MESSAGE: usize = 72 << 20;
 const _: () = assert!(caravel_store::MAX_TRANSACTION + (8 << 20) <= MAX_MESSAGE);
-/// How often one snapshot transfer is resumed after its connection broke.
+/// How many times one snapshot transfer is resumed after its connection broke.
 const MAX_RESUMES: usize = 5;
 
 /// The identity that this server presents to its peers.
@@ -65,6 +73,8 @@ struct LocalIdentity {
 pub struct GrpcTransport {
     me: Mutex<Option<Arc<LocalIdentity>>>,
     pub(crate) connections: Connections,
+    /// What the peers' responses have revealed: whose disk is full, who refuses this server's
+    /// calls, and whether this server was removed from the cluster.
     reports: Arc<PeerReports>,
     /// The runtime for the connections to and from peers. If it is `None`, each connection runs on
     /// the runtime of its first caller.
@@ -77,8 +87,8 @@ impl GrpcTransport {
         Arc::default()
     }
 
-    /// Creates a transport whose connections run on Raft's thread, whichever thread makes a call. A peer port that is
-    /// served with this transport runs there too.
+    /// Creates a transport whose connections run on Raft's thread, whichever thread makes a call.
+    /// The listener for incoming peer connections runs on that thread too.
     #[must_use]
     pub fn on(thread: &DedicatedThread) -> Arc<Self> {
         Arc::new(Self {
@@ -98,6 +108,7 @@ impl GrpcTransport {
             cluster: identity.cluster,
             from: identity.node,
             incarnation: identity.incarnation,
+            // `client` fills in the receiver for each call.
             to: 0,
         };
         let mut me = self.me.lock();
@@ -129,8 +140,8 @@ impl GrpcTransport {
         to: &Target,
         lane: Lane,
     ) -> Result<(PeerClient<Channel>, Caller, Connection), Status> {
-        // The lock is held until the connection is stored, so that none is kept with a certificate that was just
-        // replaced.
+        // The lock is held until the connection is stored, so that no connection is kept with a
+        // certificate that `speak_as` has just replaced.
         let me = self.me.lock();
         let me = me
             .as_ref()
@@ -203,7 +214,8 @@ impl GrpcTransport {
         wire::decode(&response.body).map_err(|error| malformed(&error))
     }
 
-    /// Fetches the keys for encryption at rest from `to`, with the ID of the current one (0 means the highest).
+    /// Fetches the keys for encryption at rest from `to`, and the ID of the current key. An ID of 0
+    /// means that the key with the highest ID is current.
     ///
     /// # Errors
     /// The status of the failed call.
@@ -227,7 +239,7 @@ impl GrpcTransport {
         Ok((keys.collect::<Result<_, Status>>()?, current))
     }
 
-    /// Sends `to` an encryption key, which it has stored durably when this returns.
+    /// Sends an encryption key to `to`, and returns once that server has stored the key durably.
     ///
     /// # Errors
     /// The status of the failed call. FAILED_PRECONDITION means that the peer has a different key with this ID.
@@ -355,7 +367,7 @@ impl GrpcTransport {
     ) -> Result<SnapshotResponse<TypeConfig>, Status> {
         let transfer: [u8; 16] = caravel_host::random::value();
         let mut from = 0;
-        let mut breaks = 0;
+        let mut resumes = 0;
         loop {
             let parts = parts(&transfer, head, image.frames(), from);
             let (mut client, caller, connection) = self.client(to, Lane::Bulk)?;
@@ -367,9 +379,12 @@ impl GrpcTransport {
                 .map(Response::into_inner)
             {
                 Ok(frame) => return wire::decode(&frame.body).map_err(|error| malformed(&error)),
-                Err(status) if breaks == MAX_RESUMES || is_rejected(&status) => return Err(status),
+                Err(status) if resumes == MAX_RESUMES || is_rejected(&status) => {
+                    return Err(status);
+                }
                 Err(status) => {
-                    breaks += 1;
+                    resumes += 1;
+                    // Wait briefly, and then ask the peer at which frame to resume.
                     tokio::time::sleep(PING).await;
                     from = self
                         .frames_received(to, &transfer)
@@ -384,14 +399,14 @@ impl GrpcTransport {
 
 /// Whether the peer itself rejected the snapshot, so that resuming the transfer would not help.
 fn is_rejected(status: &Status) -> bool {
-    let unfit = [Code::DataLoss, Code::InvalidArgument];
-    refuses(status) || unfit.contains(&status.code())
+    let invalid_snapshot_codes = [Code::DataLoss, Code::InvalidArgument];
+    refuses(status) || invalid_snapshot_codes.contains(&status.code())
 }
 
 type Parts = BoxStream<'static, SnapshotPart>;
 
-/// Returns the messages of a snapshot transfer: a header, the frames after the first `from`, and
-/// the total number of frames.
+/// Returns the messages of a snapshot transfer: a header, the frames, and the total number of
+/// frames. The first `from` frames are skipped.
 pub(crate) fn parts(
     transfer: &[u8],
     head: &SnapshotHead,
@@ -445,10 +460,12 @@ impl Transport for GrpcTransport {
         .map_err(rpc)
     }
 
+    /// This transport pipelines appends over a stream.
     fn streams(&self) -> bool {
         true
     }
 
+    /// Returns the IDs of the peers whose disk is full.
     fn full(&self) -> BTreeSet<u64> {
         self.reports.full()
     }
@@ -459,6 +476,7 @@ impl Transport for GrpcTransport {
         requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
         option: RPCOption,
     ) -> Result<Appended, RPCError<TypeConfig>> {
+        // Leave out each empty append that the next request supersedes.
         let frames = coalesce_commits(requests).map(|request| Frame {
             body: wire::encode(&request),
             full: false,
@@ -573,6 +591,7 @@ impl Transport for GrpcTransport {
             )
             .await
             .map_err(|status| forwarded(&status))?;
+        // `Nothing` means that the request had no effect.
         wire::decode(&response.body).map_err(|_| ForwardError::Nothing)
     }
 }

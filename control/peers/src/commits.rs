@@ -1,9 +1,9 @@
 //! Piggybacks the leader's commit index on its next append, to save a message for each commit.
 //!
 //! Every append carries the commit index. When there are no new entries, openraft sends an empty
-//! append only to announce it. Under load the next entries follow within a millisecond, so an empty
-//! append is held back briefly, and dropped if another request arrives. The cost is that a
-//! follower's watchers may see the last write of a burst later, by that delay.
+//! append only to announce that index. Under load the next entries follow within a millisecond, so
+//! an empty append is held back briefly, and dropped if another request arrives. The cost is that a
+//! follower's watchers may see the last write of a burst slightly later.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use futures::{Stream, StreamExt as _, stream};
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::timeout;
 
-/// How long an empty append is held back. Timers have a resolution of a millisecond, so it may be twice this.
+/// How long an empty append is held back. Timers have a resolution of a millisecond, so the real
+/// delay may be twice as long.
 const HOLD_BACK: Duration = Duration::from_millis(1);
 
 /// Returns `requests` without the empty appends that the next request supersedes.

@@ -1,10 +1,11 @@
-//! Pools the connections to other servers. Each server gets one for each *lane*: small, urgent calls or bulk data. A
-//! connection is opened on first use, and is checked by HTTP/2 pings, since a stopped process keeps its sockets open.
+//! Pools the connections to other servers. There are two connections to each server, called
+//! *lanes*: one for small, urgent calls, and one for bulk data. A connection is opened on first
+//! use. HTTP/2 pings check it, because a hung process keeps its sockets open.
 //!
 //! Nothing checks a connection during its TLS handshake: the connect timeout covers only TCP's
-//! handshake, and pings begin afterwards. If packets are lost in between, the connection can wait
-//! over a minute for a retransmission. So when a call times out on a connection that has been
-//! silent for a while, the connection is dropped, and the next call opens a new one.
+//! handshake, and pings begin only after TLS's. If TLS handshake packets are lost, the connection
+//! can wait over a minute for a retransmission. So when a call times out on a connection that has
+//! been silent for a while, the connection is dropped, and the next call opens a new one.
 
 use crate::PeerTls;
 use crate::failure::NotConnected;
@@ -23,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A silent connection is pinged this often.
 pub(crate) const PING: Duration = Duration::from_secs(1);
-/// The timeout of a ping. On a slow link, a ping waits long behind the data in the socket.
+/// The timeout of a ping. On a slow link, a ping can wait a long time behind queued data.
 pub(crate) const PONG: Duration = Duration::from_secs(30);
 /// `TCP_USER_TIMEOUT`, which detects a dead link sooner than pings: the kernel closes a connection whose data is
 /// unacknowledged for this long.
@@ -58,7 +59,7 @@ impl Connection {
 #[derive(Default)]
 pub(crate) struct Connections {
     open: Mutex<BTreeMap<(u64, Lane), Connection>>,
-    /// The new addresses of servers that have moved, until the Raft membership has them.
+    /// The new addresses of servers that have moved, until the Raft membership lists them.
     pub redirects: Redirects,
 }
 
@@ -67,6 +68,7 @@ impl Connections {
         self.open.lock().clear();
     }
 
+    /// Returns the pooled connection to a server, or creates one.
     pub fn to(&self, to: &Target, lane: Lane, tls: &PeerTls) -> Result<Connection, Status> {
         let redirected = self.redirects.resolve(to, Instant::now());
         let to = redirected.as_ref().unwrap_or(to);
@@ -91,6 +93,7 @@ impl Connections {
             return;
         }
         let mut connections = self.open.lock();
+        // Another call may already have replaced the connection. Keep such a replacement.
         if connections
             .get(&connection.to)
             .is_some_and(|known| Arc::ptr_eq(&known.last_response, &connection.last_response))

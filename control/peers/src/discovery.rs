@@ -1,4 +1,6 @@
-//! Lets a starting server find members whose addresses have changed, and announce its own, without a quorum (ADR 75).
+//! Lets a starting server find the Raft members whose addresses have changed, and announce its own
+//! address to them, without a quorum (ADR 75). A new address is recorded as a *redirect*, which
+//! overrides the address that the Raft membership stores.
 //!
 //! An address is only a hint: the certificate and the cluster ID prove who responds there.
 
@@ -31,7 +33,7 @@ pub struct Discovery<'a> {
 
 impl Discovery<'_> {
     /// Probes the other members until the future is dropped. The first probe is delayed, so that a
-    /// server that reaches its quorum at once sends none.
+    /// server sends no probes if it reaches a quorum at once.
     pub async fn run(&self) -> Infallible {
         loop {
             sleep(INTERVAL).await;
@@ -60,7 +62,8 @@ impl Discovery<'_> {
         let mut found = None;
         while let Some(responded) = probes.next().await {
             found = responded.or(found);
-            // A host of `join` may be a load balancer, so the stored address wins.
+            // Prefer the stored address if it responds, because a host in `join` may be a load
+            // balancer.
             if found.as_ref() == Some(&member.address) {
                 break;
             }
@@ -80,6 +83,7 @@ impl Discovery<'_> {
         };
         let call = transport.call(
             &to,
+            // The kind of connection that carries heartbeats and votes, rather than bulk data.
             Lane::Prompt,
             PROBE_TIMEOUT,
             request,
@@ -115,8 +119,8 @@ pub(crate) fn announced(store: &Store, transport: &GrpcTransport, id: u64, addre
     }
 }
 
-/// Returns the addresses to probe: the stored one, and each host with the member's last peer port and with this
-/// server's.
+/// Returns the addresses at which to probe a member. They are its `stored` address, and each of the
+/// `hosts` with two ports: the port of `stored`, and the port of `own`, this server's address.
 fn candidates(stored: &str, own: &str, hosts: &[String]) -> BTreeSet<String> {
     let mut addresses = BTreeSet::from([stored.to_owned()]);
     for (_, port) in [stored, own]
@@ -139,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_is_sought_on_each_host_except_at_the_own_address() {
+    fn a_member_is_probed_on_each_host_but_not_at_this_servers_address() {
         let hosts = ["own".to_owned(), "[::1]".to_owned()];
         for (stored, expected) in [
             ("old:1", "[::1]:1 old:1"),

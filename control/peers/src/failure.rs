@@ -1,12 +1,13 @@
 //! Classifies a failed call to another server. Servers renew their certificates by themselves, so
-//! one that is refused as expired suggests a wrong clock.
+//! a certificate that is refused as expired suggests a wrong clock.
 
 use std::error::Error;
 
 use rustls::{AlertDescription, CertificateError};
 use tonic::Status;
 
-/// Marks the TCP connector's errors, whose own type hyper-util does not export.
+/// Wraps the TCP connector's errors so that they can be recognized. hyper-util does not export
+/// their type.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub(crate) struct NotConnected(pub Box<dyn Error + Send + Sync>);
@@ -15,7 +16,7 @@ pub(crate) struct NotConnected(pub Box<dyn Error + Send + Sync>);
 pub enum CallFailure {
     /// No TCP connection was established.
     NotConnected,
-    /// The other server refused this one's certificate as expired.
+    /// The other server refused this server's certificate as expired.
     OwnCertificateExpired,
     PeerCertificateExpired,
     Other,
@@ -42,8 +43,8 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 }
 
 /// Whether the peer sent the TLS alert `CertificateExpired`. In TLS 1.3 that alert arrives after
-/// the client has finished its handshake, so the h2 crate is the one that reads it. h2 keeps only
-/// the text of an I/O error, which is why this compares text.
+/// the client has finished its handshake, so the h2 crate reads the alert. h2 keeps only the text
+/// of an I/O error, so this function must compare text.
 fn has_expiry_alert(status: &Status) -> bool {
     let alert = rustls::Error::AlertReceived(AlertDescription::CertificateExpired).to_string();
     causes(status).any(|cause| cause.to_string().contains(&alert))

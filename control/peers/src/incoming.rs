@@ -1,5 +1,5 @@
-//! Reassembles an incoming Raft snapshot frame by frame, and keeps a partial one so that the leader
-//! can resume it after a broken connection.
+//! Reassembles an incoming Raft snapshot frame by frame, and keeps a partial snapshot so that the
+//! leader can resume the transfer after a broken connection.
 //!
 //! Only one transfer is kept: a newer one replaces an older one. A transfer that is not resumed within
 //! [`KEEP`] is discarded.
@@ -18,7 +18,9 @@ pub(crate) struct Transfer {
     id: Vec<u8>,
     /// The number of frames received.
     frames: u64,
+    /// Rebuilds the store's state from the frames.
     assembly: Assembly,
+    /// When the transfer began or was last interrupted.
     touched: Instant,
 }
 
@@ -38,7 +40,8 @@ pub(crate) enum PartError {
 pub(crate) struct Incoming(Mutex<Option<Transfer>>);
 
 impl Incoming {
-    /// The number of frames received of the transfer `id`, or 0 if it is unknown.
+    /// The number of frames that have arrived for the transfer `id`, or 0 if that transfer is
+    /// unknown.
     pub fn arrived(&self, id: &[u8]) -> u64 {
         let waiting = self.0.lock();
         waiting

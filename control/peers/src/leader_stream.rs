@@ -1,8 +1,10 @@
 //! Detects that the leader's process has exited, without waiting for an election timeout.
 //!
-//! When a leader's stream of appends or of a snapshot breaks, the follower *probes* the leader: it connects to its peer
-//! port. A killed process leaves a kernel that refuses the connection, so the follower starts an election at once. A
-//! machine that is switched off or partitioned only goes silent, which still takes an election timeout to detect.
+//! A leader sends log entries and snapshots to a follower in streams. When such a stream breaks,
+//! the follower *probes* the leader by connecting to the leader's peer port. If the process was
+//! killed, its kernel refuses the connection, and the follower starts an election at once. A
+//! machine that is switched off or partitioned only goes silent, which still takes an election
+//! timeout to detect.
 
 use crate::listener::LeaderProbes;
 use caravel_store::Peer;
@@ -14,8 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// How often a probe connects. An exiting process closes its sockets one by one, so its port may still be open at
-/// first.
+/// How many times a probe tries to connect. An exiting process closes its sockets one by one, so
+/// its port may still be open at first.
 const PROBE_ATTEMPTS: usize = 5;
 const PROBE_PAUSE: Duration = Duration::from_millis(20);
 /// The timeout of each attempt. A refusal takes one round trip.
@@ -28,6 +30,7 @@ pub(crate) struct LeaderStreams {
     peer: Peer,
     /// The IDs of the servers that are being probed. Several streams break at once, and one probe is enough.
     probing: Arc<Mutex<BTreeSet<u64>>>,
+    /// Runs the probes as background tasks.
     probes: LeaderProbes,
 }
 
@@ -82,7 +85,8 @@ impl Drop for LeaderStream {
     }
 }
 
-/// Marks a server as being probed until it is dropped, even if the probe never runs.
+/// A guard that marks a server as being probed. Dropping the guard clears the mark, even if the
+/// probe never ran.
 struct LeaderProbe {
     probing: Arc<Mutex<BTreeSet<u64>>>,
     leader_id: u64,
@@ -127,7 +131,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     #[tokio::test]
-    async fn a_leader_is_probed_once_at_a_time() {
+    async fn a_leader_has_at_most_one_probe_running() {
         let probes = LeaderProbes::new(CancellationToken::new());
         let store = Store::memory().await.unwrap();
         let leader_streams = LeaderStreams::new(store.peer(), probes.clone());

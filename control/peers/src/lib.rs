@@ -2,7 +2,8 @@
 //! membership.
 //!
 //! [`GrpcTransport`] is the client and [`serve`] the server. [`roster`] records every server that
-//! has ever joined, and [`membership`] adds and removes members. Consensus itself is in the store.
+//! has ever joined, and [`membership`] adds and removes members. Consensus itself is in the crate
+//! `caravel-store`.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod acceptor;

@@ -1,7 +1,7 @@
 //! Serves the peer port, where a cluster's servers call each other, until the server stops.
 //!
-//! It also owns the tasks that *probe* a leader: when the leader's replication stream breaks, such
-//! a task connects to the leader to find out whether its process has exited.
+//! This module also owns the tasks that *probe* a leader: when the leader's replication stream
+//! breaks, such a task connects to the leader to find out whether its process has exited.
 
 use crate::acceptor::{self, Acceptor};
 use crate::client::GrpcTransport;
@@ -26,7 +26,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Server;
 use tonic::{Request, Status};
 
-/// How long a stop waits for calls in progress.
+/// How long [`PeerServer::stop`] waits for calls in progress.
 const DRAIN: Duration = Duration::from_secs(2);
 
 /// The running peer listener. It stops when dropped.
@@ -66,7 +66,8 @@ impl LeaderProbes {
         }
     }
 
-    /// Spawns a probe. It does nothing outside a runtime, or in one that is shutting down.
+    /// Spawns a probe. The probe does not run if there is no Tokio runtime, or if the runtime is
+    /// shutting down.
     pub fn begin(&self, probe: impl Future<Output = ()> + Send + 'static) {
         if let Ok(runtime) = Handle::try_current() {
             let probe = self.stop.clone().run_until_cancelled_owned(probe);
@@ -92,7 +93,8 @@ impl PeerServer {
         self.certificate.clone()
     }
 
-    /// Resolves when the listener stops, which it also does if one of its tasks exits.
+    /// Resolves when the listener stops. The listener also stops by itself if one of its tasks
+    /// exits.
     pub fn stopped(&self) -> impl Future<Output = ()> + use<> {
         self.stop.clone().cancelled_owned()
     }
@@ -111,8 +113,8 @@ impl PeerServer {
     }
 }
 
-/// Refuses clients whose certificate is of the cluster's CA but is not a server's, before their
-/// message is read.
+/// Refuses a client whose certificate was issued by the cluster's CA but does not identify a
+/// server. This runs before the request's message is read.
 fn only_servers(request: Request<()>) -> Result<Request<()>, Status> {
     crate::caller::server_of(&request)?;
     Ok(request)
@@ -128,6 +130,7 @@ pub fn serve(
     store: &Store,
     transport: Arc<GrpcTransport>,
 ) -> Result<PeerServer, TlsError> {
+    // The tasks below are spawned on the transport's own runtime.
     let _runtime = transport.enter();
     let (certificate, acceptor) = watch::channel(Acceptor::new(tls)?);
     let incoming = Arc::new(Incoming::default());
@@ -146,32 +149,33 @@ pub fn serve(
         .initial_connection_window_size(WINDOW)
         .add_service(InterceptedService::new(service.into_server(), only_servers));
     let mut tasks = JoinSet::new();
-    let ended = stop.clone();
+    let stopping = stop.clone();
     let guard = stop.clone().drop_guard();
     tasks.spawn(async move {
         let _guard = guard;
-        // Move the socket to this runtime. It was registered with the one that bound it.
+        // The socket is registered with the runtime that bound it. Move it to this runtime.
         let listener = match listener.into_std().and_then(TcpListener::from_std) {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot serve the peer port"),
         };
-        // Accepted sockets inherit this timeout.
+        // With this timeout, the kernel closes a connection whose data stays unacknowledged.
+        // Accepted sockets inherit it.
         if let Err(error) = SockRef::from(&listener).set_tcp_user_timeout(Some(UNACKNOWLEDGED)) {
             tracing::warn!(%error, "only pings will detect dead connections of peers");
         }
         let connections = acceptor::connections(listener, acceptor);
         let served = router
-            .serve_with_incoming_shutdown(connections, ended.cancelled_owned())
+            .serve_with_incoming_shutdown(connections, stopping.cancelled_owned())
             .await;
         if let Err(error) = served {
             tracing::error!(%error, "the peer listener failed");
         }
     });
-    let ended = stop.clone();
+    let stopping = stop.clone();
     let guard = stop.clone().drop_guard();
     tasks.spawn(async move {
         let _guard = guard;
-        while ended
+        while stopping
             .run_until_cancelled(tokio::time::sleep(KEEP))
             .await
             .is_some()

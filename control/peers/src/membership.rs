@@ -1,5 +1,5 @@
-//! Admits, promotes and removes servers, and transfers the leadership. Any server takes such a request, and forwards
-//! it to the leader.
+//! Admits, promotes and removes servers, and transfers the leadership. Any server accepts such a
+//! request, and forwards it to the leader.
 //!
 //! Admission and removal change both the Raft membership and the *roster*, the datastore's record
 //! of every server that has ever joined.
@@ -93,6 +93,7 @@ impl Membership {
         &self.transport
     }
 
+    /// The operations that run on this server. Each fails with `NotLeader` unless it is the leader.
     pub(crate) fn here(&self) -> LocalMembership<'_> {
         LocalMembership(self)
     }
@@ -155,6 +156,8 @@ impl Membership {
         self.change(Change::Lead(to.unwrap_or(0))).await
     }
 
+    /// Makes the change locally or through the leader. Returns the new leader's ID for `Lead`, and
+    /// otherwise 0. `Lead(0)` lets the leader choose its successor.
     async fn change(&self, change: Change) -> Result<u64, MembershipError> {
         let deadline = Instant::now() + LEADER_WITHIN;
         loop {
@@ -182,7 +185,7 @@ impl Membership {
         }
     }
 
-    /// Returns the leader, if that is another server.
+    /// Returns the leader, unless this server is the leader or none is known.
     #[must_use]
     pub fn elsewhere(&self) -> Option<Target> {
         let leader = self.store.members().leader()?;
@@ -200,8 +203,8 @@ async fn pause_before_retry(deadline: Instant) -> Result<(), MembershipError> {
     Ok(())
 }
 
-/// A joining server exits when it is refused, so a conflict with another membership change is reported as a retryable
-/// error.
+/// Converts the error of an admission. A conflict with another membership change (`Busy`) becomes
+/// the retryable `Unreached`, because a joining server would exit on `Refused`.
 fn admission_error(error: MemberError) -> MembershipError {
     match error {
         MemberError::Busy => MembershipError::Unreached(error.to_string()),
@@ -251,8 +254,8 @@ impl LocalMembership<'_> {
         self.ensure_leader()?;
         let store = &self.0.store;
         if id == store.identity().node {
-            // A leader does not remove itself, since it could not report the result. It hands over, and the next
-            // leader removes it.
+            // A leader does not remove itself, since it could not report the result. It transfers
+            // the leadership, and `NotLeader` makes the caller send the removal to the new leader.
             self.lead(None).await?;
             return Err(MembershipError::NotLeader);
         }

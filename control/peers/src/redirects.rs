@@ -1,4 +1,5 @@
-//! New addresses of members, which are used until a quorum has stored them in the membership (ADR 75).
+//! A *redirect* holds the new address of a Raft member that has moved. It is used until a quorum
+//! has stored that address in the Raft membership (ADR 75).
 
 use caravel_store::Target;
 use parking_lot::Mutex;
@@ -21,7 +22,8 @@ struct Redirect {
 pub(crate) struct Redirects(Mutex<BTreeMap<u64, Redirect>>);
 
 impl Redirects {
-    /// Records that `member`, whose address is the one in the Raft membership, was found at `address`.
+    /// Records that `member` was found at `address`. `member.address` is the address that the Raft
+    /// membership stores.
     pub fn insert(&self, member: &Target, address: &str, now: Instant) {
         let redirect = Redirect {
             from: member.address.clone(),
@@ -38,8 +40,8 @@ impl Redirects {
         }
     }
 
-    /// Returns the member at its new address, if it has a redirect. Any change of its stored address
-    /// removes the redirect.
+    /// Returns the member at its new address, if it has a redirect. The redirect is removed if the
+    /// address in the Raft membership has changed.
     pub fn resolve(&self, member: &Target, now: Instant) -> Option<Target> {
         let mut redirects = self.0.lock();
         let redirect = redirects.get(&member.id)?;
@@ -66,6 +68,8 @@ mod tests {
             address: address.into(),
         };
         let resolve = |address, time| redirects.resolve(&at(address), time).map(|to| to.address);
+        // In the first case the redirect expires, and in the second the membership gets the new
+        // address. Both remove the redirect for good.
         for (stored, time) in [("old", now + TTL), ("new", now)] {
             redirects.insert(&at("old"), "new", now);
             assert_eq!(resolve("old", now).as_deref(), Some("new"));

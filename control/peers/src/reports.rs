@@ -1,4 +1,5 @@
-//! The latest reports from peers: about their own state, and about this server.
+//! Records what the other servers (*peers*) report in their responses: whether their disk is full,
+//! whether they refuse this server's calls, and whether this server was removed from the cluster.
 
 use crate::call::refuses;
 use parking_lot::Mutex;
@@ -20,8 +21,8 @@ pub(crate) struct PeerReports {
 }
 
 impl PeerReports {
-    /// Records a response from `id`, which says whether its disk is full. Heartbeats are frequent enough to keep this
-    /// up to date.
+    /// Records a successful response from the peer `id`, which says whether the peer's disk is
+    /// full. Heartbeats are frequent enough to keep that information up to date.
     pub(crate) fn record_response(&self, id: u64, full: bool) {
         {
             let mut known = self.full.lock();
@@ -35,7 +36,7 @@ impl PeerReports {
         }
     }
 
-    /// Checks whether a failed call says that this server was removed.
+    /// Records that this server was removed, if the status of a failed call says so.
     pub(crate) fn failure(&self, status: &Status) {
         if status.metadata().contains_key(REMOVED) {
             self.removed
@@ -43,8 +44,8 @@ impl PeerReports {
         }
     }
 
-    /// Records that `id` refuses this server's calls. The refusal recurs with every heartbeat, so each reason is logged
-    /// only once.
+    /// Records that the peer `id` refuses this server's calls, if `status` is such a refusal. The
+    /// refusal recurs with every heartbeat, so each reason is logged only once.
     pub(crate) fn refusal(&self, id: u64, status: &Status) {
         if !refuses(status) {
             return;

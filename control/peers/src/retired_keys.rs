@@ -16,16 +16,17 @@ use tonic::{Code, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(10);
-/// The most keys that are taken from one response, which lists the newest first. That is ten years of daily
-/// rotations.
+/// The most keys that are taken from one response. A response lists the newest keys first, and the
+/// limit covers ten years of daily rotations.
 const MAX_KEYS: usize = 4096;
 
-/// Fetches the retired keys of each other member, and never returns. Once for each member is
-/// enough, because a later rotation sends its new key to every server.
+/// Fetches the retired keys of each other member, and never returns. One successful fetch from each
+/// member is enough, because a later rotation sends its new key to every server.
 pub async fn follow(store: &Store, transport: &GrpcTransport) {
     let mut fetched = BTreeSet::new();
     loop {
         for member in others(store) {
+            // The supervisor reports this loop as stalled if the guard is held for too long.
             let _stall_guard = caravel_supervisor::busy();
             if !fetched.contains(&member.id) && fetch(transport, &member, store.keys_dir()).await {
                 fetched.insert(member.id);
@@ -47,7 +48,7 @@ pub async fn fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> bool
                 status.message()
             );
         }
-        // Nothing is new, or the server is down or of an earlier release.
+        // Nothing is new, or the server is down or runs an earlier release.
         _ => {}
     }
     result.is_ok()
@@ -56,6 +57,7 @@ pub async fn fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> bool
 async fn try_fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> Result<usize, Status> {
     let call = transport.call(
         from,
+        // This selects the connection for small messages.
         Lane::Prompt,
         TIMEOUT,
         RetiredKeysRequest {},
@@ -70,8 +72,9 @@ async fn try_fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> Resu
     on_disk(move || retired::add(&dir, &keys)).await
 }
 
-/// Returns this server's retired keys for a peer. It includes older keys that are still in the key
-/// ring, but neither the current key nor the one that a rotation is introducing.
+/// Returns this server's retired keys for a peer. The response includes older keys that are still
+/// in the *key ring*, the set of keys in use. It omits the current key, and a newer key that a
+/// rotation is introducing.
 pub(crate) async fn serve(store: &Store) -> Result<RetiredKeysResponse, Status> {
     let dir = store.keys_dir().to_owned();
     let all = on_disk(move || retired::all(&dir)).await?;

@@ -2,8 +2,8 @@
 //!
 //! openraft does not stop a server with a wiped disk from voting. So the roster binds each server
 //! ID to one *incarnation*, the random ID of a data directory. An ID is assigned only once, and a
-//! removed server keeps its record. For example, these three functions change the record of a
-//! fourth server:
+//! removed server keeps its record. For example, the functions `invite`, `write` and `remove`
+//! change the record of server 4 like this:
 //!
 //! ```text
 //! invite:  id 4, incarnation 0
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const PREFIX: &str = "/registry/caravel/servers/";
-/// How often a write is attempted while it conflicts with those of other joining servers.
+/// How often a write is attempted while it conflicts with the writes of other joining servers.
 const ATTEMPTS: usize = 16;
 
 /// One server's record in the roster.
@@ -35,14 +35,14 @@ pub struct Member {
     /// The random ID of its data directory, or 0 until it has one.
     pub incarnation: u64,
     pub removed: bool,
-    /// The highest *level*, or version of the Raft log's entry formats, that it supported at its
-    /// last start. It is 0 for a release that does not report one.
+    /// The highest *level*, or version of the Raft log's entry formats, that the server supported
+    /// at its last start. It is 0 for a release that does not report one.
     #[serde(default)]
     pub supports: u32,
 }
 
 impl Member {
-    /// The highest level that it supports.
+    /// The highest level that the server supports. A recorded 0 means the first level.
     #[must_use]
     pub fn supports(&self) -> Level {
         Level::told(self.supports)
@@ -118,8 +118,8 @@ pub fn find(snapshot: &Snapshot, id: u64) -> Result<Option<Member>, RosterError>
     }
 }
 
-/// Checks that server `id` may make calls with this incarnation. A server without a record is allowed, because a
-/// replica that has just joined has an empty roster.
+/// Checks that server `id` may call its peers with this incarnation. A server without a record is
+/// allowed, because a replica that has just joined has an empty roster.
 ///
 /// # Errors
 /// The server was removed, or is registered with another incarnation.
@@ -158,8 +158,8 @@ pub async fn invite(store: &Store, name: &str) -> Result<u64, RosterError> {
     Err(RosterError::Busy)
 }
 
-/// Stores a server's record, with its incarnation and addresses. Its ID must come from `invite`, or be the caller's
-/// own.
+/// Stores a server's record, with its incarnation and addresses. `member.id` must come from
+/// `invite`, or be the ID of this server.
 ///
 /// # Errors
 /// See [`RosterError`].

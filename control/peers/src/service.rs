@@ -1,6 +1,9 @@
 //! The gRPC service that a cluster's servers call on each other: Raft's RPCs, forwarded writes,
 //! encryption keys and membership changes. It authenticates each call, and passes it to this
 //! server's Raft replica.
+//!
+//! A `Frame` is a gRPC message that wraps one encoded Raft message. A snapshot is streamed in
+//! several parts, and decodes to an `Image` of the store.
 
 use crate::Caller;
 use crate::call::{malformed, stopped};
@@ -31,12 +34,14 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// The gRPC service on the peer port.
 pub(crate) struct PeerService {
+    /// Adds and removes servers, and gives access to the store.
     pub membership: Membership,
     /// This server's own Raft replica.
     pub peer: Peer,
     /// A partly received snapshot, which the leader can resume.
     pub incoming: Arc<Incoming>,
-    /// Notices when a stream from the leader breaks, and then checks whether the leader has exited.
+    /// Hands out a guard for each stream from the leader. Calling `end` on the guard records a
+    /// normal end. Dropping it without that call starts a check of whether the leader has exited.
     pub leader_streams: LeaderStreams,
 }
 
@@ -47,6 +52,7 @@ impl PeerService {
             .max_encoding_message_size(MAX_MESSAGE)
     }
 
+    /// Authenticates the calling server.
     fn check<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         Caller::check(request, self.membership.store()).inspect_err(|status| {
             tracing::debug!(%status, "a call from another server was refused");
@@ -55,14 +61,15 @@ impl PeerService {
 
     /// Authenticates a caller that replicates to this server, and detects a rolled-back disk.
     ///
-    /// If this server's disk was rolled back to a time when it was the only member, it has elected
-    /// itself, and its log has diverged from the cluster's. The sign is a call from a leader that
-    /// it has never heard of. This server then stops.
+    /// If this server's disk was rolled back to a time when the cluster had no other member, this
+    /// server has elected itself, and its log has diverged from the cluster's. The sign of that is
+    /// a call from a leader that is missing from the `roster`, the stored list of servers. This
+    /// server then stops.
     fn check_leader<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
         let caller = self.check(request)?;
         let store = self.membership.store();
-        let leads = store.leadership().borrow().is_some();
-        if leads
+        let is_leader = store.leadership().borrow().is_some();
+        if is_leader
             && store.members().list().len() == 1
             && matches!(roster::find(&store.snapshot(), caller.from), Ok(None))
         {
@@ -83,6 +90,7 @@ impl PeerService {
         decode(&request.into_inner().body).map_err(|error| malformed(&error))
     }
 
+    /// Encodes a response, which also tells the caller whether this server's disk is full.
     fn frame<T: Wire>(&self, message: &T) -> Response<Frame> {
         Response::new(Frame {
             body: wire::encode(message),
@@ -90,6 +98,7 @@ impl PeerService {
         })
     }
 
+    /// Receives the remaining parts of a snapshot. An interrupted transfer is kept, to be resumed.
     async fn receive(
         &self,
         mut transfer: Transfer,
@@ -128,8 +137,8 @@ fn decode<T: Wire>(body: &[u8]) -> Result<T, RecordError> {
     caravel_host::blocking_if_large(body.len(), || wire::decode(body))
 }
 
-/// Decodes a message from the leader. A version that this release does not know halts this server, because skipping a
-/// part of the log or of a snapshot would make its state diverge.
+/// Decodes a message from the leader. If its format version is unknown to this release, this server
+/// halts, because skipping a part of the log or of a snapshot would make its state diverge.
 fn decode_from_leader<T: Wire>(peer: &Peer, body: &[u8]) -> Result<T, RecordError> {
     decode(body).inspect_err(|error: &RecordError| {
         if error.is_newer() {
@@ -153,7 +162,7 @@ fn membership_status(error: &MembershipError) -> Status {
         MembershipError::Refused(_) | MembershipError::Roster(_) => {
             Status::failed_precondition(error.to_string())
         }
-        // Only the cause is sent. The caller adds that the outcome is unknown.
+        // Only the cause is sent. The calling server adds the words that the outcome is unknown.
         MembershipError::Unsettled(why) => Status::aborted(why.as_str()),
     }
 }
@@ -170,6 +179,7 @@ impl PeerRpc for PeerService {
 
     type AppendsStream = BoxStream<'static, Result<Frame, Status>>;
 
+    /// The streaming form of `append`.
     async fn appends(
         &self,
         request: Request<Streaming<Frame>>,
@@ -200,7 +210,8 @@ impl PeerRpc for PeerService {
         let responses = self.peer.appends(requests).map(move |response| {
             let response = response.map_err(|error| stopped(&error))?;
             if response.is_err() {
-                // A rejection ends the stream normally.
+                // If this replica rejects the entries, the stream closes, but the leader has not
+                // failed.
                 leader_stream.end();
             }
             Ok(Frame {
@@ -269,6 +280,7 @@ impl PeerRpc for PeerService {
 
     type StateStream = BoxStream<'static, Result<SnapshotPart, Status>>;
 
+    /// Streams a snapshot of this server's store to a server that has lost its objects.
     async fn state(
         &self,
         request: Request<StateRequest>,
@@ -297,6 +309,7 @@ impl PeerRpc for PeerService {
         let batch: Batch = self.read(request)?;
         match self.peer.propose(batch).await {
             Ok(outcomes) => Ok(self.frame(&outcomes)),
+            // `Nothing` means that the write had no effect.
             Err(ForwardError::Nothing) => Err(Status::unavailable("this server is not the leader")),
             Err(ForwardError::Unknown) => Err(Status::aborted("the outcome is unknown")),
             Err(ForwardError::Full(why)) => Err(Status::resource_exhausted(why)),
@@ -335,6 +348,7 @@ impl PeerRpc for PeerService {
             .map(Response::new)
     }
 
+    /// Adds an encryption key to this server's key ring, without using the key yet.
     async fn hold_key(
         &self,
         request: Request<HoldKeyRequest>,
@@ -348,6 +362,7 @@ impl PeerRpc for PeerService {
         let held = caravel_host::try_spawn_blocking(move || store.hold_key(id, key)).await;
         match held {
             Ok(Ok(())) => {}
+            // A different key already has this ID.
             Ok(Err(error @ KeyError::Other(_))) => {
                 return Err(Status::failed_precondition(error.to_string()));
             }
@@ -362,6 +377,8 @@ impl PeerRpc for PeerService {
         Ok(Response::new(HoldKeyResponse {}))
     }
 
+    /// Records the address that the caller announces, and reports this server's status. The fields
+    /// of the response are described in `peer.proto`.
     async fn observe(
         &self,
         request: Request<ObserveRequest>,
@@ -401,9 +418,9 @@ impl PeerRpc for PeerService {
     ) -> Result<Response<AdmitResponse>, Status> {
         let caller = self.check(&request)?;
         let admit_request = request.into_inner();
-        // If the caller is not the joining server, it has already forwarded this request. Do not
-        // forward it a second time.
-        let on_behalf = admit_request.id != caller.from;
+        // If the caller is not the joining server, the caller has forwarded this request. `here`
+        // handles the request on this server, so that it is not forwarded a second time.
+        let is_forwarded = admit_request.id != caller.from;
         let member = Member {
             id: admit_request.id,
             name: admit_request.name,
@@ -413,7 +430,7 @@ impl PeerRpc for PeerService {
             removed: false,
             supports: admit_request.supports,
         };
-        let admission = if on_behalf {
+        let admission = if is_forwarded {
             self.membership.here().admit(&member).await
         } else {
             self.membership.admit(member).await
@@ -429,6 +446,8 @@ impl PeerRpc for PeerService {
         request: Request<ChangeRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         self.check(&request)?;
+        // `here` makes the change on this server, which must be the leader. Only a leadership
+        // transfer (`Lead`) returns a server's ID, and its argument 0 lets the leader choose.
         let here = self.membership.here();
         let done = match request.into_inner().change {
             Some(Change::Remove(id)) => here.remove(id).await.map(|()| 0),
@@ -465,8 +484,8 @@ mod tests {
         let (peer, status) = (store.peer(), store.status());
         let position = store.place();
         let (last, vote) = (position.last.unwrap(), position.vote.unwrap());
-        // This command raises the version of the log's formats. It is encoded as an entry of
-        // version 2.
+        // `Raise` moves the cluster to a newer format of log entries. The command is itself encoded
+        // as an entry of version 2.
         let raise = Command::Raise(Raise {
             epoch: Epoch { term: 1, node: 2 },
             to: Level(2),

@@ -1,5 +1,5 @@
-//! Mutual TLS between servers. Each presents a certificate of the cluster's CA that names its server ID, and accepts
-//! only such certificates.
+//! Mutual TLS between servers. Each server presents a certificate that the cluster's CA signed and
+//! that contains the server's ID. It accepts only such certificates from its peers.
 
 use caravel_auth::authority::{PEER_GROUP, PEER_PREFIX, peer_name};
 use caravel_auth::certificate::parse_pem;
@@ -15,7 +15,7 @@ use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 /// A server's peer certificate, its key and the trusted CAs, all in PEM.
 #[derive(Clone)]
 pub struct PeerTls {
-    /// The trusted CAs; the first one signed the certificate.
+    /// The trusted CAs; the first one signed `certificate`.
     pub ca: String,
     pub certificate: String,
     pub key: String,
@@ -37,7 +37,8 @@ impl PeerTls {
 }
 
 /// Accepts the certificates that were issued to server `id`. Checking the DNS name is not enough,
-/// because earlier releases signed a node's serving certificate for any name that it requested.
+/// because earlier releases signed a node's serving certificate for any name that the node
+/// requested.
 fn only_server(
     id: u64,
     ca: &str,
@@ -58,9 +59,12 @@ fn only_server(
     }))
 }
 
-/// If this machine's clock is not set, advances the *signing time*, with which this server dates
-/// new certificates, to the issue date of a peer's verified certificate. This server's own
-/// certificate may have expired, and a new one that is dated too early would be refused as well.
+/// Learns the approximate time from a peer's verified certificate, if this machine's clock is not
+/// set.
+///
+/// The *signing time* is the time with which this server dates new certificates. It is advanced to
+/// the issue date of the peer's certificate. Otherwise, if this server's own certificate had
+/// expired, its replacement could be dated so early that peers would refuse it too.
 fn learn_time(verified: &[u8]) {
     if signing_time::is_impossible(caravel_api::clock::machine())
         && let Some(validity) = Validity::of_der(verified)
@@ -90,14 +94,14 @@ mod tests {
     use rustls::pki_types::{ServerName, UnixTime};
 
     #[test]
-    fn only_a_servers_certificate_names_a_server() {
+    fn only_a_peer_certificate_yields_a_server_id() {
         let authority = Authority::create(DEFAULT_ISSUER).unwrap();
         let of = |pem: &str| server_of(&parse_pem(pem)[0]);
         assert_eq!(of(&authority.issue_peer(7).unwrap().cert_pem), Some(7));
         assert_eq!(of(&authority.issue_admin().unwrap().cert_pem), None);
         // A user can be named like a server, but is not in the servers' group.
-        let liar = authority.issue_client("caravel:server:7", None).unwrap();
-        assert_eq!(of(&liar.cert_pem), None);
+        let impostor = authority.issue_client("caravel:server:7", None).unwrap();
+        assert_eq!(of(&impostor.cert_pem), None);
         assert_eq!(server_of(b"nothing"), None);
     }
 
@@ -105,7 +109,8 @@ mod tests {
     fn a_server_trusts_only_the_certificate_of_the_server_that_it_calls() {
         let authority = Authority::create(DEFAULT_ISSUER).unwrap();
         let (_, request) = signing_request("server").unwrap();
-        // The first release signed such a certificate for any holder of a node's join token.
+        // The first release signed a serving certificate with a server's DNS name for any holder of
+        // a node's join token.
         let node = authority
             .sign_node_server(&peer_name(7), &request, &[], NotBefore::Recent)
             .unwrap();

@@ -2,7 +2,8 @@
 //! the loss of their leader, and refuse unauthorized callers.
 //!
 //! A *level* is a version of the Raft log's entry formats. An *incarnation* is the random ID of a
-//! server's data directory, and the *roster* records it for every server that has joined.
+//! server's data directory. The *roster* is the stored list of servers, with their incarnations.
+//! `speak_as` sets the identity and the certificate that a transport presents to other servers.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_api::{Encoded, Key};
@@ -25,12 +26,13 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Server {
     store: Store,
     transport: Arc<GrpcTransport>,
     address: String,
+    /// The running gRPC server on the peer port.
     served: PeerServer,
     tls: PeerTls,
     raft: DedicatedThread,
@@ -93,7 +95,7 @@ impl Server {
         }
     }
 
-    fn request(&self) -> AdmitRequest {
+    fn admit_request(&self) -> AdmitRequest {
         let identity = self.store.identity();
         AdmitRequest {
             id: identity.node,
@@ -116,7 +118,7 @@ impl Server {
             .0
     }
 
-    async fn reads(&self, name: &str) -> bool {
+    async fn has_object(&self, name: &str) -> bool {
         let key = Key::from(format!("/registry/core/configmaps/a/{name}"));
         let snapshot = self.store.fresh_snapshot().await.unwrap();
         snapshot.entry(&key).is_some()
@@ -136,14 +138,16 @@ async fn three_voters(authority: &Authority) -> Vec<Server> {
     roster::write(&first.store, &own).await.unwrap();
     let mut servers = vec![first];
     for expected in [2, 3] {
+        // `invite` reserves an ID for the joining server.
         let id = roster::invite(&servers[0].store, "x").await.unwrap();
         assert_eq!(id, expected);
         let server = Server::start(authority, id, Some(me.cluster)).await;
-        // Any server takes the request. The second server must forward it to the leader.
+        // Any member accepts a request to join. Server 3 sends its request to server 2, which must
+        // forward it to the leader.
         let receiver = servers.last().unwrap().target();
         let response = server
             .transport
-            .admit(&receiver, server.request())
+            .admit(&receiver, server.admit_request())
             .await
             .unwrap();
         assert!(response.voter);
@@ -153,7 +157,7 @@ async fn three_voters(authority: &Authority) -> Vec<Server> {
 }
 
 async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let end = Instant::now() + WITHIN;
+    let end = Instant::now() + TIMEOUT;
     while !condition().await {
         assert!(Instant::now() < end, "{what}");
         sleep(Duration::from_millis(20)).await;
@@ -161,12 +165,12 @@ async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_server_accepts_writes_and_the_followers_survive_the_leader() {
+async fn any_server_accepts_writes_and_writes_continue_after_the_leader_stops() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let mut servers = three_voters(&authority).await;
     servers[2].write("by-a-follower").await;
     for server in &servers {
-        assert!(server.reads("by-a-follower").await);
+        assert!(server.has_object("by-a-follower").await);
     }
     // Write more entries than fit into the first few messages, so that appends are really streamed.
     for n in 0..200 {
@@ -181,19 +185,19 @@ async fn any_server_accepts_writes_and_the_followers_survive_the_leader() {
     gone.store.shutdown().await;
     gone.served.stop().await;
     // The next write waits for the new leader, and finds it.
-    let wrote = timeout(WITHIN, async {
+    let wrote = timeout(TIMEOUT, async {
         loop {
             let object = Encoded::new(r#"{"metadata":{"name":"after"}}"#).unwrap();
             let txn = Txn::create(Key::from("/registry/core/configmaps/a/after"), object);
-            if servers[0].store.commit(txn).await.is_ok() || servers[0].reads("after").await {
+            if servers[0].store.commit(txn).await.is_ok() || servers[0].has_object("after").await {
                 break;
             }
         }
     });
     wrote.await.unwrap();
     for server in &servers {
-        assert!(server.reads("after").await);
-        assert!(server.reads("many-199").await);
+        assert!(server.has_object("after").await);
+        assert!(server.has_object("many-199").await);
     }
 }
 
@@ -207,7 +211,7 @@ async fn leadership_is_handed_over_and_a_removed_server_is_told() {
         servers[1].store.status().leader == Some(3)
     })
     .await;
-    // The leader itself is removed: another takes over first.
+    // Remove the leader itself. Another server takes over the leadership first.
     membership.remove(3).await.unwrap();
     eventually("two voters are left", async || {
         servers[0].store.status().voters == [1, 2]
@@ -215,13 +219,18 @@ async fn leadership_is_handed_over_and_a_removed_server_is_told() {
     .await;
     servers[0].write("without-3").await;
     let mut removed = servers[2].transport.removed();
-    timeout(WITHIN, removed.wait_for(|removed| *removed))
+    timeout(TIMEOUT, removed.wait_for(|removed| *removed))
         .await
         .expect("server 3 learns that it was removed")
         .unwrap();
     let to = servers[0].target();
-    let again = servers[2].transport.admit(&to, servers[2].request()).await;
+    let again = servers[2]
+        .transport
+        .admit(&to, servers[2].admit_request())
+        .await;
     assert!(again.unwrap_err().message().contains("was removed"));
+    // Incarnation 0 identifies a joining server that has no disk yet. A removed server is refused
+    // even then.
     let mut diskless = servers[2].store.identity();
     diskless.incarnation = 0;
     let transport = &servers[2].transport;
@@ -231,7 +240,7 @@ async fn leadership_is_handed_over_and_a_removed_server_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_leader_follows_a_server_to_its_new_address() {
+async fn the_leader_replicates_to_a_server_whose_address_has_changed() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let mut servers = three_voters(&authority).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -242,7 +251,7 @@ async fn the_leader_follows_a_server_to_its_new_address() {
     let (leader, moved) = (&servers[0], &servers[2]);
     let admitted = moved
         .transport
-        .admit(&leader.target(), moved.request())
+        .admit(&leader.target(), moved.admit_request())
         .await;
     assert!(admitted.unwrap().voter);
     let revision = leader.write("after-the-move").await;
@@ -263,8 +272,8 @@ async fn servers_that_have_all_moved_find_each_other() {
         let served = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
         std::mem::replace(&mut moved.served, served).stop().await;
     }
-    // The first server has no `join` setting with hosts to probe. It learns the new addresses when
-    // the other two probe it.
+    // Only the second and third servers run discovery. The first server, which has no `join`
+    // setting with hosts to probe, learns their new addresses when they probe it.
     let [second, third] = [&servers[1], &servers[2]].map(|server| Discovery {
         store: &server.store,
         transport: &server.transport,
@@ -285,6 +294,7 @@ async fn servers_that_have_all_moved_find_each_other() {
     }
 }
 
+/// A retired key is an encryption key that a rotation has replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_collects_the_retired_keys_of_all_others() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
@@ -293,6 +303,7 @@ async fn a_server_collects_the_retired_keys_of_all_others() {
         store, transport, ..
     } = &servers[2];
     let mut expected = retired::all(store.keys_dir()).unwrap();
+    // The first two servers each have a different key with the ID 7.
     for (server, key) in servers.iter().zip([(7, [1; 32]), (7, [2; 32])]) {
         retired::add(server.store.keys_dir(), &[key].into()).unwrap();
         expected.insert(key);
@@ -343,7 +354,8 @@ async fn foreign_certificates_and_wiped_disks_are_refused() {
     // An authenticated server gets the keys.
     let (keys, current) = servers[1].transport.keys(&to).await.unwrap();
     assert_eq!((keys.len(), current), (1, 1));
-    // It can also send new keys, but cannot replace an existing one.
+    // That server can also send a new key (`hold_key`) and repeat the call, but cannot replace an
+    // existing key.
     servers[1]
         .transport
         .hold_key(&to, 2, [7; 32])
@@ -357,6 +369,7 @@ async fn foreign_certificates_and_wiped_disks_are_refused() {
     let refused = servers[1].transport.hold_key(&to, 2, [8; 32]).await;
     assert_eq!(refused.unwrap_err().code(), tonic::Code::FailedPrecondition);
     assert!(stranger.transport.hold_key(&to, 3, [7; 32]).await.is_err());
+    // The receiver still encrypts with key 1, and now holds the keys 1 and 2.
     let seen = servers[1].transport.observe(&to).await.unwrap();
     assert_eq!((seen.key, seen.holds.as_slice()), (1, &[1, 2][..]));
     assert_eq!(seen.leads, !seen.replicas.is_empty());
@@ -374,6 +387,7 @@ async fn the_level_rises_to_what_all_servers_support_and_an_older_server_is_not_
     let mut reports = BTreeMap::from([(leader.store.identity().node, leader.store.supports())]);
     for server in &servers {
         if let Ok(seen) = leader.transport.observe(&server.target()).await {
+            // `Level::told` converts the number that a server reports.
             let reported = (Level::told(seen.supports), Level::told(seen.level));
             assert_eq!(reported, (Level::HIGHEST, Level::FIRST));
             reports.insert(server.store.identity().node, reported.0);
@@ -391,10 +405,10 @@ async fn the_level_rises_to_what_all_servers_support_and_an_older_server_is_not_
     let id = roster::invite(&servers[0].store, "old").await.unwrap();
     let old = Server::supporting(&authority, id, Some(cluster), Level::FIRST).await;
     for supports in [1, 0] {
-        // A release from before levels reports 0.
+        // A release that predates levels reports 0, which counts as level 1.
         let request = AdmitRequest {
             supports,
-            ..old.request()
+            ..old.admit_request()
         };
         let refused = old.transport.admit(&servers[1].target(), request).await;
         let refused = refused.unwrap_err();
@@ -409,12 +423,12 @@ async fn the_level_rises_to_what_all_servers_support_and_an_older_server_is_not_
     // by then.
     let request = AdmitRequest {
         supports: Level::HIGHEST.0,
-        ..old.request()
+        ..old.admit_request()
     };
     let receiver = servers[1].target();
     let (why, _) = tokio::join!(
-        timeout(WITHIN, old.store.failure()),
-        timeout(WITHIN, old.transport.admit(&receiver, request))
+        timeout(TIMEOUT, old.store.failure()),
+        timeout(TIMEOUT, old.transport.admit(&receiver, request))
     );
     let why = why.unwrap();
     assert!(why.contains("supports levels up to 1"), "{why}");
@@ -483,7 +497,7 @@ async fn a_snapshot_transfer_resumes_where_its_connection_broke() {
     let vote = from.store.place().vote.unwrap();
     let response = from
         .transport
-        .snapshot(&target, vote, snapshot, RPCOption::new(WITHIN))
+        .snapshot(&target, vote, snapshot, RPCOption::new(TIMEOUT))
         .await;
     response.unwrap();
     // Only the data that was in flight when the connection broke is sent again.
@@ -523,13 +537,13 @@ async fn a_connection_that_goes_silent_during_its_handshake_is_replaced() {
     transport.speak_as(servers[0].store.identity(), servers[0].tls.clone());
     let first = transport.observe(&to).await.unwrap_err();
     assert!(first.message().contains("in time"), "{first}");
-    let retried = timeout(WITHIN, transport.observe(&to)).await.unwrap();
+    let retried = timeout(TIMEOUT, transport.observe(&to)).await.unwrap();
     retried.unwrap();
 }
 
-/// Raft and its connections must run on their own threads. This test's runtime has one thread,
-/// which bound the ports and made the first calls, and `recv_timeout` blocks it throughout the
-/// election.
+/// Raft and its connections must run on dedicated threads. This test's runtime has a single thread,
+/// which binds the ports and makes the first calls. `recv_timeout` then blocks that thread for the
+/// whole election.
 #[tokio::test]
 async fn a_leader_is_elected_while_all_workers_are_blocked() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
@@ -555,6 +569,6 @@ async fn a_leader_is_elected_while_all_workers_are_blocked() {
     });
     let writers = Vec::from_iter(writers);
     for _ in &writers {
-        finished.recv_timeout(WITHIN).unwrap();
+        finished.recv_timeout(TIMEOUT).unwrap();
     }
 }
