@@ -1,9 +1,9 @@
-//! The strategy of each kind: defaults, mutable fields, validation, warnings, graceful deletion and
-//! selectable fields. The API server implements each verb (create, update, delete and so on) once
-//! for all kinds, using the traits [`Resource`] and [`Object`].
+//! Defines a *strategy* for each kind, as upstream does: its defaults, mutable fields, validation,
+//! warnings, graceful deletion and selectable fields. The API server implements each verb (create,
+//! update, delete and so on) once for all kinds, using the traits [`Resource`] and [`Object`].
 //!
 //! No function uses the datastore or the network, and only a few read the clock, so the tests are
-//! tables. Rules, field paths and messages follow upstream's `pkg/apis/*/validation`,
+//! table-driven. Rules, field paths and messages follow upstream's `pkg/apis/*/validation`,
 //! `pkg/apis/*/v1/defaults.go` and `pkg/registry/*/strategy.go`. A new kind needs one strategy file
 //! and one line in the `RESOURCES` of its API group.
 

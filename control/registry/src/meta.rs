@@ -1,4 +1,6 @@
-//! Validates and prepares the metadata that every object has.
+//! Validates and prepares the metadata that every object has. An `At` is the path of a field, for
+//! error messages. `text` treats an empty string as absent, and `errors.faults` adds one error for
+//! each message.
 //!
 //! This module does not check that an update has a resourceVersion; the API server does that.
 //! Follows `k8s.io/apimachinery/pkg/api/validation/objectmeta.go` and
@@ -183,7 +185,7 @@ pub fn reset_for_status_update(new: &mut ObjectMeta, old: &ObjectMeta) {
     new.owner_references.clone_from(&old.owner_references);
 }
 
-/// Whether the two are equal apart from `resourceVersion` and `managedFields`.
+/// Whether `a` and `b` are equal apart from `resourceVersion` and `managedFields`.
 pub fn same(a: &ObjectMeta, b: &ObjectMeta) -> bool {
     macro_rules! equal {
         ($($field:ident)*) => {{
@@ -221,7 +223,8 @@ fn validate_common(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {
 pub fn annotations(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At) {
     let mut size = 0;
     for (key, value) in set {
-        // Keys are compared without case, as upstream does.
+        // As upstream, a key is validated in lowercase, so its domain prefix may have uppercase
+        // letters.
         let has_uppercase = key.bytes().any(|byte| byte.is_ascii_uppercase());
         errors.faults(
             at,

@@ -27,9 +27,8 @@ use crate::strategy::{Grace, Strategy, Subresource};
 /// argument must be of this kind, as `decode` returns it. Any other causes a panic.
 #[allow(clippy::wrong_self_convention)]
 pub trait Resource: Send + Sync {
-    /// Clones `object` if it has this kind's Rust type. A caller could coerce the value to
-    /// [`Object`] itself, but its crate would then compile that trait's generic methods a second
-    /// time.
+    /// Clones `object` if it has this kind's Rust type. If a caller coerced the value to [`Object`]
+    /// itself, the caller's crate would compile the generic methods of `Object` a second time.
     fn copy_of(&self, _object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
         None
     }
@@ -48,9 +47,9 @@ pub trait Resource: Send + Sync {
     fn from_value(&self, value: Value) -> Result<Box<dyn Object>, DecodeError>;
     /// Decodes and normalises stored JSON, which is in the storage version.
     fn decode_stored(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
-    /// Returns the same result as decoding `json`, which must be the encoding of `object`. To save
-    /// that work, it returns `object` itself if that has this kind's Rust type, and if encoding and
-    /// decoding would not change it.
+    /// Returns the same result as decoding `json`, which must be the encoding of `object`. The
+    /// decoding is skipped, and `object` is reused, if `object` has this kind's Rust type and a
+    /// round trip through JSON would not change it.
     fn adopt(&self, _object: Box<dyn Object>, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
         self.decode(json)
     }
@@ -64,6 +63,8 @@ pub trait Resource: Send + Sync {
     ) -> Result<Arc<dyn Object>, DecodeError> {
         Ok(self.decode_stored(&without_managed_fields(json))?.into())
     }
+    /// Converts the object to its canonical form, with canonical quantities and without the zero
+    /// values that Kubernetes omits.
     fn normalise(&self, _object: &mut dyn Object) {}
     /// The JSON to store, in the storage version.
     fn encode_stored(&self, object: &dyn Object) -> Vec<u8>;
@@ -81,8 +82,8 @@ pub trait Resource: Send + Sync {
     /// Prepares an update of any subresource, or of the object itself if `subresource` is empty.
     fn prepare_update_of(&self, subresource: &str, new: &mut dyn Object, old: &dyn Object) {
         // A UID that differs from the stored one means that the write was meant for an earlier
-        // object of this name. Preparation may overwrite the metadata, so that UID is put back
-        // afterwards, and validation rejects it.
+        // object of this name. Preparation may overwrite the metadata, so the client's UID is put
+        // back afterwards for validation to reject.
         let is_other = |uid: &mut String| !uid.is_empty() && Some(&*uid) != old.meta().uid.as_ref();
         let other_uid = new.meta_mut().uid.take_if(is_other);
         match self.subresource(subresource) {
@@ -110,8 +111,9 @@ pub trait Resource: Send + Sync {
     /// Validates only the metadata, for subresources that are validated elsewhere.
     fn validate_meta_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String>;
+    /// The grace period for deleting `object`, given the seconds that the client requested.
     fn grace(&self, object: &dyn Object, requested: Option<i64>) -> Grace;
-    /// See [`Strategy::ORPHANS_BY_DEFAULT`].
+    /// Whether a deletion orphans the object's dependents by default.
     fn orphans(&self) -> bool;
     /// See [`Strategy::DELETION_WARNING`].
     fn deletion_warning(&self) -> &'static str;
@@ -130,7 +132,7 @@ pub trait Resource: Send + Sync {
     fn has_status(&self) -> bool;
     /// Whether a PUT creates the object if it does not exist.
     fn allow_create_on_update(&self) -> bool;
-    /// See [`Strategy::GRANTS_ACCESS`].
+    /// Whether objects of this kind grant access to the API. See [`Strategy::GRANTS_ACCESS`].
     fn grants_access(&self) -> bool {
         false
     }

@@ -24,7 +24,8 @@ pub enum Grace {
 /// The rules of a subresource other than `status` and `scale`.
 pub struct Subresource<K> {
     pub name: &'static str,
-    /// Given the new and the old object, it resets the fields that the subresource may not change.
+    /// Resets the fields that the subresource may not change. The arguments are the new and the old
+    /// object.
     pub prepare: fn(&mut K, &K),
     pub validate: fn(&K, &K) -> FieldErrors,
 }
@@ -50,15 +51,16 @@ pub trait Strategy: Kind {
     /// The warning for a deletion without a `propagationPolicy`, or empty for none.
     const DELETION_WARNING: &'static str = "";
 
-    /// Whether the response to a deletion is the object even if it is gone at once. Otherwise it is a Status.
+    /// Whether the response to a deletion contains the object, even if the object is removed at
+    /// once. Otherwise the response is a Status.
     const RETURN_DELETED_OBJECT: bool = false;
 
     /// Whether a PUT creates the object if it does not exist.
     const ALLOW_CREATE_ON_UPDATE: bool = false;
 
     /// Whether the object grants access, as a Role does. If so, a PUT that has the UID of a deleted
-    /// object fails instead of creating it again, so that a stale copy cannot restore revoked
-    /// access.
+    /// object fails instead of creating the object again, so that a stale copy cannot restore
+    /// revoked access.
     const GRANTS_ACCESS: bool = false;
 
     /// Whether a PUT may omit the resourceVersion, and so replace any version.
@@ -71,7 +73,7 @@ pub trait Strategy: Kind {
     const KEEPS_EMPTY_COLLECTIONS: bool = false;
 
     /// Whether the decoder finds the object's quantities by walking the schema, instead of calling
-    /// [`amounts`](Self::amounts). That is slower, but cannot miss a field.
+    /// [`amounts`](Self::amounts). Walking the schema is slower, but cannot miss a field.
     const QUANTITIES_BY_SCHEMA: bool = false;
 
     /// Fields that a field selector may name beside `metadata.name` and `metadata.namespace`.
@@ -81,11 +83,11 @@ pub trait Strategy: Kind {
 
     /// Converts a decoded object to its canonical form: quantities are canonical, and zero values
     /// that upstream omits are removed. Two normalised objects may still write the same value
-    /// differently in JSON; `caravel_schema::equality` compares those.
+    /// differently in JSON; use `caravel_schema::equality` to compare such objects.
     fn normalise(&mut self) {}
 
-    /// Returns the object's quantities. The decoder rejects the object if one cannot be parsed, as
-    /// upstream's does.
+    /// Returns the object's quantities. The decoder rejects the object if a quantity cannot be
+    /// parsed, as upstream's decoder does.
     fn amounts(&self) -> Vec<&Amount> {
         Vec::new()
     }

@@ -45,10 +45,10 @@ impl fmt::Display for Unsupported {
 
 /// One field from a row of `support.tsv` or `enforced_since.tsv`.
 struct Rule {
-    /// The type that has the field.
+    /// The schema type that has the field, such as `PodSpec`.
     of: TypeRef<'static>,
     field: &'static str,
-    /// The rule matches only values with this prefix.
+    /// The rule matches only values with this prefix. The table writes it as `field=prefix`.
     value: &'static str,
     feature: &'static str,
     blocks: bool,
@@ -83,7 +83,8 @@ const SUPPORT: &str = include_str!("support.tsv");
 static RULES: LazyLock<Vec<Rule>> =
     LazyLock::new(|| rules(SUPPORT, &["ignored", "blocks", "fails"]));
 
-/// The fields that some releases began to enforce, from `enforced_since.tsv`.
+/// The fields that were accepted without effect until a certain release began to enforce them.
+/// They are listed in `enforced_since.tsv`, so that users can be warned before an upgrade.
 pub struct NewlyEnforced(Vec<Rule>);
 
 impl NewlyEnforced {
@@ -140,8 +141,9 @@ pub fn unsupported(resource_type: &ResourceType, object: &Value) -> Vec<Unsuppor
     found.0
 }
 
-/// Whether [`unsupported`] would find nothing in this pod. This check needs no JSON, but it names
-/// the fields in code, so a test compares it with each row of `support.tsv`.
+/// Whether [`unsupported`] would find nothing in this pod. This check works on the typed pod, and
+/// saves converting it to JSON. It repeats some fields of `support.tsv` in code, so a test compares
+/// the two.
 pub fn is_supported(pod: &PodSpec) -> bool {
     let is_supported_volume = |volume: &Volume| {
         let mut projections = volume
@@ -171,6 +173,8 @@ impl UnsupportedFields {
     }
 }
 
+/// Adds the fields in `value` that match a rule to `found`. `of` is the schema type of `value`, and
+/// `at` is its field path.
 fn walk(rules: &[Rule], value: &Value, of: TypeRef<'_>, at: &At, found: &mut UnsupportedFields) {
     match value {
         Value::Array(items) => {
@@ -268,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn the_api_warns_of_every_row_and_nodes_block_the_same_rows() {
+    fn the_api_and_the_nodes_agree_on_which_unsupported_fields_block_a_pod() {
         let mut tried = 0;
         for rule in rules(SUPPORT, &["ignored", "blocks"]) {
             let Some(spec) = value_that_sets(

@@ -1,4 +1,5 @@
-//! Maps each resource type to its strategy.
+//! Maps each resource type to its *strategy*, the `Resource` that defaults and validates its
+//! objects.
 
 use caravel_api::ResourceType;
 
@@ -33,7 +34,8 @@ static GROUPS: &[&[&dyn Resource]] = &[
 /// kind has one.
 ///
 /// # Panics
-/// For a kind that is not stored, such as a review. Use [`resource_for`] if that is possible.
+/// For a kind that is not stored, such as TokenReview. Call [`resource_for`] instead if the kind
+/// might not be stored.
 pub fn resource(resource_type: &ResourceType) -> &dyn Resource {
     resource_for(resource_type)
         .expect("every stored kind has a strategy; a test compares the two tables")
@@ -41,9 +43,11 @@ pub fn resource(resource_type: &ResourceType) -> &dyn Resource {
 
 /// Like [`resource`], but returns `None` for a kind that is not stored.
 pub fn resource_for(resource_type: &ResourceType) -> Option<&dyn Resource> {
+    // A custom resource has its own strategy, which is built from its CRD.
     if let Some(rules) = extension::custom::rules(resource_type) {
         return Some(rules);
     }
+    // A version that is converted from the storage version uses the storage version's strategy.
     let resource_type = resource_type.typed_version();
     GROUPS
         .iter()

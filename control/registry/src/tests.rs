@@ -1,9 +1,11 @@
-//! Tests of what the strategies store and refuse in rare cases. `make twin`, which sends the same
-//! requests to Caravel and to Kubernetes, shows that Kubernetes behaves the same.
+//! Tests what the API stores and refuses in rare cases, as each kind's strategy (its defaulting and
+//! validation) decides. `make twin`, which sends the same requests to Caravel and to Kubernetes,
+//! shows that Kubernetes behaves the same.
 //!
-//! Each case begins with the request and a JSON merge patch of a base object. For `assert_errors`,
-//! a part of the error follows, which is empty if the write is valid. For `assert_stored`, a JSON
-//! pointer and the value that is stored there follow; `NONE` means that the field is absent.
+//! Each case begins with the kind of write and a JSON merge patch that is applied to a base object.
+//! For `assert_errors`, the last column is a substring of the expected error, or empty if the write
+//! is valid. For `assert_stored`, the last two columns are a JSON pointer and the value that must
+//! be stored there. `NONE` means that the field is absent.
 
 use serde_json::{Value, json};
 
@@ -21,8 +23,9 @@ fn namespaced(object: Value) -> Value {
 
 #[test]
 #[rustfmt::skip]
-fn claims() {
+fn data_sources_and_storage_class_of_claims() {
     let claim = namespaced(json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}}));
+    // `unknown` is an unsupported kind of the core group, and `foreign` is a kind of another group.
     let (unknown, foreign) = (json!({"kind": "A", "name": "a"}), json!({"apiGroup": "e.com", "kind": "A", "name": "a"}));
     assert_stored("PersistentVolumeClaim", &claim, &[
         (Create, json!({"spec": {"dataSource": unknown}}), "/spec/dataSource", NONE),
@@ -59,7 +62,7 @@ fn quotas_and_limits() {
 
 #[test]
 #[rustfmt::skip]
-fn statuses() {
+fn status_updates_are_normalised_and_keep_some_old_values() {
     let ready = |generation: Value| json!({"status": {"conditions": [{"type": "Ready", "observedGeneration": generation}]}});
     let observed = "/status/conditions/0/observedGeneration";
     let allocated = json!({"status": {"containerStatuses": [{"allocatedResources": {"cpu": "1000m"}}]}});
@@ -159,7 +162,7 @@ fn a_status_update_keeps_or_defaults_the_metadata_of_some_kinds() {
 
 #[test]
 #[rustfmt::skip]
-fn the_status_subresource_of_a_crd_has_no_fields() {
+fn unknown_fields_in_the_status_subresource_of_a_crd_are_dropped() {
     let crd = json!({"spec": {"versions": [{"subresources": {"status": {"a": 1}}}]}});
     let decoded = decoded("CustomResourceDefinition", &crd).to_value();
     assert_eq!(decoded["spec"]["versions"][0]["subresources"]["status"], json!({}));

@@ -1,9 +1,11 @@
-//! Warnings about writes that Kubernetes refuses, and that Caravel accepts because one of its releases did.
+//! Warnings about writes that Kubernetes refuses, and that Caravel accepts because an earlier
+//! Caravel release accepted them.
 //!
-//! Such a write is *tolerated*: refusing it now would break manifests that work today. A missing
-//! check is therefore added here instead of to the kind's validation, unless the write is a
-//! security hole or loses data. The checks see the object as it was sent, before the defaults
-//! replace an empty string and the strategy resets a field.
+//! Such a write is *tolerated*: refusing it now would break manifests that work today. If Caravel
+//! turns out to lack one of upstream's checks, that check is therefore added here instead of to the
+//! kind's validation, unless the write is a security hole or loses data. The checks see the object
+//! as it was sent, because defaulting may replace an empty string, and the kind's strategy may
+//! reset a field.
 
 mod admission;
 mod network;
@@ -38,7 +40,7 @@ pub fn warning(fault: impl Display) -> String {
 /// The warnings about a write of `new`, which has no defaults yet. `subresource` is empty for the object itself.
 pub fn warnings(new: &dyn Object, old: Option<&dyn Object>, subresource: &str) -> Vec<String> {
     let mut errors = ErrorList::new();
-    // A check runs only if the object has the type of its parameter.
+    // Each check takes one kind of object, and runs only if `new` is of that kind.
     macro_rules! check {
         ($($check:path),* $(,)?) => {{
             $(if let Some(new) = new.typed() {
@@ -105,8 +107,8 @@ fn describe(error: &FieldError) -> String {
     }
 }
 
-/// Reports an empty string in a field that is a pointer in Go, where Kubernetes does not treat it
-/// as absent.
+/// Reports an empty string in a field that is a pointer in Go, because Kubernetes does not treat an
+/// empty string in such a field as absent.
 fn not_empty(errors: &mut ErrorList, at: &At, value: &Option<String>) {
     if value.as_deref() == Some("") {
         errors.invalid(at, "", "must be omitted instead of empty");

@@ -7,6 +7,7 @@ mod samples;
 use caravel_registry::{Resource, resource};
 use serde_json::Value;
 
+/// Returns a valid object of each kind, as (API version, kind, JSON).
 fn all_samples() -> Vec<(&'static str, &'static str, Value)> {
     samples::all_samples(&rcgen::KeyPair::generate().unwrap())
 }
@@ -24,6 +25,7 @@ fn every_kind_reads_back_as_it_was_written() {
             .unwrap_or_else(|error| panic!("{kind}: {error}"));
         strategy.apply_defaults(&mut *first);
         strategy.prepare_create(&mut *first);
+        // An empty list of errors is formatted as "[]".
         assert_eq!(
             strategy.validate(&*first).message(),
             "[]",

@@ -1,7 +1,12 @@
-//! Decodes JSON into a typed, normalised object, and reports why it does not fit the type.
+//! Decodes JSON into a typed, normalised object, or reports why the JSON does not fit the type.
 //!
 //! Messages follow upstream's decoder (`Deployment in version "v1" cannot be handled as a
-//! Deployment: ...`). The cause has the field's path, and uses Go's wording where Go has one.
+//! Deployment: ...`). The cause has the field's path, and uses the wording of Go's JSON decoder
+//! where that decoder has a matching message.
+//!
+//! The type parameter `K` is the kind. If `K::QUANTITIES_BY_SCHEMA` is set, the kind's quantities
+//! are found by walking its schema over a JSON tree, so the fast paths do not apply. Otherwise
+//! `amounts` lists the quantities of the decoded object.
 
 use caravel_api::{ResourceType, quantity::Quantity};
 use caravel_codec::source::Source;
@@ -72,6 +77,7 @@ pub(crate) fn single_pass<K: Strategy>(source: &mut dyn Source<'_>) -> Option<K>
         return None;
     }
     let ty = caravel_schema::Schema::get().of(&K::resource_type().definition);
+    // This wrapper fails at any input that needs the general decoder.
     let mut source = SchemaChecked::new(source, ty, !K::KEEPS_EMPTY_COLLECTIONS);
     check_and_normalise(caravel_codec::from_source(&mut source).ok()?).ok()
 }
@@ -106,11 +112,13 @@ fn check_and_normalise<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
 /// Decodes a JSON value, such as the result of a patch.
 pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     let ty = caravel_schema::Schema::get().of(&K::resource_type().definition);
+    // Refuse a value that would take too much memory once it is decoded.
     footprint::check(&value, ty).map_err(|cause| DecodeError::Type {
         kind: K::resource_type().kind.to_string(),
         version: K::resource_type().version.to_string(),
         cause,
     })?;
+    // Replace nulls in maps and lists by zero values, as Go does.
     lenient::fill(&mut value, ty);
     if K::QUANTITIES_BY_SCHEMA {
         crate::validation::quantities::canonicalise(&mut value, ty).map_err(|cause| {
@@ -121,6 +129,8 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
             }
         })?;
     }
+    // An empty `managedFields` list is a request to clear that field, so it must survive
+    // `drop_empties`.
     if let Some(meta) = value.get_mut("metadata") {
         lenient::keep_ownership_reset(meta);
     }
@@ -259,8 +269,8 @@ fn path_at(json: &[u8], end: usize) -> String {
             }
             b'{' if at + 1 < end => segments.push(Segment::Member(String::new())),
             b'[' if at + 1 < end => segments.push(Segment::Item(0)),
-            // The parser reports a bad scalar after it has read one more byte. A bracket or comma
-            // in that last byte is ignored, so that the path still names the scalar.
+            // The parser reports a bad scalar after it has read one more byte. If that last byte is
+            // a bracket or a comma, it is ignored, so that the path still names the scalar.
             b'}' | b']' if at + 1 < end => {
                 segments.pop();
             }

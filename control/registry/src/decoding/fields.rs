@@ -1,4 +1,5 @@
-//! The field types of a resource, from the built-in schema or from its CRD.
+//! Looks up the field types of a resource, in the built-in schema or in the resource's CRD.
+//! `custom::rules` returns the compiled CRD, or `None` for a built-in kind.
 
 use caravel_api::ResourceType;
 use caravel_schema::strict::Violation;

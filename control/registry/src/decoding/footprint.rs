@@ -1,4 +1,5 @@
-//! Estimates the memory that a body takes once it is decoded, and refuses it before that memory is allocated.
+//! Estimates the memory that a body takes once it is decoded, and rejects a body that would take
+//! too much, before that memory is allocated.
 //!
 //! A Rust struct holds all its fields inline, so the three bytes `{},` in a list of volumes become kilobytes.
 
@@ -20,6 +21,7 @@ pub(crate) fn is_small(json: &[u8]) -> bool {
     memchr::memchr_iter(b'{', json).count() <= FEW_ITEMS
 }
 
+/// Fails if `value` would exceed the limit once it is decoded. `ty` is its type in the schema.
 pub(crate) fn check(value: &Value, ty: TypeRef<'_>) -> Result<(), String> {
     if count_items(value) <= FEW_ITEMS || size_of_lists(value, ty) <= MAX_FOOTPRINT {
         return Ok(());

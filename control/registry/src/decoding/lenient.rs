@@ -1,10 +1,10 @@
-//! Rewrites JSON that Go's decoder accepts and serde's does not, guided by the schema, before it is
-//! decoded into a typed object.
+//! Rewrites JSON that Go's decoder accepts but serde rejects, before the JSON is decoded into a
+//! typed object. The kind's schema guides the rewriting.
 //!
 //! A null in a map or a list, which a Helm template writes for an unset value, becomes the type's
-//! zero value. Base64 may contain line breaks. An empty list or map is removed, because Go omits it
-//! when it encodes (`omitempty`), so the object would otherwise change in a round trip. Content
-//! that the schema gives no type is never changed.
+//! zero value. Base64 may contain line breaks. An empty list or map is removed, because Go's
+//! encoder omits it (`omitempty`), and the object would otherwise change in a round trip. Content
+//! that has no type in the schema is never changed.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{GeneralPurpose, PAD, STANDARD};
@@ -32,7 +32,7 @@ pub fn fill(value: &mut Value, ty: TypeRef<'_>) {
             for item in items {
                 element(item, ty.item());
                 // Go ignores the `apiVersion` and `kind` of a StatefulSet's claim template, whereas
-                // the decoder here would reject wrong ones.
+                // serde would reject wrong ones.
                 if has_claims && let Value::Object(members) = item {
                     members.retain(|name, _| name != "apiVersion" && name != "kind");
                 }
@@ -182,6 +182,7 @@ pub(crate) fn has_empties(json: &[u8]) -> bool {
                     return true;
                 }
             }
+            // Outside of strings, only `null` contains an `n`.
             b'n' => return true,
             _ => {}
         }
@@ -236,7 +237,8 @@ mod tests {
         }
     }
 
-    /// Returns one value for each map and list that `ty` contains, with a null in that map or list.
+    /// For each map and list that `ty` contains, returns a JSON value of type `ty` in which that
+    /// map or list holds a null.
     /// `enclosing` holds the types that are being visited, which stops the recursion.
     fn nulls(ty: TypeRef<'_>, enclosing: &mut Vec<*const Shape>) -> Vec<Value> {
         if enclosing.contains(&std::ptr::from_ref(ty.shape())) {

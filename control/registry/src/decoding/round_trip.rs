@@ -18,8 +18,9 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, ObjectMeta, Time
 use crate::object::Object;
 
 /// Whether encoding this object as JSON and decoding it gives an equal object. Only the kinds that
-/// are written most often are examined, and any other gives `false`. Each function below answers
-/// the same question for one part of an object.
+/// are written most often are examined, and any other kind gives `false`. The functions that are
+/// named after a kind or a part of an object, such as `pod` and `metadata`, answer the same
+/// question for that part.
 pub fn is_exact(object: &dyn Object) -> bool {
     fn check<K: 'static>(object: &dyn Object, is_exact: fn(&K) -> bool) -> bool {
         object.typed().is_some_and(is_exact)
@@ -159,8 +160,8 @@ fn job(job: &Job) -> bool {
 /// Whether `json` has an empty list or an empty map. An empty struct is neither. The JSON must have
 /// no whitespace, as the encoder writes it.
 pub(crate) fn has_empty_collection(json: &[u8], ty: TypeRef<'_>) -> bool {
-    // For each open object or list, this holds the last string that came before it. That string is
-    // its key, unless its parent is a list.
+    // `path` has an item for each open object or list: the last string before its opening bracket.
+    // That string is the key of the object or list, unless its parent is a list.
     let mut path: Vec<&[u8]> = Vec::with_capacity(16);
     let mut string: &[u8] = b"";
     let mut rest = json;
@@ -191,6 +192,7 @@ pub(crate) fn has_empty_collection(json: &[u8], ty: TypeRef<'_>) -> bool {
     false
 }
 
+/// Whether the schema `ty` has a struct at `path`.
 fn is_struct(ty: TypeRef<'_>, path: &[&[u8]]) -> bool {
     let found = path.iter().try_fold(ty, |ty, key| match ty.shape() {
         Shape::List { .. } => Some(ty.item()),

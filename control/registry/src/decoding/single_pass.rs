@@ -17,8 +17,8 @@ use serde_json::{Error, Result};
 
 use super::{footprint, lenient};
 
-/// The maximum nesting depth. Like `MAX_CONTAINERS`, it is well below the API server's own limit
-/// for a body, so the fast path never accepts a body that exceeds that limit.
+/// The maximum nesting depth. This limit and `MAX_CONTAINERS` are well below the API server's own
+/// limits for a body, so the fast path never accepts a body that the API server would refuse.
 const MAX_DEPTH: usize = 64;
 /// The maximum number of JSON objects and lists in a body.
 const MAX_CONTAINERS: usize = 10_000;
@@ -45,6 +45,7 @@ struct Position {
     /// Whether the value is a field of a struct, and not an item of a list or map.
     is_field: bool,
     may_be_null: bool,
+    /// Whether a field whose value is an empty list or map is dropped.
     drops_empties: bool,
 }
 
@@ -86,12 +87,14 @@ impl<'s, 'a> SchemaChecked<'s, 'a> {
                 .iter()
                 .enumerate()
                 .filter(|(index, field)| field.required && closed.seen_fields & (1 << index) == 0);
+            // A missing required field is acceptable only if it can get a zero value.
             return ensure(
                 !missing.any(|(_, field)| lenient::has_no_default(ty.field_type(field))),
             );
         }
         let hashes = &mut self.key_hashes[closed.first_key_hash..];
         hashes.sort_unstable();
+        // A strictly ascending list has no duplicates.
         ensure(hashes.is_sorted_by(|left, right| left < right))?;
         self.key_hashes.truncate(closed.first_key_hash);
         Ok(())
@@ -119,6 +122,8 @@ fn hash(key: &str) -> u64 {
 }
 
 impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
+    /// Reports an empty list or map as null, so that the decoder skips it and leaves its field
+    /// unset.
     fn peek(&mut self) -> Peeked {
         match (self.source.peek(), self.next.ty.shape()) {
             (Peeked::EmptyList, Shape::List { .. }) | (Peeked::EmptyObject, Shape::Map { .. })
@@ -176,8 +181,8 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
             ensure(container.seen_fields & (1 << index) == 0)?;
             container.seen_fields |= 1 << index;
             let field = &fields[index];
-            // An empty `managedFields` list asks to clear them, so it must not be dropped like
-            // other empty lists.
+            // An empty `managedFields` list is a request to reset the field ownership, so it must
+            // not be dropped like other empty lists.
             ensure(&*key != "managedFields" || !matches!(self.source.peek(), Peeked::EmptyList))?;
             let ty = ty.field_type(field);
             let may_be_null = !field.required || !matches!(ty.shape(), Shape::Scalar(_));
@@ -205,6 +210,7 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
             return Ok(false);
         }
         self.items += 1;
+        // With at most this many items, the decoded object cannot exceed the memory limit.
         ensure(self.items <= footprint::FEW_ITEMS)?;
         let list = self.open.last().ok_or_else(needs_general_decoder)?.position;
         self.next = Position {

@@ -57,6 +57,7 @@ impl Strategy for APIService {
 
     fn normalise(&mut self) {
         if let Some(spec) = &mut self.spec {
+            // Clear the fields that have their zero value, as Go's `omitempty` does.
             drop_zero(&mut spec.group);
             drop_zero(&mut spec.ca_bundle);
             drop_zero(&mut spec.insecure_skip_tls_verify);
@@ -94,6 +95,7 @@ impl Strategy for APIService {
         }
     }
 
+    // An update of the status keeps the old spec.
     standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
@@ -124,6 +126,7 @@ impl Strategy for APIService {
                 );
             }
         }
+        // `normalise` has cleared `insecureSkipTLSVerify` if it was false.
         let (has_ca_bundle, skips_verification) = (
             spec.ca_bundle.is_some(),
             spec.insecure_skip_tls_verify.is_some(),

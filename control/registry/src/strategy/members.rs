@@ -2,8 +2,9 @@
 //! written most often. The API server can then encode only the top-level JSON member that a write
 //! changed, and copy the other members from the stored bytes.
 //!
-//! A status is *separable* if normalising it does not depend on the rest of the object, so that it
-//! can be decoded by itself. Only kinds with such a status may be listed in `for_each_kind!`.
+//! A status is *separable* if normalising it does not depend on the rest of the object, so that the
+//! status can be decoded by itself. Only kinds with such a status may be listed in
+//! `for_each_kind!`.
 
 use caravel_codec::{Codec, splice};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
@@ -25,10 +26,10 @@ macro_rules! for_each_kind {
 
 /// The top-level members in which a new object differs from an old one.
 pub struct Changed {
-    /// A JSON object with the new values of the changed members. A removed member is absent from
-    /// it.
+    /// A JSON object with the new values of the changed members. It leaves out removed members.
     pub json: Vec<u8>,
-    /// The names of the changed members, including the removed ones.
+    /// The names of the changed members, including the removed ones. At most `spec` and `status`
+    /// can change.
     names: [Option<&'static str>; 2],
 }
 
@@ -41,6 +42,7 @@ impl Changed {
         old: &Option<T>,
     ) -> Self {
         if new != old {
+            // Take the first free slot.
             self.names[usize::from(self.names[0].is_some())] = Some(name);
             if let Some(new) = new {
                 append(&mut self.json, name, &caravel_codec::to_vec(new));
@@ -77,8 +79,9 @@ fn append(object: &mut Vec<u8>, name: &str, value: &[u8]) {
     }
 }
 
-/// Returns the members in which `new` differs from `old`. Returns `None` if the objects differ in
-/// their metadata, or in a member that cannot be encoded on its own.
+/// Returns the members in which `new` differs from `old`. Returns `None` if the whole object must
+/// be encoded: the metadata differs, the kind is not supported, or the `spec` differs in a kind
+/// other than Pod or Lease.
 pub fn changed(new: &dyn Object, old: &dyn Object) -> Option<Changed> {
     if new.meta() != old.meta() {
         return None;

@@ -65,10 +65,10 @@ const STATUS_KEEPS_METADATA: &[&str] = &[
 /// omits them, would delete them. `before_apply` removes that ownership.
 struct ServerSet {
     kind: &'static str,
-    /// The paths by which such a wrong record is recognised: its field manager owns all of them. A
-    /// path consists of FieldsV1 keys, separated by spaces.
+    /// An entry of managedFields counts as wrong if it owns all of these paths. A path consists of
+    /// FieldsV1 keys, separated by spaces.
     evidence: &'static [&'static str],
-    /// Further paths that are removed from such a record, along with `evidence`. `*` stands for
+    /// Further paths that are removed from a wrong entry, along with `evidence`. `*` stands for
     /// every item of a list.
     others: &'static [&'static str],
 }
@@ -145,6 +145,7 @@ const SERVER_SET: &[ServerSet] = &[
 pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Value) {
     let kind = built_in_kind(resource_type);
     if kind == "APIService" {
+        // An add-on may apply its own APIService over a built-in one without a conflict.
         aggregation::release_api_server_fields(live, applied);
     }
     let Some(server_set) = SERVER_SET.iter().find(|server_set| server_set.kind == kind) else {
@@ -152,8 +153,8 @@ pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Va
     };
     let entries = live.pointer_mut("/metadata/managedFields");
     for entry in entries.and_then(Value::as_array_mut).into_iter().flatten() {
-        // The manager `before-first-apply` owns the fields that the server set on Kubernetes too,
-        // so its record is correct.
+        // In Kubernetes, too, the manager `before-first-apply` owns the fields that the server set,
+        // so its entry is correct.
         if entry["manager"] == BEFORE_FIRST_APPLY {
             continue;
         }
@@ -169,8 +170,8 @@ pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Va
     }
 }
 
-/// Removes a path from a FieldsV1 set, with the parents that become empty, since those would count
-/// as owned leaves.
+/// Removes a path from a FieldsV1 set, along with the parents that become empty. An empty parent
+/// would count as an owned leaf.
 fn disown(fields: &mut Value, path: &str) {
     let Some(members) = fields.as_object_mut() else {
         return;
@@ -198,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_creator_under_an_earlier_release_loses_a_services_allocations() {
+    fn server_set_fields_are_disowned_by_the_creator_but_not_by_before_first_apply() {
         let all = json!({"f:spec": {
             "f:clusterIP": {}, "f:clusterIPs": {}, "f:ipFamilies": {}, "f:ipFamilyPolicy": {},
             "f:ports": {"k:{}": {"f:port": {}, "f:nodePort": {}}},

@@ -1,5 +1,10 @@
-//! Tolerated errors in webhook configurations and admission policies: Kubernetes rejects them, and
-//! Caravel only warns. Follows `pkg/apis/admissionregistration/validation`.
+//! Finds the *tolerated* errors in webhook configurations and admission policies. These are errors
+//! for which Kubernetes rejects an object, but Caravel only warns. Follows
+//! `pkg/apis/admissionregistration/validation`.
+//!
+//! Each `pub(super)` function takes the new object and, on an update, the old object. `not_empty`
+//! reports an optional field that is set to the empty string, and `each` visits the items of a list
+//! with their field paths.
 
 use k8s_openapi::api::admissionregistration::v1::{
     MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, MutatingWebhook,
@@ -25,6 +30,7 @@ pub(super) fn validating_webhooks(
     new: &ValidatingWebhookConfiguration,
     _: Option<&ValidatingWebhookConfiguration>,
 ) {
+    // Convert the webhooks to `MutatingWebhook`, which has all their fields, to share the checks.
     webhooks(errors, Some(&webhook::validating(new)));
 }
 
@@ -50,7 +56,7 @@ pub(super) fn mutating_policy(
 ) {
     if let Some(spec) = &new.spec {
         not_empty(errors, &SPEC.child("failurePolicy"), &spec.failure_policy);
-        matching(errors, "matchConstraints", &spec.match_constraints);
+        match_resources(errors, "matchConstraints", &spec.match_constraints);
     }
 }
 
@@ -61,7 +67,7 @@ pub(super) fn validating_policy(
 ) {
     if let Some(spec) = &new.spec {
         not_empty(errors, &SPEC.child("failurePolicy"), &spec.failure_policy);
-        matching(errors, "matchConstraints", &spec.match_constraints);
+        match_resources(errors, "matchConstraints", &spec.match_constraints);
     }
 }
 
@@ -71,7 +77,7 @@ pub(super) fn mutating_binding(
     _: Option<&MutatingAdmissionPolicyBinding>,
 ) {
     if let Some(spec) = &new.spec {
-        matching(errors, "matchResources", &spec.match_resources);
+        match_resources(errors, "matchResources", &spec.match_resources);
     }
 }
 
@@ -80,10 +86,10 @@ pub(super) fn validating_binding(
     new: &ValidatingAdmissionPolicyBinding,
     _: Option<&ValidatingAdmissionPolicyBinding>,
 ) {
-    matching(errors, "matchResources", &new.spec.match_resources);
+    match_resources(errors, "matchResources", &new.spec.match_resources);
 }
 
-fn matching(errors: &mut ErrorList, field: &str, resources: &Option<MatchResources>) {
+fn match_resources(errors: &mut ErrorList, field: &str, resources: &Option<MatchResources>) {
     let Some(resources) = resources else { return };
     let at = SPEC.child(field);
     not_empty(errors, &at.child("matchPolicy"), &resources.match_policy);
@@ -104,7 +110,8 @@ pub(super) fn policy_status(
 ) {
     let Some(status) = &new.status else { return };
     let at = STATUS.child("conditions");
-    conditions::validate(errors, &status.conditions, usize::MAX, &at);
+    let max_conditions = usize::MAX;
+    conditions::validate(errors, &status.conditions, max_conditions, &at);
     if let Some(checking) = &status.type_checking {
         let at = STATUS.child("typeChecking.expressionWarnings");
         each(&at, &checking.expression_warnings, |found, at| {

@@ -1,5 +1,6 @@
-//! Tolerated errors in Services, EndpointSlices and IngressClasses: Kubernetes rejects them, and
-//! Caravel only warns.
+//! Finds the errors in Services, EndpointSlices and IngressClasses that Kubernetes rejects, but
+//! that Caravel tolerates with a warning. An `At` is the path of a field. `not_empty` reports an
+//! optional field that is set to the empty string.
 
 use std::net::IpAddr;
 
@@ -18,8 +19,8 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
     let old = old.and_then(|old| old.spec.as_ref());
     let had_address = old.is_some_and(|old| old.cluster_ip.is_some());
     if spec.type_.as_deref() == Some("ExternalName") {
-        // Unchanged values are not reported, because an update to the type ExternalName may keep
-        // them, and they are then dropped.
+        // Unchanged values are not reported, because Kubernetes lets an update that changes the
+        // type to ExternalName keep the old values, and drops them.
         macro_rules! is_new {
             ($field:ident) => {
                 spec.$field.is_some() && old.is_none_or(|old| old.$field != spec.$field)

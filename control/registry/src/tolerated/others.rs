@@ -1,5 +1,9 @@
-//! Tolerated errors in the kinds that have only one or two checks. Kubernetes rejects them, and
-//! Caravel only warns.
+//! Finds *tolerated* errors in the kinds that have only one or two such checks. Kubernetes rejects
+//! these errors. Caravel only warns of them, because an earlier release accepted them.
+//!
+//! Each check gets the new object, and on an update also the old object. `At` is a field path.
+//! `each` checks every item of a list, and `not_empty` reports a field that is set to an empty
+//! string.
 
 use std::collections::BTreeSet;
 
@@ -129,8 +133,8 @@ fn limit_amounts(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
     }
 }
 
-/// Checks the finalizers that the `finalize` subresource writes. It reuses the validation of a new
-/// Namespace, which checks nothing else.
+/// Checks the finalizers that the `finalize` subresource writes. The validation of a new Namespace
+/// checks only those finalizers, so it is reused.
 pub(super) fn namespace_finalizers(errors: &mut ErrorList, new: &Namespace, _: Option<&Namespace>) {
     new.validate()
         .into_iter()
@@ -144,12 +148,14 @@ pub(super) fn node(errors: &mut ErrorList, new: &Node, old: Option<&Node>) {
             .as_ref()
             .is_some_and(|spec| spec.pod_cidrs.is_some())
     };
+    // If the update adds the pod CIDRs, validate them as for a new Node.
     if has_ranges(new) && old.is_some_and(|old| !has_ranges(old)) {
         new.validate()
             .into_iter()
             .for_each(|error| errors.push(error));
     }
-    // An update of a Node keeps the old status, so that is the status which Kubernetes validates.
+    // An update of a Node ignores the status in the request, so Kubernetes validates the old
+    // status.
     let status = old.unwrap_or(new).status.as_ref();
     let swap = status.and_then(|status| status.node_info.as_ref()?.swap.as_ref()?.capacity);
     if let Some(capacity @ ..=0) = swap {
@@ -213,6 +219,7 @@ pub(super) fn budget_status(
 ) {
     let Some(status) = &new.status else { return };
     let at = STATUS.child("conditions");
+    // `usize::MAX` sets no limit on the number of conditions.
     conditions::validate(errors, &status.conditions, usize::MAX, &at);
     for (name, count) in [
         ("currentHealthy", status.current_healthy),

@@ -1,5 +1,8 @@
-//! Tolerated errors in the spec of a pod or template: Kubernetes rejects them, and Caravel only
-//! warns. Follows `ValidatePodSpec`.
+//! Finds *tolerated* errors in the spec of a pod or template. Kubernetes rejects these errors.
+//! Caravel only warns of them, because an earlier release accepted them. Follows `ValidatePodSpec`.
+//!
+//! `At` is a field path. `each` checks every item of a list, and `errors.bounded` also limits the
+//! list's length. `not_empty` reports a field that is set to an empty string.
 
 use caravel_pod::resources::{self, limited, requested};
 use caravel_pod::spec::containers;
@@ -50,8 +53,8 @@ pub(super) fn check(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
         ("containers", Some(&spec.containers)),
         ("initContainers", spec.init_containers.as_ref()),
     ] {
-        each(&at.child(name), list, |one, at| {
-            container(errors, one, spec, at)
+        each(&at.child(name), list, |item, at| {
+            container(errors, item, spec, at)
         });
     }
     windows_options(errors, pod_windows(spec), at);
@@ -166,8 +169,8 @@ fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
         init_containers: spec.init_containers.clone(),
         ..PodSpec::default()
     });
-    // A pod-level request that is absent defaults to at most the limit, so the limit is checked in
-    // its place.
+    // An absent pod-level request gets a default that is at most the limit. So start with the
+    // limits, and override them with the requests that are set.
     let mut pod_requests = limited(Some(pod_level));
     pod_requests.extend(requested(Some(pod_level)));
     for (name, amount) in pod_requests {

@@ -1,5 +1,8 @@
 //! Tolerated errors in a pod's status: Kubernetes rejects them, and Caravel only warns. Follows
 //! `ValidatePodStatusUpdate`.
+//!
+//! An `At` is a field path, and `STATUS` is the path `status`. `each` calls a closure with every
+//! item of a list and that item's path. `text` turns an empty string into `None`.
 
 use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{
@@ -19,8 +22,8 @@ pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
     each(
         &STATUS.child("conditions"),
         &status.conditions,
-        |one, at| {
-            observed_generation(errors, one.observed_generation, at);
+        |condition, at| {
+            observed_generation(errors, condition.observed_generation, at);
         },
     );
     let nominated = text(&status.nominated_node_name);
@@ -54,7 +57,7 @@ pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
         }
     });
     if let Some(claim) = &status.extended_resource_claim_status {
-        extended_claim(errors, claim, spec);
+        validate_extended_claim(errors, claim, spec);
     }
     for (name, list) in [
         ("containerStatuses", &status.container_statuses),
@@ -64,17 +67,21 @@ pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
             &status.ephemeral_container_statuses,
         ),
     ] {
-        each(&STATUS.child(name), list, |one, at| {
-            container(errors, one, spec, at)
+        each(&STATUS.child(name), list, |container_status, at| {
+            validate_container(errors, container_status, spec, at)
         });
     }
     let at = STATUS.child("ephemeralContainerStatuses");
-    each(&at, &status.ephemeral_container_statuses, |one, at| {
-        if one.allocated_resources_status.is_some() {
-            let why = "an ephemeral container has no resources";
-            errors.forbidden(&at.child("allocatedResourcesStatus"), why);
-        }
-    });
+    each(
+        &at,
+        &status.ephemeral_container_statuses,
+        |container_status, at| {
+            if container_status.allocated_resources_status.is_some() {
+                let why = "an ephemeral container has no resources";
+                errors.forbidden(&at.child("allocatedResourcesStatus"), why);
+            }
+        },
+    );
 }
 
 fn observed_generation(errors: &mut ErrorList, generation: Option<i64>, at: &At) {
@@ -87,8 +94,8 @@ fn container_named<'a>(spec: &'a PodSpec, name: &str) -> Option<&'a Container> {
     containers(spec).find(|container| container.name == name)
 }
 
-/// Whether the container requests `resource`. That is the name of a resource, such as `cpu`, or it
-/// names one of the container's claims as `claim:NAME` or `claim:NAME/REQUEST`.
+/// Whether the container requests `resource`. `resource` is either a name such as `cpu`, or one of
+/// the container's claims, written as `claim:NAME` or `claim:NAME/REQUEST`.
 fn uses(container: &Container, resource: &str) -> bool {
     let Some(resources) = &container.resources else {
         return false;
@@ -104,7 +111,11 @@ fn uses(container: &Container, resource: &str) -> bool {
     claims.any(|claim| claim.name == name && text(&claim.request).unwrap_or_default() == request)
 }
 
-fn extended_claim(errors: &mut ErrorList, claim: &PodExtendedResourceClaimStatus, spec: &PodSpec) {
+fn validate_extended_claim(
+    errors: &mut ErrorList,
+    claim: &PodExtendedResourceClaimStatus,
+    spec: &PodSpec,
+) {
     let at = STATUS.child("extendedResourceClaimStatus");
     let name = &claim.resource_claim_name;
     errors.required_name(&at.child("resourceClaimName"), name, names::dns_subdomain);
@@ -125,7 +136,7 @@ fn extended_claim(errors: &mut ErrorList, claim: &PodExtendedResourceClaimStatus
     });
 }
 
-fn container(errors: &mut ErrorList, status: &ContainerStatus, spec: &PodSpec, at: &At) {
+fn validate_container(errors: &mut ErrorList, status: &ContainerStatus, spec: &PodSpec, at: &At) {
     if let Some(user) = status.user.as_ref().and_then(|user| user.linux.as_ref()) {
         let groups = user.supplemental_groups.iter().flatten();
         for id in [user.uid, user.gid].into_iter().chain(groups.copied()) {

@@ -1,5 +1,6 @@
-//! Tolerated errors in a pod and in updates of its spec: Kubernetes rejects them, and Caravel only
-//! warns. Follows `ValidatePodUpdate` and `ValidatePodResize`.
+//! Finds *tolerated* errors in a pod and in updates of its spec. Kubernetes rejects these errors.
+//! Caravel only warns of them, because an earlier release accepted them. Follows
+//! `ValidatePodUpdate` and `ValidatePodResize`.
 
 use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec};
@@ -15,6 +16,7 @@ pub(super) fn pod(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
         return;
     };
     if spec.ephemeral_containers != old.ephemeral_containers {
+        // `new` has no defaults yet, but the old spec has, so compare again after defaulting.
         let mut defaulted = new.clone();
         defaulted.apply_defaults();
         if defaulted
@@ -35,6 +37,7 @@ pub(super) fn pod(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
             .as_ref()
             .map(|affinity| *affinity == Default::default())
     };
+    // `is_empty` returns `None` if the affinity is absent.
     if is_empty(spec) == Some(true) && is_empty(old).is_none() {
         errors.forbidden(&SPEC.child("affinity"), "an empty value may not be added");
     }
@@ -70,6 +73,7 @@ fn requirements(term: &NodeSelectorTerm) -> [&[NodeSelectorRequirement]; 2] {
     [&term.match_expressions, &term.match_fields].map(|list| list.as_deref().unwrap_or_default())
 }
 
+/// Checks a write to the `resize` subresource.
 pub(super) fn resize(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
     let Some(old) = old else { return };
     let (Some(spec), Some(before)) = (&new.spec, &old.spec) else {

@@ -1,5 +1,8 @@
-//! Tolerated errors in volumes, claims, StorageClasses and CSIDrivers: Kubernetes rejects them, and
-//! Caravel only warns.
+//! Finds the *tolerated* errors in volumes, claims, StorageClasses and CSIDrivers. These are errors
+//! that Kubernetes rejects, and about which Caravel only warns.
+//!
+//! An [`At`] is a field path. `not_empty` reports a field that is set to the empty string, and
+//! accepts an absent field.
 
 use std::collections::BTreeSet;
 
@@ -110,6 +113,8 @@ pub(super) fn claim_status(
     }
 }
 
+/// Checks a resource name in a claim's status. Of Kubernetes' own resources, only `storage` is
+/// valid.
 fn claim_resource(errors: &mut ErrorList, name: &str, at: &At) {
     errors.faults(at, name, names::qualified_name(name));
     if quantities::is_native(name) && name != "storage" {

@@ -1,13 +1,14 @@
 //! Tests of the warnings about writes that Kubernetes refuses and Caravel accepts.
 //!
-//! Each case consists of the request, a JSON merge patch of a base object, and a part of the only
-//! warning that is expected. If that part is empty, there must be no warning.
+//! Each case has three columns: the kind of write, a JSON merge patch that is applied to a base
+//! object, and a substring of the one expected warning. If the substring is empty, there must be no
+//! warning.
 
 use serde_json::{Value, json};
 
 use crate::testing::{decoded, defaulted, patched};
 
-/// Checks each case. Its request is `create`, `update` or the name of a subresource.
+/// Checks each case. The kind of write is `create`, `update` or the name of a subresource.
 fn assert_warnings(kind: &str, base: &Value, cases: &[(&str, Value, &str)]) {
     let old = defaulted(kind, base);
     for (write, patch, expected) in cases {
@@ -27,6 +28,7 @@ fn assert_warnings(kind: &str, base: &Value, cases: &[(&str, Value, &str)]) {
     }
 }
 
+/// A pod with the one container `a`, which has these fields.
 fn container(fields: Value) -> Value {
     json!({"spec": {"containers": [patched(&json!({"name": "a"}), &fields)]}})
 }

@@ -1,5 +1,5 @@
-//! Tolerated errors in workloads and their statuses: Kubernetes rejects them, and Caravel only
-//! warns. Follows `pkg/apis/apps/validation`.
+//! Finds the errors in workloads and their statuses that Kubernetes rejects, but that Caravel
+//! tolerates with a warning. Follows `pkg/apis/apps/validation`. An `At` is the path of a field.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};
@@ -29,6 +29,7 @@ pub(super) fn pod_template(errors: &mut ErrorList, new: &PodTemplate, _: Option<
 pub(super) fn job(errors: &mut ErrorList, new: &Job, old: Option<&Job>) {
     let Some(spec) = &new.spec else { return };
     template(errors, Some(&spec.template), &TEMPLATE);
+    // The remaining checks apply only to an update of a Job whose selector is generated.
     let old = old.and_then(|old| old.spec.as_ref());
     let Some(old) = old.filter(|_| spec.manual_selector != Some(true)) else {
         return;

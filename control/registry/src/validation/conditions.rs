@@ -1,4 +1,5 @@
-//! Lists of `metav1.Condition`. Follows `ValidateConditions` of `k8s.io/apimachinery/pkg/apis/meta/v1/validation`.
+//! Validates lists of `metav1.Condition`. Follows `ValidateConditions` of
+//! `k8s.io/apimachinery/pkg/apis/meta/v1/validation`.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
@@ -17,6 +18,7 @@ pub fn validate(errors: &mut ErrorList, conditions: &Option<Vec<Condition>>, max
             .flatten()
             .map(|condition| &condition.type_),
     );
+    // Reject a list of more than `max` conditions, and otherwise check each one.
     errors.bounded(at, conditions, max, |errors, condition, at| {
         errors.faults(
             &at.child("type"),
@@ -35,13 +37,13 @@ pub fn validate(errors: &mut ErrorList, conditions: &Option<Vec<Condition>>, max
         if condition.last_transition_time.0.as_second() == ZERO_TIME {
             errors.required(&at.child("lastTransitionTime"), "");
         }
-        errors.required_name(&at.child("reason"), &condition.reason, reason);
+        errors.required_name(&at.child("reason"), &condition.reason, reason_problems);
         errors.at_most_bytes(&at.child("reason"), &condition.reason, 1024);
         errors.at_most_bytes(&at.child("message"), &condition.message, 32 * 1024);
     });
 }
 
-fn reason(text: &str) -> names::Problems {
+fn reason_problems(text: &str) -> names::Problems {
     let valid = text.starts_with(|c: char| c.is_ascii_alphabetic())
         && !text.ends_with([',', ':'])
         && text

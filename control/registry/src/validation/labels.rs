@@ -1,6 +1,7 @@
 //! Validates labels and label selectors, and matches a selector against labels.
 //!
-//! Follows `k8s.io/apimachinery/pkg/apis/meta/v1/validation`.
+//! Follows `k8s.io/apimachinery/pkg/apis/meta/v1/validation`. `At` is a field path. `errors.faults`
+//! adds an error for each message that a syntax check of `names` returns.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
-//! Syntax rules for names, labels, keys and ports. Each returns a message for every problem that it
-//! finds. Most come from `caravel_api`, and this module adds a few that only this crate needs. The
-//! messages quote upstream's regular expressions, but the rules are written without them.
+//! Syntax rules for names, labels, keys and ports. Each rule returns a message for every problem
+//! that it finds. Most rules come from `caravel_api`, and this module adds a few that only this
+//! crate needs. The messages quote upstream's regular expressions, but the rules are implemented
+//! without regular expressions.
 //!
 //! Follows `k8s.io/apimachinery/pkg/util/validation`.
 

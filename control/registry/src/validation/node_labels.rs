@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::NodeSelector;
 
 /// Each row has a beta label, the stable label that replaces it, and the Kubernetes release that
-/// deprecated it.
+/// deprecated the beta label.
 #[rustfmt::skip] // a table
 const REPLACED: &[(&str, &str, &str)] = &[
     ("beta.kubernetes.io/arch", "kubernetes.io/arch", "1.14"),
@@ -30,8 +30,8 @@ pub fn expression_warnings<'a>(path: &str, keys: impl Iterator<Item = &'a String
     keys.enumerate().filter_map(warning).collect()
 }
 
-/// Renames the beta labels in `old` that `new` replaces by stable ones, so that the two compare
-/// equal.
+/// Renames a beta label in `old` if `new` has its stable replacement at the same position. Such a
+/// replacement then does not count as a change of the selector.
 pub fn rename_beta_labels(old: &mut NodeSelector, new: &NodeSelector) {
     for (old, new) in old
         .node_selector_terms

@@ -12,6 +12,8 @@ use serde_json::Value;
 use crate::validation::error_list::{At, ErrorList, NOT_NEGATIVE};
 use crate::validation::names;
 
+/// A resource list. An `Amount` is a quantity as the API's string, and a [`Quantity`] is the parsed
+/// number.
 pub type Amounts = BTreeMap<String, Amount>;
 
 /// Makes each quantity canonical, and replaces an empty list by `None`.
@@ -30,7 +32,8 @@ pub fn normalise_one(amount: &mut Amount) {
     }
 }
 
-/// Makes every quantity in `value` canonical; fails on the first that cannot be parsed.
+/// Makes every quantity in `value` canonical. `ty` is the value's schema. Fails at the first
+/// quantity that cannot be parsed.
 pub fn canonicalise(value: &mut Value, ty: TypeRef<'_>) -> Result<(), quantity::BadQuantity> {
     match (ty.shape(), value) {
         (Shape::List { .. }, Value::Array(items)) => items
@@ -135,9 +138,9 @@ pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &
         }
         return;
     }
-    let container =
+    let is_container_resource =
         matches!(resource, "cpu" | "memory" | "ephemeral-storage") || is_huge_page(resource);
-    let standard = container
+    let is_standard = is_container_resource
         || matches!(
             resource,
             "pods"
@@ -151,14 +154,14 @@ pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &
         )
         || resource.starts_with("requests.")
         || resource.starts_with("limits.");
-    if !standard {
+    if !is_standard {
         errors.invalid(
             at,
             resource,
             "must be a standard resource type or fully qualified",
         );
     }
-    if !container {
+    if !is_container_resource {
         errors.invalid(at, resource, "must be a standard resource for containers");
     }
 }

@@ -24,6 +24,7 @@ fn samples() -> Vec<(&'static str, &'static str, Value)> {
     let mut job_template = template.clone();
     job_template["spec"]["restartPolicy"] = json!("Never");
     let meta = json!({"name": "x", "namespace": "n", "labels": {}, "annotations": {"a": ""}, "finalizers": []});
+    // `meta` is the metadata of namespaced objects, and `cluster` that of cluster-scoped ones.
     let cluster = json!({"name": "x"});
     let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "default": {}, "properties": {
         "size": {"anyOf": [{"type": "integer"}, {"type": "string"}], "x-kubernetes-int-or-string": true},

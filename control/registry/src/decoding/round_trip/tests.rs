@@ -1,6 +1,7 @@
-//! Tests the prediction of whether encoding and decoding would change an object. Every field of the
-//! schema in turn gets a value that a round trip may change, such as a time with a fraction of a
-//! second or an empty list. The prediction is then compared with a real round trip.
+//! Tests `is_exact`, which predicts that a round trip (encoding and then decoding) leaves an object
+//! unchanged. Every field of the schema in turn gets a value that a round trip may change, such as
+//! a time with a fraction of a second or an empty list. The prediction is then compared with a real
+//! round trip.
 
 use caravel_schema::tree::{Scalar, Schema};
 use serde_json::{Value, json};
@@ -8,7 +9,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::decoding::lenient;
 
-/// Returns values of the type `ty` that each set one nested field to such a value.
+/// Returns samples of the type `ty`. In each sample, one nested field has a value that a round trip
+/// may change.
 fn samples(ty: TypeRef<'_>) -> Vec<Value> {
     let is = |name: &str| {
         let definition = format!("io.k8s.apimachinery.pkg.apis.meta.v1.{name}");
@@ -58,6 +60,7 @@ fn skipping_the_round_trip_changes_nothing() {
             continue;
         };
         let decode = |json: &[u8]| resource.cached_or_decoded(None, json);
+        // `is_exact` examines only a few kinds, and is always false for the others.
         if !decode(b"{}").is_ok_and(|empty| is_exact(&*empty)) {
             continue;
         }
@@ -73,8 +76,8 @@ fn skipping_the_round_trip_changes_nothing() {
                 wrong.push(format!("{} is not exact: {value}", kind.kind));
             }
             skipped += usize::from(is_exact(&*object) && !has_empty_collection(&json, ty));
-            // `adopt` skips the round trip where it predicts no change, and must agree with
-            // decoding.
+            // `adopt` reuses the object instead of decoding its JSON if no change is predicted. Its
+            // result must equal that of decoding.
             let expected = resource.from_value(object.to_value());
             let agrees = match (resource.adopt(object.clone_object(), &json), expected) {
                 (Ok(adopted), Ok(expected)) => resource.same(&*adopted, &*expected),

@@ -1,5 +1,8 @@
 //! Defaults and validation of ValidatingAdmissionPolicyBindings and
 //! MutatingAdmissionPolicyBindings.
+//!
+//! `At` is the field path of an error. `errors.faults` reports a value as invalid once for each
+//! problem that a check, such as `names::dns_subdomain`, has returned.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::admissionregistration::v1::{
@@ -108,6 +111,7 @@ fn validate(
     }
     let Some(param) = param else { return errors };
     let at = SPEC.child("paramRef");
+    // `text` treats an empty string as absent.
     match (text(&param.name), &param.selector) {
         (Some(name), None) => errors.faults(&at.child("name"), name, names::path_segment(name)),
         (None, Some(selector)) => {

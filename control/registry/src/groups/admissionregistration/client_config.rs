@@ -26,13 +26,13 @@ pub fn of_conversion(config: &apiextensions::WebhookClientConfig) -> WebhookClie
 
 pub(crate) fn validate(errors: &mut ErrorList, config: &WebhookClientConfig, at: &At) {
     match (&config.url, &config.service) {
-        (Some(text), None) => url(errors, text, &at.child("url")),
-        (None, Some(reference)) => service(errors, reference, &at.child("service")),
+        (Some(text), None) => validate_url(errors, text, &at.child("url")),
+        (None, Some(reference)) => validate_service(errors, reference, &at.child("service")),
         _ => errors.required(at, "exactly one of url or service is required"),
     }
 }
 
-fn url(errors: &mut ErrorList, text: &str, at: &At) {
+fn validate_url(errors: &mut ErrorList, text: &str, at: &At) {
     const FORM: &str = "; desired format: https://host[/path]";
     let url = match url::Url::parse(text) {
         Ok(url) => url,
@@ -67,7 +67,7 @@ fn url(errors: &mut ErrorList, text: &str, at: &At) {
     }
 }
 
-fn service(errors: &mut ErrorList, service: &ServiceReference, at: &At) {
+fn validate_service(errors: &mut ErrorList, service: &ServiceReference, at: &At) {
     for (field, value) in [("name", &service.name), ("namespace", &service.namespace)] {
         if value.is_empty() {
             errors.required(&at.child(field), "");

@@ -34,8 +34,11 @@ pub enum ExpressionError {
 
 /// The declarations for the expressions of one webhook or policy.
 pub struct Environment {
+    /// The top-level CEL variables, such as `object` and `request`.
     declared: Vec<(&'static str, Type)>,
+    /// The policy's `spec.variables`, which expressions read as `variables.NAME`.
     variables: Rc<BTreeMap<String, Type>>,
+    /// Tracks the total compiled size of the regular expressions, which is limited.
     patterns: Patterns,
 }
 
@@ -99,7 +102,8 @@ impl Environment {
         }
     }
 
-    /// Compiles a variable and declares it for later expressions. It replaces an earlier one of that name.
+    /// Compiles a policy's variable and declares it for later expressions, in place of any earlier
+    /// variable of that name. A variable that does not compile is declared as `dyn`.
     pub fn declare(&mut self, variable: &Variable) -> Result<Program, ExpressionError> {
         let compiled = self.check(&variable.expression, Purpose::Variable);
         let result = compiled

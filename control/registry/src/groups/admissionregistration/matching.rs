@@ -1,4 +1,5 @@
-//! Defaults and validates the fields that select requests: rules, selectors and match conditions.
+//! Applies defaults to and validates the fields by which admission webhooks and policies select
+//! requests: rules, selectors and match conditions.
 
 use std::collections::BTreeSet;
 
@@ -60,13 +61,18 @@ pub(super) fn validate(
             OPERATIONS,
         ),
     ] {
-        for (index, one) in list.iter().flatten().enumerate() {
-            rule(errors, one, operations, &at.child(field).index(index));
+        for (index, rule) in list.iter().flatten().enumerate() {
+            validate_rule(errors, rule, operations, &at.child(field).index(index));
         }
     }
 }
 
-fn rule(errors: &mut ErrorList, rule: &NamedRuleWithOperations, operations: &[&str], at: &At) {
+fn validate_rule(
+    errors: &mut ErrorList,
+    rule: &NamedRuleWithOperations,
+    operations: &[&str],
+    at: &At,
+) {
     for (field, values, description) in [
         ("operations", &rule.operations, "operations"),
         ("apiGroups", &rule.api_groups, "API groups"),
@@ -90,7 +96,7 @@ fn rule(errors: &mut ErrorList, rule: &NamedRuleWithOperations, operations: &[&s
             }
         }
     }
-    resources(
+    validate_resources(
         errors,
         rule.resources.as_deref().unwrap_or_default(),
         &at.child("resources"),
@@ -111,7 +117,7 @@ fn rule(errors: &mut ErrorList, rule: &NamedRuleWithOperations, operations: &[&s
 
 /// Validates the `resources` of a rule. An entry may not come after a wildcard that covers it, such
 /// as `pods/exec` after `pods/*`.
-fn resources(errors: &mut ErrorList, resources: &[String], at: &At) {
+fn validate_resources(errors: &mut ErrorList, resources: &[String], at: &At) {
     if resources.is_empty() {
         errors.required(at, "");
     }
@@ -149,6 +155,7 @@ fn resources(errors: &mut ErrorList, resources: &[String], at: &At) {
     }
 }
 
+/// Validates `matchConditions`. `has_params` says whether their CEL expressions may use `params`.
 pub(super) fn conditions(
     errors: &mut ErrorList,
     conditions: Option<&[MatchCondition]>,

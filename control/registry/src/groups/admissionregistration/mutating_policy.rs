@@ -27,12 +27,14 @@ impl Strategy for MutatingAdmissionPolicy {
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
+        // Compiling CEL needs a large stack, and must not stall other async tasks.
         blocking(|| validate(&self.spec.clone().unwrap_or_default()))
     }
 }
 
 fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
     let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+    // These are the fields that mutating and validating policies have in common.
     let shared = Shared {
         failure_policy: spec.failure_policy.as_deref(),
         param_kind: spec.param_kind.as_ref(),
@@ -40,6 +42,7 @@ fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
         conditions: spec.match_conditions.as_deref(),
         variables: spec.variables.as_deref().unwrap_or_default(),
     };
+    // The CEL environment has the declarations that the policy's expressions may use.
     let mut environment = shared.validate(&mut errors, matching::MUTATING_OPERATIONS, &at);
     errors.one_of(
         &at.child("reinvocationPolicy"),
@@ -53,13 +56,18 @@ fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
     if mutations.is_empty() {
         errors.required(&at, "mutations must contain at least one item");
     }
-    for (index, one) in mutations.iter().enumerate() {
-        mutation(&mut errors, &mut environment, one, &at.index(index));
+    for (index, mutation) in mutations.iter().enumerate() {
+        validate_mutation(&mut errors, &mut environment, mutation, &at.index(index));
     }
     errors.into_errors()
 }
 
-fn mutation(errors: &mut ErrorList, environment: &mut Environment, mutation: &Mutation, at: &At) {
+fn validate_mutation(
+    errors: &mut ErrorList,
+    environment: &mut Environment,
+    mutation: &Mutation,
+    at: &At,
+) {
     let chosen = mutation.patch_type.as_str();
     let apply = mutation
         .apply_configuration

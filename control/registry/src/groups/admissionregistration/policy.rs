@@ -1,4 +1,7 @@
-//! The fields that validating and mutating admission policies share.
+//! Validates the fields that validating and mutating admission policies have in common.
+//!
+//! An `At` is the path of a field. `errors.faults` reports a value as invalid once for each message
+//! in a list. `text` returns an optional string unless it is empty.
 
 use caravel_api::kinds::split_api_version;
 use k8s_openapi::api::admissionregistration::v1::{
@@ -20,7 +23,7 @@ pub(super) struct Shared<'a> {
 
 impl Shared<'_> {
     /// Validates the shared fields, and returns the CEL environment for the policy's other
-    /// expressions.
+    /// expressions. `operations` lists the operations that this kind of policy may match.
     pub(super) fn validate(
         &self,
         errors: &mut ErrorList,
@@ -33,7 +36,7 @@ impl Shared<'_> {
             &["Fail", "Ignore"],
         );
         if let Some(kind) = self.param_kind {
-            param_kind(errors, kind, &spec.child("paramKind"));
+            validate_param_kind(errors, kind, &spec.child("paramKind"));
         }
         let at = spec.child("matchConstraints");
         match self.constraints {
@@ -51,14 +54,15 @@ impl Shared<'_> {
         }
         matching::conditions(errors, self.conditions, self.param_kind.is_some(), spec);
         let mut environment = Environment::new(self.param_kind.is_some());
-        let list = spec.child("variables");
+        let variables_at = spec.child("variables");
         for (index, variable) in self.variables.iter().enumerate() {
-            let (at, name) = (list.index(index), variable.name.as_str());
+            let (at, name) = (variables_at.index(index), variable.name.as_str());
             if name.trim().is_empty() {
                 errors.required(&at.child("name"), "name is not specified");
             } else if !is_identifier(name) {
                 errors.invalid(&at.child("name"), name, "must be a valid CEL identifier");
             }
+            // `declare` compiles the expression, and makes the variable available to later ones.
             if variable.expression.trim().is_empty() {
                 errors.required(&at.child("expression"), "expression is not specified");
             } else if let Err(why) = environment.declare(variable) {
@@ -81,7 +85,7 @@ fn is_identifier(name: &str) -> bool {
         && !matches!(name, "true" | "false" | "null" | "in")
 }
 
-fn param_kind(errors: &mut ErrorList, kind: &ParamKind, at: &At) {
+fn validate_param_kind(errors: &mut ErrorList, kind: &ParamKind, at: &At) {
     let version_at = at.child("apiVersion");
     match text(&kind.api_version).map(split_api_version) {
         None => errors.required(&version_at, ""),

@@ -10,7 +10,8 @@ fn rules() -> Value {
     json!([{"operations": ["CREATE"], "apiGroups": ["apps"], "apiVersions": ["v1"], "resources": ["deployments"]}])
 }
 
-/// Returns the object with its defaults, and its validation errors, which are empty if it is valid.
+/// Applies the defaults to a new object and validates it. Returns the defaulted object and the
+/// error message, which is empty if the object is valid.
 fn created(kind: &str, mut object: Value) -> (Value, String) {
     object["metadata"] = json!({"name": "a"});
     let resource = crate::resource(by_kind("admissionregistration.k8s.io", "v1", kind).unwrap());
@@ -27,8 +28,8 @@ fn created(kind: &str, mut object: Value) -> (Value, String) {
     )
 }
 
-/// Checks each case, which consists of a merge patch of `valid` and a part of the expected error,
-/// or `""` for none. `wrap` builds a whole object around the patched value.
+/// Checks each case. A case has a merge patch to apply to `valid`, and a part of the expected error
+/// message, or `""` if no error is expected. `wrap` builds a whole object around the patched value.
 fn check(kind: &str, wrap: fn(Value) -> Value, valid: &Value, cases: &[(Value, &str)]) {
     assert_eq!(created(kind, wrap(valid.clone())).1, "", "{kind}");
     for (change, expected) in cases {

@@ -41,6 +41,7 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
             ));
         }
     }
+    // `blocking` provides the large stack that CEL needs.
     blocking(|| {
         let params = spec.param_kind.as_ref().map(|kind| {
             let named = kind.api_version.as_deref().zip(kind.kind.as_deref());
@@ -95,6 +96,7 @@ fn is_named(spec: &ValidatingAdmissionPolicySpec, resource_type: &ResourceTypeRe
 }
 
 fn cel_type_of_kind(resource_type: &ResourceType) -> Type {
+    // `custom::rules` is `None` for a built-in kind. `types` returns a kind's schema.
     let Some(rules) = custom::rules(resource_type) else {
         return cel_type_of_shape(types(resource_type), &mut Vec::new());
     };
@@ -136,6 +138,8 @@ fn cel_type_of_shape<'a>(ty: TypeRef<'a>, outer: &mut Vec<&'a Shape>) -> Type {
                 .map(|field| (field.name.to_string(), child(&field.name)));
             Type::Object(Rc::new(fields.collect::<BTreeMap<_, _>>()))
         }
+        // `child` of any key gives the type of a map's values. The 1 is a maximum size, which only
+        // cost estimates use.
         Shape::Map { .. } => Type::Map("string", child("").into(), 1),
         Shape::List { .. } => Type::List(cel_type_of_shape(ty.item(), outer).into(), 1),
         Shape::Scalar(Scalar::String | Scalar::Bytes) => Type::named("string"),

@@ -47,6 +47,7 @@ impl Strategy for ValidatingAdmissionPolicy {
 
     fn validate(&self) -> FieldErrors {
         let name = self.metadata.name();
+        // Compiling CEL is slow and needs a large stack.
         blocking(|| validate(name, &self.spec.clone().unwrap_or_default()))
     }
 
@@ -74,6 +75,8 @@ impl Strategy for ValidatingAdmissionPolicy {
 
 fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
     let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+    // Validate the fields that mutating policies have too. The result is the CEL environment for
+    // this policy's expressions.
     let shared = Shared {
         failure_policy: spec.failure_policy.as_deref(),
         param_kind: spec.param_kind.as_ref(),
@@ -92,15 +95,15 @@ fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
             );
         }
     }
-    for (index, one) in validations.iter().enumerate() {
-        validation(
+    for (index, item) in validations.iter().enumerate() {
+        validate_validation(
             &mut errors,
             &mut environment,
-            one,
+            item,
             &at.child("validations").index(index),
         );
     }
-    audit_annotations(
+    validate_audit_annotations(
         &mut errors,
         &mut environment,
         name,
@@ -110,7 +113,8 @@ fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
     errors.into_errors()
 }
 
-fn validation(
+/// Validates one item of `spec.validations`.
+fn validate_validation(
     errors: &mut ErrorList,
     environment: &mut Environment,
     validation: &Validation,
@@ -154,7 +158,7 @@ fn validation(
     }
 }
 
-fn audit_annotations(
+fn validate_audit_annotations(
     errors: &mut ErrorList,
     environment: &mut Environment,
     policy: &str,

@@ -48,6 +48,7 @@ impl Strategy for MutatingWebhookConfiguration {
     }
 
     fn validate(&self) -> FieldErrors {
+        // Compiling CEL is slow and needs a large stack, which `blocking` provides.
         blocking(|| validate(self.webhooks.as_deref().unwrap_or_default()))
     }
 }
@@ -71,8 +72,8 @@ impl Strategy for ValidatingWebhookConfiguration {
     }
 }
 
-/// Converts validating webhooks to `MutatingWebhook`, which has all their fields, so that both can
-/// share code.
+/// Converts validating webhooks to `MutatingWebhook`, which has all their fields, so that both
+/// types can share code.
 pub fn validating(configuration: &ValidatingWebhookConfiguration) -> Vec<MutatingWebhook> {
     let hooks = configuration.webhooks.iter().flatten().cloned();
     let hooks = hooks.map(|hook| MutatingWebhook {
@@ -92,7 +93,7 @@ pub fn validating(configuration: &ValidatingWebhookConfiguration) -> Vec<Mutatin
     hooks.collect()
 }
 
-/// A webhook's rules and selectors in the form that policies use.
+/// A webhook's rules and selectors in the form that admission policies use.
 pub fn match_resources(hook: &MutatingWebhook) -> MatchResources {
     let rules = hook.rules.iter().flatten().cloned();
     let rules = rules.map(|rule| NamedRuleWithOperations {
@@ -131,12 +132,12 @@ fn validate(hooks: &[MutatingWebhook]) -> FieldErrors {
         } else {
             errors.faults(&name_at, name, names::dns_subdomain(name));
         }
-        webhook(&mut errors, hook, &at);
+        validate_webhook(&mut errors, hook, &at);
     }
     errors.into_errors()
 }
 
-fn webhook(errors: &mut ErrorList, hook: &MutatingWebhook, at: &At) {
+fn validate_webhook(errors: &mut ErrorList, hook: &MutatingWebhook, at: &At) {
     matching::validate(
         errors,
         &match_resources(hook),
@@ -144,7 +145,8 @@ fn webhook(errors: &mut ErrorList, hook: &MutatingWebhook, at: &At) {
         matching::OPERATIONS,
         at,
     );
-    matching::conditions(errors, hook.match_conditions.as_deref(), false, at);
+    let has_params = false;
+    matching::conditions(errors, hook.match_conditions.as_deref(), has_params, at);
     errors.one_of(
         &at.child("failurePolicy"),
         hook.failure_policy.as_deref(),

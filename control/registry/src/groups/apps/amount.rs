@@ -23,6 +23,7 @@ pub fn amount(value: &IntOrString) -> Option<i32> {
     }
 }
 
+/// Reports a negative number or a malformed percentage. `at` is the field's path.
 pub fn count_or_percent(errors: &mut ErrorList, value: &IntOrString, at: &At) {
     match (value, amount(value)) {
         (IntOrString::Int(number), _) => errors.not_negative(at, i64::from(*number)),

@@ -24,6 +24,7 @@ pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.gene
 impl Strategy for DaemonSet {
     const TRACKS_GENERATION: bool = true;
 
+    /// Returns the resource quantities, which the decoder checks.
     fn amounts(&self) -> Vec<&Amount> {
         let spec = self.spec.template.spec.as_ref();
         spec.map(pod::normalise::amounts).unwrap_or_default()
@@ -31,6 +32,7 @@ impl Strategy for DaemonSet {
 
     fn normalise(&mut self) {
         let spec = &mut self.spec;
+        // `drop_zero` clears a field that has its zero value, as Go's `omitempty` does.
         drop_zero(&mut spec.min_ready_seconds);
         drop_zero(&mut spec.update_strategy.get_or_insert_default().type_);
         pod::normalise::template(&mut spec.template);
@@ -57,9 +59,9 @@ impl Strategy for DaemonSet {
         }
         spec.revision_history_limit.get_or_insert(10);
         pod::defaults::template(&mut spec.template);
-        // Kubernetes adds this annotation when it converts the request's object, before it records
-        // managedFields. It is set among the defaults here, so that the client's field manager owns
-        // it too.
+        // Kubernetes adds the annotation `TEMPLATE_GENERATION` before it records managedFields, so
+        // the client's field manager owns the annotation. Setting it as a default has the same
+        // effect. The `prepare_*` methods replace the 0 with the real value.
         if annotation(&self.metadata, TEMPLATE_GENERATION).is_none() {
             set_template_generation(self, 0);
         }
@@ -247,9 +249,9 @@ mod tests {
     use crate::{Object, Resource, Typed};
     use serde_json::{Value, json};
 
-    const SETS: Typed<DaemonSet> = Typed::NEW;
+    const DAEMON_SETS: Typed<DaemonSet> = Typed::NEW;
 
-    fn set(spec: Value) -> Box<dyn Object> {
+    fn daemon_set(spec: Value) -> Box<dyn Object> {
         let mut value = json!({
             "metadata": {"name": "d", "namespace": "n"},
             "spec": {
@@ -259,14 +261,14 @@ mod tests {
         });
         let members = value["spec"].as_object_mut().unwrap();
         members.extend(spec.as_object().unwrap().clone());
-        let mut object = SETS.from_value(value).unwrap();
-        SETS.apply_defaults(&mut *object);
-        SETS.prepare_create(&mut *object);
+        let mut object = DAEMON_SETS.from_value(value).unwrap();
+        DAEMON_SETS.apply_defaults(&mut *object);
+        DAEMON_SETS.prepare_create(&mut *object);
         object
     }
 
     #[test]
-    fn new_sets() {
+    fn new_daemon_sets_are_validated() {
         let rolling = |rolling: Value| json!({"updateStrategy": {"rollingUpdate": rolling}});
         for (spec, want) in [
             (json!({}), "[]"),
@@ -300,7 +302,7 @@ mod tests {
                 "spec.template.spec.restartPolicy: Unsupported value: \"Never\": supported values: \"Always\"",
             ),
         ] {
-            let message = SETS.validate(&*set(spec.clone())).message();
+            let message = DAEMON_SETS.validate(&*daemon_set(spec.clone())).message();
             assert!(message.contains(want), "{spec}: {message}");
             assert!(want != "[]" || message == "[]", "{spec}: {message}");
         }
@@ -308,7 +310,7 @@ mod tests {
 
     #[test]
     fn changes_of_the_template_are_counted() {
-        let old = set(json!({}));
+        let old = daemon_set(json!({}));
         // Returns `metadata.generation`, and the annotation that counts changes of the template.
         let generations = |object: &dyn Object| {
             let annotations = object.meta().annotations.clone().unwrap();
@@ -324,8 +326,8 @@ mod tests {
             (json!({"minReadySeconds": 5}), (Some(2), "1")),
             (json!({"template": template}), (Some(2), "2")),
         ] {
-            let mut new = set(spec);
-            SETS.prepare_update(&mut *new, &*old);
+            let mut new = daemon_set(spec);
+            DAEMON_SETS.prepare_update(&mut *new, &*old);
             assert_eq!(generations(&*new), (want.0, want.1.to_owned()));
         }
     }

@@ -1,5 +1,8 @@
 //! Defaults and validation of Deployments.
 //!
+//! `At` is the field path for an error. `drop_zero` clears a field that has its zero value, as Go's
+//! `omitempty` does.
+//!
 //! Follows `pkg/registry/apps/deployment/strategy.go`, `pkg/apis/apps/v1/defaults.go` and
 //! `pkg/apis/apps/validation`.
 
@@ -18,6 +21,7 @@ use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 impl Strategy for Deployment {
     const TRACKS_GENERATION: bool = true;
 
+    /// Returns the resource quantities, which the decoder checks.
     fn amounts(&self) -> Vec<&Amount> {
         let spec = self.spec.template.spec.as_ref();
         spec.map(pod::normalise::amounts).unwrap_or_default()
@@ -62,6 +66,7 @@ impl Strategy for Deployment {
         pod::defaults::template(&mut spec.template);
     }
 
+    // A create clears the status, and an update keeps the old status.
     standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
@@ -71,8 +76,8 @@ impl Strategy for Deployment {
         self.metadata.labels.clone_from(&old.metadata.labels);
     }
 
-    /// A change of annotations increments the generation too, because they are copied to the
-    /// ReplicaSet.
+    /// A change of annotations increments the generation too, because the annotations are copied to
+    /// the ReplicaSet.
     fn increments_generation(&self, old: &Self) -> bool {
         self.spec != old.spec || self.metadata.annotations != old.metadata.annotations
     }

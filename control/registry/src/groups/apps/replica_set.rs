@@ -1,6 +1,7 @@
 //! Defaults and validation of ReplicaSets.
 //!
-//! Follows `pkg/registry/apps/replicaset/strategy.go` and `pkg/apis/apps/{v1,validation}`.
+//! Follows `pkg/registry/apps/replicaset/strategy.go` and `pkg/apis/apps/{v1,validation}`. An `At`
+//! is the path of a field.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::ReplicaSet;
@@ -16,6 +17,7 @@ impl Strategy for ReplicaSet {
     const TRACKS_GENERATION: bool = true;
     const SELECTABLE_FIELDS: &'static [&'static str] = &["status.replicas"];
 
+    /// Returns the resource quantities, so that the decoder can reject a malformed one.
     fn amounts(&self) -> Vec<&Amount> {
         let spec = self
             .spec
@@ -25,6 +27,7 @@ impl Strategy for ReplicaSet {
         spec.map(pod::normalise::amounts).unwrap_or_default()
     }
 
+    /// Clears the fields that have their zero value, as Go's `omitempty` does.
     fn normalise(&mut self) {
         let spec = &mut self.spec;
         drop_zero(&mut spec.min_ready_seconds);
@@ -47,6 +50,7 @@ impl Strategy for ReplicaSet {
         pod::defaults::template(spec.template.get_or_insert_default());
     }
 
+    // These methods have the implementation that most kinds share.
     standard_methods!(
         prepare_create,
         prepare_update,
@@ -123,6 +127,7 @@ impl Strategy for ReplicaSet {
         .unwrap_or_default()
     }
 
+    /// Returns the value of a field for a field selector.
     fn field(&self, path: &str) -> Option<String> {
         (path == "status.replicas").then(|| {
             self.status
@@ -141,7 +146,7 @@ mod tests {
 
     const SETS: Typed<ReplicaSet> = Typed::NEW;
 
-    fn set(selector: Value) -> Box<dyn Object> {
+    fn replica_set(selector: Value) -> Box<dyn Object> {
         let mut object = SETS
             .from_value(json!({
                 "metadata": {"name": "s", "namespace": "n"},
@@ -157,12 +162,13 @@ mod tests {
     }
 
     #[test]
-    fn selectors() {
-        let good = set(json!({"matchLabels": {"app": "a"}}));
+    fn the_selector_must_match_the_template_and_is_immutable() {
+        let good = replica_set(json!({"matchLabels": {"app": "a"}}));
         assert_eq!(SETS.validate(&*good).message(), "[]");
         assert_eq!(good.to_value()["spec"]["replicas"], json!(1));
-        let other =
-            set(json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["b"]}]}));
+        let other = replica_set(
+            json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["b"]}]}),
+        );
         assert!(
             SETS.validate(&*other)
                 .message()

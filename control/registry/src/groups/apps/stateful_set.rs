@@ -1,6 +1,10 @@
 //! Defaults and validation of StatefulSets.
 //!
-//! Follows `pkg/registry/apps/statefulset/strategy.go`, `pkg/apis/apps/v1/defaults.go` and `pkg/apis/apps/validation`.
+//! Follows `pkg/registry/apps/statefulset/strategy.go`, `pkg/apis/apps/v1/defaults.go` and
+//! `pkg/apis/apps/validation`.
+//!
+//! `At` is the field path of an error, and `text` treats an empty string as absent. `errors.faults`
+//! reports a value as invalid once for each problem that a name check has returned.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::{
@@ -24,6 +28,7 @@ impl Strategy for StatefulSet {
     const NAME: NameRule = NameRule::DnsLabel;
     const TRACKS_GENERATION: bool = true;
 
+    /// Returns the resource quantities, so that the decoder can reject a malformed one.
     fn amounts(&self) -> Vec<&Amount> {
         let spec = &self.spec;
         let pod = spec.template.spec.iter().flat_map(pod::normalise::amounts);
@@ -32,6 +37,8 @@ impl Strategy for StatefulSet {
         pod.chain(claims.flat_map(claim::amounts)).collect()
     }
 
+    /// Converts the object to the form that upstream stores. `drop_zero` clears a field that has
+    /// its zero value, as Go's `omitempty` does.
     fn normalise(&mut self) {
         let spec = &mut self.spec;
         drop_zero(&mut spec.min_ready_seconds);
@@ -88,6 +95,8 @@ impl Strategy for StatefulSet {
         });
     }
 
+    // An update keeps the old status, and a status update keeps the old spec. Any change of the
+    // spec increments the generation.
     standard_methods!(prepare_update, prepare_status, increments_generation);
 
     fn validate(&self) -> FieldErrors {
@@ -106,6 +115,7 @@ impl Strategy for StatefulSet {
         let mut old_errors = ErrorList::new();
         validate_spec(&mut old_errors, before, true, &at);
         validate_spec(&mut errors, spec, old_errors.is_empty(), &at);
+        // Copy the mutable fields into the old spec. Any remaining difference is forbidden.
         let mut allowed = before.clone();
         allowed.replicas = spec.replicas;
         allowed.ordinals.clone_from(&spec.ordinals);
@@ -234,7 +244,7 @@ fn validate_spec(errors: &mut ErrorList, spec: &StatefulSetSpec, with_template: 
         errors.not_negative(&at.child(name), i64::from(number.unwrap_or(0)));
     }
     let selector_at = at.child("selector");
-    let before = errors.len();
+    let earlier_errors = errors.len();
     labels::validate_selector(errors, &spec.selector, &selector_at);
     if labels::is_empty(&spec.selector) {
         errors.invalid(
@@ -246,7 +256,8 @@ fn validate_spec(errors: &mut ErrorList, spec: &StatefulSetSpec, with_template: 
     let at = at.child("template");
     let template_labels = spec.template.metadata.as_ref();
     let template_labels = template_labels.and_then(|metadata| metadata.labels.as_ref());
-    if errors.len() == before && !labels::selects(&spec.selector, template_labels) {
+    // Compare the labels only with a valid selector.
+    if errors.len() == earlier_errors && !labels::selects(&spec.selector, template_labels) {
         errors.invalid(
             &at.child("metadata").child("labels"),
             json!(template_labels),
@@ -302,6 +313,7 @@ fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateStatefulSetSt
     };
     let at = at.child("maxUnavailable");
     count_or_percent(errors, unavailable, &at);
+    // This rejects both `0` and `"0%"`.
     if amount(unavailable) == Some(0) {
         errors.invalid(&at, json!(unavailable), "cannot be 0");
     }
@@ -364,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn new_sets() {
+    fn a_new_stateful_set_is_validated() {
         let rolling = |rolling: Value| json!({"updateStrategy": {"rollingUpdate": rolling}});
         for (spec, want) in [
             (json!({}), "[]"),
@@ -417,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_sets() {
+    fn only_the_mutable_fields_may_be_updated() {
         let old = set(json!({}));
         for (spec, allowed) in [
             (

@@ -1,4 +1,4 @@
-//! Validates a workload's selector and pod template, whose labels the selector must match.
+//! Validates a workload's selector and pod template. The selector must match the template's labels.
 //!
 //! Follows `ValidatePodTemplateSpecForReplicaSet` of `pkg/apis/apps/validation`.
 
@@ -20,8 +20,8 @@ pub fn same_spec(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
         spec.containers.iter().map(|container| &container.image)
     }
     match (&a.spec, &b.spec) {
-        // Two revisions of a workload usually differ in an image. The specs are therefore encoded
-        // and compared by value only if their images are the same.
+        // Two revisions of a workload usually differ in an image. Encoding the specs is slow, so
+        // they are encoded and compared semantically only if their images are the same.
         (Some(a), Some(b)) if a != b && images(a).eq(images(b)) => {
             let (a, b) = (caravel_codec::to_vec(a), caravel_codec::to_vec(b));
             let ty = Schema::get().of("io.k8s.api.core.v1.PodSpec");

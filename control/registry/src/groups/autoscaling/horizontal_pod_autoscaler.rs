@@ -25,6 +25,7 @@ const MAX_PERIOD: i32 = 1800;
 impl Strategy for HorizontalPodAutoscaler {
     const TRACKS_GENERATION: bool = true;
 
+    /// Returns the quantities, which the decoder checks.
     fn amounts(&self) -> Vec<&Amount> {
         let targets = self.spec.metrics.iter().flatten().flat_map(metric::targets);
         let targets = targets.flat_map(|target| [&target.value, &target.average_value]);
@@ -35,8 +36,8 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 
     fn normalise(&mut self) {
-        // Older API versions carry the fields that they lack in annotations (`STAND_INS`), which
-        // are never stored.
+        // An older API version that lacks a field represents it as an annotation. `STAND_INS` lists
+        // these annotations, which are never stored.
         if let Some(annotations) = &mut self.metadata.annotations {
             annotations
                 .retain(|name, _| !versions::autoscaling::STAND_INS.contains(&name.as_str()));
@@ -92,6 +93,8 @@ impl Strategy for HorizontalPodAutoscaler {
         }
     }
 
+    // The usual rules: the spec and the status are written separately, and a change of the spec
+    // increments the generation.
     standard_methods!(
         prepare_create,
         prepare_update,
@@ -137,7 +140,8 @@ fn cpu(utilization: i32) -> MetricSpec {
     }
 }
 
-/// Sets the defaults of scaling rules. Each of the default `policies` has a period of 15 seconds.
+/// Sets the defaults of scaling rules. `policies` lists the type and value of each default policy.
+/// All have a period of 15 seconds.
 fn default_rules(rules: &mut HPAScalingRules, policies: &[(&str, i32)]) {
     rules.select_policy.get_or_insert_with(|| "Max".to_owned());
     rules.policies.get_or_insert_with(|| {
@@ -212,15 +216,18 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
     errors.into_errors()
 }
 
-/// Which API groups a reference's `apiVersion` may have. `Named` excludes the core group.
+/// Which API groups a reference's `apiVersion` may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Group {
+    /// Any group except the core group.
     Named,
+    /// Any group, including the core group.
     MayBeCore,
     /// The reference is unchanged by an update, so its `apiVersion` is not checked.
     Any,
 }
 
+/// Validates a reference to an object. `at` is the field path for errors.
 pub(super) fn reference(
     errors: &mut ErrorList,
     reference: &CrossVersionObjectReference,
@@ -322,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults_are_upstreams() {
+    fn defaults_match_upstream() {
         let spec = autoscaler(json!({"behavior": {"scaleDown": {"selectPolicy": "Min"}}}))
             .to_value()["spec"]
             .clone();

@@ -1,5 +1,6 @@
-//! Validates one metric of an autoscaler. It must have exactly the source that its `type` names,
-//! with a target that suits that source.
+//! Validates one metric of a HorizontalPodAutoscaler, and normalises its quantities. A metric must
+//! set exactly the source field that its `type` names, with a target that suits that source. In
+//! each function, `at` is the field path for errors.
 //!
 //! Follows `pkg/apis/autoscaling/validation/validation.go` (`validateMetricSpec`).
 
@@ -33,6 +34,7 @@ pub(super) fn targets(spec: &MetricSpec) -> impl Iterator<Item = &MetricTarget> 
     .flatten()
 }
 
+/// Rewrites the quantities of a metric's current value in canonical form.
 pub(super) fn normalise_status(status: &mut MetricStatus) {
     let values = [
         status.object.as_mut().map(|source| &mut source.current),
@@ -49,6 +51,7 @@ pub(super) fn normalise_status(status: &mut MetricStatus) {
     amounts.flatten().for_each(quantities::normalise_one);
 }
 
+/// Rewrites the quantities of a metric's target in canonical form.
 pub(super) fn normalise(spec: &mut MetricSpec) {
     let targets = [
         spec.object.as_mut().map(|source| &mut source.target),
@@ -78,6 +81,7 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
     if !TYPES.contains(&kind) {
         errors.not_supported(&at.child("type"), kind, &TYPES);
     }
+    // Each source has its `type`, the name of its field, and whether that field is set.
     let sources = [
         ("Object", "object", spec.object.is_some()),
         ("External", "external", spec.external.is_some()),
@@ -108,18 +112,18 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
                     &at.child("describedObject"),
                     group,
                 );
-                identifier(errors, &source.metric, &at);
+                validate_identifier(errors, &source.metric, &at);
                 let missing_message = "must set either a target value or averageValue";
-                value_or_average(errors, &source.target, &at, missing_message);
+                validate_value_or_average(errors, &source.target, &at, missing_message);
             }
         }
         "External" => {
             if let Some(source) = &spec.external {
                 let at = at.child("external");
-                identifier(errors, &source.metric, &at);
+                validate_identifier(errors, &source.metric, &at);
                 let missing_message =
                     "must set either a target value for metric or a per-pod target";
-                value_or_average(errors, &source.target, &at, missing_message);
+                validate_value_or_average(errors, &source.target, &at, missing_message);
                 if source.target.value.is_some() && source.target.average_value.is_some() {
                     let why = "may not set both a target value for metric and a per-pod target";
                     errors.forbidden(&at.child("target").child("value"), why);
@@ -129,8 +133,8 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
         "Pods" => {
             if let Some(source) = &spec.pods {
                 let at = at.child("pods");
-                identifier(errors, &source.metric, &at);
-                target(errors, &source.target, &at);
+                validate_identifier(errors, &source.metric, &at);
+                validate_target(errors, &source.target, &at);
                 if source.target.average_value.is_none() {
                     let why = "must specify a positive target averageValue";
                     errors.required(&at.child("target").child("averageValue"), why);
@@ -140,13 +144,13 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
         "Resource" => {
             if let Some(source) = &spec.resource {
                 let at = at.child("resource");
-                resource(errors, &source.name, &source.target, &at);
+                validate_resource(errors, &source.name, &source.target, &at);
             }
         }
         "ContainerResource" => {
             if let Some(source) = &spec.container_resource {
                 let at = at.child("containerResource");
-                resource(errors, &source.name, &source.target, &at);
+                validate_resource(errors, &source.name, &source.target, &at);
                 if source.container.is_empty() {
                     errors.required(&at.child("container"), "must specify a container");
                 } else {
@@ -159,7 +163,7 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
     }
 }
 
-fn identifier(errors: &mut ErrorList, metric: &MetricIdentifier, at: &At) {
+fn validate_identifier(errors: &mut ErrorList, metric: &MetricIdentifier, at: &At) {
     let at = at.child("metric");
     let at = at.child("name");
     if metric.name.is_empty() {
@@ -169,23 +173,23 @@ fn identifier(errors: &mut ErrorList, metric: &MetricIdentifier, at: &At) {
     }
 }
 
-fn value_or_average(
+fn validate_value_or_average(
     errors: &mut ErrorList,
     metric_target: &MetricTarget,
     at: &At,
     missing_message: &str,
 ) {
-    target(errors, metric_target, at);
+    validate_target(errors, metric_target, at);
     if metric_target.value.is_none() && metric_target.average_value.is_none() {
         errors.required(&at.child("target").child("averageValue"), missing_message);
     }
 }
 
-fn resource(errors: &mut ErrorList, name: &str, metric_target: &MetricTarget, at: &At) {
+fn validate_resource(errors: &mut ErrorList, name: &str, metric_target: &MetricTarget, at: &At) {
     if name.is_empty() {
         errors.required(&at.child("name"), "must specify a resource name");
     }
-    target(errors, metric_target, at);
+    validate_target(errors, metric_target, at);
     match (
         metric_target.average_utilization,
         &metric_target.average_value,
@@ -202,7 +206,7 @@ fn resource(errors: &mut ErrorList, name: &str, metric_target: &MetricTarget, at
     }
 }
 
-fn target(errors: &mut ErrorList, target: &MetricTarget, at: &At) {
+fn validate_target(errors: &mut ErrorList, target: &MetricTarget, at: &At) {
     let at = at.child("target");
     let kind = target.type_.as_str();
     if kind.is_empty() {

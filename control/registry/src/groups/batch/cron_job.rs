@@ -14,7 +14,7 @@ use crate::strategy::{Strategy, standard_methods};
 use crate::validation::error_list::{At, ErrorList, default_text, text};
 
 /// The maximum length of a CronJob's name. A Job's name may have 63 characters, and the controller
-/// appends 11 for the scheduled time.
+/// forms that name by appending 11 characters for the scheduled time.
 const NAME_MAX: usize = 52;
 
 fn job_of(cron: &CronJob) -> Option<&JobSpec> {
@@ -24,6 +24,7 @@ fn job_of(cron: &CronJob) -> Option<&JobSpec> {
 impl Strategy for CronJob {
     const TRACKS_GENERATION: bool = true;
 
+    /// Returns the resource quantities in the pod template.
     fn amounts(&self) -> Vec<&Amount> {
         let pod = job_of(self).and_then(|job| job.template.spec.as_ref());
         pod.map(pod::normalise::amounts).unwrap_or_default()
@@ -74,7 +75,7 @@ impl Strategy for CronJob {
     fn warnings(&self, old: Option<&Self>) -> Vec<String> {
         let at = At::Root.child("spec");
         let at = at.child("jobTemplate");
-        let of_job = || {
+        let job_warnings = || {
             let job = job_of(self);
             job.map(|job| job_spec::warnings(job, &at.child("spec")))
                 .unwrap_or_default()
@@ -82,9 +83,9 @@ impl Strategy for CronJob {
         match old {
             None => job_spec::name_warning(text(&self.metadata.name).unwrap_or_default())
                 .into_iter()
-                .chain(of_job())
+                .chain(job_warnings())
                 .collect(),
-            Some(old) if old.metadata.generation != self.metadata.generation => of_job(),
+            Some(old) if old.metadata.generation != self.metadata.generation => job_warnings(),
             Some(_) => Vec::new(),
         }
     }
@@ -180,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn new_cron_jobs() {
+    fn a_new_cron_job_is_validated_and_gets_defaults() {
         for (spec, want) in [
             (json!({"timeZone": "Europe/Berlin"}), "[]"),
             (json!({"schedule": "@every 1h30m"}), "[]"),

@@ -1,4 +1,4 @@
-//! Parses sets of Job completion indexes, such as `0,3-5,9`. They must be in increasing order.
+//! Parses sets of Job completion indexes, such as `0,3-5,9`. The indexes must be increasing.
 //!
 //! Follows `validateIndexesFormat` of `pkg/apis/batch/validation`.
 

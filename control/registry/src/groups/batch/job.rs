@@ -1,4 +1,4 @@
-//! Defaults and validation of Jobs.
+//! Defaults and validation of Jobs. An `At` is the path of a field, for error messages.
 //!
 //! Follows `pkg/registry/batch/job/strategy.go`, `pkg/apis/batch/v1/defaults.go` and `pkg/apis/batch/validation`.
 
@@ -129,13 +129,13 @@ impl Strategy for Job {
 
     fn warnings(&self, old: Option<&Self>) -> Vec<String> {
         let at = At::Root.child("spec");
-        let spec = job_spec::warnings(spec_of(self), &at);
+        let spec_warnings = job_spec::warnings(spec_of(self), &at);
         match old {
             None => job_spec::name_warning(text(&self.metadata.name).unwrap_or_default())
                 .into_iter()
-                .chain(spec)
+                .chain(spec_warnings)
                 .collect(),
-            Some(old) if old.metadata.generation != self.metadata.generation => spec,
+            Some(old) if old.metadata.generation != self.metadata.generation => spec_warnings,
             Some(_) => Vec::new(),
         }
     }
@@ -150,9 +150,9 @@ fn labels_of(template: &PodTemplateSpec) -> Option<&std::collections::BTreeMap<S
     template.metadata.as_ref()?.labels.as_ref()
 }
 
-/// Copies the template's labels to a Job that has none. If the selector is generated, it does
-/// nothing until `generate_selector` has added its labels to the template, so that they are copied
-/// too.
+/// Copies the template's labels to a Job that has none. If the selector is generated, the copy
+/// waits until `generate_selector` has added the name and UID labels to the template, so that the
+/// Job gets those labels too.
 fn default_labels(metadata: &mut ObjectMeta, spec: &JobSpec) {
     let template_labels = labels_of(&spec.template);
     let has_final_labels = spec.manual_selector == Some(true)
@@ -310,8 +310,9 @@ fn validate_changes(errors: &mut ErrorList, job: &Job, old: &Job) {
 /// constraints and the resources.
 fn validate_template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old: &Job, at: &At) {
     let status = old.status.clone().unwrap_or_default();
-    let idle = status.start_time.is_none()
-        || (status.active.unwrap_or(0) == 0 && job_status::is(&status, "Suspended"));
+    let has_suspended_condition = job_status::is(&status, "Suspended");
+    let idle =
+        status.start_time.is_none() || (status.active.unwrap_or(0) == 0 && has_suspended_condition);
     let old = spec_of(old);
     if !(old.suspend == Some(true) && idle) {
         return errors.immutable(at, new, &old.template);
@@ -321,12 +322,12 @@ fn validate_template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old:
     };
     // The fields that may change are copied into `before`, so that any remaining difference is an
     // error.
-    let nodes = new
+    let node_affinity = new
         .affinity
         .as_ref()
         .and_then(|affinity| affinity.node_affinity.clone());
     if before.affinity.is_some() || new.affinity.is_some() {
-        before.affinity.get_or_insert_default().node_affinity = nodes;
+        before.affinity.get_or_insert_default().node_affinity = node_affinity;
     }
     if new.affinity.is_none() && before.affinity == Some(Affinity::default()) {
         before.affinity = None;

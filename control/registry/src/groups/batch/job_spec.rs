@@ -1,4 +1,4 @@
-//! Defaults and validates a `JobSpec`, in a Job or in a CronJob's template.
+//! Applies defaults to a `JobSpec` and validates it, in a Job or in a CronJob's template.
 //!
 //! Follows `validateJobSpec` of `pkg/apis/batch/validation` and `pkg/api/job/warnings.go`.
 
@@ -27,8 +27,8 @@ pub fn normalise(spec: &mut JobSpec) {
     pod::normalise::template(&mut spec.template);
 }
 
-/// Applies the defaults that both a Job and a CronJob's template get. The Job's strategy applies
-/// those that only a Job gets, such as `backoffLimit`.
+/// Applies the defaults that both a Job and a CronJob's template get. The defaults that only a Job
+/// gets, such as `backoffLimit`, are applied by the Job's `Strategy`.
 pub fn apply_defaults(spec: &mut JobSpec) {
     let rules = spec
         .pod_failure_policy
@@ -40,7 +40,7 @@ pub fn apply_defaults(spec: &mut JobSpec) {
     pod::defaults::template(&mut spec.template);
 }
 
-/// Validates everything except the selector.
+/// Validates everything except the selector. `at` is the spec's field path, for the errors.
 pub fn validate(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     for (name, value) in [
         ("parallelism", spec.parallelism.map(i64::from)),
@@ -122,7 +122,7 @@ fn managed_by(errors: &mut ErrorList, manager: &str, at: &At) {
 }
 
 fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
-    let (parallelism_at, failed_at) = (at.child("parallelism"), at.child("maxFailedIndexes"));
+    let (parallelism_at, max_failed_at) = (at.child("parallelism"), at.child("maxFailedIndexes"));
     let parallelism = spec.parallelism.unwrap_or(1);
     let failed = spec.max_failed_indexes;
     let mut at_most = |at: &At, value: i32, max: i32, when: &str| {
@@ -140,22 +140,27 @@ fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
         INDEXED_MAX,
         " when completion mode is Indexed",
     );
-    at_most(&failed_at, failed.unwrap_or(0), INDEXED_MAX, "");
+    at_most(&max_failed_at, failed.unwrap_or(0), INDEXED_MAX, "");
     if spec.completions.unwrap_or(0) > INDEXED_MAX && spec.backoff_limit_per_index.is_some() {
         let when = format!(
             " when completions are above {INDEXED_MAX} and used with backoff limit per index"
         );
         at_most(&parallelism_at, parallelism, LARGE_INDEXED_MAX, &when);
-        at_most(&failed_at, failed.unwrap_or(0), LARGE_INDEXED_MAX, &when);
+        at_most(
+            &max_failed_at,
+            failed.unwrap_or(0),
+            LARGE_INDEXED_MAX,
+            &when,
+        );
         if failed.is_none() {
             let why = format!("must be specified when completions is above {INDEXED_MAX}");
-            errors.required(&failed_at, why);
+            errors.required(&max_failed_at, why);
         }
     }
     match (spec.completions, failed) {
         (None, _) => errors.required(&at.child("completions"), "when completion mode is Indexed"),
         (Some(completions), Some(failed)) if failed > completions => errors.invalid(
-            &failed_at,
+            &max_failed_at,
             failed,
             "must be less than or equal to completions",
         ),

@@ -3,6 +3,9 @@
 //! Most rules are checked only if their fields changed, so an existing violation does not block
 //! other updates. Follows `validateJobStatus` and `ValidateJobStatusUpdate` of
 //! `pkg/apis/batch/validation`.
+//!
+//! Each function adds its findings to `errors`, and `at` is the field path that they refer to.
+//! `errors.wrong` reports an invalid field without quoting its value.
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use serde_json::json;
@@ -24,6 +27,7 @@ fn is_finished(status: &JobStatus) -> bool {
     is(status, "Complete") || is(status, "Failed")
 }
 
+/// Clears the fields that have their zero value, as Go's `omitempty` does.
 pub fn normalise(status: &mut JobStatus) {
     for count in [
         &mut status.active,
@@ -42,11 +46,11 @@ pub fn validate(errors: &mut ErrorList, new: &Job, old: &Job) {
     );
     let spec = new.spec.clone().unwrap_or_default();
     let at = At::Root.child("status");
-    counts(errors, &after, &at);
-    conditions(errors, &before, &after, &spec, &at);
-    times(errors, &before, &after, &spec, &at);
-    finished(errors, &before, &after, &at);
-    index_sets(errors, &before, &after, &spec, &at);
+    validate_counts(errors, &after, &at);
+    validate_conditions(errors, &before, &after, &spec, &at);
+    validate_times(errors, &before, &after, &spec, &at);
+    validate_remaining_pods(errors, &before, &after, &at);
+    validate_index_sets(errors, &before, &after, &spec, &at);
     // An elastic Indexed Job can be scaled down, which removes succeeded indexes from its count.
     let elastic = job_spec::is_indexed(&spec) && spec.completions == spec.parallelism;
     for (name, before, after) in [
@@ -60,7 +64,7 @@ pub fn validate(errors: &mut ErrorList, new: &Job, old: &Job) {
     }
 }
 
-fn counts(errors: &mut ErrorList, status: &JobStatus, at: &At) {
+fn validate_counts(errors: &mut ErrorList, status: &JobStatus, at: &At) {
     for (name, count) in [
         ("active", status.active),
         ("succeeded", status.succeeded),
@@ -91,7 +95,7 @@ fn counts(errors: &mut ErrorList, status: &JobStatus, at: &At) {
     }
 }
 
-fn conditions(
+fn validate_conditions(
     errors: &mut ErrorList,
     before: &JobStatus,
     after: &JobStatus,
@@ -101,6 +105,7 @@ fn conditions(
     let at = at.child("conditions");
     let is = |kind: &str| is(after, kind);
     let was = |kind: &str| self::is(before, kind);
+    // Whether either of two conditions has changed. To check one condition, name it twice.
     let changed = |kinds: [&str; 2]| kinds.iter().any(|kind| is(kind) != was(kind));
     let indexes_changed = before.failed_indexes != after.failed_indexes;
     for (broken, why) in [
@@ -156,7 +161,13 @@ fn conditions(
     }
 }
 
-fn times(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, spec: &JobSpec, at: &At) {
+fn validate_times(
+    errors: &mut ErrorList,
+    before: &JobStatus,
+    after: &JobStatus,
+    spec: &JobSpec,
+    at: &At,
+) {
     let (start_at, end_at) = (at.child("startTime"), at.child("completionTime"));
     let start_time_changed = before.start_time != after.start_time;
     let completion_time_changed = before.completion_time != after.completion_time;
@@ -209,7 +220,7 @@ fn times(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, spec: &J
 
 /// Checks that `ready` does not exceed `active`, and that a finished Job has no active, terminating
 /// or uncounted pods.
-fn finished(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, at: &At) {
+fn validate_remaining_pods(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, at: &At) {
     let finished_changed = is_finished(before) != is_finished(after);
     let (active, ready) = (after.active.unwrap_or(0), after.ready.unwrap_or(0));
     if ready > active && (before.ready != after.ready || before.active != after.active) {
@@ -242,7 +253,7 @@ fn finished(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, at: &
     }
 }
 
-fn index_sets(
+fn validate_index_sets(
     errors: &mut ErrorList,
     before: &JobStatus,
     after: &JobStatus,

@@ -1,6 +1,7 @@
 //! Validates a Job's podFailurePolicy and successPolicy.
 //!
 //! Follows `validatePodFailurePolicy` and `validateSuccessPolicy` of `pkg/apis/batch/validation`.
+//! An `At` is the path of a field.
 
 use k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule,
@@ -22,8 +23,8 @@ const ACTIONS: &[&str] = &["Count", "FailIndex", "FailJob", "Ignore"];
 const OPERATORS: &[&str] = &["In", "NotIn"];
 const STATUSES: &[&str] = &["False", "True", "Unknown"];
 
-/// Requires one of the `supported` values. As upstream does, it also lists them in the error for a
-/// missing value.
+/// Requires one of the `supported` values. As in upstream, the error for a missing value also lists
+/// the supported values.
 fn one_of(errors: &mut ErrorList, at: &At, value: &str, supported: &[&str]) {
     if value.is_empty() {
         errors.required(at, format!("valid values: [{}]", quoted(supported)));
@@ -37,6 +38,7 @@ fn quoted(values: &[&str]) -> String {
     quoted.join(" ")
 }
 
+/// Validates a `podFailurePolicy`.
 pub fn failure(errors: &mut ErrorList, policy: &PodFailurePolicy, spec: &JobSpec, at: &At) {
     let at = at.child("rules");
     if policy.rules.len() > RULES_MAX {
@@ -120,6 +122,7 @@ fn exit_codes(
     }
 }
 
+/// Validates a `successPolicy`.
 pub fn success(errors: &mut ErrorList, policy: &SuccessPolicy, spec: &JobSpec, at: &At) {
     let at = at.child("rules");
     if policy.rules.is_empty() {

@@ -44,6 +44,7 @@ impl Strategy for PodCertificateRequest {
         ] {
             let (name_field, uid_field) = (format!("{field}Name"), format!("{field}UID"));
             errors.faults(&at.child(&name_field), name, names::dns_subdomain(name));
+            // A UID is required, but may have any format.
             errors.required_name(&at.child(&uid_field), uid, |_| Vec::new());
             errors.at_most_bytes(&at.child(&uid_field), uid, 128);
         }
@@ -91,6 +92,7 @@ impl Strategy for PodCertificateRequest {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
         let [new, old] = [self, old].map(|request| request.status.clone().unwrap_or_default());
         let list = at.child("conditions");
+        // At most one condition is allowed.
         conditions::validate(&mut errors, &new.conditions, 1, &list);
         errors.bounded(&list, &new.conditions, 1, |errors, condition, at| {
             errors.one_of(
@@ -112,7 +114,7 @@ impl Strategy for PodCertificateRequest {
                 );
             }
         } else if conditions::is_true(&new.conditions, "Issued") {
-            if let Err((field, why)) = issued(&self.spec, &new) {
+            if let Err((field, why)) = validate_issued(&self.spec, &new) {
                 errors.wrong(&at.child(field), why);
             }
         } else if new != only_conditions {
@@ -146,7 +148,7 @@ fn requested_key(spec: &PodCertificateRequestSpec) -> Result<Vec<u8>, String> {
 
 /// Validates an issued status against its certificate and the request. An error has the first
 /// invalid field and the reason.
-fn issued(
+fn validate_issued(
     spec: &PodCertificateRequestSpec,
     status: &PodCertificateRequestStatus,
 ) -> Result<(), (&'static str, String)> {
@@ -185,8 +187,8 @@ fn issued(
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has the kind of write, a JSON merge patch of `base`, and a part
+    // of the expected error, which is empty if the write is valid.
 
     use super::x509::tests::{certificate, request};
     use crate::testing::{Write::*, assert_errors};

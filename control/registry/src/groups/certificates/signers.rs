@@ -1,8 +1,9 @@
-//! Signer names, and which requests the cluster's own signers accept. Follows `pkg/apis/certificates/helpers.go`.
+//! Validates signer names, and decides which certificate requests the cluster's own signers accept.
+//! Follows `pkg/apis/certificates/helpers.go`.
 //!
-//! The cluster CA signs approved requests. It also signs the certificates by which control-plane
-//! servers recognize each other, and by which nodes recognize them. A request must therefore never
-//! get a certificate with a server's user name or group, whoever approves it.
+//! The cluster CA signs approved requests. It also signs the certificates that identify
+//! control-plane servers to each other and to nodes. A request must therefore never get a
+//! certificate with a server's user name or group, whoever approves it.
 
 use super::x509::Request;
 use crate::validation::error_list::{At, ErrorList};
@@ -50,11 +51,12 @@ pub fn node_name(request: &Request) -> Option<&str> {
     request.common_names.first()?.strip_prefix(NODE_PREFIX)
 }
 
-/// Whether a built-in signer may sign the request, and why not.
+/// Checks that a built-in signer may sign the request.
 pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), Refusal> {
     check_subject(signer, request)?;
     // Other programs trust this CA too. If a subject has several common names, or an attribute that
-    // cannot be read here, they might find an identity in it that was never checked.
+    // this code cannot parse, those programs might read an identity from the subject that was never
+    // checked.
     if request.unreadable_subject || request.common_names.len() > 1 {
         return Err(Refusal(
             "the subject must have at most one common name, and only UTF-8 or ASCII attributes"
@@ -109,6 +111,7 @@ pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &At) {
         .split_once('/')
         .filter(|(_, path)| !path.contains('/'))
     else {
+        // The closure rejects every name, so this reports either a missing or a malformed name.
         return errors.required_name(at, signer, |_| {
             vec![
                 "must be a fully qualified domain and path of the form 'example.com/signer-name'"
@@ -116,6 +119,7 @@ pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &At) {
             ]
         });
     };
+    // This is upstream's limit.
     if signer.len() > 571 {
         return errors.too_long(at, 571);
     }

@@ -1,6 +1,9 @@
 //! Validation of CertificateSigningRequests. The subresources `status` and `approval` are both
-//! validated by `validate_status`. An admission plugin restricts which fields each of them may
+//! validated by `validate_status`. An admission plugin restricts which fields each subresource may
 //! change.
+//!
+//! An `At` is the path of a field. `errors.bounded` validates each item of a list that has a
+//! maximum length, and `errors.wrong` reports a field as invalid without showing its value.
 
 use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::certificates::v1::{
@@ -37,7 +40,7 @@ const USAGES: &[&str] = &[
     "timestamping",
 ];
 /// Conditions that are never removed and always `True`.
-const FINAL: [&str; 3] = ["Approved", "Denied", "Failed"];
+const FINAL_CONDITIONS: [&str; 3] = ["Approved", "Denied", "Failed"];
 
 pub fn condition<'a>(
     request: &'a CertificateSigningRequest,
@@ -56,17 +59,19 @@ impl Strategy for CertificateSigningRequest {
     const NAME: NameRule = NameRule::PathSegment;
     const SELECTABLE_FIELDS: &'static [&'static str] = &["spec.signerName"];
 
+    /// Clears the fields that have their zero value, as Go's `omitempty` does.
     fn normalise(&mut self) {
         let status = self.status.get_or_insert_default();
         drop_zero(&mut status.certificate);
-        // The API server removes empty strings only from fields that have an owner in
-        // managedFields. The conditions may have none, so their empty strings are removed here.
+        // The API server's generic code removes empty strings only from fields that have an owner
+        // in managedFields. The conditions may have no owner, so this method handles them.
         for condition in status.conditions.iter_mut().flatten() {
             drop_zero(&mut condition.reason);
             drop_zero(&mut condition.message);
         }
     }
 
+    // As for most kinds, a new object starts with an empty status.
     standard_methods!(prepare_create);
 
     fn prepare_update(&mut self, old: &Self) {
@@ -140,7 +145,7 @@ impl Strategy for CertificateSigningRequest {
         errors.no_duplicates(&list, conditions.iter().flatten().map(|entry| &entry.type_));
         errors.bounded(&list, &conditions, usize::MAX, |errors, entry, at| {
             errors.required_name(&at.child("type"), &entry.type_, |_| Vec::new());
-            let allowed: &[&str] = if FINAL.contains(&entry.type_.as_str()) {
+            let allowed: &[&str] = if FINAL_CONDITIONS.contains(&entry.type_.as_str()) {
                 &["True"]
             } else {
                 &["False", "True", "Unknown"]
@@ -156,7 +161,7 @@ impl Strategy for CertificateSigningRequest {
                 "Approved and Denied conditions are mutually exclusive",
             );
         }
-        for kind in FINAL {
+        for kind in FINAL_CONDITIONS {
             if condition(old, kind).is_some() && condition(self, kind).is_none() {
                 errors.forbidden(
                     &list,
@@ -197,6 +202,7 @@ mod tests {
     #[test]
     #[rustfmt::skip]
     fn requests_are_validated() {
+        // `certificate(false)` generates a certificate that is not a CA.
         let encoded = |pem: String| ByteString(pem.into_bytes());
         let base = json!({"metadata": {"name": "a"}, "status": {"conditions": [{"type": "Approved", "status": "True"}]},
             "spec": {"request": encoded(request().pem().unwrap()), "signerName": "e.com/s", "usages": ["client auth"]}});
@@ -215,6 +221,8 @@ mod tests {
             (Status, json!({"status": {"conditions": [{"type": "Approved", "status": "False"}]}}), "Unsupported"),
             (Status, json!({"status": {"conditions": [{"type": "Approved", "status": "True"}, {"type": "Denied", "status": "True"}]}}), "mutually exclusive"),
         ]);
+        // Each case of `assert_stored` has the request, a merge patch, a JSON pointer, and the
+        // value that must be stored there.
         let (time, mut base) = (json!("2020-01-01T00:00:00Z"), base);
         base["status"]["conditions"] = json!([{"type": "A", "status": "True", "lastTransitionTime": time}]);
         assert_stored("CertificateSigningRequest", &base, &[

@@ -46,7 +46,7 @@ impl Strategy for ClusterTrustBundle {
         let at = at.child("trustBundle");
         if self.spec.trust_bundle.len() > BUNDLE_MAX {
             errors.too_long(&at, BUNDLE_MAX);
-        } else if let Err(why) = anchors(&self.spec.trust_bundle) {
+        } else if let Err(why) = validate_anchors(&self.spec.trust_bundle) {
             errors.invalid(&at, "<value omitted>", why);
         }
         errors.into_errors()
@@ -71,7 +71,8 @@ impl Strategy for ClusterTrustBundle {
     }
 }
 
-fn anchors(bundle: &str) -> Result<(), String> {
+/// Checks that the bundle consists of distinct CA certificates.
+fn validate_anchors(bundle: &str) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     let anchors = x509::certificates(bundle.as_bytes()).map_err(|error| error.to_string())?;
     for (index, anchor) in anchors.into_iter().enumerate() {
@@ -87,8 +88,8 @@ fn anchors(bundle: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has the kind of write, a JSON merge patch of `base`, and a part
+    // of the expected error, which is empty if the write is valid.
 
     use super::x509::tests::certificate;
     use crate::testing::{Write::*, assert_errors};

@@ -12,7 +12,7 @@ use x509_parser::public_key::PublicKey;
 /// The maximum size of a request in PEM, in bytes. Real requests are a few KiB.
 const REQUEST_MAX: usize = 64 * 1024;
 
-/// A request whose signature is verified.
+/// A certificate request whose signature has been verified.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
     /// The subject, in DER.
@@ -22,7 +22,8 @@ pub struct Request {
     pub rsa_bits: Option<usize>,
     pub common_names: Vec<String>,
     pub organizations: Vec<String>,
-    /// Whether the subject has an attribute that cannot be read as text, and so is in neither list above.
+    /// Whether the subject has an attribute that cannot be read as text, and so is missing from
+    /// `common_names` and `organizations`.
     pub unreadable_subject: bool,
     pub dns_names: Vec<String>,
     pub ips: Vec<IpAddr>,
@@ -95,7 +96,7 @@ impl Request {
                 names
                     .general_names
                     .iter()
-                    .try_for_each(|name| request.add(name))?;
+                    .try_for_each(|name| request.add_alternative_name(name))?;
             }
         }
         Ok(request)
@@ -121,7 +122,7 @@ impl Request {
         }
     }
 
-    fn add(&mut self, name: &GeneralName<'_>) -> Result<(), RequestError> {
+    fn add_alternative_name(&mut self, name: &GeneralName<'_>) -> Result<(), RequestError> {
         match *name {
             GeneralName::DNSName(name) => self.dns_names.push(name.to_owned()),
             GeneralName::RFC822Name(email) => self.emails.push(email.to_owned()),
@@ -144,7 +145,8 @@ pub struct Certificate {
     pub der: Vec<u8>,
     pub public_key: Vec<u8>,
     pub is_ca: bool,
-    /// The start of the validity period, in seconds since 1970. `not_after` is its end.
+    /// The start of the validity period, in seconds since 1970. `not_after` is the end of that
+    /// period.
     pub not_before: i64,
     pub not_after: i64,
 }

@@ -43,6 +43,7 @@ impl Strategy for Lease {
                 );
             }
             None | Some("OldestEmulationVersion") => {}
+            // A custom strategy must be a qualified name. `faults` reports each problem with it.
             Some(strategy) if strategy.contains('/') => {
                 errors.faults(
                     &at.child("strategy"),
@@ -60,13 +61,12 @@ impl Strategy for Lease {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use serde_json::json;
 
     #[test]
-    fn leases() {
+    fn the_duration_must_be_positive_and_the_transitions_not_negative() {
+        // `want` is the error message, or `[]` if there is no error.
         for (spec, want) in [
             (
                 json!({"leaseDurationSeconds": 40, "holderIdentity": "n"}),

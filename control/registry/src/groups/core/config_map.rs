@@ -1,5 +1,6 @@
-//! ConfigMaps. Their keys must be valid file names, their size is limited, and they can be marked
-//! immutable.
+//! Validation of ConfigMaps. The keys must be valid file names, the total size is limited, and a
+//! ConfigMap can be marked immutable. An `At` is the path of a field, and `errors.faults` adds one
+//! error for each message.
 //!
 //! Follows `ValidateConfigMap` and `ValidateConfigMapUpdate` of `pkg/apis/core/validation`.
 
@@ -92,6 +93,7 @@ mod tests {
             assert!(message.contains(want), "{message}");
         }
         let immutable_map = map(json!({"immutable": true, "data": {"a": "b"}}));
+        // This update has two errors: it changes `data`, and it unsets `immutable`.
         assert_eq!(
             map(json!({"data": {"a": "c"}}))
                 .validate_update(&immutable_map)

@@ -13,6 +13,7 @@ use crate::validation::names;
 impl Strategy for Endpoints {
     const ALLOW_CREATE_ON_UPDATE: bool = true;
 
+    /// Removes empty strings, as Go's `omitempty` does.
     fn normalise(&mut self) {
         for subset in self.subsets.iter_mut().flatten() {
             for address in subset

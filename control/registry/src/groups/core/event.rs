@@ -1,4 +1,5 @@
-//! Events of the core group, which is also the form in which all Events are stored.
+//! The strategy for Events of the core API group. Events of `events.k8s.io` are stored in this form
+//! too.
 //!
 //! Follows `pkg/registry/core/event` and `pkg/apis/core/validation/events.go`.
 
@@ -31,14 +32,15 @@ impl Strategy for Event {
     ];
 
     fn normalise(&mut self) {
+        // `drop_zero` unsets a field that is 0 or empty, as Go's `omitempty` does.
         drop_zero(&mut self.count);
-        for member in [
+        for text_field in [
             &mut self.message,
             &mut self.reason,
             &mut self.type_,
             &mut self.action,
         ] {
-            drop_zero(member);
+            drop_zero(text_field);
         }
     }
 
@@ -105,7 +107,7 @@ pub fn field(event: &Event, path: &str) -> Option<String> {
 }
 
 /// Validates an Event. Only new-style Events, which have an `eventTime`, are checked in full.
-pub fn validate(event: &Event, names: Names) -> FieldErrors {
+pub fn validate(event: &Event, field_names: Names) -> FieldErrors {
     let mut errors = ErrorList::new();
     let namespace = event.metadata.namespace();
     let object_namespace = event
@@ -113,7 +115,7 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
         .namespace
         .as_deref()
         .unwrap_or_default();
-    let object_at = At::Root.child(names.object);
+    let object_at = At::Root.child(field_names.object);
     let at = object_at.child("namespace");
     if object_namespace.is_empty() {
         // An Event about a cluster-scoped object must be in `default` or `kube-system`.
@@ -126,9 +128,10 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
     if event.event_time.is_none() {
         return errors.into_errors();
     }
-    let controller_at = At::Root.child(names.controller);
+    let controller_at = At::Root.child(field_names.controller);
     match text(&event.reporting_component) {
         None => errors.required(&controller_at, ""),
+        // `faults` adds one error for each syntax problem in the name.
         Some(name) => errors.faults(&controller_at, name, names::qualified_name(name)),
     }
     for (name, value) in [
@@ -153,7 +156,7 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
         .is_some_and(|message| message.len() > NOTE_MAX)
     {
         errors.invalid(
-            &At::Root.child(names.note),
+            &At::Root.child(field_names.note),
             "",
             format!("can have at most {NOTE_MAX} characters"),
         );

@@ -1,5 +1,5 @@
-//! Namespaces. A deleted Namespace remains until its `spec.finalizers` are removed, which happens
-//! once it is empty.
+//! The defaults, validation and deletion of Namespaces. A deleted Namespace remains until its
+//! `spec.finalizers` are removed, which happens once the Namespace is empty.
 //!
 //! Follows `pkg/registry/core/namespace` and `ValidateNamespace*` of `pkg/apis/core/validation`.
 
@@ -38,8 +38,8 @@ impl Strategy for Namespace {
     }
 
     fn prepare_create(&mut self) {
-        // The defaults are applied again, because the label with the name can only be set once the
-        // server has turned `generateName` into a name.
+        // The defaults are applied again, because `NAME_LABEL` can only be set once the server
+        // has turned `generateName` into a name.
         self.status = None;
         self.apply_defaults();
         let finalizers = self
@@ -58,11 +58,12 @@ impl Strategy for Namespace {
         self.status.clone_from(&old.status);
     }
 
+    // This method has the implementation that most kinds share.
     standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        finalizers(&mut errors, self);
+        validate_finalizers(&mut errors, self);
         errors.into_errors()
     }
 
@@ -78,6 +79,7 @@ impl Strategy for Namespace {
             .and_then(|status| status.phase.as_deref())
             .unwrap_or_default();
         let at = At::Root.child("status");
+        // Upstream capitalizes this field in its errors.
         let at = at.child("Phase");
         match self.metadata.deletion_timestamp {
             None if phase != "Active" => errors.invalid(
@@ -97,6 +99,7 @@ impl Strategy for Namespace {
         errors.into_errors()
     }
 
+    /// A Namespace has no deletion grace period.
     fn grace(&self, _: Option<i64>) -> Grace {
         Grace::Immediate
     }
@@ -125,7 +128,7 @@ impl Strategy for Namespace {
     }
 }
 
-fn finalizers(errors: &mut ErrorList, namespace: &Namespace) {
+fn validate_finalizers(errors: &mut ErrorList, namespace: &Namespace) {
     let at = At::Root.child("spec");
     let at = at.child("finalizers");
     let names = namespace

@@ -20,6 +20,7 @@ impl Strategy for Node {
 
     fn normalise(&mut self) {
         let spec = self.spec.get_or_insert_default();
+        // `drop_zero` clears a field that is `false` or empty, like Go's `omitempty`.
         drop_zero(&mut spec.unschedulable);
         for member in [
             &mut spec.pod_cidr,
@@ -32,6 +33,7 @@ impl Strategy for Node {
             .iter_mut()
             .flatten()
             .for_each(|taint| drop_zero(&mut taint.value));
+        // `podCIDR` must equal the first of `podCIDRs`. If they disagree, `podCIDR` wins.
         let first = spec
             .pod_cidrs
             .as_ref()
@@ -65,8 +67,9 @@ impl Strategy for Node {
         self.spec.get_or_insert_default().config_source = None;
     }
 
-    /// Kubernetes has removed dynamic kubelet configuration. Its fields, `spec.configSource` and
-    /// `status.config`, are dropped from an update unless the stored Node already has them.
+    /// Kubernetes has removed dynamic kubelet configuration. That feature's fields,
+    /// `spec.configSource` and `status.config`, are dropped from an update unless the stored Node
+    /// already has them.
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
         if old
@@ -169,6 +172,7 @@ fn validate_changes(errors: &mut ErrorList, new: &Node, old: &Node) {
             "node updates may not change podCIDR except from \"\" to valid",
         );
     }
+    // `text` returns `None` for an absent or empty string.
     if text(&before.provider_id).is_some() && before.provider_id != after.provider_id {
         errors.forbidden(
             &at.child("providerID"),
@@ -239,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn nodes() {
+    fn pod_cidrs_are_normalised_and_updates_are_validated() {
         let old = node(json!({"podCIDR": "10.0.0.0/24"}));
         assert_eq!(
             old.to_value()["spec"],

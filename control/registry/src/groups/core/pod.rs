@@ -1,5 +1,5 @@
-//! The strategy of pods. The submodules have the defaults and validation, which workload templates
-//! share.
+//! The registry strategy of pods: how a pod is prepared and validated on each kind of write. The
+//! submodules have the defaults and validation, which also apply to the pod templates of workloads.
 //!
 //! Follows `pkg/registry/core/pod/strategy.go`.
 
@@ -79,6 +79,7 @@ impl Strategy for Pod {
     }
 
     fn prepare_create(&mut self) {
+        // Merge `matchLabelKeys` and `mismatchLabelKeys` into the pod's label selectors.
         label_keys::apply(self);
         let spec = self.spec.get_or_insert_default();
         pod_level::default_requests_without_limit(spec);
@@ -106,6 +107,8 @@ impl Strategy for Pod {
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
+        // A client may send its original manifest again, in which `matchLabelKeys` is not merged
+        // yet.
         label_keys::merge_if_unchanged(self, old);
         if let (Some(new), Some(old)) = (&mut self.spec, &old.spec) {
             new.ephemeral_containers
@@ -130,6 +133,7 @@ impl Strategy for Pod {
         }
     }
 
+    // Any change of the spec increments the generation.
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {

@@ -65,18 +65,19 @@ impl Strategy for ReplicationController {
         };
         pod::defaults::template(template);
         if let Some(labels) = labels_of(template) {
-            for own in [&mut spec.selector, &mut self.metadata.labels] {
-                if own.as_ref().is_none_or(BTreeMap::is_empty) {
-                    *own = Some(labels.clone());
+            for field in [&mut spec.selector, &mut self.metadata.labels] {
+                if field.as_ref().is_none_or(BTreeMap::is_empty) {
+                    *field = Some(labels.clone());
                 }
             }
         }
     }
 
+    // This generates the usual implementations of these three methods.
     standard_methods!(prepare_create, prepare_update, increments_generation);
 
-    /// Keeps the old spec. If the request has no labels, they default to those of the stored
-    /// template.
+    /// Prepares a status update, which keeps the old spec. If the request has no labels, they
+    /// default to those of the stored template.
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
         if self.metadata.labels.is_none() {
@@ -172,8 +173,6 @@ fn validate_template(
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use crate::{Object, Resource, Typed};
     use serde_json::Value;
@@ -198,6 +197,8 @@ mod tests {
         let value = controller(json!({})).to_value();
         assert_eq!(value["spec"]["selector"], json!({"app": "a"}));
         assert_eq!(value["metadata"]["labels"], json!({"app": "a"}));
+        // Each case has the spec and a part of the error message. `[]` means that there is no
+        // error.
         for (spec, want) in [
             (json!({}), "[]"),
             (

@@ -1,7 +1,9 @@
-//! Secrets. Their type determines the required keys, and the write-only `stringData` is merged into
-//! `data`. Like ConfigMaps, they have a size limit and can be marked immutable.
+//! Defaults and validation of Secrets. A Secret's type determines its required keys, and the
+//! write-only `stringData` is merged into `data`. Like ConfigMaps, Secrets have a size limit and
+//! can be marked immutable.
 //!
-//! Follows `ValidateSecret` of `pkg/apis/core/validation` and the conversion of `stringData`.
+//! Follows `ValidateSecret` of `pkg/apis/core/validation` and the conversion of `stringData`. An
+//! [`At`] is the path of a field, for error messages.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::ByteString;
@@ -12,7 +14,7 @@ use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList, default_text};
 use crate::validation::names;
 
-const ACCOUNT_NAME: &str = "kubernetes.io/service-account.name";
+const SERVICE_ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
 
 impl Strategy for Secret {
     const SELECTABLE_FIELDS: &'static [&'static str] = &["type"];
@@ -66,21 +68,21 @@ impl Strategy for Secret {
                     .metadata
                     .annotations
                     .as_ref()
-                    .and_then(|set| set.get(ACCOUNT_NAME));
+                    .and_then(|set| set.get(SERVICE_ACCOUNT_ANNOTATION));
                 if name.is_none_or(String::is_empty) {
                     errors.required(
                         &At::Root
                             .child("metadata")
                             .child("annotations")
-                            .key(ACCOUNT_NAME),
+                            .key(SERVICE_ACCOUNT_ANNOTATION),
                         "",
                     );
                 }
             }
             "kubernetes.io/dockercfg" => {
-                docker(&mut errors, value(".dockercfg"), &at.key(".dockercfg"))
+                validate_docker_config(&mut errors, value(".dockercfg"), &at.key(".dockercfg"))
             }
-            "kubernetes.io/dockerconfigjson" => docker(
+            "kubernetes.io/dockerconfigjson" => validate_docker_config(
                 &mut errors,
                 value(".dockerconfigjson"),
                 &at.key(".dockerconfigjson"),
@@ -126,7 +128,7 @@ impl Strategy for Secret {
     }
 }
 
-fn docker(errors: &mut ErrorList, value: Option<&[u8]>, at: &At) {
+fn validate_docker_config(errors: &mut ErrorList, value: Option<&[u8]>, at: &At) {
     match value.map(serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>) {
         None => errors.required(at, ""),
         Some(Err(cause)) => errors.invalid(at, "<secret contents redacted>", cause.to_string()),
@@ -143,7 +145,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn secrets() {
+    fn secrets_are_validated_by_type_and_string_data_is_merged() {
         let secrets = Typed::<Secret>::NEW;
         for (given, want) in [
             (json!({"data": {"a": "YQ=="}}), "[]"),

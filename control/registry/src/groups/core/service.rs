@@ -1,5 +1,8 @@
 //! Defaults and validation of Services. The API server allocates cluster IPs and node ports during
 //! admission, before validation.
+//! Each validation function adds its findings to `errors`, under the field path `at`. The functions
+//! in `names` return a message for each rule that a value breaks, and `errors.faults` reports these
+//! messages. `text` returns a string field unless it is absent or empty.
 //!
 //! Follows `pkg/registry/core/service/strategy.go`, `pkg/apis/core/v1/defaults.go` and `ValidateService*` of
 //! `pkg/apis/core/validation`.
@@ -39,6 +42,7 @@ impl Strategy for Service {
     const NAME: NameRule = NameRule::DnsLabel;
     const SELECTABLE_FIELDS: &'static [&'static str] = &["spec.clusterIP", "spec.type"];
 
+    /// Clears the fields that have their zero value, as Go's `omitempty` does.
     fn normalise(&mut self) {
         let spec = self.spec.get_or_insert_default();
         for member in [
@@ -135,6 +139,7 @@ impl Strategy for Service {
         }
     }
 
+    // An update of the status keeps the old spec.
     standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {

@@ -1,5 +1,9 @@
 //! Validates a ResourceClaim's status: the allocated devices, their state, and the pods that
 //! reserved them.
+//!
+//! An `At` is the path of a field. `errors.bounded` validates each item of a list that has the
+//! given maximum length. `errors.faults` reports a value as invalid once for each message in a
+//! list.
 
 use std::collections::BTreeSet;
 
@@ -49,8 +53,8 @@ fn allocated(status: Option<&ResourceClaimStatus>) -> BTreeSet<DeviceId<'_>> {
         .collect()
 }
 
-/// Drops the status of each device that this update deallocates, so that a scheduler need not
-/// remove it.
+/// Drops the status of each device that this update deallocates, so that the scheduler need not
+/// remove those entries itself.
 pub fn drop_deallocated(new: &mut ResourceClaim, old: &ResourceClaim) {
     let status = new.status.get_or_insert_default();
     let mut devices = status.devices.take().unwrap_or_default();
@@ -59,6 +63,7 @@ pub fn drop_deallocated(new: &mut ResourceClaim, old: &ResourceClaim) {
     status.devices = Some(devices).filter(|devices| !devices.is_empty());
 }
 
+/// Validates a status update. `requests` has the names of the claim's requests and subrequests.
 pub fn validate(
     claim: &ResourceClaim,
     old: &ResourceClaim,
@@ -97,17 +102,19 @@ pub fn validate(
         } else if !seen.insert(id(device)) {
             errors.duplicate(&at, device.device.as_str());
         }
-        device_status(&mut errors, device, &at);
+        validate_device_status(&mut errors, device, &at);
     }
     match (&new.allocation, &old.allocation) {
         (Some(new), Some(old)) => errors.immutable(&at.child("allocation"), new, old),
-        (Some(new), None) => allocation(&mut errors, new, requests, &at.child("allocation")),
+        (Some(new), None) => {
+            validate_allocation(&mut errors, new, requests, &at.child("allocation"))
+        }
         (None, _) => {}
     }
     errors.into_errors()
 }
 
-fn allocation(
+fn validate_allocation(
     errors: &mut ErrorList,
     allocation: &AllocationResult,
     requests: &BTreeSet<String>,
@@ -124,7 +131,7 @@ fn allocation(
         &devices.results,
         LIST_MAX,
         |errors, result, at| {
-            reference(errors, &result.request, requests, &at.child("request"));
+            validate_request_name(errors, &result.request, requests, &at.child("request"));
             errors.driver_name(&at.child("driver"), &result.driver);
             fields::pool_name(errors, &result.pool, &at.child("pool"));
             errors.faults(
@@ -161,12 +168,13 @@ fn allocation(
                 &["FromClaim", "FromClass"],
             );
             references(errors, &config.requests, requests, at);
+            // This checks the driver-specific parameters.
             fields::opaque(errors, config.opaque.as_ref(), at);
         },
     );
 }
 
-fn device_status(errors: &mut ErrorList, device: &AllocatedDeviceStatus, at: &At) {
+fn validate_device_status(errors: &mut ErrorList, device: &AllocatedDeviceStatus, at: &At) {
     conditions::validate(errors, &device.conditions, 8, &at.child("conditions"));
     if let Some(data) = &device.data {
         fields::driver_data(errors, &data.0, &at.child("data"));
@@ -201,11 +209,11 @@ pub fn references(
     let at = at.child("requests");
     errors.no_duplicates(&at, names.iter().flatten());
     errors.bounded(&at, names, LIST_MAX, |errors, name, at| {
-        reference(errors, name, known, at)
+        validate_request_name(errors, name, known, at)
     });
 }
 
-fn reference(errors: &mut ErrorList, name: &str, known: &BTreeSet<String>, at: &At) {
+fn validate_request_name(errors: &mut ErrorList, name: &str, known: &BTreeSet<String>, at: &At) {
     if !known.contains(name) {
         errors.invalid(at, name, "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'");
     }

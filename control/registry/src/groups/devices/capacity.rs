@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::quantities::parsed;
 
+/// `at` is the field path of `capacity`.
 pub fn validate(
     errors: &mut ErrorList,
     capacity: &DeviceCapacity,
@@ -19,6 +20,7 @@ pub fn validate(
     if !allows_multiple_allocations {
         return errors.forbidden(&at, "allowMultipleAllocations must be true");
     }
+    // Amounts are compared as integers, in billionths of a unit.
     let nanos = |amount: &Amount| parsed(amount).nanos();
     let (total, default) = (nanos(&capacity.value), policy.default.as_ref().map(nanos));
     match (&policy.valid_values, &policy.valid_range, default) {

@@ -1,5 +1,8 @@
 //! Defaults and validation of ResourceClaims and ResourceClaimTemplates. The module `allocation`
 //! validates a claim's status.
+//!
+//! `At` is a field path for error messages. `errors.bounded` checks the length of a list, and then
+//! validates each item.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +25,7 @@ impl Strategy for ResourceClaim {
     const QUANTITIES_BY_SCHEMA: bool = true;
 
     fn apply_defaults(&mut self) {
-        defaults(self.spec.get_or_insert_default());
+        default_spec(self.spec.get_or_insert_default());
         if let Some(allocation) = &mut self.status.get_or_insert_default().allocation {
             let results = allocation
                 .devices
@@ -41,12 +44,13 @@ impl Strategy for ResourceClaim {
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
         crate::meta::reset_for_status_update(&mut self.metadata, &old.metadata);
+        // Drop the status of the devices that this update deallocates.
         allocation::drop_deallocated(self, old);
     }
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        validate(&mut errors, self.spec.as_ref(), &At::Root.child("spec"));
+        validate_spec(&mut errors, self.spec.as_ref(), &At::Root.child("spec"));
         errors.into_errors()
     }
 
@@ -69,13 +73,13 @@ impl Strategy for ResourceClaimTemplate {
     fn apply_defaults(&mut self) {
         let template = self.spec.get_or_insert_default();
         template.metadata.get_or_insert_default();
-        defaults(template.spec.get_or_insert_default());
+        default_spec(template.spec.get_or_insert_default());
     }
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let template = self.spec.clone().unwrap_or_default();
-        validate(&mut errors, template.spec.as_ref(), &at.child("spec"));
+        validate_spec(&mut errors, template.spec.as_ref(), &at.child("spec"));
         let (mut metadata, at) = (template.metadata.unwrap_or_default(), at.child("metadata"));
         labels::validate(
             &mut errors,
@@ -100,7 +104,7 @@ impl Strategy for ResourceClaimTemplate {
     }
 }
 
-fn defaults(spec: &mut ResourceClaimSpec) {
+fn default_spec(spec: &mut ResourceClaimSpec) {
     for request in spec
         .devices
         .get_or_insert_default()
@@ -116,15 +120,15 @@ fn defaults(spec: &mut ResourceClaimSpec) {
                 &mut exact.tolerations,
             )
         });
-        let choices = request.first_available.iter_mut().flatten();
-        let choices = choices.map(|choice| {
+        let subrequests = request.first_available.iter_mut().flatten();
+        let subrequests = subrequests.map(|subrequest| {
             (
-                &mut choice.allocation_mode,
-                &mut choice.count,
-                &mut choice.tolerations,
+                &mut subrequest.allocation_mode,
+                &mut subrequest.count,
+                &mut subrequest.tolerations,
             )
         });
-        for (mode, count, tolerations) in exact.chain(choices) {
+        for (mode, count, tolerations) in exact.chain(subrequests) {
             default_text(mode, "ExactCount");
             drop_zero(count);
             if mode.as_deref() == Some("ExactCount") {
@@ -137,7 +141,8 @@ fn defaults(spec: &mut ResourceClaimSpec) {
     }
 }
 
-/// Returns the names that can be referenced, as `request` and `request/subrequest`.
+/// Returns the names by which other fields can refer to the claim's requests: `request` and
+/// `request/subrequest`.
 fn request_names(spec: Option<&ResourceClaimSpec>) -> BTreeSet<String> {
     let devices = spec.and_then(|spec| spec.devices.as_ref());
     let mut names = BTreeSet::new();
@@ -146,18 +151,18 @@ fn request_names(spec: Option<&ResourceClaimSpec>) -> BTreeSet<String> {
         .flat_map(|devices| devices.requests.iter().flatten())
         .take(LIST_MAX)
     {
-        let choices = request.first_available.iter().flatten().take(LIST_MAX);
-        names.extend(choices.map(|choice| format!("{}/{}", request.name, choice.name)));
+        let subrequests = request.first_available.iter().flatten().take(LIST_MAX);
+        names.extend(subrequests.map(|subrequest| format!("{}/{}", request.name, subrequest.name)));
         names.insert(request.name.clone());
     }
     names
 }
 
-fn validate(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &At) {
     let Some(devices) = spec.and_then(|spec| spec.devices.as_ref()) else {
         return;
     };
-    let (known, at) = (request_names(spec), at.child("devices"));
+    let (known_requests, at) = (request_names(spec), at.child("devices"));
     errors.no_duplicates(
         &at.child("requests"),
         devices
@@ -166,13 +171,18 @@ fn validate(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &At) {
             .flatten()
             .map(|request| &request.name),
     );
-    errors.bounded(&at.child("requests"), &devices.requests, LIST_MAX, request);
+    errors.bounded(
+        &at.child("requests"),
+        &devices.requests,
+        LIST_MAX,
+        validate_request,
+    );
     errors.bounded(
         &at.child("constraints"),
         &devices.constraints,
         LIST_MAX,
         |errors, constraint, at| {
-            allocation::references(errors, &constraint.requests, &known, at);
+            allocation::references(errors, &constraint.requests, &known_requests, at);
             let (field, name) = match (&constraint.match_attribute, &constraint.distinct_attribute)
             {
                 (Some(name), None) => ("matchAttribute", name),
@@ -199,13 +209,13 @@ fn validate(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &At) {
         &devices.config,
         LIST_MAX,
         |errors, config, at| {
-            allocation::references(errors, &config.requests, &known, at);
+            allocation::references(errors, &config.requests, &known_requests, at);
             fields::opaque(errors, config.opaque.as_ref(), at);
         },
     );
 }
 
-fn request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
+fn validate_request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
     errors.faults(
         &at.child("name"),
         &request.name,
@@ -219,38 +229,49 @@ fn request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
         ),
         (Some(exact), None) => {
             let at = at.child("exactly");
-            device_selection(
+            validate_device_selection(
                 errors,
                 &exact.device_class_name,
                 &exact.selectors,
                 &exact.tolerations,
                 &at,
             );
-            count(errors, exact.allocation_mode.as_deref(), exact.count, &at);
+            validate_count(errors, exact.allocation_mode.as_deref(), exact.count, &at);
         }
-        (None, choices) => {
+        (None, subrequests) => {
             let at = at.child("firstAvailable");
-            errors.no_duplicates(&at, choices.iter().flatten().map(|choice| &choice.name));
-            errors.bounded(&at, choices, 8, |errors, choice, at| {
+            errors.no_duplicates(
+                &at,
+                subrequests
+                    .iter()
+                    .flatten()
+                    .map(|subrequest| &subrequest.name),
+            );
+            errors.bounded(&at, subrequests, 8, |errors, subrequest, at| {
                 errors.faults(
                     &at.child("name"),
-                    &choice.name,
-                    names::dns_label(&choice.name),
+                    &subrequest.name,
+                    names::dns_label(&subrequest.name),
                 );
-                device_selection(
+                validate_device_selection(
                     errors,
-                    &choice.device_class_name,
-                    &choice.selectors,
-                    &choice.tolerations,
+                    &subrequest.device_class_name,
+                    &subrequest.selectors,
+                    &subrequest.tolerations,
                     at,
                 );
-                count(errors, choice.allocation_mode.as_deref(), choice.count, at);
+                validate_count(
+                    errors,
+                    subrequest.allocation_mode.as_deref(),
+                    subrequest.count,
+                    at,
+                );
             });
         }
     }
 }
 
-fn device_selection(
+fn validate_device_selection(
     errors: &mut ErrorList,
     class: &str,
     selectors: &Option<Vec<DeviceSelector>>,
@@ -262,7 +283,7 @@ fn device_selection(
     errors.bounded(&at.child("tolerations"), tolerations, 16, taint::toleration);
 }
 
-fn count(errors: &mut ErrorList, mode: Option<&str>, count: Option<i64>, at: &At) {
+fn validate_count(errors: &mut ErrorList, mode: Option<&str>, count: Option<i64>, at: &At) {
     errors.one_of(&at.child("allocationMode"), mode, &["All", "ExactCount"]);
     match (mode, count) {
         (Some("All"), Some(count)) => errors.invalid(
@@ -279,8 +300,8 @@ fn count(errors: &mut ErrorList, mode: Option<&str>, count: Option<i64>, at: &At
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has the kind of write, a JSON merge patch of `base`, and a part
+    // of the expected error, which is empty if the write is valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

@@ -16,12 +16,14 @@ impl Strategy for DeviceClass {
         self.spec.get_or_insert_default();
     }
 
+    // Adds the usual methods for a kind whose generation increases when its spec changes.
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
         fields::selectors(&mut errors, &spec.selectors, &at);
+        // Check that the list has at most `LIST_MAX` items, and then check each item.
         errors.bounded(
             &at.child("config"),
             &spec.config,
@@ -46,8 +48,8 @@ impl Strategy for DeviceClass {
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has three parts: the verb, a JSON merge patch that is applied to
+    // `base`, and a substring of the expected error. The substring is empty if the write is valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

@@ -1,5 +1,6 @@
 //! Validates the fields that DeviceClasses, ResourceClaims and ResourceSlices share: names, CEL
-//! selectors, driver configuration and binding conditions.
+//! selectors, driver configuration and binding conditions. An `At` is the path of a field, for
+//! error messages.
 
 use caravel_api::names::c_identifier;
 use caravel_cel::Program;
@@ -34,11 +35,12 @@ pub fn attribute_name(errors: &mut ErrorList, name: &str, at: &At) {
         None => name,
     };
     errors.at_most_bytes(at, id, 32);
-    errors.faults(at, id, c_identifier(id));
+    let problems = c_identifier(id);
+    errors.faults(at, id, problems);
 }
 
-/// Validates CEL selectors. Only their syntax is checked, because earlier releases accepted
-/// expressions with type errors. The scheduler reports those.
+/// Validates a list of at most `LIST_MAX` CEL selectors. Only their syntax is checked, because
+/// earlier releases accepted expressions with type errors. The scheduler reports type errors.
 pub fn selectors(errors: &mut ErrorList, selectors: &Option<Vec<DeviceSelector>>, at: &At) {
     errors.bounded(
         &at.child("selectors"),
@@ -81,6 +83,8 @@ pub fn driver_data(errors: &mut ErrorList, data: &Value, at: &At) {
     }
 }
 
+/// Validates `bindingConditions` (`ready`) and `bindingFailureConditions` (`failed`). Each list
+/// needs the other and has at most four items, and no condition may be in both.
 pub fn binding_conditions(
     errors: &mut ErrorList,
     ready: &Option<Vec<String>>,

@@ -1,4 +1,7 @@
 //! Defaults and validation of ResourceSlices, in which a driver publishes its devices.
+//!
+//! `At` is the field path for an error. `errors.bounded` checks a list's maximum length, and then
+//! validates each item. `errors.wrong` reports an invalid field without quoting its value.
 
 use std::collections::BTreeMap;
 
@@ -47,7 +50,7 @@ impl Strategy for ResourceSlice {
             spec.per_device_node_selection,
             &at.child("perDeviceNodeSelection"),
         );
-        let node_selection_count = nodes(
+        let node_selection_count = validate_node_fields(
             &mut errors,
             &spec.node_name,
             &spec.node_selector,
@@ -84,7 +87,7 @@ impl Strategy for ResourceSlice {
             &list,
             &spec.devices,
             if has_taints_or_counters { 64 } else { 128 },
-            |errors, entry, at| device(errors, entry, per_device, at),
+            |errors, entry, at| validate_device(errors, entry, per_device, at),
         );
         let list = at.child("sharedCounters");
         errors.no_duplicates(
@@ -93,7 +96,7 @@ impl Strategy for ResourceSlice {
         );
         errors.bounded(&list, &spec.shared_counters, 8, |errors, set, at| {
             errors.required_name(&at.child("name"), &set.name, names::dns_label);
-            counters(errors, &set.counters, at);
+            validate_counters(errors, &set.counters, at);
         });
         errors.into_errors()
     }
@@ -137,7 +140,7 @@ fn only_true(errors: &mut ErrorList, flag: Option<bool>, at: &At) -> bool {
 }
 
 /// Validates the three ways to select nodes, and returns how many are used.
-fn nodes(
+fn validate_node_fields(
     errors: &mut ErrorList,
     name: &Option<String>,
     selector: &Option<NodeSelector>,
@@ -154,7 +157,7 @@ fn nodes(
     usize::from(name.is_some()) + usize::from(selector.is_some()) + usize::from(all)
 }
 
-fn device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
+fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
     errors.faults(
         &at.child("name"),
         &device.name,
@@ -171,7 +174,7 @@ fn device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
     }
     for (name, value) in device.attributes.iter().flatten() {
         fields::attribute_name(errors, name, &at.child("attributes"));
-        attribute(errors, value, &at.child("attributes").key(name));
+        validate_attribute(errors, value, &at.child("attributes").key(name));
     }
     for (name, value) in device.capacity.iter().flatten() {
         fields::attribute_name(errors, name, &at.child("capacity"));
@@ -194,9 +197,9 @@ fn device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
     );
     errors.bounded(&list, &device.consumes_counters, 2, |errors, used, at| {
         errors.required_name(&at.child("counterSet"), &used.counter_set, names::dns_label);
-        counters(errors, &used.counters, at);
+        validate_counters(errors, &used.counters, at);
     });
-    if nodes(
+    if validate_node_fields(
         errors,
         &device.node_name,
         &device.node_selector,
@@ -214,7 +217,7 @@ fn device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
     );
 }
 
-fn attribute(errors: &mut ErrorList, value: &DeviceAttribute, at: &At) {
+fn validate_attribute(errors: &mut ErrorList, value: &DeviceAttribute, at: &At) {
     let set = [
         value.bool.is_some(),
         value.int.is_some(),
@@ -243,7 +246,7 @@ fn attribute(errors: &mut ErrorList, value: &DeviceAttribute, at: &At) {
     }
 }
 
-fn counters(errors: &mut ErrorList, counters: &BTreeMap<String, Counter>, at: &At) {
+fn validate_counters(errors: &mut ErrorList, counters: &BTreeMap<String, Counter>, at: &At) {
     let at = at.child("counters");
     match counters.len() {
         0 => errors.required(&at, ""),
@@ -256,8 +259,8 @@ fn counters(errors: &mut ErrorList, counters: &BTreeMap<String, Counter>, at: &A
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has the type of write, a JSON merge patch of `base`, and a part
+    // of the expected error, which is empty if the write is valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

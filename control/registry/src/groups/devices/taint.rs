@@ -1,4 +1,7 @@
-//! DeviceTaintRules, and the taints and tolerations of devices.
+//! Defaults and validates DeviceTaintRules, and the taints and tolerations of devices.
+//!
+//! `At` is a field path, and `text` returns a string unless it is absent or empty. `errors.faults`
+//! adds an error for each message of a syntax check.
 
 use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, DeviceToleration};
@@ -55,10 +58,11 @@ impl Strategy for DeviceTaintRule {
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
         let (mut errors, status) = (ErrorList::new(), self.status.clone().unwrap_or_default());
+        let max_conditions = 8;
         conditions::validate(
             &mut errors,
             &status.conditions,
-            8,
+            max_conditions,
             &At::Root.child("status").child("conditions"),
         );
         errors.into_errors()
@@ -103,8 +107,9 @@ pub fn toleration(errors: &mut ErrorList, toleration: &DeviceToleration, at: &At
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has three parts: the type of write, a JSON merge patch that is
+    // applied to `base`, and a substring of the expected error. That substring is empty if the
+    // write is valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

@@ -1,6 +1,7 @@
 //! Defaults and validation of EndpointSlices.
-//!
-//! Follows `pkg/apis/discovery/{v1,validation}`.
+//! Follows `pkg/apis/discovery/{v1,validation}`. An [`At`] is the path of a field, for error
+//! messages. A check in `names` returns its *faults*, a list of messages that is empty for a valid
+//! value.
 
 use std::collections::BTreeSet;
 
@@ -34,9 +35,9 @@ impl Strategy for EndpointSlice {
         }
     }
 
-    /// Drops `deprecatedTopology` from changed endpoints, because it cannot be written. Kubernetes
-    /// compares the endpoints before it drops that field, so a change to it alone still increments
-    /// the generation.
+    /// If the endpoints changed, drops `deprecatedTopology` as for a create, because clients may
+    /// not write that field. Kubernetes compares the endpoints before it drops the field, so an
+    /// update that changes only `deprecatedTopology` still increments the generation.
     fn prepare_update(&mut self, old: &Self) {
         if self.endpoints != old.endpoints {
             self.metadata.generation = Some(old.metadata.generation.unwrap_or(0) + 1);
@@ -171,7 +172,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn slices() {
+    fn endpoint_slices_are_validated() {
         for (slice, want) in [
             (
                 json!({"addressType": "IPv4", "endpoints": [{"addresses": ["10.0.0.1"]}], "ports": [{"port": 80}]}),

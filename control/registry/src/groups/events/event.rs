@@ -83,13 +83,14 @@ impl Strategy for Event {
                 error_list.invalid(&At::Root.child(name), "", "needs to be unset");
             }
         }
+        // Also apply the rules for core Events, with this version's field names in the errors.
         let mut errors = event::validate(&to_core(self.clone()), Names::EVENTS);
         errors.extend(error_list.into_errors());
         errors
     }
 
-    /// Checks only immutability. Old-style Events are served in this version too, and their count
-    /// must remain updatable.
+    /// Checks only immutability. Events that were created through the core API are served in this
+    /// version too, and `validate` would refuse updates of their `deprecatedCount`.
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
         for (name, same) in [
@@ -200,6 +201,7 @@ mod tests {
 
     #[test]
     fn an_event_is_stored_as_a_core_event_and_reads_back_unchanged() {
+        // This handle decodes, validates and encodes Events, as the API server does.
         let events = Typed::<Event>::NEW;
         let written = json!({
             "apiVersion": "events.k8s.io/v1", "kind": "Event", "metadata": {"name": "e", "namespace": "n"}, "eventTime": "2020-01-01T00:00:00.000000Z",

@@ -81,8 +81,9 @@ impl Object for Custom {
     }
 }
 
-/// Returns the strategy of a custom resource type, or `None` for a built-in one. It is built on
-/// first use, and cached with the resource type.
+/// Returns the [`Rules`] of a custom resource type, which are its strategy for defaulting and
+/// validation. Returns `None` for a built-in type. The rules are built on first use, and cached
+/// with the resource type.
 pub fn rules(resource_type: &ResourceType) -> Option<&Rules> {
     resource_type
         .custom

@@ -1,4 +1,5 @@
-//! The strategy of CRDs. A deleted CRD keeps a finalizer until its custom resources are deleted.
+//! Defaults and validates CRDs. A deleted CRD keeps a finalizer until its custom resources are
+//! deleted.
 //!
 //! Follows `apiextensions-apiserver/pkg/registry/customresourcedefinition` and
 //! `pkg/apis/apiextensions/v1/defaults.go`.
@@ -33,6 +34,7 @@ impl Strategy for CustomResourceDefinition {
     const KEEPS_EMPTY_COLLECTIONS: bool = true;
 
     fn normalise(&mut self) {
+        // `drop_zero` clears a field that has its zero value, as Go's `omitempty` does.
         drop_zero(&mut self.spec.preserve_unknown_fields);
         drop_zero(&mut self.spec.names.categories);
         drop_zero(&mut self.spec.names.short_names);
@@ -40,8 +42,8 @@ impl Strategy for CustomResourceDefinition {
             drop_zero(&mut version.deprecated);
             drop_zero(&mut version.additional_printer_columns);
             drop_zero(&mut version.selectable_fields);
-            // In Go, `subresources.status` is a struct without fields. Here it is decoded as
-            // arbitrary JSON, so any content is dropped.
+            // In Go, `subresources.status` is a struct without fields, so decoding drops any
+            // content. The Rust type holds arbitrary JSON, so the content is dropped here.
             let subresources = version.subresources.iter_mut();
             for status in subresources.filter_map(|all| all.status.as_mut()) {
                 status.0 = serde_json::json!({});
@@ -101,7 +103,8 @@ impl Strategy for CustomResourceDefinition {
         let mut errors = ErrorList::new();
         validate_name(&mut errors, self);
         spec::validate(&mut errors, &self.spec, None);
-        status(&mut errors, self);
+        validate_status_fields(&mut errors, self);
+        // Check the annotation `api-approved.kubernetes.io`.
         approval::validate(&mut errors, self, None);
         errors.into_errors()
     }
@@ -119,7 +122,7 @@ impl Strategy for CustomResourceDefinition {
         errors.immutable(&at.child("group"), &self.spec.group, &old.spec.group);
         let (new, before) = (&self.spec.names, &old.spec.names);
         errors.immutable(&names_at.child("plural"), &new.plural, &before.plural);
-        status(&mut errors, self);
+        validate_status_fields(&mut errors, self);
         approval::validate(&mut errors, self, Some(old));
         errors.into_errors()
     }
@@ -238,7 +241,7 @@ fn validate_name(errors: &mut ErrorList, definition: &CustomResourceDefinition) 
     }
 }
 
-fn status(errors: &mut ErrorList, definition: &CustomResourceDefinition) {
+fn validate_status_fields(errors: &mut ErrorList, definition: &CustomResourceDefinition) {
     let at = At::Root.child("status");
     let status = definition.status.clone().unwrap_or_default();
     if let Some(accepted) = &status.accepted_names {
@@ -283,6 +286,7 @@ fn schema_warnings(spec: &CustomResourceDefinitionSpec) -> Vec<String> {
         let Some(schema) = schema.and_then(|schema| schema.open_api_v3_schema.as_ref()) else {
             continue;
         };
+        // Visit the schema and all schemas nested in it.
         schema::each(schema, &mut |schema: &JSONSchemaProps| {
             let format = schema.format.as_deref().unwrap_or_default();
             let known = match schema.type_.as_deref().unwrap_or_default() {
@@ -294,9 +298,9 @@ fn schema_warnings(spec: &CustomResourceDefinitionSpec) -> Vec<String> {
             if !format.is_empty() && !known {
                 warn(format!("unrecognized format {format:?}"));
             }
-            let item = schema::items(schema).and_then(|items| items.type_.as_deref());
+            let item_type = schema::items(schema).and_then(|items| items.type_.as_deref());
             if schema.x_kubernetes_list_type.as_deref() == Some("set")
-                && let Some(kind @ ("object" | "array")) = item
+                && let Some(kind @ ("object" | "array")) = item_type
             {
                 warn(format!(
                     "x-kubernetes-list-type: set for items of type {kind:?} is not supported by server-side apply or CEL validation rules"

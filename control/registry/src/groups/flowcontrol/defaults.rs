@@ -1,4 +1,5 @@
-//! The FlowSchemas and priority levels that every cluster has. Follows `apiserver/pkg/apis/flowcontrol/bootstrap`.
+//! The FlowSchemas and priority levels that every cluster has. Follows
+//! `apiserver/pkg/apis/flowcontrol/bootstrap`.
 
 use std::sync::LazyLock;
 
@@ -8,7 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 /// While this annotation is `true` on a default object, a controller reverts any change to its
 /// spec.
 pub const AUTO_UPDATE: &str = "apf.kubernetes.io/autoupdate-spec";
-/// The names of the two schemas and the two levels whose specs are fixed.
+/// `exempt` and `catch-all` each name both a FlowSchema and a priority level. The specs of these
+/// four objects are fixed.
 pub const EXEMPT: &str = "exempt";
 pub const CATCH_ALL: &str = "catch-all";
 
@@ -29,7 +31,8 @@ const LIMITED: &[(&str, i32, i32, i32, i32)] = &[
     (CATCH_ALL, 5, 0, 0, 0),
 ];
 
-/// The set of requests that a FlowSchema matches. `rule` lists the verbs and resources of each.
+/// The set of requests that a FlowSchema matches. The function `rule` lists the verbs and resources
+/// of each variant.
 #[derive(Clone, Copy)]
 enum Requests {
     All,
@@ -52,7 +55,7 @@ const FLOW_SCHEMAS: &[(&str, &str, i32, &str, &str, Requests)] = &[
     ("system-leader-election", "leader-election", 100, "ByUser", "user=system:kube-controller-manager user=system:kube-scheduler account=*", Requests::Elections),
     ("endpoint-controller", "workload-high", 150, "ByUser", "account=endpoint-controller", Requests::Endpoints),
     // Upstream lacks this schema, because its kubelet lists only its own Node. Caravel's nodes list
-    // all Nodes. Without this schema, those lists would match the next one, and use up the
+    // all Nodes. Without this schema, those lists would match `system-node-high`, and use up the
     // concurrency that is meant for heartbeats.
     ("system-node-lists", "system", 399, "ByUser", "group=system:nodes", Requests::NodeLists),
     ("system-node-high", "node-high", 400, "ByUser", "group=system:nodes", Requests::Heartbeats),
@@ -77,10 +80,10 @@ fn metadata(name: &str) -> ObjectMeta {
 fn levels() -> Vec<api::PriorityLevelConfiguration> {
     let limited = LIMITED
         .iter()
-        .map(|&(name, shares, lendable, queues, hand)| {
+        .map(|&(name, shares, lendable, queues, hand_size)| {
             let queuing = (queues > 0).then_some(api::QueuingConfiguration {
                 queues: Some(queues),
-                hand_size: Some(hand),
+                hand_size: Some(hand_size),
                 queue_length_limit: Some(50),
             });
             let type_ = if queuing.is_some() { "Queue" } else { "Reject" }.to_owned();

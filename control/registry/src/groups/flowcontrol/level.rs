@@ -33,6 +33,7 @@ impl Strategy for PriorityLevelConfiguration {
                 (&mut queuing.hand_size, 8),
                 (&mut queuing.queue_length_limit, 50),
             ] {
+                // A zero counts as unset, as in Go.
                 drop_zero(field);
                 field.get_or_insert(default);
             }
@@ -59,7 +60,7 @@ impl Strategy for PriorityLevelConfiguration {
             );
         }
         match (&spec.limited, is_exempt) {
-            (Some(config), false) => limited(&mut errors, config, &at.child("limited")),
+            (Some(config), false) => validate_limited(&mut errors, config, &at.child("limited")),
             (Some(_), true) => errors.forbidden(
                 &at.child("limited"),
                 "must be nil if the type is not Limited",
@@ -71,7 +72,7 @@ impl Strategy for PriorityLevelConfiguration {
             (None, true) => {}
         }
         match &spec.exempt {
-            Some(exempt) if is_exempt => shares(
+            Some(exempt) if is_exempt => validate_shares(
                 &mut errors,
                 exempt.nominal_concurrency_shares,
                 exempt.lendable_percent,
@@ -80,6 +81,7 @@ impl Strategy for PriorityLevelConfiguration {
             Some(_) => errors.forbidden(&at.child("exempt"), "must be nil if the type is Limited"),
             None => {}
         }
+        // `LEVELS` has the built-in priority levels.
         let is_default = || {
             LEVELS
                 .iter()
@@ -100,22 +102,22 @@ impl Strategy for PriorityLevelConfiguration {
     }
 }
 
-fn shares(errors: &mut ErrorList, shares: Option<i32>, lendable: Option<i32>, at: &At) {
+fn validate_shares(errors: &mut ErrorList, shares: Option<i32>, lendable: Option<i32>, at: &At) {
     errors.not_negative(
         &at.child("nominalConcurrencyShares"),
         shares.unwrap_or(0).into(),
     );
-    between(errors, lendable, 0, 100, &at.child("lendablePercent"));
+    validate_range(errors, lendable, 0, 100, &at.child("lendablePercent"));
 }
 
-fn between(errors: &mut ErrorList, value: Option<i32>, min: i32, max: i32, at: &At) {
+fn validate_range(errors: &mut ErrorList, value: Option<i32>, min: i32, max: i32, at: &At) {
     if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
         errors.invalid(at, value, inclusive_range(min.into(), max.into()));
     }
 }
 
-fn limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfiguration, at: &At) {
-    shares(
+fn validate_limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfiguration, at: &At) {
+    validate_shares(
         errors,
         level.nominal_concurrency_shares,
         level.lendable_percent,
@@ -133,7 +135,7 @@ fn limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfiguration, at
     );
     let at = at.child("queuing");
     match (response.type_.as_str(), &response.queuing) {
-        ("Queue", Some(config)) => queuing(errors, config, &at),
+        ("Queue", Some(config)) => validate_queuing(errors, config, &at),
         ("Queue", None) => errors.required(
             &at,
             "must not be empty if limited.limitResponse.type is Queue",
@@ -145,17 +147,17 @@ fn limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfiguration, at
     }
 }
 
-fn queuing(errors: &mut ErrorList, config: &QueuingConfiguration, at: &At) {
+fn validate_queuing(errors: &mut ErrorList, config: &QueuingConfiguration, at: &At) {
     let (queues, hand) = (config.queues.unwrap_or(1), config.hand_size.unwrap_or(1));
-    between(
+    validate_range(
         errors,
         config.queue_length_limit,
         1,
         i32::MAX,
         &at.child("queueLengthLimit"),
     );
-    between(errors, config.queues, 1, QUEUES_MAX, &at.child("queues"));
-    between(errors, config.hand_size, 1, queues, &at.child("handSize"));
+    validate_range(errors, config.queues, 1, QUEUES_MAX, &at.child("queues"));
+    validate_range(errors, config.hand_size, 1, queues, &at.child("handSize"));
     if f64::from(queues).log2() * f64::from(hand) > HASH_BITS {
         let why = format!(
             "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {HASH_BITS}"

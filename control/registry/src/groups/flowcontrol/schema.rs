@@ -1,4 +1,7 @@
 //! Defaults and validation of FlowSchemas.
+//!
+//! An `At` is the path of a field. `errors.bounded` validates each item of a list that has a
+//! maximum length, and `errors.wrong` reports a field as invalid without showing its value.
 
 use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::flowcontrol::v1::{
@@ -25,6 +28,7 @@ const VERBS: &[&str] = &[
 impl Strategy for FlowSchema {
     const TRACKS_GENERATION: bool = true;
 
+    /// Clears the fields that have their zero value, as Go's `omitempty` does.
     fn normalise(&mut self) {
         drop_zero(&mut self.spec.matching_precedence);
         let rules = self.spec.rules.iter_mut().flatten();
@@ -37,6 +41,7 @@ impl Strategy for FlowSchema {
         self.spec.matching_precedence.get_or_insert(1000);
     }
 
+    // These methods have the implementation that most kinds share.
     standard_methods!(prepare_create, prepare_update, increments_generation);
 
     fn prepare_status(&mut self, old: &Self) {
@@ -69,7 +74,7 @@ impl Strategy for FlowSchema {
             &spec.priority_level_configuration.name,
             names::dns_subdomain,
         );
-        errors.bounded(&at.child("rules"), &spec.rules, usize::MAX, rule);
+        errors.bounded(&at.child("rules"), &spec.rules, usize::MAX, validate_rule);
         let is_default = || {
             SCHEMAS
                 .iter()
@@ -90,6 +95,7 @@ impl Strategy for FlowSchema {
     }
 }
 
+/// Checks that the types of a status's conditions are set and unique.
 pub(super) fn condition_types(types: Vec<&String>) -> FieldErrors {
     let (mut errors, status) = (ErrorList::new(), At::Root.child("status"));
     let at = status.child("conditions");
@@ -100,15 +106,15 @@ pub(super) fn condition_types(types: Vec<&String>) -> FieldErrors {
     errors.into_errors()
 }
 
-fn rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &At) {
+fn validate_rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &At) {
     if rule.subjects.is_empty() {
         errors.required(
             &at.child("subjects"),
             "subjects must contain at least one value",
         );
     }
-    for (index, one) in rule.subjects.iter().enumerate() {
-        subject(errors, one, &at.child("subjects").index(index));
+    for (index, subject) in rule.subjects.iter().enumerate() {
+        validate_subject(errors, subject, &at.child("subjects").index(index));
     }
     if rule.resource_rules.is_none() && rule.non_resource_rules.is_none() {
         errors.required(
@@ -120,20 +126,26 @@ fn rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &At) {
         &at.child("resourceRules"),
         &rule.resource_rules,
         usize::MAX,
-        resource_rule,
+        validate_resource_rule,
     );
     errors.bounded(
         &at.child("nonResourceRules"),
         &rule.non_resource_rules,
         usize::MAX,
         |errors, rule, at| {
-            values(errors, "verbs", &rule.verbs, verb, at);
-            values(errors, "nonResourceURLs", &rule.non_resource_urls, url, at);
+            values(errors, "verbs", &rule.verbs, verb_problems, at);
+            values(
+                errors,
+                "nonResourceURLs",
+                &rule.non_resource_urls,
+                url_problems,
+                at,
+            );
         },
     );
 }
 
-fn subject(errors: &mut ErrorList, subject: &Subject, at: &At) {
+fn validate_subject(errors: &mut ErrorList, subject: &Subject, at: &At) {
     errors.one_of(
         &at.child("kind"),
         Some(&subject.kind),
@@ -153,6 +165,7 @@ fn subject(errors: &mut ErrorList, subject: &Subject, at: &At) {
         ),
         ("User", "user", subject.user.as_ref().map(|user| &user.name)),
     ] {
+        // `name` is `Some` if the field is set, which only the field for the subject's kind may be.
         let at = at.child(field);
         match (name, subject.kind == kind) {
             (None, true) => errors.required(
@@ -179,8 +192,8 @@ fn subject(errors: &mut ErrorList, subject: &Subject, at: &At) {
     }
 }
 
-fn resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at: &At) {
-    values(errors, "verbs", &rule.verbs, verb, at);
+fn validate_resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at: &At) {
+    values(errors, "verbs", &rule.verbs, verb_problems, at);
     values(errors, "apiGroups", &rule.api_groups, |_| Vec::new(), at);
     values(errors, "resources", &rule.resources, |_| Vec::new(), at);
     if rule.namespaces.is_some() || rule.cluster_scope != Some(true) {
@@ -194,12 +207,13 @@ fn resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at: &At) {
     }
 }
 
-/// Validates a list that must be either `*` alone, or one or more values that follow `rule`.
+/// Validates a list that must be either `*` alone, or one or more values for which `check` reports
+/// no problems.
 fn values(
     errors: &mut ErrorList,
     field: &str,
     values: &[String],
-    rule: fn(&str) -> Problems,
+    check: fn(&str) -> Problems,
     at: &At,
 ) {
     let at = at.child(field);
@@ -215,17 +229,17 @@ fn values(
                 );
             }
             "*" => {}
-            value => errors.faults(&at.index(index), value, rule(value)),
+            value => errors.faults(&at.index(index), value, check(value)),
         }
     }
 }
 
-fn verb(verb: &str) -> Problems {
+fn verb_problems(verb: &str) -> Problems {
     let unknown = !VERBS.contains(&verb);
     Vec::from_iter(unknown.then(|| format!("must be one of {}", VERBS.join(", "))))
 }
 
-fn url(path: &str) -> Problems {
+fn url_problems(path: &str) -> Problems {
     let problem = match path.strip_suffix("/*").unwrap_or(path) {
         _ if !path.starts_with('/') => "must start with slash",
         _ if path.contains(' ') => "must not contain white-space",

@@ -1,4 +1,8 @@
 //! Validation of Ingresses. Follows `pkg/apis/networking/validation`.
+//!
+//! An `At` is the path of a field. `errors.faults` reports a value as invalid once for each message
+//! in a list, which is empty for a valid value. `text` returns an optional string unless it is
+//! empty.
 
 use std::net::IpAddr;
 
@@ -16,6 +20,7 @@ const NOT_AN_ADDRESS: &str = "must be a DNS name, not an IP address";
 impl Strategy for Ingress {
     const TRACKS_GENERATION: bool = true;
 
+    /// Clears an empty `host`, as Go's `omitempty` does.
     fn normalise(&mut self) {
         let rules = self.spec.get_or_insert_default().rules.iter_mut().flatten();
         rules.for_each(|rule| drop_zero(&mut rule.host));
@@ -27,6 +32,7 @@ impl Strategy for Ingress {
         });
     }
 
+    // These methods have the implementation that most kinds share.
     standard_methods!(prepare_update, prepare_status, increments_generation);
 
     fn validate(&self) -> FieldErrors {
@@ -34,7 +40,7 @@ impl Strategy for Ingress {
         let spec = self.spec.clone().unwrap_or_default();
         let rules = spec.rules.unwrap_or_default();
         match &spec.default_backend {
-            Some(default) => backend(&mut errors, default, &at.child("defaultBackend")),
+            Some(default) => validate_backend(&mut errors, default, &at.child("defaultBackend")),
             None if rules.is_empty() => {
                 errors.wrong(&at, "either `defaultBackend` or `rules` must be specified")
             }
@@ -51,7 +57,7 @@ impl Strategy for Ingress {
             let rules_at = at.child("rules");
             let at = rules_at.index(index);
             if let Some(name) = &rule.host {
-                host(&mut errors, name, &at.child("host"));
+                validate_host(&mut errors, name, &at.child("host"));
             }
             let Some(http) = &rule.http else { continue };
             let http_at = at.child("http");
@@ -59,8 +65,8 @@ impl Strategy for Ingress {
             if http.paths.is_empty() {
                 errors.required(&at, "");
             }
-            for (index, one) in http.paths.iter().enumerate() {
-                path(&mut errors, one, &at.index(index));
+            for (index, path) in http.paths.iter().enumerate() {
+                validate_path(&mut errors, path, &at.index(index));
             }
         }
         for (index, tls) in spec.tls.iter().flatten().enumerate() {
@@ -94,7 +100,7 @@ impl Strategy for Ingress {
                 errors.faults(&at.index(index).child("ip"), ip, names::ip(ip));
             }
             if let Some(name) = text(&entry.hostname) {
-                host(&mut errors, name, &at.index(index).child("hostname"));
+                validate_host(&mut errors, name, &at.index(index).child("hostname"));
             }
         }
         errors.into_errors()
@@ -105,14 +111,14 @@ fn host_faults(name: &str) -> Vec<String> {
     names::dns_subdomain(name.strip_prefix("*.").unwrap_or(name))
 }
 
-fn host(errors: &mut ErrorList, name: &str, at: &At) {
+fn validate_host(errors: &mut ErrorList, name: &str, at: &At) {
     if name.parse::<IpAddr>().is_ok() {
         errors.invalid(at, name, NOT_AN_ADDRESS);
     }
     errors.faults(at, name, host_faults(name));
 }
 
-fn path(errors: &mut ErrorList, path: &HTTPIngressPath, at: &At) {
+fn validate_path(errors: &mut ErrorList, path: &HTTPIngressPath, at: &At) {
     let (text, text_at) = (path.path.as_deref().unwrap_or_default(), at.child("path"));
     match path.path_type.as_str() {
         "" => errors.required(&at.child("pathType"), "pathType must be specified"),
@@ -133,10 +139,10 @@ fn path(errors: &mut ErrorList, path: &HTTPIngressPath, at: &At) {
             }
         }
     }
-    backend(errors, &path.backend, &at.child("backend"));
+    validate_backend(errors, &path.backend, &at.child("backend"));
 }
 
-fn backend(errors: &mut ErrorList, backend: &IngressBackend, at: &At) {
+fn validate_backend(errors: &mut ErrorList, backend: &IngressBackend, at: &At) {
     let service = match (&backend.service, &backend.resource) {
         (Some(_), Some(_)) => {
             return errors.invalid(at, "", "cannot set both resource and service backends");

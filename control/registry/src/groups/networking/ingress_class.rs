@@ -1,4 +1,4 @@
-//! IngressClasses. Follows `pkg/apis/networking/validation`.
+//! Defaults and validation of IngressClasses. Follows `pkg/apis/networking/validation`.
 
 use caravel_api::{FieldErrors, names};
 use k8s_openapi::api::networking::v1::IngressClass;
@@ -23,9 +23,11 @@ impl Strategy for IngressClass {
         }
     }
 
+    // Any change of the spec increments the generation.
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
+        // An `At` is the field path for an error.
         let (mut errors, spec) = (ErrorList::new(), At::Root.child("spec"));
         let (controller, at) = (controller(self), spec.child("controller"));
         match controller.split_once('/') {
@@ -34,6 +36,7 @@ impl Strategy for IngressClass {
                 errors.too_long(&at, MAX_CONTROLLER_LENGTH)
             }
             Some((domain, path)) if !path.is_empty() => {
+                // Each message from the name check becomes one error.
                 errors.faults(&at, domain, names::dns_subdomain(domain))
             }
             _ => errors.invalid(

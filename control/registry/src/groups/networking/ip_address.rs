@@ -1,5 +1,5 @@
-//! Validation of IPAddresses. Each records the object to which one address of a ServiceCIDR is
-//! allocated.
+//! Validation of IPAddresses. An IPAddress allocates one address of a ServiceCIDR to an object,
+//! such as a Service.
 //!
 //! Follows `ValidateIPAddress` of `pkg/apis/networking/validation`.
 
@@ -22,6 +22,7 @@ impl Strategy for IPAddress {
             errors.required(&at, "");
             return errors.into_errors();
         }
+        // `faults` reports the value as invalid for each message that the name check returns.
         if let Some(group) = text(&parent.group) {
             errors.faults(&at.child("group"), group, names::dns_subdomain(group));
         }
@@ -57,8 +58,6 @@ impl Strategy for IPAddress {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use crate::{Resource, Typed};
     use serde_json::json;
@@ -66,6 +65,7 @@ mod tests {
     #[test]
     fn addresses() {
         let addresses = Typed::<IPAddress>::NEW;
+        // `want` is a part of the error message, or `[]` if there is no error.
         for (name, parent, want) in [
             (
                 "10.0.0.1",

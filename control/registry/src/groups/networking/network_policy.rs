@@ -1,4 +1,8 @@
-//! NetworkPolicies. Follows `pkg/apis/networking/validation`; nodes enforce them (`node/network/src/policy`).
+//! Defaults and validation of NetworkPolicies. Nodes enforce the policies
+//! (`node/network/src/policy`).
+//!
+//! Follows `pkg/apis/networking/validation`. An [`At`] is the path of a field, for error messages.
+//! A check in `names` returns its *faults*, a list of messages that is empty for a valid value.
 
 use caravel_api::FieldErrors;
 use ipnet::IpNet;
@@ -55,11 +59,11 @@ impl Strategy for NetworkPolicy {
         for (direction, index, ports, peers_field, peers) in ingress.chain(egress) {
             let list = at.child(direction);
             let at = list.index(index);
-            for (index, one) in ports.iter().flatten().enumerate() {
-                port(&mut errors, one, &at.child("ports").index(index));
+            for (index, port) in ports.iter().flatten().enumerate() {
+                validate_port(&mut errors, port, &at.child("ports").index(index));
             }
-            for (index, one) in peers.iter().flatten().enumerate() {
-                peer(&mut errors, one, &at.child(peers_field).index(index));
+            for (index, peer) in peers.iter().flatten().enumerate() {
+                validate_peer(&mut errors, peer, &at.child(peers_field).index(index));
             }
         }
         let at = at.child("policyTypes");
@@ -77,7 +81,7 @@ impl Strategy for NetworkPolicy {
     }
 }
 
-fn port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &At) {
+fn validate_port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &At) {
     let protocols = ["TCP", "UDP", "SCTP"];
     if let Some(other) = (port.protocol.as_deref()).filter(|protocol| !protocols.contains(protocol))
     {
@@ -112,7 +116,7 @@ fn port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &At) {
     }
 }
 
-fn peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &At) {
+fn validate_peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &At) {
     for (name, selector) in [
         ("podSelector", &peer.pod_selector),
         ("namespaceSelector", &peer.namespace_selector),
@@ -125,8 +129,8 @@ fn peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &At) {
     match &peer.ip_block {
         None if selects => {}
         None => errors.required(at, "must specify a peer"),
-        Some(one) => {
-            block(errors, one, &at.child("ipBlock"));
+        Some(block) => {
+            validate_ip_block(errors, block, &at.child("ipBlock"));
             if selects {
                 errors.forbidden(at, "may not specify both ipBlock and another peer");
             }
@@ -134,7 +138,7 @@ fn peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &At) {
     }
 }
 
-fn block(errors: &mut ErrorList, block: &IPBlock, at: &At) {
+fn validate_ip_block(errors: &mut ErrorList, block: &IPBlock, at: &At) {
     if block.cidr.is_empty() {
         return errors.required(&at.child("cidr"), "");
     }
@@ -167,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn defaults() {
+    fn policy_types_and_protocols_are_defaulted() {
         assert_eq!(
             json!(defaulted(json!({"egress": [{"ports": [{}]}]})).spec),
             json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"], "egress": [{"ports": [{"protocol": "TCP"}]}]})
@@ -177,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn validation() {
+    fn rules_are_validated() {
         let block =
             |except| json!({"to": [{"ipBlock": {"cidr": "10.0.0.0/8", "except": [except]}}]});
         #[rustfmt::skip] // a table

@@ -1,4 +1,4 @@
-//! ServiceCIDRs: the networks that Services' addresses come from.
+//! Validates ServiceCIDRs, the ranges from which Services get their cluster IPs.
 //!
 //! Follows `ValidateServiceCIDR*` of `pkg/apis/networking/validation`.
 
@@ -11,6 +11,7 @@ use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for ServiceCIDR {
+    // A new object starts with an empty status, and an update keeps the old status.
     standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
@@ -47,7 +48,7 @@ impl Strategy for ServiceCIDR {
         errors.into_errors()
     }
 
-    /// A CIDR of the second IP family may be appended. Existing ones are immutable.
+    /// A CIDR of the second IP family may be appended. The existing CIDRs are immutable.
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let (new, old) = (cidrs(self), cidrs(old));
         if !old.is_empty() && new.len() > old.len() && new.starts_with(old) {
@@ -69,16 +70,16 @@ fn cidrs(object: &ServiceCIDR) -> &[String] {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use serde_json::json;
 
     #[test]
-    fn networks() {
+    fn cidrs_are_validated_and_can_only_be_appended_to() {
         let network = |cidrs: &[&str]| {
             serde_json::from_value::<ServiceCIDR>(json!({"spec": {"cidrs": cidrs}})).unwrap()
         };
+        // Each case has the CIDRs and a part of the error message. `[]` means that there is no
+        // error.
         for (cidrs, want) in [
             (&["10.43.0.0/16"][..], "[]"),
             (&["10.43.0.0/16", "fd00::/112"], "[]"),

@@ -1,4 +1,4 @@
-//! PodDisruptionBudgets. Follows `pkg/apis/policy/validation`.
+//! Prepares and validates PodDisruptionBudgets. Follows Kubernetes' `pkg/apis/policy/validation`.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatus};

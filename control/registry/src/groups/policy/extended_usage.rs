@@ -1,7 +1,7 @@
 //! Computes the extended resources for which a ResourceClaim is charged in a ResourceQuota. A pod
 //! can request a device through a claim, or as an extended resource such as `example.com/gpu` that
 //! a DeviceClass provides. A claim's devices therefore count as the extended resources of their
-//! classes too, so that one quota limits both ways.
+//! classes too, so that one quota limits both kinds of request.
 //!
 //! Follows `pkg/quota/v1/evaluator/core/resource_claims.go`.
 
@@ -32,6 +32,8 @@ pub fn made_for(claim: &ResourceClaim) -> Option<&str> {
 }
 
 /// Returns the extended resources that a claim uses, minus those that `pod` is already charged for.
+/// `pod` is the pod that the scheduler created the claim for, if any. `class` looks up a
+/// DeviceClass by name.
 pub fn of_claim(
     claim: &ResourceClaim,
     class: impl Fn(&str) -> Option<Arc<DeviceClass>>,
@@ -40,6 +42,7 @@ pub fn of_claim(
 ) -> ResourceList {
     let mut used = ResourceList::new();
     for (name, count) in usage::devices(claim) {
+        // Removing this suffix from the quota's resource name leaves the DeviceClass's name.
         let name = name.trim_end_matches(usage::DEVICES);
         let explicit =
             class(name).and_then(|class| class.spec.as_ref()?.extended_resource_name.clone());
@@ -80,8 +83,8 @@ mod tests {
         };
         let container = json!({"name": "c", "resources": {"requests": {"e.com/gpu": "2"}}});
         let pod: Pod = from_value(json!({"spec": {"containers": [container]}})).unwrap();
-        // The claim requests three devices. The pod is already charged for two of them under the
-        // first name.
+        // The claim requests three devices. The pod is already charged for two of them as
+        // `e.com/gpu`.
         for (pod, expected) in [(None, [3, 3]), (Some(&pod), [1, 3])] {
             let used = of_claim(&claim, class, pod, Timestamp::UNIX_EPOCH);
             let names = [

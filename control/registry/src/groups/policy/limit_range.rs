@@ -1,4 +1,5 @@
-//! LimitRanges. Follows `ValidateLimitRange` and `SetDefaults_LimitRangeItem`.
+//! Defaults and validates LimitRanges. Follows upstream's `ValidateLimitRange` and
+//! `SetDefaults_LimitRangeItem`.
 
 use std::collections::BTreeSet;
 
@@ -29,6 +30,7 @@ impl Strategy for LimitRange {
         }
     }
 
+    /// Returns the resource quantities, which the decoder checks.
     fn amounts(&self) -> Vec<&Amount> {
         let items = self.spec.iter().flat_map(|spec| &spec.limits);
         items
@@ -47,7 +49,7 @@ impl Strategy for LimitRange {
     }
 
     fn apply_defaults(&mut self) {
-        let fill = |list: &mut Option<Amounts>, from: &Option<Amounts>| {
+        let fill_missing = |list: &mut Option<Amounts>, from: &Option<Amounts>| {
             for (name, amount) in from.clone().into_iter().flatten() {
                 list.get_or_insert_default().entry(name).or_insert(amount);
             }
@@ -58,9 +60,9 @@ impl Strategy for LimitRange {
             .flat_map(|spec| &mut spec.limits)
             .filter(|item| item.type_ == "Container")
         {
-            fill(&mut item.default, &item.max);
-            fill(&mut item.default_request, &item.default);
-            fill(&mut item.default_request, &item.min);
+            fill_missing(&mut item.default, &item.max);
+            fill_missing(&mut item.default_request, &item.default);
+            fill_missing(&mut item.default_request, &item.min);
         }
     }
 
@@ -70,6 +72,7 @@ impl Strategy for LimitRange {
         let limits = spec.child("limits");
         for (index, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
             let at = limits.index(index);
+            // A type with a slash is a custom type, and only has to be a qualified name.
             if item.type_.contains('/') {
                 errors.faults(
                     &at.child("type"),
@@ -98,14 +101,14 @@ fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
         ("default", "default", &item.default),
         ("max", "max", &item.max),
     ];
-    for (index, (field, word, list)) in lists.iter().enumerate() {
+    for (index, (field, label, list)) in lists.iter().enumerate() {
         let at = at.child(field);
         if item.type_ == "Pod" && field.starts_with("default") && list.is_some() {
             errors.forbidden(&at, "may not be specified when `type` is 'Pod'");
         }
         for (name, amount) in list.iter().flatten() {
             let low = quantities::parsed(amount);
-            for (_, other, later) in &lists[index + 1..] {
+            for (_, later_label, later) in &lists[index + 1..] {
                 if let Some(high) = later
                     .as_ref()
                     .and_then(|later| later.get(name))
@@ -115,7 +118,7 @@ fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
                     errors.invalid(
                         &at.key(name),
                         low.to_string(),
-                        format!("{word} value {low} is greater than {other} value {high}"),
+                        format!("{label} value {low} is greater than {later_label} value {high}"),
                     );
                 }
             }

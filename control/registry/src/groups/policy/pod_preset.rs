@@ -1,6 +1,6 @@
 //! Defaults and validation of PodPresets, which add environment variables and volumes to the new
 //! pods that they select. Follows `pkg/apis/settings/validation` of Kubernetes 1.19, the last
-//! release that had them.
+//! release that had PodPresets.
 
 use caravel_api::FieldErrors;
 use caravel_api::pod_preset::PodPreset;
@@ -40,6 +40,7 @@ impl Strategy for PodPreset {
         preset.volume_mounts = container.volume_mounts.unwrap_or_default();
     }
 
+    // Any change of the spec increments the generation.
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {

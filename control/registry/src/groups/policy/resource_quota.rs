@@ -1,4 +1,4 @@
-//! ResourceQuotas. Follows `ValidateResourceQuota`.
+//! Normalization and validation of ResourceQuotas. Follows upstream's `ValidateResourceQuota`.
 
 use std::collections::BTreeSet;
 
@@ -20,8 +20,8 @@ const SCOPES: &[&str] = &[
     "Terminating",
     "VolumeAttributesClass",
 ];
-/// The standard quota resources besides CPU and memory (`COMPUTE`) and most object counts
-/// (`COUNTED`).
+/// The standard quota resources that are in neither `COMPUTE` (CPU and memory) nor `COUNTED` (most
+/// object counts).
 const OTHER_STANDARD_RESOURCES: &[&str] = &[
     "ephemeral-storage",
     "limits.ephemeral-storage",
@@ -171,7 +171,12 @@ fn validate_scope(
         &["Exists"]
     };
     errors.one_of(&at.child("operator"), Some(&scope.operator), operators);
-    if scope.operator.ends_with("In") == scope.values.as_ref().is_none_or(Vec::is_empty) {
+    let needs_values = scope.operator.ends_with("In");
+    let has_values = scope
+        .values
+        .as_ref()
+        .is_some_and(|values| !values.is_empty());
+    if needs_values != has_values {
         errors.wrong(
             &at.child("values"),
             "must be given for the operators In and NotIn, and for no other",

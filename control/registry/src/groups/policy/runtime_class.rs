@@ -1,4 +1,4 @@
-//! RuntimeClasses. Follows `pkg/apis/node/validation`.
+//! Normalises and validates RuntimeClasses. Follows `pkg/apis/node/validation`.
 
 use caravel_api::{FieldErrors, names};
 use k8s_openapi::api::node::v1::RuntimeClass;
@@ -47,11 +47,13 @@ impl Strategy for RuntimeClass {
         }
         if let Some(overhead) = &self.overhead {
             let at = At::Root.child("overhead");
+            // The overhead is validated like a container's limits.
+            let (requests, is_pod_level) = (None, false);
             quantities::validate_requirements(
                 &mut errors,
                 overhead.pod_fixed.as_ref(),
-                None,
-                false,
+                requests,
+                is_pod_level,
                 &at,
             );
         }

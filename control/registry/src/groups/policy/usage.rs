@@ -15,7 +15,8 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
-/// The CPU and memory resources. If a quota limits one of them, every container must specify it.
+/// The CPU and memory resources. If a quota limits one of these resources, every container must
+/// specify that resource.
 pub const COMPUTE: &[&str] = &[
     "cpu",
     "limits.cpu",
@@ -72,9 +73,9 @@ pub enum ScopeFacts {
         crosses_namespaces: bool,
         priority_class: Option<String>,
     },
-    /// A PersistentVolumeClaim, with its VolumeAttributesClasses. While its volume is being
-    /// modified, it counts for the class in its spec, the current class and the target of the
-    /// modification.
+    /// A PersistentVolumeClaim, with its VolumeAttributesClasses. While the volume is being
+    /// modified, the claim counts for the class in its spec, the current class and the target of
+    /// the modification.
     Claim { classes: Vec<String> },
 }
 
@@ -131,6 +132,7 @@ impl ScopeFacts {
                     selects(scope, priority_class.as_ref())
                 }
                 ("VolumeAttributesClass", Self::Claim { classes }) => {
+                    // The first test covers a claim without any class.
                     selects(scope, classes.first())
                         || classes.iter().any(|class| selects(scope, Some(class)))
                 }
@@ -182,7 +184,7 @@ fn crosses_namespaces(pod: &PodSpec) -> bool {
     terms.any(|term| term.namespaces.is_some() || term.namespace_selector.is_some())
 }
 
-/// Returns the object-count usage of `count` objects of a kind.
+/// Returns what `count` objects of a kind add to the quotas on the number of objects.
 pub fn of_count(resource_type: &ResourceType, count: i64) -> ResourceList {
     let name = resource_type.storage_type().group_resource();
     let count = Quantity::from_value(count);
@@ -194,8 +196,8 @@ pub fn of_count(resource_type: &ResourceType, count: i64) -> ResourceList {
 }
 
 /// Returns when a terminating pod stops counting against quota, which is the end of its grace
-/// period. The pod may remain for much longer if its node is down, and its replacement needs the
-/// quota.
+/// period. The pod may remain for much longer if its node is down, and meanwhile the pod's
+/// replacement needs the quota.
 pub fn counts_until(pod: &Pod) -> Option<Timestamp> {
     let meta = &pod.metadata;
     Some(time::after(
@@ -208,6 +210,7 @@ pub fn of_object(resource_type: &ResourceType, object: &dyn Any, now: Timestamp)
     let mut used = of_count(resource_type, 1);
     let one = Quantity::from_value(1);
     if let Some(pod) = object.downcast_ref::<Pod>()
+        // `reserved` is the spec with the larger amounts of any resize in progress.
         && let Some(spec) = &caravel_pod::resize::reserved(pod)
         && !status::is_terminal(pod)
         && counts_until(pod).is_none_or(|until| now < until)

@@ -1,4 +1,7 @@
-//! RoleBindings and ClusterRoleBindings. Their `roleRef` is immutable.
+//! Defaults and validation of RoleBindings and ClusterRoleBindings. Their `roleRef` is immutable.
+//!
+//! `At` is the field path of an error, and `text` treats an empty string as absent. `errors.faults`
+//! reports a value as invalid once for each problem that a name check has returned.
 //!
 //! Follows `pkg/apis/rbac/{v1,validation}`.
 
@@ -16,6 +19,7 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 impl Strategy for RoleBinding {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
+    // A PUT with the UID of a deleted binding must not create it again, which would restore access.
     const GRANTS_ACCESS: bool = true;
 
     fn apply_defaults(&mut self) {
@@ -89,6 +93,8 @@ fn forbid_role_ref_change(new: &RoleRef, old: &RoleRef, mut errors: FieldErrors)
     errors
 }
 
+/// Validates a binding. `kinds` are the kinds of role that it may refer to, and `namespaced` is
+/// true for a RoleBinding.
 fn validate(
     role: &RoleRef,
     subjects: Option<&[Subject]>,

@@ -12,6 +12,7 @@ use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::labels;
 
+// For both kinds, `GRANTS_ACCESS` keeps a PUT of a stale copy from recreating a deleted role.
 impl Strategy for Role {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
@@ -19,7 +20,8 @@ impl Strategy for Role {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        rules(&mut errors, self.rules.as_deref(), true);
+        let namespaced = true;
+        validate_rules(&mut errors, self.rules.as_deref(), namespaced);
         errors.into_errors()
     }
 }
@@ -31,7 +33,8 @@ impl Strategy for ClusterRole {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        rules(&mut errors, self.rules.as_deref(), false);
+        let namespaced = false;
+        validate_rules(&mut errors, self.rules.as_deref(), namespaced);
         if let Some(aggregation) = &self.aggregation_rule {
             let at = At::Root.child("aggregationRule");
             let at = at.child("clusterRoleSelectors");
@@ -53,7 +56,7 @@ impl Strategy for ClusterRole {
     }
 }
 
-fn rules(errors: &mut ErrorList, rules: Option<&[PolicyRule]>, namespaced: bool) {
+fn validate_rules(errors: &mut ErrorList, rules: Option<&[PolicyRule]>, namespaced: bool) {
     let at = At::Root.child("rules");
     for (index, rule) in rules.unwrap_or_default().iter().enumerate() {
         validate_rule(errors, rule, namespaced, &at.index(index));
@@ -99,12 +102,11 @@ fn validate_rule(errors: &mut ErrorList, rule: &PolicyRule, namespaced: bool, at
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
 
     #[test]
-    fn roles() {
+    fn roles_are_validated() {
+        // Each case has a rule, and a part of the expected message. `[]` means no error.
         for (rule, want) in [
             (
                 json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}),

@@ -1,4 +1,7 @@
-//! VolumeAttachments. Follows `pkg/apis/storage/validation`.
+//! Prepares and validates VolumeAttachments. Follows Kubernetes' `pkg/apis/storage/validation`.
+//!
+//! `At` is a field path. `errors.faults` reports a value as invalid once for each message in a
+//! list.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::PersistentVolumeSpec;
@@ -118,8 +121,8 @@ fn inline_volume(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has the type of write, a JSON merge patch of `base`, and a part
+    // of the expected error, which is empty if the write is valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

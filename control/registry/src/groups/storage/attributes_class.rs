@@ -1,4 +1,4 @@
-//! VolumeAttributesClasses. Follows `pkg/apis/storage/validation`.
+//! Validates VolumeAttributesClasses. Follows `pkg/apis/storage/validation`.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::VolumeAttributesClass;
@@ -12,6 +12,7 @@ impl Strategy for VolumeAttributesClass {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
+        // The driver name and the parameters have the same rules as in a StorageClass.
         class::provisioner(
             &mut errors,
             &self.driver_name,

@@ -1,4 +1,4 @@
-//! CSIStorageCapacities. Follows `pkg/apis/storage/validation`.
+//! Validates CSIStorageCapacities. Follows `pkg/apis/storage/validation`.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
@@ -10,6 +10,7 @@ use crate::{validation::labels, validation::names, validation::quantities};
 
 impl Strategy for CSIStorageCapacity {
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
+    /// The decoder finds this kind's quantities, to check their syntax, by walking the schema.
     const QUANTITIES_BY_SCHEMA: bool = true;
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -73,8 +74,8 @@ impl Strategy for CSIStorageCapacity {
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has the kind of write, a JSON merge patch of `base`, and a part
+    // of the expected error, which is empty if the write is valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

@@ -1,4 +1,9 @@
-//! PersistentVolumeClaims, and the claim templates of StatefulSets and ephemeral volumes.
+//! Defaults and validates PersistentVolumeClaims, and the claim templates of StatefulSets and
+//! ephemeral volumes.
+//!
+//! `At` is a field path, and `OLD_CLASS` is the deprecated storage class annotation. `text` returns
+//! a string unless it is absent or empty. `errors.faults` adds an error for each message of a
+//! syntax check.
 //!
 //! Follows `pkg/registry/core/persistentvolumeclaim`, `ValidatePersistentVolumeClaim*` of
 //! `pkg/apis/core/validation` and `pkg/api/persistentvolumeclaim`.
@@ -137,7 +142,7 @@ pub fn amounts(spec: &PersistentVolumeClaimSpec) -> Vec<&Amount> {
         .collect()
 }
 
-/// Normalises a claim or a claim template.
+/// Normalises a claim or a claim template: drops empty strings, and makes quantities canonical.
 pub fn normalise(claim: &mut PersistentVolumeClaim) {
     if let Some(spec) = &mut claim.spec {
         normalise_spec(spec);
@@ -168,8 +173,8 @@ pub fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
 }
 
 /// Drops a `dataSource` that cannot name a source, unless `dataSourceRef` is set. Kubernetes drops
-/// every `dataSource` that is neither a claim nor a snapshot. Caravel keeps one that has an API
-/// group and a kind, because a volume populator may fill the volume from it.
+/// every `dataSource` that is neither a claim nor a snapshot. Caravel keeps any that has an API
+/// group and a kind, because a volume populator may support that kind.
 fn drop_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
     if spec.data_source_ref.is_none() {
         spec.data_source
@@ -202,7 +207,7 @@ fn sync_data_sources(spec: &mut PersistentVolumeClaimSpec) {
     }
 }
 
-/// Validates the access modes of a claim or a volume. `missing` is the error detail for an empty
+/// Validates the access modes of a claim or a volume. `missing` is the error message for an empty
 /// list.
 pub(super) fn access_modes(
     errors: &mut ErrorList,
@@ -361,7 +366,8 @@ fn validate_change(
             "field is immutable",
         );
     }
-    // An unset `storageClassName` may be set once, if it matches any legacy annotation.
+    // An unset `storageClassName` may be set once, but only to the value of the deprecated
+    // annotation if the claim has that annotation.
     if before.storage_class_name.is_none()
         && wanted.storage_class_name.is_some()
         && class.is_none_or(|class| wanted.storage_class_name.as_deref() == Some(class))
@@ -391,6 +397,7 @@ fn validate_change(
         .status
         .as_ref()
         .and_then(|status| status.capacity.as_ref()?.get("storage"));
+    // The request may shrink only while it stays above the volume's current capacity.
     if new_size < old_size && new_size <= size(capacity) {
         let at = At::Root.child("spec");
         let at = at.child("resources");

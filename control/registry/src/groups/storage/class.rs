@@ -24,7 +24,8 @@ impl Strategy for StorageClass {
 
     fn apply_defaults(&mut self) {
         // Only an absent policy gets the default, and an empty string is stored as it is. The
-        // volumes of such a class get the default of a PersistentVolume, which is `Retain`.
+        // volumes of a class with an empty policy get the default of a PersistentVolume, which is
+        // `Retain`.
         self.reclaim_policy
             .get_or_insert_with(|| "Delete".to_owned());
         default_text(&mut self.volume_binding_mode, "Immediate");
@@ -87,36 +88,38 @@ impl Strategy for StorageClass {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut error_list = ErrorList::new();
-        error_list.immutable(
+        let mut immutable_errors = ErrorList::new();
+        immutable_errors.immutable(
             &At::Root.child("parameters"),
             &self.parameters,
             &old.parameters,
         );
-        error_list.immutable(
+        immutable_errors.immutable(
             &At::Root.child("provisioner"),
             &self.provisioner,
             &old.provisioner,
         );
-        error_list.immutable(
+        immutable_errors.immutable(
             &At::Root.child("reclaimPolicy"),
             &self.reclaim_policy,
             &old.reclaim_policy,
         );
-        error_list.immutable(
+        immutable_errors.immutable(
             &At::Root.child("volumeBindingMode"),
             &self.volume_binding_mode,
             &old.volume_binding_mode,
         );
-        errors.extend(error_list.into_errors());
+        errors.extend(immutable_errors.into_errors());
         errors
     }
 }
 
+/// Validates the name of a provisioner. `at` is the field path for errors.
 pub(super) fn provisioner(errors: &mut ErrorList, name: &str, at: &At) {
     errors.required_name(at, &name.to_lowercase(), names::qualified_name);
 }
 
+/// Validates the number, the names and the total size of the parameters.
 pub(super) fn parameters(errors: &mut ErrorList, parameters: Option<&BTreeMap<String, String>>) {
     let at = At::Root.child("parameters");
     let Some(parameters) = parameters else {
@@ -137,6 +140,7 @@ pub(super) fn parameters(errors: &mut ErrorList, parameters: Option<&BTreeMap<St
     }
 }
 
+/// Validates `allowedTopologies`.
 fn topologies(errors: &mut ErrorList, terms: &[TopologySelectorTerm]) {
     let list = At::Root.child("allowedTopologies");
     for (index, term) in terms.iter().enumerate() {
@@ -167,8 +171,6 @@ fn topologies(errors: &mut ErrorList, terms: &[TopologySelectorTerm]) {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use crate::{Resource, Typed};
     use serde_json::json;
@@ -176,7 +178,8 @@ mod tests {
     const CLASSES: Typed<StorageClass> = Typed::NEW;
 
     #[test]
-    fn classes() {
+    fn invalid_fields_of_a_class_are_reported() {
+        // Each case has a class and a part of the error message. `[]` means that there is no error.
         for (given, want) in [
             (json!({"provisioner": "example.com/disk"}), "[]"),
             (json!({"provisioner": ""}), "provisioner: Required value"),

@@ -52,6 +52,7 @@ impl Strategy for CSIDriver {
                 .flatten()
                 .map(|token| &token.audience),
         );
+        // `bounded` validates each item. `usize::MAX` means that their number is not limited.
         errors.bounded(
             &tokens_at,
             &spec.token_requests,
@@ -111,8 +112,8 @@ impl Strategy for CSIDriver {
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has three columns: the operation, a JSON merge patch of `base`,
+    // and a part of the expected error. The last is empty if the write is valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

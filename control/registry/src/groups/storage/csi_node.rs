@@ -1,4 +1,5 @@
-//! CSINodes. Follows `pkg/apis/storage/validation`.
+//! Validation of CSINodes. An `At` is the path of a field, for error messages. Follows
+//! `pkg/apis/storage/validation`.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +26,7 @@ impl Strategy for CSINode {
         for (index, driver) in self.spec.drivers.iter().enumerate() {
             let at = list.index(index);
             errors.driver_name(&at.child("name"), &driver.name);
+            // The node ID is required, but has no syntax rules.
             errors.required_name(&at.child("nodeID"), &driver.node_id, |_| Vec::new());
             errors.at_most_bytes(&at.child("nodeID"), &driver.node_id, 256);
             let count = driver
@@ -37,6 +39,7 @@ impl Strategy for CSINode {
             );
             let keys = at.child("topologyKeys");
             errors.no_duplicates(&keys, driver.topology_keys.iter().flatten());
+            // Validate each key. The list has no length limit.
             errors.bounded(
                 &keys,
                 &driver.topology_keys,
@@ -80,15 +83,16 @@ impl Strategy for CSINode {
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has three parts: the kind of write, a JSON merge patch that is
+    // applied to `base`, and a part of the expected error. The error is empty if the write is
+    // valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;
 
     #[test]
     #[rustfmt::skip]
-    fn only_a_drivers_volume_count_is_mutable() {
+    fn only_the_allocatable_volume_count_of_a_driver_is_mutable() {
         let base = json!({"metadata": {"name": "n"}, "spec": {"drivers": [{"name": "d", "nodeID": "1"}]}});
         assert_errors("CSINode", &base, &[
             (Update, json!({"spec": {"drivers": [{"name": "d", "nodeID": "1", "allocatable": {"count": 3}}]}}), ""),

@@ -11,6 +11,7 @@ use crate::validation::names;
 impl Strategy for StorageVersionMigration {
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
+    // The status starts empty, and an update of the object keeps the old status.
     standard_methods!(prepare_create, prepare_update);
 
     fn prepare_status(&mut self, old: &Self) {
@@ -30,6 +31,7 @@ impl Strategy for StorageVersionMigration {
             names::dns_1035_label,
         );
         if !target.group.is_empty() {
+            // `dns_subdomain` returns a list of problems, and `faults` adds one error for each.
             errors.faults(
                 &at.child("group"),
                 &target.group,
@@ -57,7 +59,8 @@ impl Strategy for StorageVersionMigration {
             errors.invalid(&version_at, version, "must be a resource version");
         }
         let at = at.child("conditions");
-        conditions::validate(&mut errors, &new.conditions, usize::MAX, &at);
+        let max_conditions = usize::MAX;
+        conditions::validate(&mut errors, &new.conditions, max_conditions, &at);
         if is_true(&new.conditions, "Succeeded") && is_true(&new.conditions, "Failed") {
             errors.wrong(
                 &at,
@@ -78,8 +81,8 @@ impl Strategy for StorageVersionMigration {
 
 #[cfg(test)]
 mod tests {
-    // Each case of `assert_errors` has the request, a JSON merge patch of `base`, and a part of
-    // the expected error, which is empty if the write is valid.
+    // Each case of `assert_errors` has three columns: the operation, a JSON merge patch of `base`,
+    // and a part of the expected error. The last is empty if the write is valid.
 
     use crate::testing::{Write::*, assert_errors};
     use serde_json::json;

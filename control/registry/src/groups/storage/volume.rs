@@ -1,8 +1,10 @@
 //! Defaults and validation of PersistentVolumes.
 //!
-//! Provider-specific sources are only checked for being the volume's sole source. Follows
-//! `pkg/registry/core/persistentvolume`, `ValidatePersistentVolume*` of `pkg/apis/core/validation`
-//! and `pkg/api/persistentvolume`.
+//! The fields of provider-specific sources are not validated; the only check is that the volume has
+//! exactly one source. Follows `pkg/registry/core/persistentvolume`, `ValidatePersistentVolume*` of
+//! `pkg/apis/core/validation` and `pkg/api/persistentvolume`.
+//!
+//! An [`At`] is the path of a field, for error messages.
 
 use std::path::Path as FilePath;
 
@@ -82,7 +84,7 @@ impl Strategy for PersistentVolume {
         let mut errors = ErrorList::new();
         let (new, mut old) = (spec_of(self), spec_of(old));
         validate_spec(&mut errors, &new, &At::Root.child("spec"));
-        let (source, before) = (source(&new), source(&old));
+        let (source, before) = (only_source(&new), only_source(&old));
         if source != before {
             let at = At::Root.child("spec");
             let detail = format!(
@@ -96,6 +98,8 @@ impl Strategy for PersistentVolume {
             &new.volume_mode,
             &old.volume_mode,
         );
+        // Once set, the node affinity is immutable, except that a beta label may be replaced by its
+        // stable equivalent.
         if let Some(affinity) = &mut old.node_affinity {
             if let Some((old, new)) = affinity.required.as_mut().zip(required_nodes(&new)) {
                 node_labels::rename_beta_labels(old, new);
@@ -142,6 +146,7 @@ fn spec_of(volume: &PersistentVolume) -> PersistentVolumeSpec {
     volume.spec.clone().unwrap_or_default()
 }
 
+/// Makes quantities canonical, and clears fields with a zero value, as Go's `omitempty` does.
 fn normalise(spec: &mut PersistentVolumeSpec) {
     drop_zero(&mut spec.storage_class_name);
     drop_zero(&mut spec.persistent_volume_reclaim_policy);
@@ -200,8 +205,8 @@ pub fn sources(spec: &PersistentVolumeSpec) -> impl Iterator<Item = &'static str
     .filter_map(|(name, is_set)| is_set.then_some(name))
 }
 
-/// Returns the spec with only the volume source, which is immutable.
-fn source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
+/// Returns a copy of the spec that has only the volume source, which is immutable.
+fn only_source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     let mut source = PersistentVolumeSpec {
         access_modes: None,
         capacity: None,
@@ -222,6 +227,7 @@ fn source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
 }
 
 fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
+    // The empty string is the detail of the error for missing access modes.
     claim::access_modes(
         errors,
         spec.access_modes.as_deref(),
@@ -358,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn new_volumes() {
+    fn new_volumes_are_validated() {
         for (spec, want) in [
             (json!({"hostPath": {"path": "/d"}}), "[]"),
             (

@@ -1,4 +1,5 @@
-//! Checks that many kinds share: list sizes, duplicates, and names.
+//! Validation helpers that many kinds use, for list sizes, duplicates and names. Each adds its
+//! errors to an [`ErrorList`]. The argument `at` is the path of the field that is validated.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +7,8 @@ use super::{At, ErrorList};
 use crate::validation::names::{self, Problems};
 
 impl ErrorList {
-    /// Checks each item of a list. A list with more than `max` items is rejected without checking
-    /// them.
+    /// Checks each item of a list. A list with more than `max` items is rejected as a whole, and
+    /// its items are not checked.
     pub fn bounded<T>(
         &mut self,
         at: &At,
@@ -24,7 +25,7 @@ impl ErrorList {
         }
     }
 
-    /// Reports each item of a list whose key an earlier item has.
+    /// Reports each list item that has the same key as an earlier item.
     pub fn no_duplicates<'a>(&mut self, at: &At, keys: impl Iterator<Item = &'a String>) {
         let mut seen = BTreeSet::new();
         for (index, key) in keys.enumerate() {
@@ -34,7 +35,8 @@ impl ErrorList {
         }
     }
 
-    /// Reports an error unless the name is set and follows `rule`.
+    /// Reports an error unless the name is set and valid. `rule` returns one message for each
+    /// problem of a name, and `faults` reports each message as an error.
     pub fn required_name(&mut self, at: &At, name: &str, rule: fn(&str) -> Problems) {
         match name {
             "" => self.required(at, ""),

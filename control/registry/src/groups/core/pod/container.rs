@@ -2,6 +2,10 @@
 //!
 //! Follows `validateContainers`, `validateInitContainers` and `validateEphemeralContainers` of
 //! `pkg/apis/core/validation`.
+//!
+//! Each function adds its findings to `errors`, and `at` is the field path of the value that it
+//! validates. `text` returns a string field unless the field is absent or empty. The functions in
+//! `names` return error messages, which `errors.faults` reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +32,7 @@ pub struct PodContext<'a> {
 }
 
 impl PodContext<'_> {
-    fn grace(&self) -> Option<i64> {
+    fn grace_seconds(&self) -> Option<i64> {
         self.spec.termination_grace_period_seconds
     }
 }
@@ -123,7 +127,7 @@ fn validate_hooks_and_probes(
         probe::validate_lifecycle(
             errors,
             lifecycle,
-            pod_context.grace(),
+            pod_context.grace_seconds(),
             &at.child("lifecycle"),
         );
     }
@@ -149,7 +153,7 @@ fn validate_hooks_and_probes(
                 errors,
                 probe,
                 probe_type,
-                pod_context.grace(),
+                pod_context.grace_seconds(),
                 &at.child(name),
             );
         }
@@ -201,11 +205,12 @@ fn validate_common(
     );
     if let Some(resources) = &container.resources {
         let at = at.child("resources");
+        let is_pod_level = false;
         quantities::validate_requirements(
             errors,
             resources.limits.as_ref(),
             resources.requests.as_ref(),
-            false,
+            is_pod_level,
             &at,
         );
         for (index, claim) in resources.claims.iter().flatten().enumerate() {
@@ -503,8 +508,8 @@ fn validate_ephemeral(
     }
 }
 
-/// Rejects whitespace around an image. Templates are exempt, because upstream has always accepted
-/// it there.
+/// Rejects whitespace around an image name. This check is not applied to pod templates, because
+/// upstream has always accepted such whitespace in them.
 pub fn forbid_image_whitespace(errors: &mut ErrorList, image: Option<&str>, at: &At) {
     if let Some(image) = image.filter(|image| image.trim().len() != image.len()) {
         errors.invalid(

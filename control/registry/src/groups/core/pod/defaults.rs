@@ -1,7 +1,10 @@
 //! The defaults of pods and pod templates.
 //!
-//! Some defaults apply only to pods, because adding one to templates would roll out every
-//! Deployment. Follows `pkg/apis/core/v1/defaults.go` and the generated code that calls it.
+//! Some defaults apply only to pods, because a new default in templates would trigger a rollout of
+//! every Deployment. Follows `pkg/apis/core/v1/defaults.go` and the generated code that calls it.
+//!
+//! Most functions are named for the part of a pod whose defaults they set. `default_text` sets a
+//! string that is absent or empty.
 
 use k8s_openapi::api::core::v1::{
     ConfigMapVolumeSource, Container, EnvVar, EphemeralContainer, HTTPGetAction, Lifecycle,
@@ -27,8 +30,10 @@ pub fn pod(pod: &mut Pod) {
     {
         requests_from_limits(container);
     }
+    // The pod-level `spec.resources` also gets requests for the resources that have a limit.
     super::pod_level::default_requests_with_limit(spec);
     spec.enable_service_links.get_or_insert(true);
+    // As in upstream, a negative grace period becomes one second.
     if let Some(seconds @ ..0) = &mut spec.termination_grace_period_seconds {
         *seconds = 1;
     }
@@ -70,8 +75,8 @@ fn spec(spec: &mut PodSpec) {
         .get_or_insert_with(PodSecurityContext::default);
     spec.termination_grace_period_seconds.get_or_insert(30);
     default_text(&mut spec.scheduler_name, "default-scheduler");
-    // Admission may have set `serviceAccountName` since decoding. The deprecated `serviceAccount`
-    // must match it.
+    // Admission may have set `serviceAccountName` after the pod was decoded. The deprecated
+    // `serviceAccount` must have the same value.
     spec.service_account.clone_from(&spec.service_account_name);
     quantities::round_up(&mut spec.overhead);
     spec.volumes.iter_mut().flatten().for_each(volume);
@@ -277,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_pod() {
+    fn a_minimal_pod_gets_its_defaults() {
         assert_eq!(
             defaulted(json!({"containers": [{"name": "a", "image": "nginx:1.9"}]})),
             json!({
@@ -293,6 +298,7 @@ mod tests {
 
     #[test]
     fn nested_fields_get_their_defaults() {
+        // Each case has a pod spec, a JSON pointer into it, and the value there after defaulting.
         for (spec, pointer, want) in [
             (
                 json!({"containers": [{"name": "a", "image": "nginx"}]}),

@@ -1,7 +1,10 @@
 //! Validates environment variables and downward API references.
 //!
-//! Follows `ValidateEnv`, `ValidateEnvFrom` and the downward API of
+//! Follows `ValidateEnv`, `ValidateEnvFrom` and the downward API checks in Kubernetes'
 //! `pkg/apis/core/{validation,pods}`.
+//!
+//! `At` is a field path. `errors.faults` reports a value as invalid once for each message in a
+//! list. `text` returns a string unless it is absent or empty.
 
 use k8s_openapi::api::core::v1::{
     EnvFromSource, EnvVar, ObjectFieldSelector, ResourceFieldSelector,
@@ -22,7 +25,7 @@ pub const ENV_FIELDS: &[&str] = &[
     "status.podIP",
     "status.podIPs",
 ];
-/// Fields that a file may take its content from.
+/// Fields that a file of a downward API volume may take its content from.
 pub const VOLUME_FIELDS: &[&str] = &[
     "metadata.annotations",
     "metadata.labels",
@@ -232,6 +235,7 @@ pub fn resource_ref(
     }
 }
 
+/// Validates `envFrom`.
 pub fn validate_from(errors: &mut ErrorList, sources: &[EnvFromSource], at: &At) {
     for (index, source) in sources.iter().enumerate() {
         let item = at.index(index);

@@ -11,10 +11,10 @@ use crate::validation::error_list::{At, ErrorList};
 
 /// Resets `new` to the old pod, except for its ephemeral containers.
 pub fn prepare(new: &mut Pod, old: &Pod) {
-    let list = new.spec.take().and_then(|spec| spec.ephemeral_containers);
+    let containers = new.spec.take().and_then(|spec| spec.ephemeral_containers);
     new.clone_from(old);
-    if list != spec_of(old).ephemeral_containers {
-        new.spec.get_or_insert_default().ephemeral_containers = list;
+    if containers != spec_of(old).ephemeral_containers {
+        new.spec.get_or_insert_default().ephemeral_containers = containers;
         new.metadata.generation = Some(old.metadata.generation.unwrap_or(0) + 1);
     }
 }

@@ -17,19 +17,19 @@ const MAX_LABEL_VALUE: usize = 63;
 pub fn apply(pod: &mut Pod) {
     let labels = pod.metadata.labels.clone().unwrap_or_default();
     let Some(spec) = &mut pod.spec else { return };
-    spread(&mut spec.topology_spread_constraints, &labels);
+    merge_into_constraints(&mut spec.topology_spread_constraints, &labels);
     let Some(affinity) = &mut spec.affinity else {
         return;
     };
     if let Some(rules) = &mut affinity.pod_affinity {
-        terms(
+        merge_into_terms(
             &mut rules.required_during_scheduling_ignored_during_execution,
             &mut rules.preferred_during_scheduling_ignored_during_execution,
             &labels,
         );
     }
     if let Some(rules) = &mut affinity.pod_anti_affinity {
-        terms(
+        merge_into_terms(
             &mut rules.required_during_scheduling_ignored_during_execution,
             &mut rules.preferred_during_scheduling_ignored_during_execution,
             &labels,
@@ -37,23 +37,23 @@ pub fn apply(pod: &mut Pod) {
     }
 }
 
-/// Merges the keys into the spread constraints of an update, if the result equals the stored
-/// constraints. A client that sends its original manifest again would otherwise appear to change an
-/// immutable field. Releases up to 0.4 accepted such an update, because they did not merge these
-/// keys.
+/// On an update, merges the label keys into the spread constraints of `new`, but only if the result
+/// equals the stored constraints. A client that sends its original manifest again would otherwise
+/// appear to change an immutable field. Releases up to 0.4 accepted such an update, because they
+/// did not merge these keys.
 pub fn merge_if_unchanged(new: &mut Pod, old: &Pod) {
     let (Some(new), Some(stored), Some(labels)) = (&mut new.spec, &old.spec, &old.metadata.labels)
     else {
         return;
     };
     let mut merged = new.topology_spread_constraints.clone();
-    spread(&mut merged, labels);
+    merge_into_constraints(&mut merged, labels);
     if merged == stored.topology_spread_constraints {
         new.topology_spread_constraints = merged;
     }
 }
 
-fn spread(
+fn merge_into_constraints(
     constraints: &mut Option<Vec<TopologySpreadConstraint>>,
     labels: &BTreeMap<String, String>,
 ) {
@@ -67,7 +67,7 @@ fn spread(
     }
 }
 
-fn terms(
+fn merge_into_terms(
     required: &mut Option<Vec<PodAffinityTerm>>,
     preferred: &mut Option<Vec<WeightedPodAffinityTerm>>,
     labels: &BTreeMap<String, String>,
@@ -98,7 +98,7 @@ fn merge(
         .iter()
         .flatten()
         .filter(is_merged);
-    // Validation runs later, so repeated keys and overlong values are skipped here. They could
+    // The pod has not been validated yet. Skip repeated keys and overlong values, which could
     // otherwise inflate the pod's size.
     let mut seen = BTreeSet::from_iter(merged.map(|rule| rule.key.clone()));
     for key in keys

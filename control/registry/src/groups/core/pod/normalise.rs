@@ -1,6 +1,7 @@
-//! Normalises pods and templates: zero values that Go omits are removed, quantities are canonical,
-//! and aliased fields such as `serviceAccount` agree. `==` on templates then matches upstream's
-//! semantic equality, so an unchanged template causes no rollout.
+//! Normalises pods and templates: it removes the zero values that Go omits, makes quantities
+//! canonical, and copies values between aliases, such as `serviceAccount` and `serviceAccountName`.
+//! `==` on templates then matches upstream's semantic equality, so an unchanged template causes no
+//! rollout.
 //!
 //! Follows `omitempty` on value fields of `k8s.io/api/core/v1` and the conversions of
 //! `pkg/apis/core/v1`.
@@ -293,7 +294,8 @@ fn volume(volume: &mut Volume) {
     }
 }
 
-/// Normalises a status. `podIP` must equal the first of `podIPs`, so either one sets the other.
+/// Normalises a status. `podIP` must equal the first of `podIPs`, so each is filled in from the
+/// other. If they differ, `podIP` wins.
 fn status(status: &mut PodStatus) {
     for member in [
         &mut status.phase,
@@ -306,8 +308,8 @@ fn status(status: &mut PodStatus) {
     ] {
         drop_zero(member);
     }
-    // Upstream always writes `state` and `lastState`, so dynamically typed clients read their
-    // fields without checking that they exist.
+    // Upstream always writes `state` and `lastState`, and dynamically typed clients rely on that,
+    // so both fields are filled in.
     for container in [
         &mut status.container_statuses,
         &mut status.init_container_statuses,

@@ -2,6 +2,9 @@
 //!
 //! Follows `validateAffinity`, `ValidateTolerations`, `validateTopologySpreadConstraints` of
 //! `pkg/apis/core/validation`.
+//!
+//! An `At` is the field path at which an error is reported. The functions in `names` return a list
+//! of syntax problems, and `ErrorList::faults` adds one error for each problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,19 +36,19 @@ pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &At) {
         {
             let list = at.child(PREFERRED);
             let at = list.index(index);
-            weight(errors, term.weight, &at);
-            node_term(errors, &term.preference, false, &at.child("preference"));
+            validate_weight(errors, term.weight, &at);
+            validate_node_term(errors, &term.preference, false, &at.child("preference"));
         }
     }
     if let Some(pods) = &affinity.pod_affinity {
         let at = at.child("podAffinity");
-        pod_terms(
+        validate_pod_terms(
             errors,
             pods.required_during_scheduling_ignored_during_execution
                 .as_deref(),
             &at.child(REQUIRED),
         );
-        weighted(
+        validate_weighted_terms(
             errors,
             pods.preferred_during_scheduling_ignored_during_execution
                 .as_deref(),
@@ -54,13 +57,13 @@ pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &At) {
     }
     if let Some(pods) = &affinity.pod_anti_affinity {
         let at = at.child("podAntiAffinity");
-        pod_terms(
+        validate_pod_terms(
             errors,
             pods.required_during_scheduling_ignored_during_execution
                 .as_deref(),
             &at.child(REQUIRED),
         );
-        weighted(
+        validate_weighted_terms(
             errors,
             pods.preferred_during_scheduling_ignored_during_execution
                 .as_deref(),
@@ -69,7 +72,7 @@ pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &At) {
     }
 }
 
-fn weight(errors: &mut ErrorList, weight: i32, at: &At) {
+fn validate_weight(errors: &mut ErrorList, weight: i32, at: &At) {
     if !(1..=100).contains(&weight) {
         errors.invalid(&at.child("weight"), weight, "must be in the range 1-100");
     }
@@ -81,15 +84,20 @@ pub fn validate_node_selector(errors: &mut ErrorList, selector: &NodeSelector, a
         errors.required(&at, "must have at least one node selector term");
     }
     for (index, term) in selector.node_selector_terms.iter().enumerate() {
-        node_term(errors, term, true, &at.index(index));
+        validate_node_term(errors, term, true, &at.index(index));
     }
 }
 
 /// Validates a node selector term. If `check_values` is set, its values must be valid label values.
-/// That is checked for required terms, but not for preferred ones.
-fn node_term(errors: &mut ErrorList, term: &NodeSelectorTerm, check_values: bool, at: &At) {
+/// The flag is set for required terms, but not for preferred ones.
+fn validate_node_term(
+    errors: &mut ErrorList,
+    term: &NodeSelectorTerm,
+    check_values: bool,
+    at: &At,
+) {
     for (index, rule) in term.match_expressions.iter().flatten().enumerate() {
-        node_rule(
+        validate_node_requirement(
             errors,
             rule,
             check_values,
@@ -130,7 +138,12 @@ fn node_term(errors: &mut ErrorList, term: &NodeSelectorTerm, check_values: bool
     }
 }
 
-fn node_rule(errors: &mut ErrorList, rule: &NodeSelectorRequirement, check_values: bool, at: &At) {
+fn validate_node_requirement(
+    errors: &mut ErrorList,
+    rule: &NodeSelectorRequirement,
+    check_values: bool,
+    at: &At,
+) {
     let values = rule.values.as_deref().unwrap_or_default();
     let values_at = at.child("values");
     match rule.operator.as_str() {
@@ -167,17 +180,21 @@ fn node_rule(errors: &mut ErrorList, rule: &NodeSelectorRequirement, check_value
     }
 }
 
-fn pod_terms(errors: &mut ErrorList, terms: Option<&[PodAffinityTerm]>, at: &At) {
+fn validate_pod_terms(errors: &mut ErrorList, terms: Option<&[PodAffinityTerm]>, at: &At) {
     for (index, term) in terms.unwrap_or_default().iter().enumerate() {
-        pod_term(errors, term, &at.index(index));
+        validate_pod_term(errors, term, &at.index(index));
     }
 }
 
-fn weighted(errors: &mut ErrorList, terms: Option<&[WeightedPodAffinityTerm]>, at: &At) {
+fn validate_weighted_terms(
+    errors: &mut ErrorList,
+    terms: Option<&[WeightedPodAffinityTerm]>,
+    at: &At,
+) {
     for (index, term) in terms.unwrap_or_default().iter().enumerate() {
         let at = at.index(index);
-        weight(errors, term.weight, &at);
-        pod_term(
+        validate_weight(errors, term.weight, &at);
+        validate_pod_term(
             errors,
             &term.pod_affinity_term,
             &at.child("podAffinityTerm"),
@@ -185,7 +202,7 @@ fn weighted(errors: &mut ErrorList, terms: Option<&[WeightedPodAffinityTerm]>, a
     }
 }
 
-fn pod_term(errors: &mut ErrorList, term: &PodAffinityTerm, at: &At) {
+fn validate_pod_term(errors: &mut ErrorList, term: &PodAffinityTerm, at: &At) {
     for (name, selector) in [
         ("labelSelector", &term.label_selector),
         ("namespaceSelector", &term.namespace_selector),
@@ -205,7 +222,7 @@ fn pod_term(errors: &mut ErrorList, term: &PodAffinityTerm, at: &At) {
         ("matchLabelKeys", &term.match_label_keys),
         ("mismatchLabelKeys", &term.mismatch_label_keys),
     ] {
-        label_keys(
+        validate_label_keys(
             errors,
             keys.as_deref(),
             term.label_selector.as_ref(),
@@ -229,7 +246,7 @@ fn pod_term(errors: &mut ErrorList, term: &PodAffinityTerm, at: &At) {
     labels::validate_key(errors, &term.topology_key, &key_at);
 }
 
-fn label_keys(
+fn validate_label_keys(
     errors: &mut ErrorList,
     keys: Option<&[String]>,
     selector: Option<&LabelSelector>,
@@ -361,7 +378,7 @@ pub fn validate_spread(errors: &mut ErrorList, constraints: &[TopologySpreadCons
                 errors.not_supported(&at.child(name), policy, POLICIES);
             }
         }
-        label_keys(
+        validate_label_keys(
             errors,
             constraint.match_label_keys.as_deref(),
             constraint.label_selector.as_ref(),

@@ -1,13 +1,16 @@
 //! Defaults the pod-level requests (`spec.resources`) of a pod that has pod-level limits. A request
 //! defaults to the sum of the containers' requests, or else to the limit.
+//!
+//! `resources::read` parses a list of quantities, and `resources::written` formats one.
 
 use caravel_pod::resources::{self, ResourceList};
 use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use std::collections::BTreeMap;
 
-/// Defaults the requests of the resources that have a pod-level limit. If the containers' sum
-/// exceeds the limit, the limit is used, because a request above it would be refused.
+/// Defaults the requests of the resources that have a pod-level limit. If the sum of the
+/// containers' requests exceeds the limit, the limit is used, because validation would refuse a
+/// higher request.
 pub(super) fn default_requests_with_limit(spec: &mut PodSpec) {
     let Some(limits) = spec
         .resources
@@ -24,10 +27,12 @@ pub(super) fn default_requests_with_limit(spec: &mut PodSpec) {
     set_missing_requests(spec, defaults);
 }
 
-/// Defaults the requests of the resources without a pod-level limit. This runs only on create,
-/// because an update must not add a field to the spec of a pod from an earlier release.
+/// Defaults the requests of the resources without a pod-level limit. This runs only on create. A
+/// pod that an earlier release created lacks these requests, and an update must not add them to its
+/// spec.
 pub(super) fn default_requests_without_limit(spec: &mut PodSpec) {
-    if !resources::limited(spec.resources.as_ref()).is_empty() {
+    let pod_level_limits = resources::limited(spec.resources.as_ref());
+    if !pod_level_limits.is_empty() {
         set_missing_requests(spec, resources::written(&sum_of_containers(spec)));
     }
 }

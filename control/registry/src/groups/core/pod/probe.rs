@@ -19,6 +19,8 @@ pub enum ProbeType {
     Startup,
 }
 
+/// Validates a probe. `grace_seconds` is the pod's `terminationGracePeriodSeconds`, and `at` is the
+/// field path for errors.
 pub fn validate(
     errors: &mut ErrorList,
     probe: &Probe,
@@ -86,6 +88,7 @@ struct Handler<'a> {
     exec: Option<&'a ExecAction>,
     http_get: Option<&'a HTTPGetAction>,
     tcp_socket: Option<&'a TCPSocketAction>,
+    /// The port of a gRPC action.
     grpc: Option<i32>,
     sleep: Option<&'a SleepAction>,
 }
@@ -129,6 +132,7 @@ impl Handler<'_> {
                     names::port_number(port),
                 );
             }
+            // The only remaining action is `sleep`.
             Some(_) => {
                 let seconds = self.sleep.map_or(0, |action| action.seconds);
                 if let Some(grace_seconds) = grace_seconds
@@ -181,13 +185,13 @@ pub fn port(errors: &mut ErrorList, port: &IntOrString, at: &At) {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use serde_json::json;
 
     #[test]
-    fn probes() {
+    fn invalid_probes_are_reported_with_their_field_path() {
+        // `want` is the error message, in which `p` is the probe's path. `[]` means that there is
+        // no error.
         for (probe_type, given, want) in [
             (
                 ProbeType::Liveness,

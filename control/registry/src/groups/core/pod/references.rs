@@ -1,6 +1,6 @@
 //! Validates that a `fileKeyRef` names an `emptyDir` volume, and that `bindMountOptions` are known.
-//! Only a new pod is refused for these errors, because earlier releases stored pods and templates
-//! that have them, and those must stay writable.
+//! Only a new pod is refused for these errors. Earlier releases stored pods and templates with such
+//! errors, and those objects must stay writable.
 
 use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use k8s_openapi::api::core::v1::{Container, PodSpec};

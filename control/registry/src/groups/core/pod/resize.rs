@@ -1,4 +1,5 @@
-//! The subresource `resize`: it changes a pod's CPU and memory and their resize policies, and nothing else.
+//! The subresource `resize`: it changes a pod's CPU and memory and their resize policies, and
+//! nothing else.
 //!
 //! Follows `podResizeStrategy` and `ValidatePodResize`.
 
@@ -18,8 +19,8 @@ fn container_lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
     [("containers", &spec.containers), ("initContainers", init)]
 }
 
-/// Resets `new` to the old pod, except for its resources and resize policies. If containers were
-/// added, removed or reordered, the new lists are kept so that `validate` rejects them.
+/// Resets `new` to the old pod, but keeps the new resources and resize policies. If containers were
+/// added, removed or reordered, the new container lists are kept, so that `validate` rejects them.
 pub fn prepare(new: &mut Pod, old: &Pod) {
     let wanted = new.spec.take().unwrap_or_default();
     new.clone_from(old);
@@ -75,12 +76,12 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
         .into_iter()
         .zip(container_lists(before))
     {
-        let (is_init, list) = (list == "initContainers", at.child(list));
+        let (is_init, list_at) = (list == "initContainers", at.child(list));
         for (index, (new, old)) in after.iter().zip(before).enumerate() {
             let (new_resources, old_resources, container_at) = (
                 new.resources.as_ref(),
                 old.resources.as_ref(),
-                list.index(index),
+                list_at.index(index),
             );
             forbid_removals(
                 &mut errors,
@@ -89,13 +90,15 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
                 "resource",
                 &container_at,
             );
-            match is_init {
-                _ if non_resizable(new_resources) == non_resizable(old_resources) => {}
-                true => errors.forbidden(
-                    &container_at,
-                    "only cpu and memory resources for init or sidecar containers are mutable",
-                ),
-                false => errors.forbidden(&at, "only cpu and memory resources are mutable"),
+            if non_resizable(new_resources) != non_resizable(old_resources) {
+                if is_init {
+                    errors.forbidden(
+                        &container_at,
+                        "only cpu and memory resources for init or sidecar containers are mutable",
+                    );
+                } else {
+                    errors.forbidden(&at, "only cpu and memory resources are mutable");
+                }
             }
             let mut policies = new.resize_policy.iter().flatten();
             let restarts = policies.any(|policy| policy.restart_policy == "RestartContainer");
@@ -125,6 +128,7 @@ fn validate_container_order(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec
 
 type Resources<'a> = Option<&'a ResourceRequirements>;
 
+/// Rejects the removal of a request or a limit. `what` is the start of the error message.
 fn forbid_removals(
     errors: &mut ErrorList,
     new: Resources<'_>,

@@ -2,6 +2,9 @@
 //!
 //! Follows `ValidateSecurityContext` and `validatePodSpecSecurityContext` of
 //! `pkg/apis/core/validation`.
+//!
+//! An [`At`] is the path of a field, for error messages. A check in `names` returns its *faults*, a
+//! list of messages that is empty for a valid value.
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec, SeccompProfile, SecurityContext};
 use serde_json::json;
@@ -98,10 +101,10 @@ pub fn validate_pod(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
         }
     }
     if let Some(profile) = &context.seccomp_profile {
-        seccomp(errors, profile, &context_at.child("seccompProfile"));
+        validate_seccomp(errors, profile, &context_at.child("seccompProfile"));
     }
     if let Some(profile) = &context.app_armor_profile {
-        app_armor(errors, profile, &context_at.child("appArmorProfile"));
+        validate_app_armor(errors, profile, &context_at.child("appArmorProfile"));
     }
 }
 
@@ -196,7 +199,7 @@ pub fn validate_container(
         }
     }
     if let Some(profile) = &context.seccomp_profile {
-        seccomp(errors, profile, &at.child("seccompProfile"));
+        validate_seccomp(errors, profile, &at.child("seccompProfile"));
     }
     if context.allow_privilege_escalation == Some(false) {
         if context.privileged == Some(true) {
@@ -215,11 +218,11 @@ pub fn validate_container(
         }
     }
     if let Some(profile) = &context.app_armor_profile {
-        app_armor(errors, profile, &at.child("appArmorProfile"));
+        validate_app_armor(errors, profile, &at.child("appArmorProfile"));
     }
 }
 
-fn seccomp(errors: &mut ErrorList, profile: &SeccompProfile, at: &At) {
+fn validate_seccomp(errors: &mut ErrorList, profile: &SeccompProfile, at: &At) {
     match profile.type_.as_str() {
         "" => errors.required(
             &at.child("type"),
@@ -246,7 +249,7 @@ fn seccomp(errors: &mut ErrorList, profile: &SeccompProfile, at: &At) {
     }
 }
 
-fn app_armor(errors: &mut ErrorList, profile: &AppArmorProfile, at: &At) {
+fn validate_app_armor(errors: &mut ErrorList, profile: &AppArmorProfile, at: &At) {
     match profile.type_.as_str() {
         "" => errors.required(
             &at.child("type"),

@@ -1,4 +1,7 @@
 //! Validates a `PodSpec`, in a pod or in a template.
+//! Each function adds its findings to `errors`, under the field path `at`. The functions in `names`
+//! return a message for each rule that a value breaks, and `errors.faults` reports these messages.
+//! `text` returns a string field unless it is absent or empty.
 //!
 //! Follows `ValidatePodSpec`, `ValidatePodTemplateSpec` and `ValidatePodSpecificAnnotations` of
 //! `pkg/apis/core/validation`.
@@ -88,8 +91,8 @@ pub fn validate_annotations(
     }
 }
 
-/// Validates the spec of a pod or a template. `place` says which of the two it is.
-pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) {
+/// Validates the spec of a pod or a template. `holder` says which of the two it is.
+pub fn validate(errors: &mut ErrorList, spec: &PodSpec, holder: Holder, at: &At) {
     if spec.termination_grace_period_seconds.is_none() {
         errors.required(&at.child("terminationGracePeriodSeconds"), "");
     }
@@ -113,7 +116,7 @@ pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) 
         at,
     );
     pod_resources(errors, spec, at);
-    host_network(errors, spec, place, at);
+    host_network(errors, spec, holder, at);
     errors.one_of(
         &at.child("restartPolicy"),
         spec.restart_policy.as_deref(),
@@ -176,8 +179,8 @@ pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) 
     quantities::validate_requirements(
         errors,
         spec.overhead.as_ref(),
-        None,
-        false,
+        None,  // requests
+        false, // pod_level
         &at.child("overhead"),
     );
     operating_system(errors, spec, at);
@@ -196,7 +199,7 @@ fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
             errors,
             resources.limits.as_ref(),
             resources.requests.as_ref(),
-            true,
+            true, // pod_level
             &at,
         );
     }
@@ -265,6 +268,7 @@ fn operating_system(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     }
 }
 
+/// Validates `spec.resourceClaims`, and returns the names of the claims.
 fn resource_claims<'a>(
     errors: &mut ErrorList,
     claims: &'a [PodResourceClaim],
@@ -300,15 +304,15 @@ fn resource_claims<'a>(
     seen
 }
 
-/// With `hostNetwork`, `hostPort` must equal `containerPort`. A template may omit it.
-fn host_network(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) {
+/// With `hostNetwork`, `hostPort` must equal `containerPort`. A template may omit `hostPort`.
+fn host_network(errors: &mut ErrorList, spec: &PodSpec, holder: Holder, at: &At) {
     if spec.host_network != Some(true) {
         return;
     }
     for (index, container) in spec.containers.iter().enumerate() {
         for (port_index, port) in container.ports.iter().flatten().enumerate() {
             let host = port.host_port.unwrap_or(0);
-            if (place == Holder::Pod || host != 0) && host != port.container_port {
+            if (holder == Holder::Pod || host != 0) && host != port.container_port {
                 errors.invalid(
                     &at.child("containers")
                         .index(index)

@@ -1,6 +1,7 @@
 //! Validates updates of a pod's status.
 //!
-//! Follows `ValidatePodStatusUpdate` of `pkg/apis/core/validation`.
+//! Follows `ValidatePodStatusUpdate` of `pkg/apis/core/validation`. `At` is a field path, and
+//! `errors.faults` adds an error for each message of a syntax check.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,8 +14,8 @@ use serde_json::json;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
-/// The maximum number of old conditions that are searched for each new one. Without it, a status
-/// with very many conditions would take quadratic time.
+/// The maximum number of old conditions that are searched for each new condition. Without this
+/// limit, a status with very many conditions would take quadratic time.
 const MAX_SEARCHED: usize = 100;
 
 /// Keeps the old `observedGeneration` of the status, and of each condition, if the update has none.
@@ -140,17 +141,18 @@ fn transitions(
     pod: &Pod,
     at: &At,
 ) {
-    let running = new.iter().filter(|status| {
+    let not_terminated = new.iter().filter(|status| {
         status
             .state
             .as_ref()
             .is_none_or(|state| state.terminated.is_none())
     });
-    let running: BTreeSet<&String> = running.map(|status| &status.name).collect();
+    let not_terminated: BTreeSet<&String> = not_terminated.map(|status| &status.name).collect();
     let spec = super::spec_of(pod);
     let by_name: BTreeMap<&String, &Container> = containers(spec)
         .map(|container| (&container.name, container))
         .collect();
+    // A rule that restarts the whole pod lets every container run again.
     if may_restart_all(spec) {
         return;
     }
@@ -158,7 +160,8 @@ fn transitions(
         let mut policies = container.resize_policy.iter().flatten();
         should_restart(spec, container, code)
             || may_be_resized(pod) && policies.any(|policy| policy.restart_policy == "RestartContainer")
-            // After a node reboots, the pod's policy applies regardless of the container's.
+            // After a node reboots, the pod's restart policy applies regardless of the container's
+            // policy.
             || spec.restart_policy.as_deref().is_none_or(|policy| policy == "Always" || policy == "OnFailure" && code != 0)
     };
     for (index, before) in old.iter().enumerate() {
@@ -175,7 +178,7 @@ fn transitions(
         {
             continue;
         }
-        if running.contains(&before.name) {
+        if not_terminated.contains(&before.name) {
             errors.forbidden(
                 &at.index(index).child("state"),
                 "may not be transitioned to non-terminated state",

@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 use crate::strategy::Grace;
 use crate::{Object, Resource, Typed};
 
+/// The registry's operations on pods, such as defaulting and validation.
 const PODS: Typed<Pod> = Typed::NEW;
 
-/// Returns a stored pod with a JSON merge patch applied.
+/// Applies a JSON merge patch to a sample pod, and returns the result as a create would store it.
 fn pod(patch: Value) -> Box<dyn Object> {
     let mut value = json!({
         "metadata": {"name": "p", "namespace": "n"},
@@ -51,7 +52,7 @@ fn update_errors(patch: Value) -> String {
 
 #[test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-fn new_pods() {
+fn validation_on_create() {
     for (patch, want) in [
         (json!({}), "[]"),
         (
@@ -182,7 +183,7 @@ fn new_pods() {
 }
 
 #[test]
-fn changed_pods() {
+fn validation_on_update() {
     let forbidden = "spec: Forbidden: pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
     for (patch, want) in [
         (json!({}), "[]"),
@@ -245,6 +246,7 @@ fn the_server_sets_the_status_of_a_new_pod() {
         json!({"phase": "Pending", "qosClass": "BestEffort"})
     );
     assert_eq!(pod.metadata.generation, Some(1));
+    // The values that field selectors match. `None` means that the field is not selectable.
     for (path, want) in [
         ("status.phase", Some("Pending")),
         ("spec.nodeName", Some("")),
@@ -292,7 +294,8 @@ fn status_writers_change_the_status_only() {
 }
 
 #[test]
-fn grace() {
+fn the_grace_period_of_a_deletion() {
+    // `requested` is the `gracePeriodSeconds` of the delete request.
     for (patch, phase, requested, want) in [
         (json!({}), "Pending", None, Grace::Immediate),
         (

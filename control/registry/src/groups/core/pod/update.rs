@@ -1,5 +1,5 @@
-//! Validates updates of a pod's spec. Little may change besides images, a shorter deadline and
-//! additional tolerations.
+//! Validates updates of a pod's spec. Only a few changes are allowed, such as new images, a shorter
+//! deadline and additional tolerations.
 //!
 //! Follows `ValidatePodUpdate` of `pkg/apis/core/validation`.
 
@@ -126,7 +126,8 @@ fn mirror(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     );
 }
 
-/// Returns `false` if the number of containers changed, so that they cannot be compared in pairs.
+/// Checks that no container was added or removed, and that each has an image. Returns `false` if
+/// the number of containers changed, because they then cannot be compared in pairs.
 fn containers(errors: &mut ErrorList, new: &[Container], old: &[Container], at: &At) -> bool {
     if new.len() != old.len() {
         errors.forbidden(at, "pod updates may not add or remove containers");
@@ -141,7 +142,7 @@ fn containers(errors: &mut ErrorList, new: &[Container], old: &[Container], at: 
 }
 
 /// Validates a change of `activeDeadlineSeconds`. Returns `false` if the caller should skip the
-/// remaining checks, as upstream does after these errors.
+/// remaining checks, as upstream does if the new value is out of range or larger than the old one.
 fn deadline(errors: &mut ErrorList, new: Option<i64>, old: Option<i64>, at: &At) -> bool {
     match (new, old) {
         (Some(new), _) if !(0..=i64::from(i32::MAX)).contains(&new) => {
@@ -272,13 +273,13 @@ fn validate_and_revert_gated_changes(
             }
         }
     }
-    let old_nodes = old
+    let old_node_affinity = old
         .affinity
         .as_ref()
         .and_then(|affinity| affinity.node_affinity.clone());
     match &mut reverted.affinity {
         Some(affinity) => {
-            affinity.node_affinity = old_nodes;
+            affinity.node_affinity = old_node_affinity;
             let empty = affinity.node_affinity.is_none()
                 && affinity.pod_affinity.is_none()
                 && affinity.pod_anti_affinity.is_none();
@@ -286,7 +287,7 @@ fn validate_and_revert_gated_changes(
                 reverted.affinity = None;
             }
         }
-        None if old_nodes.is_some() => reverted.affinity.clone_from(&old.affinity),
+        None if old_node_affinity.is_some() => reverted.affinity.clone_from(&old.affinity),
         None => {}
     }
 }

@@ -1,7 +1,10 @@
 //! Validates a pod's volumes.
 //!
-//! Provider-specific sources are only checked for being the volume's sole source. Follows
+//! The fields of provider-specific sources, such as `azureDisk`, are not validated. Follows
 //! `ValidateVolumes` of `pkg/apis/core/validation`.
+//!
+//! An `At` is the field path that an error names. The `names` validators return a list of problems,
+//! and `ErrorList::faults` adds one error for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -265,7 +268,7 @@ fn key_to_path(errors: &mut ErrorList, item: &KeyToPath, at: &At) {
     if item.path.is_empty() {
         errors.required(&at.child("path"), "");
     }
-    local_not_reserved(errors, &item.path, &at.child("path"));
+    unreserved_relative_path(errors, &item.path, &at.child("path"));
     mode(errors, item.mode, &at.child("mode"));
 }
 
@@ -273,7 +276,7 @@ fn downward_file(errors: &mut ErrorList, file: &DownwardAPIVolumeFile, at: &At) 
     if file.path.is_empty() {
         errors.required(&at.child("path"), "");
     }
-    local_not_reserved(errors, &file.path, &at.child("path"));
+    unreserved_relative_path(errors, &file.path, &at.child("path"));
     match (&file.field_ref, &file.resource_field_ref) {
         (Some(field), other) => {
             env::field_ref(errors, field, env::VOLUME_FIELDS, &at.child("fieldRef"));
@@ -286,7 +289,8 @@ fn downward_file(errors: &mut ErrorList, file: &DownwardAPIVolumeFile, at: &At) 
             }
         }
         (None, Some(resource)) => {
-            env::resource_ref(errors, resource, true, &at.child("resourceFieldRef"))
+            let in_volume = true;
+            env::resource_ref(errors, resource, in_volume, &at.child("resourceFieldRef"))
         }
         (None, None) => errors.required(at, "one of fieldRef and resourceFieldRef is required"),
     }
@@ -301,9 +305,9 @@ fn projected(errors: &mut ErrorList, source: &ProjectedVolumeSource, at: &At) {
     }
 }
 
-/// Validates one source of a projected volume. `paths` collects the file paths of all its sources,
-/// to find duplicates. `volume_at` is the field path of the projected volume, and `at` that of this
-/// source.
+/// Validates one source of a projected volume. `paths` collects the file paths of all the volume's
+/// sources, to find duplicates. `volume_at` is the field path of the projected volume, and `at` is
+/// the field path of this source.
 fn projection<'a>(
     errors: &mut ErrorList,
     source: &'a VolumeProjection,
@@ -330,16 +334,18 @@ fn projection<'a>(
                 .map(|from| (&from.name, &from.items)),
         ),
     ];
-    for (name, from) in named {
-        let Some((object, list)) = from else { continue };
+    for (field, from) in named {
+        let Some((object_name, list)) = from else {
+            continue;
+        };
         count += 1;
-        let at = at.child(name);
-        if object.is_empty() {
+        let at = at.child(field);
+        if object_name.is_empty() {
             errors.required(&at.child("name"), "");
         }
         for (index, item) in list.iter().flatten().enumerate() {
             key_to_path(errors, item, &at.child("items").index(index));
-            add_path(errors, &item.path, object);
+            add_path(errors, &item.path, object_name);
         }
     }
     if let Some(files) = &source.downward_api {
@@ -370,7 +376,7 @@ fn projection<'a>(
         if token.path.is_empty() {
             errors.required(&volume_at.child("path"), "");
         } else {
-            local_not_reserved(errors, &token.path, &volume_at.child("path"));
+            unreserved_relative_path(errors, &token.path, &volume_at.child("path"));
         }
     }
     if let Some(bundle) = &source.cluster_trust_bundle {
@@ -388,7 +394,7 @@ fn projection<'a>(
         if bundle.path.is_empty() {
             errors.required(&at.child("path"), "");
         }
-        local_not_reserved(errors, &bundle.path, &at.child("path"));
+        unreserved_relative_path(errors, &bundle.path, &at.child("path"));
         add_path(errors, &bundle.path, &bundle.path);
     }
     if count > 1 {
@@ -404,9 +410,9 @@ pub fn relative_path_without_parent(errors: &mut ErrorList, path: &str, at: &At)
     no_backsteps(errors, path, at);
 }
 
-/// Like [`relative_path_without_parent`], but also rejects names that start with `..`, which the node uses for
-/// atomic updates.
-fn local_not_reserved(errors: &mut ErrorList, path: &str, at: &At) {
+/// Like [`relative_path_without_parent`], but also rejects a path that starts with `..`. The node
+/// reserves such names for the atomic updates of a volume.
+fn unreserved_relative_path(errors: &mut ErrorList, path: &str, at: &At) {
     relative_path_without_parent(errors, path, at);
     if path.starts_with("..") && !path.starts_with("../") {
         errors.invalid(at, path, "must not start with '..'");
@@ -421,13 +427,12 @@ pub fn no_backsteps(errors: &mut ErrorList, path: &str, at: &At) {
 
 #[cfg(test)]
 mod tests {
-    // Where a test expects an error message, `[]` means that there is no error.
-
     use super::*;
     use serde_json::json;
 
     #[test]
-    fn volumes() {
+    fn volumes_are_validated() {
+        // Each case has the volumes, and a part of the expected message. `[]` means no error.
         for (given, want) in [
             (json!([{"name": "v", "emptyDir": {}}]), "[]"),
             (

@@ -9,6 +9,7 @@ use k8s_openapi::api::core::v1::{Container, ContainerPort, PodSpec};
 use crate::validation::error_list::At;
 use crate::validation::node_labels;
 
+/// Returns the warnings about `spec`, whose field path is `at`.
 pub fn of_spec(spec: &PodSpec, at: &At) -> Vec<String> {
     let mut warnings = Vec::new();
     for key in spec.node_selector.iter().flatten().map(|(key, _)| key) {

@@ -2,7 +2,8 @@
 //! first of `clusterIPs`, and is immutable.
 //!
 //! Follows `NormalizeClusterIPs` of `pkg/registry/core/service/storage` and
-//! `ValidateServiceClusterIPsRelatedFields`.
+//! `ValidateServiceClusterIPsRelatedFields`. An `At` is the path of a field, and `text` returns an
+//! optional string unless it is empty.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -22,13 +23,13 @@ pub fn is_headless(spec: &ServiceSpec) -> bool {
 }
 
 /// Returns `spec.clusterIPs`.
-fn list(spec: &ServiceSpec) -> &[String] {
+fn cluster_ips(spec: &ServiceSpec) -> &[String] {
     spec.cluster_ips.as_deref().unwrap_or_default()
 }
 
 /// Sets `clusterIP` from `clusterIPs`, or the reverse, if only one is given.
 pub fn sync_cluster_ip_fields(spec: &mut ServiceSpec) {
-    match (text(&spec.cluster_ip), list(spec)) {
+    match (text(&spec.cluster_ip), cluster_ips(spec)) {
         (Some(ip), []) => spec.cluster_ips = Some(vec![ip.to_owned()]),
         (None, [first, ..]) => spec.cluster_ip = Some(first.clone()),
         _ => {}
@@ -39,7 +40,9 @@ pub fn sync_cluster_ip_fields(spec: &mut ServiceSpec) {
 /// `clusterIP` alone also changes `clusterIPs`.
 pub fn prepare_update(new: &mut ServiceSpec, old: &ServiceSpec) {
     if new.type_.as_deref() == Some("ExternalName") {
-        if list(new) == list(old) {
+        // An ExternalName Service has no cluster IP, so clear the fields that the update left
+        // unchanged.
+        if cluster_ips(new) == cluster_ips(old) {
             (new.cluster_ip, new.cluster_ips) = (None, None);
         }
         if new.ip_families == old.ip_families {
@@ -53,15 +56,15 @@ pub fn prepare_update(new: &mut ServiceSpec, old: &ServiceSpec) {
     if old.type_.as_deref() == Some("ExternalName") {
         return sync_cluster_ip_fields(new);
     }
-    let changed = new.cluster_ip != old.cluster_ip;
-    if text(&new.cluster_ip).is_none() && list(new).is_empty() {
+    let is_ip_changed = new.cluster_ip != old.cluster_ip;
+    if text(&new.cluster_ip).is_none() && cluster_ips(new).is_empty() {
         new.cluster_ip.clone_from(&old.cluster_ip);
         new.cluster_ips.clone_from(&old.cluster_ips);
-    } else if !changed && list(new).is_empty() {
+    } else if !is_ip_changed && cluster_ips(new).is_empty() {
         new.cluster_ips.clone_from(&old.cluster_ips);
-    } else if text(&new.cluster_ip).is_none() && list(new) == list(old) {
+    } else if text(&new.cluster_ip).is_none() && cluster_ips(new) == cluster_ips(old) {
         new.cluster_ip.clone_from(&old.cluster_ip);
-    } else if changed && list(new) == list(old) {
+    } else if is_ip_changed && cluster_ips(new) == cluster_ips(old) {
         new.cluster_ips = text(&new.cluster_ip).map(|ip| vec![ip.to_owned()]);
     }
     sync_cluster_ip_fields(new);
@@ -71,7 +74,8 @@ pub fn prepare_update(new: &mut ServiceSpec, old: &ServiceSpec) {
     if new.ip_family_policy.is_none() {
         new.ip_family_policy.clone_from(&old.ip_family_policy);
     }
-    // Switching to `SingleStack` releases the secondary family, even if the lists were not changed.
+    // Switching to `SingleStack` releases the secondary family, even if the client left
+    // `clusterIPs` and `ipFamilies` unchanged.
     if new.ip_family_policy.as_deref() == Some("SingleStack")
         && new.ip_family_policy != old.ip_family_policy
     {
@@ -90,7 +94,7 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     if spec.type_.as_deref() == Some("ExternalName") {
         return;
     }
-    let ips = list(spec);
+    let ips = cluster_ips(spec);
     let ips_at = at.child("clusterIPs");
     match (text(&spec.cluster_ip), ips.first()) {
         (Some(_), None) => errors.required(&ips_at, ""),
@@ -122,7 +126,7 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
             errors.not_supported(&at.child("ipFamilyPolicy"), policy, POLICIES);
         }
     }
-    let before = errors.len();
+    let earlier_errors = errors.len();
     for (index, ip) in ips.iter().enumerate() {
         if index == 0 && ip == "None" {
             if ips.len() > 1 {
@@ -139,7 +143,7 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     if ips.len() > 2 {
         errors.invalid(&ips_at, json!(ips), "may only hold up to 2 values");
     }
-    if errors.len() > before {
+    if errors.len() > earlier_errors {
         return;
     }
     let is_ipv6: Vec<bool> = ips
@@ -166,16 +170,23 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     }
 }
 
-/// The primary address and family are immutable. A secondary one may be added or removed.
+/// Validates an update. The primary address and family are immutable. A secondary address and
+/// family may be added or removed.
 pub fn validate_change(errors: &mut ErrorList, new: &ServiceSpec, old: &ServiceSpec, at: &At) {
     let external = |spec: &ServiceSpec| spec.type_.as_deref() == Some("ExternalName");
     if external(new) || external(old) {
         return;
     }
     let is_single_stack = new.ip_family_policy.as_deref() == Some("SingleStack");
+    // Each entry has a list's name, the word for one of its items, and its new and old values.
     let mut lists_to_compare = Vec::new();
     if !(is_headless(new) && is_headless(old)) {
-        lists_to_compare.push(("clusterIPs", "clusterIP", list(new), list(old)));
+        lists_to_compare.push((
+            "clusterIPs",
+            "clusterIP",
+            cluster_ips(new),
+            cluster_ips(old),
+        ));
     }
     if !is_headless(new) && !is_headless(old) {
         let families = |spec: &'_ ServiceSpec| spec.ip_families.clone().unwrap_or_default();

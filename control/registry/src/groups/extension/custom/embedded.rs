@@ -19,12 +19,13 @@ pub(super) fn validate(
     match value {
         Value::Object(members) => {
             if schema.embedded {
-                object(value, path, errors);
+                validate_object(value, path, errors);
             }
             for (key, value) in members {
                 if let Some(property) = schema.properties.get(key.as_str()) {
                     validate(property, value, &path.child(key), errors);
                 } else if let Some(child_schema) = schema.child(key) {
+                    // This schema comes from `additionalProperties`.
                     validate(child_schema, value, &path.key(key), errors);
                 }
             }
@@ -40,7 +41,7 @@ pub(super) fn validate(
     }
 }
 
-fn object(value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
+fn validate_object(value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
     for name in ["apiVersion", "kind"] {
         let path = path.child(name);
         match &value[name] {

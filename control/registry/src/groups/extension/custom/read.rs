@@ -1,4 +1,6 @@
 //! Decodes, prunes and defaults custom resources.
+//! A [`Custom`] is a decoded custom resource: its metadata, and its other top-level fields as JSON
+//! (`members`).
 //!
 //! Follows `unstructuredSchemaCoercer` of
 //! `apiextensions-apiserver/pkg/apiserver/customresource_handler.go`.
@@ -128,7 +130,7 @@ impl Custom {
         self.defaults_too_large =
             self.defaults_too_large || schema.fill(&mut value, &mut remaining_bytes).is_err();
         if let Value::Object(mut members) = value {
-            // The metadata is held in `meta`, so a schema's default for it is discarded.
+            // The metadata is held in `meta`, so any default for `metadata` is discarded.
             members.remove("metadata");
             self.members = members;
         }

@@ -1,5 +1,6 @@
 //! The strategy of one version of a custom resource. It implements the same `Resource` trait as
-//! built-in kinds do.
+//! built-in kinds do. A `Custom` is one object: its metadata, and its other top-level fields in
+//! `members`.
 //!
 //! Follows `apiextensions-apiserver/pkg/registry/customresource` (`strategy.go`,
 //! `status_strategy.go`, `validator.go`).
@@ -31,6 +32,7 @@ use crate::validation::error_list::ErrorList;
 
 /// The parsed schema, subresources and selectable fields of one version of a CRD.
 pub struct Rules {
+    /// The kind and API version that objects are decoded as.
     identity: Identity,
     namespaced: bool,
     has_status: bool,
@@ -144,6 +146,7 @@ impl Rules {
         if !self.preserves_unknown {
             object.prune(&self.schema);
         }
+        // Apply the schema's defaults.
         object.fill(&self.schema);
         Ok(object)
     }
@@ -200,6 +203,7 @@ impl Rules {
         }
         errors.extend(error_list.into_errors().0);
         if !status_only {
+            // Validate the objects that are marked `x-kubernetes-embedded-resource`.
             embedded::validate(&self.schema, &value, &Path::root(), &mut errors);
         }
         // Duplicates in lists of the type `set` or `map` are reported only if the old object had
@@ -432,6 +436,7 @@ impl Resource for Rules {
         Grace::Immediate
     }
 
+    /// Whether a deletion orphans the object's dependents by default.
     fn orphans(&self) -> bool {
         false
     }
@@ -442,6 +447,7 @@ impl Resource for Rules {
 
     fn begin_deletion(&self, _: &mut dyn Object) {}
 
+    /// Whether a finalizer delays the object's removal.
     fn held(&self, object: &dyn Object) -> bool {
         let finalizers = object.meta().finalizers.as_ref();
         finalizers.is_some_and(|finalizers| !finalizers.is_empty())

@@ -21,7 +21,7 @@ struct FieldPath {
     names: Vec<String>,
 }
 
-/// A value on the way to a field, or the field itself, has the wrong type.
+/// A field, or one of the objects that should contain it, has the wrong type.
 #[derive(Debug, thiserror::Error)]
 #[error("{path} accessor error: {found} is of the wrong type, expected {expected}")]
 pub struct AccessorError {
@@ -96,7 +96,7 @@ impl Replicas {
     pub fn found(&self, object: &Value) -> Result<(i64, String), AccessorError> {
         let selector = match &self.selector {
             None => None,
-            Some(place) => place.get(object)?.and_then(Value::as_str),
+            Some(field_path) => field_path.get(object)?.and_then(Value::as_str),
         };
         let replicas = self.status.number(object)?.unwrap_or(0);
         Ok((replicas, selector.unwrap_or_default().to_owned()))
@@ -115,15 +115,15 @@ impl Replicas {
     }
 
     pub(super) fn validate_spec(&self, errors: &mut ErrorList, object: &Value) {
-        number(errors, &self.spec, object);
+        validate_count(errors, &self.spec, object);
     }
 
     pub(super) fn validate_status(&self, errors: &mut ErrorList, object: &Value) {
-        number(errors, &self.status, object);
-        if let Some(place) = &self.selector {
+        validate_count(errors, &self.status, object);
+        if let Some(field_path) = &self.selector {
             let is_text = |value: Option<&Value>| value.is_none_or(Value::is_string);
-            let at = At::Root.child(&place.text);
-            match place.get(object) {
+            let at = At::Root.child(&field_path.text);
+            match field_path.get(object) {
                 Ok(value) if is_text(value) => {}
                 Ok(_) => errors.invalid(&at, "", "must be a string"),
                 Err(why) => errors.invalid(&at, "", why.to_string()),
@@ -132,9 +132,9 @@ impl Replicas {
     }
 }
 
-fn number(errors: &mut ErrorList, place: &FieldPath, object: &Value) {
-    let at = At::Root.child(&place.text);
-    match place.number(object) {
+fn validate_count(errors: &mut ErrorList, field_path: &FieldPath, object: &Value) {
+    let at = At::Root.child(&field_path.text);
+    match field_path.number(object) {
         Err(why) => errors.invalid(&at, 0, why.to_string()),
         Ok(Some(number)) if number < 0 => {
             errors.invalid(&at, number, "should be a non-negative integer");

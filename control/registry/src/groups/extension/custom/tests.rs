@@ -1,4 +1,6 @@
 //! Tests of a custom resource's pruning, defaulting, validation and storage.
+//!
+//! `resource` returns a type's strategy, which implements these steps.
 
 use caravel_api::catalog::{Catalog, Stored};
 use caravel_api::{ResourceTypeRef, Revision};
@@ -7,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{Resource, resource};
 
 /// Returns a catalog with a CRD of two versions. The first is the storage version.
-fn resource_types() -> Catalog {
+fn catalog_with_crd() -> Catalog {
     let spec = json!({"type": "object", "required": ["size"], "properties": {
         "size": {"type": "integer", "minimum": 1}, "color": {"type": "string", "default": "red"}}});
     let schema = json!({"type": "object", "properties": {"spec": spec, "status": {"type": "object", "properties": {"replicas": {"type": "integer"}}}}});
@@ -42,7 +44,7 @@ fn object(version: &str, spec: Value) -> Value {
 
 #[test]
 fn objects_are_pruned_defaulted_and_validated() {
-    let resource_type = resource_type(&resource_types(), "v1");
+    let resource_type = resource_type(&catalog_with_crd(), "v1");
     let strategy = resource(&resource_type);
     for (spec, expected, expected_errors) in [
         (
@@ -73,7 +75,7 @@ fn objects_are_pruned_defaulted_and_validated() {
 
 #[test]
 fn every_version_serves_the_stored_object() {
-    let catalog = resource_types();
+    let catalog = catalog_with_crd();
     let (first, second) = (resource_type(&catalog, "v1"), resource_type(&catalog, "v2"));
     let written = resource(&second)
         .from_value(object("v2", json!({"size": 1})))
@@ -94,7 +96,7 @@ fn every_version_serves_the_stored_object() {
 
 #[test]
 fn status_and_spec_are_written_separately() {
-    let resource_type = resource_type(&resource_types(), "v1");
+    let resource_type = resource_type(&catalog_with_crd(), "v1");
     let strategy: &dyn Resource = resource(&resource_type);
     let read = |spec: Value, replicas: i64| {
         let mut value = object("v1", spec);
@@ -103,10 +105,10 @@ fn status_and_spec_are_written_separately() {
         strategy.from_value(value).unwrap()
     };
     let old = read(json!({"size": 1}), 1);
-    let mut main = read(json!({"size": 2}), 2);
-    strategy.prepare_update(&mut *main, &*old);
-    let mut status = read(json!({"size": 2}), 2);
-    strategy.prepare_status(&mut *status, &*old);
+    let mut after_update = read(json!({"size": 2}), 2);
+    strategy.prepare_update(&mut *after_update, &*old);
+    let mut after_status_update = read(json!({"size": 2}), 2);
+    strategy.prepare_status(&mut *after_status_update, &*old);
     let size_replicas_generation = |object: &dyn crate::Object| {
         let value = object.to_value();
         [
@@ -116,13 +118,13 @@ fn status_and_spec_are_written_separately() {
         ]
         .map(|part| part.as_i64().unwrap())
     };
-    assert_eq!(size_replicas_generation(&*main), [2, 1, 2]);
-    assert_eq!(size_replicas_generation(&*status), [1, 2, 1]);
+    assert_eq!(size_replicas_generation(&*after_update), [2, 1, 2]);
+    assert_eq!(size_replicas_generation(&*after_status_update), [1, 2, 1]);
 }
 
 #[test]
 fn an_empty_generate_name_is_not_stored() {
-    let resource_type = resource_type(&resource_types(), "v1");
+    let resource_type = resource_type(&catalog_with_crd(), "v1");
     let mut value = object("v1", json!({"size": 1}));
     value["metadata"]["generateName"] = "".into();
     let decoded = resource(&resource_type).from_value(value).unwrap();

@@ -1,4 +1,5 @@
-//! Requires the approval annotation on CRDs in the protected `k8s.io` and `kubernetes.io` groups.
+//! Requires the approval annotation on CRDs in the protected `k8s.io` and `kubernetes.io` groups. A
+//! value that starts with `unapproved` is accepted too, as `Approval::Bypassed`.
 
 use caravel_api::approval::{ANNOTATION, Approval, is_protected};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;

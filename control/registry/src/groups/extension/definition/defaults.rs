@@ -1,4 +1,4 @@
-//! Validates the defaults in a CRD's schema. Each must be a valid value of its field.
+//! Validates the defaults in a CRD's schema. Each default must be a valid value of its field.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/defaulting/validation.go`.
 
@@ -8,8 +8,9 @@ use caravel_schema::structural::{MAX_DEFAULTED, META_FIELDS};
 
 use crate::validation::error_list::{At, ErrorList};
 
-/// The size limit and the CEL cost budget that all defaults of a schema share. Each becomes `None`
-/// once its check has reported an error, and that check is then skipped for the remaining defaults.
+/// The size limit and the CEL cost budget that all defaults of a schema share. Each field becomes
+/// `None` once the check that uses it has reported an error, and that check is then skipped for the
+/// remaining defaults.
 struct Allowance {
     remaining_bytes: Option<usize>,
     budget: Option<Budget>,
@@ -22,7 +23,8 @@ pub(super) fn validate(errors: &mut ErrorList, schema: &Structural, rules_compil
         remaining_bytes: Some(MAX_DEFAULTED),
         budget: rules_compiled.then(Budget::default),
     };
-    walk(errors, allowance, schema, true, false, at);
+    let (is_resource, in_meta) = (true, false);
+    walk(errors, allowance, schema, is_resource, in_meta, at);
 }
 
 /// Validates the defaults in `schema` and below it. `is_resource` is true if `schema` describes a
@@ -38,6 +40,7 @@ fn walk(
 ) {
     if let Some(default) = &schema.default {
         let at = at.child("default");
+        // `prune_part` removes the unknown fields from the copy, and returns their paths.
         let mut pruned = default.clone();
         if !in_meta && !schema.prune_part(&mut pruned).is_empty() {
             error_list.invalid(&at, default.clone(), "must not have unknown fields");
@@ -55,6 +58,7 @@ fn walk(
             && allowance.remaining_bytes.is_some()
             && let Some(budget) = &mut allowance.budget
         {
+            // Evaluate the CEL rules.
             errors = schema.broken_rules(&pruned, None, &path, budget);
             allowance.budget.take_if(|_| !errors.is_empty());
         }
@@ -73,7 +77,7 @@ fn walk(
             &at.child("items"),
         );
     }
-    let list = at.child("properties");
+    let properties_at = at.child("properties");
     for (name, property) in &schema.properties {
         let in_meta = in_meta || (is_resource && META_FIELDS.contains(&&**name));
         walk(
@@ -82,7 +86,7 @@ fn walk(
             property,
             property.embedded,
             in_meta,
-            &list.key(name),
+            &properties_at.key(name),
         );
     }
 }

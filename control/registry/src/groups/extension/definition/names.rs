@@ -6,7 +6,8 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
-/// Validates the names that are set. The caller checks for required ones.
+/// Validates the names that are set. The caller checks that the required ones are present. `at` is
+/// the field path of `given`, for errors.
 pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionNames, at: &At) {
     let joined = |problems: Problems| problems.join(",");
     let mut validate_label = |at: &At, name: &str, allows_mixed_case: bool| {
@@ -30,12 +31,12 @@ pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionN
     validate_label(&at.child("singular"), singular, false);
     validate_label(&at.child("kind"), &given.kind, true);
     validate_label(&at.child("listKind"), list_kind, true);
-    for (name, list) in [
+    for (field, list) in [
         ("shortNames", &given.short_names),
         ("categories", &given.categories),
     ] {
         for (index, value) in list.iter().flatten().enumerate() {
-            let at = at.child(name);
+            let at = at.child(field);
             let problems = names::dns_1035_label(value);
             if !problems.is_empty() {
                 errors.invalid(&at.index(index), value.as_str(), joined(problems));

@@ -1,5 +1,6 @@
 //! Validates the schema of a CRD version. This module checks unsupported features and list and map
-//! types, and calls `structure`, `validations` and `defaults` for the rest.
+//! types, and calls `structure`, `validations` and `defaults` for the rest. An `At` is the field
+//! path at which an error is reported.
 //!
 //! Follows `ValidateCustomResourceDefinitionOpenAPISchema` of
 //! `pkg/apis/apiextensions/validation/validation.go`.
@@ -38,7 +39,7 @@ pub(super) fn validate(
     at: &At,
 ) {
     let at = at.child("openAPIV3Schema");
-    // This checks only the total size of the patterns. `structure` reports invalid ones.
+    // Only the total size of the patterns is checked here. `structure` reports invalid ones.
     each(schema, &mut |node| {
         if let Some(pattern) = text(&node.pattern) {
             let _ = patterns.add(pattern);
@@ -48,22 +49,22 @@ pub(super) fn validate(
         return errors.forbidden(&at, why.to_string());
     }
     if has_status {
-        root(errors, schema, &at);
+        validate_root_for_status(errors, schema, &at);
     }
     if schema.nullable == Some(true) {
         errors.forbidden(&at.child("nullable"), "nullable cannot be true at the root");
     }
     let before = errors.len();
-    let tree = Structural::read(schema);
-    if tree.is_ok() {
+    let structural = Structural::read(schema);
+    if structural.is_ok() {
         structure::validate(errors, schema, &at);
     }
     if errors.len() == before
-        && let Ok(tree) = &tree
+        && let Ok(structural) = &structural
     {
-        validations::validate(errors, tree, patterns, &at);
+        validations::validate(errors, structural, patterns, &at);
         let compiled = errors.len() == before;
-        defaults::validate(errors, tree, compiled, &at);
+        defaults::validate(errors, structural, compiled, &at);
     }
     let context = SchemaContext {
         defaults: Ok(()),
@@ -72,14 +73,14 @@ pub(super) fn validate(
     };
     walk(errors, schema, &context, &at);
     // The checks above usually report why a schema cannot be read. This is the fallback.
-    if let Err(why) = tree
+    if let Err(why) = structural
         && errors.len() == before
     {
         errors.invalid(&at, "", why.to_string());
     }
 }
 
-fn root(errors: &mut ErrorList, schema: &Schema, at: &At) {
+fn validate_root_for_status(errors: &mut ErrorList, schema: &Schema, at: &At) {
     if schema.type_.as_deref().is_some_and(|kind| kind != "object") {
         let detail = r#"only "object" is allowed as the type at the root of the schema if the status subresource is enabled"#;
         return errors.invalid(&at.child("type"), schema.type_.clone(), detail);
@@ -119,7 +120,7 @@ fn root(errors: &mut ErrorList, schema: &Schema, at: &At) {
     }
 }
 
-/// The position of a schema within its CRD's root schema.
+/// The restrictions that follow from a schema's position within the CRD's root schema.
 struct SchemaContext {
     /// `Ok` if the schema may have a default. Otherwise the error holds the reason why it may not.
     defaults: Result<(), String>,
@@ -128,14 +129,15 @@ struct SchemaContext {
     root: bool,
 }
 
-fn walk(errors: &mut ErrorList, schema: &Schema, parent: &SchemaContext, at: &At) {
-    unsupported(errors, schema, parent, at);
+/// Validates `schema` and all schemas below it. `position` describes where `schema` itself is.
+fn walk(errors: &mut ErrorList, schema: &Schema, position: &SchemaContext, at: &At) {
+    forbid_unsupported(errors, schema, position, at);
     let child_context = |defaults: Result<(), String>, in_meta| SchemaContext {
         defaults,
         in_meta,
         root: false,
     };
-    let inherited = || child_context(parent.defaults.clone(), parent.in_meta);
+    let inherited = || child_context(position.defaults.clone(), position.in_meta);
     if let Some(additional) = &schema.additional_properties {
         let at = at.child("additionalProperties");
         let properties = schema.properties.iter().flatten().next().is_some();
@@ -158,9 +160,9 @@ fn walk(errors: &mut ErrorList, schema: &Schema, parent: &SchemaContext, at: &At
         let mut context = inherited();
         let embedded = schema.x_kubernetes_embedded_resource == Some(true);
         let is_meta = matches!(name.as_str(), "metadata" | "kind" | "apiVersion");
-        let root = is_meta && parent.root;
-        context.in_meta |= root || (is_meta && embedded);
-        if root {
+        let is_root_meta = is_meta && position.root;
+        context.in_meta |= is_root_meta || (is_meta && embedded);
+        if is_root_meta {
             context.defaults = Err(format!("in top-level {name}"));
         }
         let list = at.child("properties");
@@ -196,7 +198,7 @@ fn walk(errors: &mut ErrorList, schema: &Schema, parent: &SchemaContext, at: &At
     }
 }
 
-fn unsupported(errors: &mut ErrorList, schema: &Schema, context: &SchemaContext, at: &At) {
+fn forbid_unsupported(errors: &mut ErrorList, schema: &Schema, context: &SchemaContext, at: &At) {
     if let Some(kind) = text(&schema.type_) {
         if kind == "null" {
             let detail = "type cannot be set to null, use nullable as an alternative";
@@ -323,7 +325,7 @@ fn list_and_map_types(errors: &mut ErrorList, schema: &Schema, at: &At) {
                 let detail = "must be object if parent array's x-kubernetes-list-type is map";
                 errors.invalid(&items_at.child("type"), item.type_.clone(), detail);
             }
-            Some(item) => map_keys(errors, keys, item, &items_at, &keys_at),
+            Some(item) => validate_map_keys(errors, keys, item, &items_at, &keys_at),
         }
     }
     if let (Some(list @ ("set" | "map")), Some(item)) = (list, item)
@@ -334,7 +336,13 @@ fn list_and_map_types(errors: &mut ErrorList, schema: &Schema, at: &At) {
     }
 }
 
-fn map_keys(errors: &mut ErrorList, keys: &[String], item: &Schema, items_at: &At, keys_at: &At) {
+fn validate_map_keys(
+    errors: &mut ErrorList,
+    keys: &[String],
+    item: &Schema,
+    items_at: &At,
+    keys_at: &At,
+) {
     let list = items_at.child("properties");
     for (index, key) in keys.iter().enumerate() {
         if keys[..index].contains(key) {

@@ -1,8 +1,9 @@
-//! Validates a CRD's spec. The schemas are validated in `schema`.
+//! Validates a CRD's spec. Its OpenAPI schemas are validated in the module `schema`.
 //!
 //! Upstream moves the fields that all versions share to the top level before it validates them, so
-//! an error in the schema of a single-version CRD has the path `spec.validation`. The errors here
-//! have the same paths. Follows `pkg/apis/apiextensions/validation/validation.go`.
+//! an error in the schema of a single-version CRD has the path `spec.validation`. This file reports
+//! errors under the same paths as upstream. Follows
+//! `pkg/apis/apiextensions/validation/validation.go`.
 
 use caravel_api::Path;
 use caravel_cel::Patterns;
@@ -51,6 +52,7 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) 
         let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
         errors.invalid(&at.child("preserveUnknownFields"), true, detail);
     }
+    // Compiling the schemas' CEL rules needs a large stack, which `blocking` provides.
     blocking(|| versions(errors, spec, old, &at));
     let names_at = at.child("names");
     for (name, value) in [
@@ -90,6 +92,7 @@ fn is_same_in_all<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) ->
 
 fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
     let (all, list) = (&spec.versions, at.child("versions"));
+    // Tracks the total size of the regular expressions in all versions.
     let mut patterns = Patterns::default();
     let shares_schema = is_same_in_all(all, |version| &version.schema);
     let shares_subresources = is_same_in_all(all, |version| &version.subresources);
@@ -125,8 +128,8 @@ fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
         let is_unchanged = before.is_some_and(|before| before.schema == version.schema);
         if !is_unchanged && (is_first || !shares_schema) {
             let status = version.subresources.as_ref();
-            let status = status.is_some_and(|parts| parts.status.is_some());
-            schema::validate(errors, given_schema, status, &mut patterns, schema_at);
+            let has_status = status.is_some_and(|parts| parts.status.is_some());
+            schema::validate(errors, given_schema, has_status, &mut patterns, schema_at);
         }
         let (version_path, top_level_path) =
             (version_at.child("subresources"), at.child("subresources"));
@@ -280,29 +283,30 @@ fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &
 fn selectable(errors: &mut ErrorList, fields: &[SelectableField], schema: &Structural, at: &At) {
     let mut seen: Vec<&str> = Vec::new();
     for (index, field) in fields.iter().enumerate() {
-        let here = at.index(index);
-        let here = here.child("jsonPath");
+        let path_at = at.index(index);
+        let path_at = path_at.child("jsonPath");
         let path = field.json_path.as_str();
         if path.is_empty() {
-            errors.required(&here, "");
+            errors.required(&path_at, "");
             continue;
         }
+        // `false` disallows the notation `['a.b']`.
         let node = match schema.field(path, false, &Path::root()) {
             Ok((node, _)) => node,
             Err(why) => {
-                errors.invalid(&here, path, format!("is an invalid path: {why}"));
+                errors.invalid(&path_at, path, format!("is an invalid path: {why}"));
                 continue;
             }
         };
         if path == ".metadata" || path.starts_with(".metadata.") {
-            errors.invalid(&here, path, "must not point to fields in metadata");
+            errors.invalid(&path_at, path, "must not point to fields in metadata");
         }
         if !matches!(node.kind, Type::String | Type::Boolean | Type::Integer) {
             let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
-            errors.invalid(&here, path, detail);
+            errors.invalid(&path_at, path, detail);
         }
         if seen.contains(&path) {
-            errors.duplicate(&here, path);
+            errors.duplicate(&path_at, path);
         } else {
             seen.push(path);
         }

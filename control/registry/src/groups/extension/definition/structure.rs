@@ -1,6 +1,6 @@
 //! Checks that a CRD's schema is structural: every field has a type, which is declared outside of
 //! `allOf`, `anyOf`, `oneOf` and `not`. A schema within one of those four keywords is called
-//! *nested* here.
+//! *nested* here. An [`At`] is the field path that an error refers to.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema` (`validation.go`, `complete.go`).
 
@@ -33,6 +33,8 @@ pub(super) fn validate(error_list: &mut ErrorList, schema: &Schema, at: &At) {
     errors.into_iter().for_each(|error| error_list.push(error));
 }
 
+/// Checks a schema that is not nested, and recursively its items and properties. Follows upstream's
+/// `validateStructuralInvariants`.
 fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     let kind = text(&schema.type_);
     let embedded = schema.x_kubernetes_embedded_resource == Some(true);
@@ -98,18 +100,18 @@ fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
         }
         _ => {}
     }
-    let object = level == Level::Root || embedded;
+    let is_resource = level == Level::Root || embedded;
     let property = |name: &str| properties.and_then(|properties| properties.get(name));
     for name in ["kind", "apiVersion"] {
         let kind = property(name).map(|property| text(&property.type_).unwrap_or_default());
-        if let Some(kind) = kind.filter(|kind| object && *kind != "string") {
+        if let Some(kind) = kind.filter(|kind| is_resource && *kind != "string") {
             errors.invalid(&list.key(name).child("type"), kind, "must be string");
         }
     }
     if let Some(metadata) = property("metadata") {
         let at = list.key("metadata");
         let kind = text(&metadata.type_).unwrap_or_default();
-        if object && kind != "object" {
+        if is_resource && kind != "object" {
             errors.invalid(&at.child("type"), kind, "must be object");
         }
         if level == Level::Root && !only_names(metadata) {
@@ -123,8 +125,8 @@ fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     }
 }
 
-/// Whether the schema of `metadata` restricts only `name` and `generateName`, which is all that it
-/// may do.
+/// Whether the schema of `metadata` restricts only `name` and `generateName`. A CRD may not
+/// restrict any other metadata.
 fn only_names(metadata: &Schema) -> bool {
     let named = metadata
         .properties
@@ -156,9 +158,9 @@ fn is_int_or_string_form(schema: &Schema) -> bool {
     }
 }
 
-/// Which nested schemas are the int-or-string form `anyOf: [{type: integer}, {type: string}]`, and
-/// so may declare types. The form may be the schema's own `anyOf`, or that of its first `allOf`
-/// entry.
+/// Says which `anyOf` lists are not validated, because they are the int-or-string form
+/// `anyOf: [{type: integer}, {type: string}]`. That form may appear in the schema's own `anyOf`, or
+/// in the `anyOf` of its first `allOf` entry.
 #[derive(Clone, Copy, Default)]
 struct Skip {
     any_of: bool,
@@ -320,9 +322,8 @@ fn forbid_declarations(errors: &mut ErrorList, schema: &Schema, at: &At) {
     }
 }
 
-/// Checks that every field that `allOf`, `anyOf`, `oneOf` or `not` of `constraints` mentions is
-/// also declared outside of them, in `schema`. `at` is the path of `schema`, and `mentioned_at` is
-/// the path of `constraints`.
+/// Checks that `schema` declares every field that the nested schemas of `constraints` mention. `at`
+/// is the path of `schema`, and `mentioned_at` is the path of `constraints`.
 fn check_declared(
     errors: &mut ErrorList,
     constraints: &Schema,
@@ -348,6 +349,8 @@ fn check_declared(
     }
 }
 
+/// Like [`check_declared`], but `constraints` is itself a nested schema, so `schema` must also
+/// declare its `items` and `properties`.
 fn check_declared_in_nested(
     errors: &mut ErrorList,
     constraints: &Schema,

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::resource;
 
+/// A CRD with this schema. The members of `spec` replace those of its default spec.
 fn definition(schema: Value, spec: Value) -> Value {
     let mut crd = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "xs.e.com"},
@@ -19,11 +20,11 @@ fn definition(schema: Value, spec: Value) -> Value {
 }
 
 fn validation_errors(definition: Value) -> String {
-    let rules = resource(CustomResourceDefinition::resource_type());
-    let mut object = rules.from_value(definition).unwrap();
-    rules.prepare_create(&mut *object);
-    rules.apply_defaults(&mut *object);
-    let errors = rules.validate(&*object).0;
+    let strategy = resource(CustomResourceDefinition::resource_type());
+    let mut object = strategy.from_value(definition).unwrap();
+    strategy.prepare_create(&mut *object);
+    strategy.apply_defaults(&mut *object);
+    let errors = strategy.validate(&*object).0;
     let errors: Vec<String> = errors.iter().map(ToString::to_string).collect();
     errors.join("\n")
 }
@@ -119,6 +120,8 @@ fn errors_of_spec_schema(spec: Value) -> String {
 
 #[test]
 fn rules_must_compile_and_stay_within_the_cost_budget() {
+    // In the schema below, `few` is a list with size limits, and `many` is a list without any. `n`
+    // is an integer with the default 1.
     for (rule, expected) in [
         (json!({"rule": "self.few.all(x, x.contains('a'))"}), ""),
         (
@@ -155,6 +158,7 @@ fn rules_must_compile_and_stay_within_the_cost_budget() {
             "{rule}: {got}"
         );
     }
+    // `oldSelf` is not allowed in a list whose items cannot be matched with their old versions.
     let item =
         json!({"type": "integer", "x-kubernetes-validations": [{"rule": "self == oldSelf"}]});
     assert!(
@@ -164,6 +168,7 @@ fn rules_must_compile_and_stay_within_the_cost_budget() {
 
 #[test]
 fn defaults_and_patterns_are_bounded() {
+    // Each of the four levels has a default with 1,000 items, which would expand to 1,000^4.
     let nested = (0..4).fold(json!({"type": "string"}), |inner, _| {
         json!({"type": "array", "default": vec![json!({}); 1000], "items": {"type": "object", "properties": {"a": inner}}})
     });

@@ -28,7 +28,7 @@ pub(super) fn validate(
         schema,
         Position {
             root: true,
-            times: Some(1),
+            occurrences: Some(1),
             uncorrelated: None,
         },
         at,
@@ -42,28 +42,35 @@ pub(super) fn validate(
 struct Position<'a> {
     root: bool,
     /// The maximum number of times that the node can occur in one object, if the schema bounds it.
-    times: Option<u64>,
-    /// The path of the outermost enclosing list whose items cannot be matched with those of the old
-    /// object, because it is not of the type `map`. Rules below it may not use `oldSelf`.
+    occurrences: Option<u64>,
+    /// The path of the outermost enclosing list whose `x-kubernetes-list-type` is not `map`. The
+    /// items of such a list cannot be matched with those of the old object, so rules below the list
+    /// may not use `oldSelf`.
     uncorrelated: Option<&'a At<'a>>,
 }
 
 struct Compiler<'a> {
     errors: &'a mut ErrorList,
+    /// Limits the total size of the CRD's compiled regular expressions.
     patterns: &'a mut Patterns,
     /// The estimated cost of all expressions so far.
     total: u64,
 }
 
 impl Compiler<'_> {
+    /// Validates the rules of `schema` and of all schemas below it. `at` is its field path.
     fn node<'a>(&mut self, schema: &Structural, mut position: Position<'a>, at: &'a At<'a>) {
         if !schema.rules.is_empty() {
             let self_type = schema.cel_type(position.root);
-            let times = position.times.unwrap_or_else(|| schema.max_occurrences());
+            // Without a bound, assume as many occurrences as fit into one request.
+            let occurrences = position
+                .occurrences
+                .unwrap_or_else(|| schema.max_occurrences());
             let list = at.child("x-kubernetes-validations");
             for (index, rule) in schema.rules.iter().enumerate() {
                 let at = list.index(index);
-                self.rule(rule, &self_type, times, position.uncorrelated, &at);
+                self.rule(rule, &self_type, occurrences, position.uncorrelated, &at);
+                // `true` allows the notation `['a.b']` in the path.
                 if let Some(path) = text(&rule.source.field_path)
                     && schema.field(path, true, &Path::root()).is_err()
                 {
@@ -76,8 +83,9 @@ impl Compiler<'_> {
         for (name, property) in &schema.properties {
             self.node(property, position, &at.child("properties").key(name));
         }
-        position.times = position
-            .times
+        // The values of a map or a list occur up to `maxProperties` or `maxItems` times.
+        position.occurrences = position
+            .occurrences
             .zip(schema.max_size())
             .map(|(a, b)| a.saturating_mul(b));
         if let Some(Additional::Of(values)) = &schema.additional {
@@ -95,12 +103,12 @@ impl Compiler<'_> {
         &mut self,
         rule: &Rule,
         self_type: &Type,
-        times: u64,
+        occurrences: u64,
         uncorrelated: Option<&At>,
         at: &At,
     ) {
         let (source, parsed) = (&rule.source, rule.parsed());
-        // `schema::rule` reports an empty rule.
+        // An empty rule is already reported by the `schema` module.
         if source.rule.trim().is_empty() {
             return;
         }
@@ -110,21 +118,26 @@ impl Compiler<'_> {
             self_type.clone()
         };
         let variables = [("self", self_type.clone()), ("oldSelf", old)];
-        let here = at.child("rule");
+        let expression_at = at.child("rule");
         match self.cost(&parsed.rule, &variables, "bool") {
             // The cost is at least 1, because even a rule that is only a literal takes time to run.
             Ok(Some(cost)) => self.add_cost(
                 "estimated rule cost",
-                cost.max(1).saturating_mul(times),
-                &here,
+                cost.max(1).saturating_mul(occurrences),
+                &expression_at,
             ),
             Ok(None) => self.errors.invalid(
-                &here,
+                &expression_at,
                 source.rule.as_str(),
                 "cel expression must evaluate to a bool",
             ),
-            Err(why) => return self.errors.invalid(&here, source.rule.as_str(), why),
+            Err(why) => {
+                return self
+                    .errors
+                    .invalid(&expression_at, source.rule.as_str(), why);
+            }
         }
+        // A transition rule is one that reads `oldSelf`.
         if parsed.transition
             && let Some(list) = uncorrelated
         {
@@ -132,7 +145,8 @@ impl Compiler<'_> {
                 "oldSelf cannot be used on the uncorrelatable portion of the schema within {}",
                 list.path()
             );
-            self.errors.invalid(&here, source.rule.as_str(), detail);
+            self.errors
+                .invalid(&expression_at, source.rule.as_str(), detail);
         }
         if !parsed.transition
             && let Some(set) = source.optional_old_self
@@ -144,19 +158,23 @@ impl Compiler<'_> {
             );
         }
         if let Some(message) = &parsed.message {
-            let (here, shown) = (
+            let (expression_at, shown) = (
                 at.child("messageExpression"),
                 source.message_expression.as_deref(),
             );
             match self.cost(message, &variables, "string") {
-                Ok(Some(cost)) => self.add_cost("estimated messageExpression cost", cost, &here),
-                Ok(None) => {
-                    self.errors
-                        .invalid(&here, shown, "messageExpression must evaluate to a string")
+                Ok(Some(cost)) => {
+                    self.add_cost("estimated messageExpression cost", cost, &expression_at)
                 }
-                Err(why) => self
-                    .errors
-                    .invalid(&here, shown, format!("messageExpression {why}")),
+                Ok(None) => self.errors.invalid(
+                    &expression_at,
+                    shown,
+                    "messageExpression must evaluate to a string",
+                ),
+                Err(why) => {
+                    self.errors
+                        .invalid(&expression_at, shown, format!("messageExpression {why}"))
+                }
             }
         }
     }
