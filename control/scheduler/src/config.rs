@@ -1,6 +1,6 @@
 //! Reads upstream's `KubeSchedulerConfiguration` file. A field that is not supported is refused
-//! with an error that names it. Fields that only concern a separate scheduler process are ignored
-//! with a notice.
+//! with an error that names it. Fields that matter only if the scheduler is a separate process,
+//! such as `leaderElection`, are ignored with a notice to the operator.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -29,6 +29,7 @@ use check::{unique, within};
 const VERSION: &str = "kubescheduler.config.k8s.io/v1";
 const KIND: &str = "KubeSchedulerConfiguration";
 const MAX_FILE: u64 = 1 << 20;
+/// The longest back-off that may be configured, in seconds.
 const MAX_BACK_OFF: i64 = 86_400;
 
 #[derive(Clone, Debug)]
@@ -122,6 +123,7 @@ impl Config {
                 caravel_exporter::warnings::Warning::notice(message, "remove it").until_restart();
             }
         }
+        // `within` returns the value, or fails if the value is outside the range.
         within(
             "percentageOfNodesToScore",
             file.percentage_of_nodes_to_score,
@@ -172,6 +174,7 @@ impl Config {
             .find(|profile| profile.name == scheduler_of(pod))
     }
 
+    /// The extenders that are called for this pod.
     pub fn extenders_of<'a>(&'a self, pod: &'a Pod) -> impl Iterator<Item = &'a Extender> {
         self.extenders
             .iter()

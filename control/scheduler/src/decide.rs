@@ -1,4 +1,5 @@
-//! Filters and scores nodes for one pod, or reports why none is feasible. Pure.
+//! Filters and scores nodes for one pod, or reports why no node is feasible. This module does no
+//! I/O.
 //!
 //! Upstream: `pkg/scheduler/schedule_one.go`. In large clusters only some of the nodes are evaluated, and each search
 //! starts where the previous one stopped.
@@ -76,7 +77,8 @@ pub struct Refusal {
     pub pod_reason: Option<Cow<'static, str>>,
     /// Why each node was rejected, by the node's name.
     pub verdicts: BTreeMap<String, Unfit>,
-    /// The number of nodes that were skipped because the pod's node affinity names others.
+    /// The number of nodes that were skipped because the pod's node affinity lists other nodes by
+    /// name.
     pub left_out: usize,
 }
 
@@ -85,6 +87,7 @@ pub struct Filters<'a>(Vec<(&'static Plugin, Filter<'a>)>);
 
 impl<'a> Filters<'a> {
     pub fn new(profile: &Profile, pod: &'a PodView, cluster: &'a Cluster) -> Self {
+        // A plugin is skipped if it has no filter, or if its filter does not apply to this pod.
         let prepare = |plugin: &&'static Plugin| Some((*plugin, plugin.filter?(pod, cluster)?));
         Filters(profile.filters.iter().filter_map(prepare).collect())
     }
@@ -137,8 +140,8 @@ pub fn search<'a>(
         refusal.pod_reason = Some(Cow::Owned(why.clone()));
         return Err(refusal);
     }
-    // If the pod's node affinity lists nodes by name, only those are candidates, and this holds
-    // their positions in the cache.
+    // If the pod's node affinity lists nodes by name, only those nodes are candidates. `named` then
+    // holds their positions in `cluster`.
     let mut named: Option<Vec<usize>> = None;
     if let Some(only) = pod.node_rules.only()
         && profile.filters_by("NodeAffinity")
@@ -164,10 +167,12 @@ pub fn search<'a>(
         .and_then(|name| (0..count).find(|index| candidate(*index).name == name));
     let first = nominated.unwrap_or(start) % count.max(1);
     let (mut nodes, mut refused) = (Vec::new(), Vec::new());
+    // `limit_nodes` ends the iteration early if the scheduling attempt's deadline passes.
     for node in pod
         .deadline
         .limit_nodes((first..count).chain(0..first).map(candidate))
     {
+        // The pod must also fit after the pods that are nominated to the node have been added.
         let unfit = filters
             .evaluate(node)
             .or_else(|| filters.evaluate(&cluster.with_nominated(node, pod)?))
@@ -193,7 +198,8 @@ pub fn search<'a>(
     })
 }
 
-/// The number of feasible nodes at which the search stops. A percentage of 0 selects upstream's adaptive one.
+/// The number of feasible nodes at which the search stops. A percentage of 0 selects upstream's
+/// default, which shrinks as the cluster grows.
 fn enough(nodes: usize, percentage: usize) -> usize {
     if nodes < MIN_FEASIBLE_NODES {
         return nodes.max(1);

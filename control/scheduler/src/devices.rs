@@ -1,8 +1,9 @@
 //! Dynamic resource allocation (DRA): whether a node can satisfy a pod's ResourceClaims, and with which devices. Pure.
 //!
-//! Each scheduling attempt reads the pod's claims into a [`Demand`]. The filter evaluates that on each node, and
-//! remembers the devices that the search has *picked* there. The picks on the chosen node become *grants*: the
-//! allocations and reservations that are written before the pod is bound.
+//! Each scheduling attempt reads the pod's claims into a [`Demand`]. The filter searches each node
+//! for devices that satisfy the demand, and remembers the devices that it has *picked* there. The
+//! picks on the chosen node become *grants*: the allocations and reservations that are written
+//! before the pod is bound.
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/dynamicresources`.
 
@@ -52,8 +53,9 @@ pub struct Devices {
     pub demand: Option<Arc<Demand>>,
 }
 
-/// Always equal. This type is part of `PodView`, which is compared to detect changes of a pod. The
-/// devices are only read later, during an attempt, so they take no part in that comparison.
+/// Any two values are equal. `Devices` is a field of `PodView`, which is compared to detect changes
+/// of a pod. The field is filled in only later, during an attempt, so it must not affect that
+/// comparison.
 impl PartialEq for Devices {
     fn eq(&self, _: &Devices) -> bool {
         true
@@ -69,7 +71,7 @@ pub struct Demand {
     /// The claims that are not allocated yet.
     wanted: Vec<Arc<ClaimRequests>>,
     rules: Vec<Arc<DeviceTaintRule>>,
-    found: Mutex<Progress>,
+    progress: Mutex<Progress>,
 }
 
 #[derive(Debug)]
@@ -77,7 +79,7 @@ struct Allocated {
     claim: Arc<ResourceClaim>,
     /// The nodes on which the allocation is available, or `None` for every node.
     nodes: Option<Arc<[NodeTerm]>>,
-    /// Its binding conditions have failed or timed out.
+    /// Whether the claim's binding conditions have failed or timed out.
     has_failed: bool,
 }
 
@@ -131,21 +133,21 @@ impl Devices {
         }
     }
 
-    /// Whether the pod gets `resource` from a DeviceClass, because a node with this `allocatable` does not advertise
-    /// it.
+    /// Whether the pod gets `resource` from a DeviceClass, because a node with this `allocatable`
+    /// does not advertise the resource.
     pub fn class_provides(&self, resource: &str, allocatable: &Amounts) -> bool {
         self.classes.contains_key(resource) && allocatable.get(resource) == 0
     }
 
     pub fn limit_time(&self, deadline: Deadline) {
         if let Some(demand) = &self.demand {
-            demand.found.lock().effort = Effort::until(deadline);
+            demand.progress.lock().effort = Effort::until(deadline);
         }
     }
 
     /// The error of a CEL selector, if one failed while nodes were evaluated.
     pub fn error(&self) -> Option<String> {
-        self.demand.as_ref()?.found.lock().error.clone()
+        self.demand.as_ref()?.progress.lock().error.clone()
     }
 }
 
@@ -166,6 +168,7 @@ impl Demand {
                 {
                     return Err("resourceclaim in use".to_owned());
                 }
+                // `binding::awaited` fails if the driver has reported a failure or has timed out.
                 allocated.push(Allocated {
                     nodes: allocation.node_selector.as_ref().map(pool::terms),
                     has_failed: binding::awaited(&claim, binding_timeout, time::now()).is_err(),
@@ -192,7 +195,7 @@ impl Demand {
             rules: rules
                 .collect::<Result<_, _>>()
                 .map_err(|error| error.to_string())?,
-            found: Mutex::default(),
+            progress: Mutex::default(),
         })
     }
 
@@ -203,11 +206,11 @@ impl Demand {
         allocatable: &Amounts,
         inventory: &Inventory,
     ) -> Result<(), String> {
-        let found = &mut *self.found.lock();
-        if let Some(error) = &found.error {
+        let progress = &mut *self.progress.lock();
+        if let Some(error) = &progress.error {
             return Err(error.clone());
         }
-        if found.nodes.contains_key(node.name) {
+        if progress.nodes.contains_key(node.name) {
             return Ok(());
         }
         let is_usable = |allocated: &Allocated| {
@@ -221,10 +224,10 @@ impl Demand {
             (0..self.allocated.len()).filter(|index| !is_usable(&self.allocated[*index]));
         let unusable: Vec<usize> = unusable.collect();
         if !unusable.is_empty() {
-            found.unavailable.extend(unusable);
+            progress.unavailable.extend(unusable);
             return Err("resourceclaim not available on the node".to_owned());
         }
-        let plan = self.plan(allocatable, found)?;
+        let plan = self.plan(allocatable, progress)?;
         let picks = match plan.wanted.is_empty() {
             true => Ok(Vec::new()),
             false => search::allocate(
@@ -232,22 +235,22 @@ impl Demand {
                 &self.rules,
                 node,
                 inventory,
-                &mut found.effort,
+                &mut progress.effort,
             ),
         };
         match picks {
-            Ok(picks) => drop(found.nodes.insert(node.name.to_owned(), (plan, picks))),
+            Ok(picks) => drop(progress.nodes.insert(node.name.to_owned(), (plan, picks))),
             Err(Stop::Unfit(why)) => return Err(why),
-            Err(Stop::Error(why)) => return Err(found.error.insert(why).clone()),
+            Err(Stop::Error(why)) => return Err(progress.error.insert(why).clone()),
         }
         Ok(())
     }
 
-    fn plan(&self, allocatable: &Amounts, found: &mut Progress) -> Result<Arc<Plan>, String> {
+    fn plan(&self, allocatable: &Amounts, progress: &mut Progress) -> Result<Arc<Plan>, String> {
         let mut classes = self.classes.clone();
         classes.retain(|resource, _| allocatable.get(resource) == 0);
         let resources: Vec<String> = classes.keys().cloned().collect();
-        if let Some(plan) = found.plans.get(&resources) {
+        if let Some(plan) = progress.plans.get(&resources) {
             return Ok(plan.clone());
         }
         let (mut wanted, mut mappings) = (self.wanted.clone(), Vec::new());
@@ -263,20 +266,22 @@ impl Demand {
             wanted.push(Arc::new(ClaimRequests::with_classes(claim.into(), &class)?));
         }
         let plan = Arc::new(Plan { wanted, mappings });
-        found.plans.insert(resources, plan.clone());
+        progress.plans.insert(resources, plan.clone());
         Ok(plan)
     }
 
-    /// Scores a node higher if the pod gets earlier alternatives of `firstAvailable` there.
+    /// Scores a node. A request with `firstAvailable` lists alternatives in order of preference,
+    /// and the score is higher if the pod gets the earlier ones on this node.
     pub fn score(&self, node: &str) -> i64 {
-        let found = self.found.lock();
-        let Some((plan, picks)) = found.nodes.get(node) else {
+        let progress = self.progress.lock();
+        let Some((plan, picks)) = progress.nodes.get(node) else {
             return 0;
         };
         let chosen: BTreeSet<_> = picks
             .iter()
             .map(|pick| (pick.claim, pick.request))
             .collect();
+        // These are the indexes of a claim, of its request, and of the chosen alternative.
         let score = |(claim, (request, choice)): (usize, (usize, usize))| {
             plan.wanted[claim].requests[request][choice].score
         };
@@ -285,8 +290,8 @@ impl Demand {
 
     /// Returns the allocations that the pod gets on a node that has passed `evaluate`.
     pub(crate) fn grants(&self, node: &str) -> Option<Grants> {
-        let found = self.found.lock();
-        let (plan, picks) = found.nodes.get(node)?;
+        let progress = self.progress.lock();
+        let (plan, picks) = progress.nodes.get(node)?;
         let old = self.allocated.iter().filter_map(|allocated| {
             Some(Grant {
                 allocation: claims::allocation(&allocated.claim)?.clone(),
@@ -312,14 +317,14 @@ impl Demand {
     /// The claims to release if the pod is unschedulable: the allocated ones that made a node
     /// infeasible, and those that an earlier attempt has left reserved for the pod.
     pub(crate) fn unavailable(&self) -> Vec<Arc<ResourceClaim>> {
-        let (found, uid) = (self.found.lock(), self.pod.metadata.uid());
+        let (progress, uid) = (self.progress.lock(), self.pod.metadata.uid());
         let all = self
             .allocated
             .iter()
             .map(|allocated| &allocated.claim)
             .enumerate();
         all.filter(|(index, claim)| {
-            found.unavailable.contains(index) || claims::is_reserved_for(claim, uid)
+            progress.unavailable.contains(index) || claims::is_reserved_for(claim, uid)
         })
         .map(|(_, claim)| claim.clone())
         .collect()
@@ -328,7 +333,7 @@ impl Demand {
 
 /// Returns the pod's ResourceClaims in the order of its spec, without duplicates.
 fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, String> {
-    let (own, generated) = (name_of(pod), claims::generated_names(pod));
+    let (pod_name, generated) = (name_of(pod), claims::generated_names(pod));
     let mut all = BTreeMap::new();
     for (index, entry) in claims::entries(pod).iter().enumerate() {
         let name = match (
@@ -337,10 +342,14 @@ fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, S
         ) {
             (Some(name), _) => name.as_str(),
             (None, Some(Some(name))) => name,
+            // The pod's status says that this entry needs no claim.
             (None, Some(None)) => continue,
-            (None, None) => return Err(format!("pod \"{own}\": ResourceClaim not created yet")),
+            (None, None) => {
+                return Err(format!("pod \"{pod_name}\": ResourceClaim not created yet"));
+            }
         };
-        let claim = objects.get::<ResourceClaim>(&ObjectName::new(own.namespace.clone(), name));
+        let claim =
+            objects.get::<ResourceClaim>(&ObjectName::new(pod_name.namespace.clone(), name));
         let claim = claim.map_err(|error| error.to_string())?;
         let claim =
             claim.ok_or_else(|| format!("resourceclaim.resource.k8s.io {name:?} not found"))?;
@@ -349,7 +358,7 @@ fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, S
         }
         if entry.resource_claim_name.is_none() && !claims::is_owned_by(&claim, pod) {
             return Err(format!(
-                "ResourceClaim {} was not created for Pod {own} (Pod is not owner)",
+                "ResourceClaim {} was not created for Pod {pod_name} (Pod is not owner)",
                 name_of(&*claim)
             ));
         }

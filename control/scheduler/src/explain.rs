@@ -1,5 +1,5 @@
-//! Formats the message for an unschedulable pod exactly as upstream's `framework.FitError`, because
-//! people and tools search for that text.
+//! Formats the message for an unschedulable pod exactly as upstream's `framework.FitError` does,
+//! because people and tools search for that text.
 
 use std::collections::BTreeMap;
 
@@ -26,6 +26,8 @@ pub fn explain(refusal: &Refusal, preemption: &str) -> String {
                     *reasons.entry(reason).or_default() += 1;
                 }
             }
+            // `left_out` counts the nodes that were skipped because the pod's node affinity names
+            // other nodes.
             if refusal.left_out > 0 {
                 *reasons
                     .entry("node(s) didn't satisfy plugin(s) [NodeAffinity]")
@@ -40,14 +42,14 @@ pub fn explain(refusal: &Refusal, preemption: &str) -> String {
     message
 }
 
-/// Returns the part of a `PodScheduled` message that says why no node fits. Upstream's scheduler also adds a note
-/// about claims before the outcome of preemption.
+/// Returns the part of a `PodScheduled` message that says why no node fits. This drops the outcome
+/// of preemption, and the note about claims that upstream's scheduler puts before that outcome.
 pub fn without_preemption(message: &str) -> &str {
     let before = message.split(PREEMPTION).next().unwrap_or_default();
     before.trim_end_matches("no new claims to deallocate, ")
 }
 
-/// Formats reasons with their counts, sorted as text: ` 1 this, 2 that.`
+/// Formats reasons with their counts, sorted as text: ` 1 Insufficient cpu, 2 Too many pods.`
 pub fn counted(reasons: &BTreeMap<impl std::fmt::Display, usize>) -> String {
     let mut parts: Vec<String> = reasons
         .iter()

@@ -1,4 +1,5 @@
-//! HTTP extenders: services that filter and score nodes, review victims and bind pods.
+//! Calls scheduler extenders: HTTP services that filter and score nodes, review the victims of a
+//! preemption, and bind pods.
 //!
 //! Upstream: `pkg/scheduler/extender.go`, with the messages of `k8s.io/kube-scheduler/extender/v1`.
 
@@ -40,8 +41,8 @@ pub struct Extender {
 /// PodDisruptionBudget.
 pub type Proposal = BTreeMap<String, (Vec<String>, usize)>;
 
-/// Calls each extender's filter with the nodes that the previous one accepted, and then sums their
-/// scores.
+/// Calls each extender's filter with the nodes that the previous extender accepted, and then sums
+/// the extenders' scores for the remaining nodes.
 pub(crate) async fn rank(
     extenders: &[Extender],
     pod: &Pod,
@@ -109,7 +110,8 @@ fn refusals(reply: &Value, offered: &[String]) -> Vec<(String, Unfit)> {
         .collect()
 }
 
-/// Lets each extender drop nodes from a preemption and change their victims.
+/// Lets each extender drop candidate nodes from a preemption, and change the victims on the
+/// remaining nodes.
 pub(crate) async fn review(
     extenders: &[Extender],
     pod: &Pod,

@@ -18,7 +18,7 @@ use crate::devices::Devices;
 use crate::volumes::Volumes;
 use crate::{decide, explain, pending, preemption};
 
-const OVERDUE: Placement = Placement::Unknown("the simulation ran out of time");
+const OUT_OF_TIME: Placement = Placement::Unknown("the simulation ran out of time");
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Placement {
@@ -26,15 +26,17 @@ pub enum Placement {
         node: String,
         preempted: Vec<ObjectName>,
     },
-    /// No node is feasible. This holds the message that the pending pod would get.
+    /// No node is feasible. The value is the message that the pending pod would get.
     Unschedulable(String),
+    /// The placement could not be simulated, for this reason.
     Unknown(&'static str),
 }
 
 /// A pod of the failed node, which its controller would replace.
 pub struct Displaced<'a> {
     pub pod: &'a Pod,
-    /// Whether it stays `Terminating` beside its replacement, and so still counts for anti-affinity.
+    /// Whether the pod stays `Terminating` beside its replacement, and so still counts for
+    /// anti-affinity.
     pub lingers: bool,
 }
 
@@ -42,15 +44,17 @@ pub struct Simulation<'a> {
     objects: &'a Snapshot,
     config: &'a Config,
     deadline: Deadline,
+    /// The scheduler's cache of nodes and their pods.
     cluster: Cluster,
     budgets: Budgets,
-    /// The previous state of each pod that a simulated failure has changed, with which the cache is
-    /// restored. Copying the cache for each simulated node instead would take quadratic time.
+    /// The previous state of each pod that a simulated failure has changed. It is used to restore
+    /// `cluster` afterwards, because copying `cluster` for each failed node would take quadratic
+    /// time.
     undo: Vec<(ObjectName, Option<Arc<PodInfo>>)>,
 }
 
 impl<'a> Simulation<'a> {
-    /// Reads all nodes and pods. Returns `None` if one cannot be decoded.
+    /// Reads all nodes and pods. Returns `None` if any of them cannot be decoded.
     pub fn new(objects: &'a Snapshot, config: &'a Config, deadline: Deadline) -> Option<Self> {
         Some(Self {
             objects,
@@ -62,8 +66,9 @@ impl<'a> Simulation<'a> {
         })
     }
 
-    /// Simulates the failure of `node`, and returns the placement of each pod's replacement. Replacements are scheduled
-    /// in order of priority, and extenders are not called. The cache is restored afterwards.
+    /// Simulates the failure of `node`, and returns the placement of each pod's replacement.
+    /// Replacements are scheduled in order of priority, and extenders are not called.
+    /// `self.cluster` is restored afterwards.
     pub fn fail(&mut self, node: &Node, pods: &[Displaced<'_>]) -> Vec<Placement> {
         // A failed node stays in the cluster, and so remains a topology domain.
         let mut failed = node.clone();
@@ -99,7 +104,7 @@ impl<'a> Simulation<'a> {
                     .map(caravel_pod::spec::priority),
             )
         });
-        let mut placements = vec![OVERDUE; pods.len()];
+        let mut placements = vec![OUT_OF_TIME; pods.len()];
         for index in self.deadline.limit(order) {
             let placement = self.replace(pods[index].pod);
             if !self.deadline.has_passed() {
@@ -123,6 +128,7 @@ impl<'a> Simulation<'a> {
         old
     }
 
+    /// Schedules the replacement of `old`, with preemption if necessary.
     fn replace(&mut self, old: &Pod) -> Placement {
         let Some(profile) = self.config.profile(old) else {
             return Placement::Unknown("another scheduler places it");
@@ -137,6 +143,7 @@ impl<'a> Simulation<'a> {
             self.objects,
             &|_| false,
         );
+        // The pod needs devices from ResourceClaims, or has a claim that no node can satisfy.
         if devices.demand.is_some() || devices.refusal.is_some() {
             return Placement::Unknown("resource claims are not simulated");
         }
@@ -144,6 +151,8 @@ impl<'a> Simulation<'a> {
             return Placement::Unknown("its claims cannot be decoded");
         };
         view.volumes = volumes;
+        // Start the search at the first node, without extenders, and break a tie by taking the
+        // first.
         let (node, victims) = match decide::search(profile, &view, &self.cluster, 0, None) {
             Ok(feasible) => {
                 let best = decide::best(
@@ -190,9 +199,9 @@ pub fn unreachable(effect: &str) -> Taint {
     }
 }
 
-/// The taint that a node gets once it has failed to renew its Lease for so long that it has had to
-/// stop its fenced pods, which are those that opt in to this. That may be long before the node is
-/// marked unreachable.
+/// The taint of a node whose fenced pods have had to stop. A *fenced* pod has opted in to be
+/// stopped when its node cannot renew its Lease. A node may get this taint long before it is marked
+/// unreachable.
 pub fn fenced() -> Taint {
     Taint {
         key: caravel_pod::fencing::TAINT.to_owned(),

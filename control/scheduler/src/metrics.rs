@@ -1,4 +1,5 @@
-//! The `scheduler_*` series, with upstream's names, labels and buckets (`pkg/scheduler/metrics`). No decision reads them.
+//! The `scheduler_*` series, with upstream's names, labels and buckets (`pkg/scheduler/metrics`).
+//! They never affect a scheduling decision.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -116,15 +117,18 @@ impl Metrics {
     }
 }
 
-/// Records the metrics of one scheduler's pending pods. Dropping it resets the queue gauges to zero.
+/// Records the metrics of one scheduler's pending pods. Dropping the tracker resets the queue
+/// gauges to zero.
 #[derive(Default)]
 pub(crate) struct Tracker {
     pub metrics: Arc<Metrics>,
+    /// The pods that a scheduling gate holds back.
     pub gated: HashSet<ObjectName>,
-    pods: HashMap<ObjectName, Progress>,
+    pods: HashMap<ObjectName, PodAttempts>,
 }
 
-struct Progress {
+/// The scheduling attempts of one pending pod.
+struct PodAttempts {
     queued: Instant,
     attempts: u32,
     /// The profile and the start of an attempt that has no result yet.
@@ -133,7 +137,7 @@ struct Progress {
 
 impl Tracker {
     pub fn queued(&mut self, pod: &ObjectName) {
-        self.pods.entry(pod.clone()).or_insert(Progress {
+        self.pods.entry(pod.clone()).or_insert(PodAttempts {
             queued: Instant::now(),
             attempts: 0,
             current: None,
@@ -193,6 +197,8 @@ impl Tracker {
         self.pods.remove(pod);
     }
 
+    /// Updates the gauges of the queues' lengths, and counts the pods that have entered each queue
+    /// since the last call.
     pub fn publish(&self, queue: &mut Queue) {
         let lengths = queue.lengths().into_iter().chain([self.gated.len()]);
         for (gauge, length) in self.metrics.pending.iter().zip(lengths) {

@@ -1,5 +1,6 @@
-//! Explains why a pod is pending, for `explain-pending` and the UI: every filter's result on every
-//! node, and what would help. Pure.
+//! Explains why a pod is pending, for the command `explain-pending` and for the UI. The report has
+//! every filter plugin's result on every node, and advice on what would help. This module does no
+//! I/O.
 
 use caravel_controllers::devices::claims;
 use caravel_controllers::engine::writes::action::name_of;
@@ -69,6 +70,8 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
         return Ok(report);
     }
     report.notes = notes(pod, config);
+    // The closures here and for `Devices::read` say that no volume or claim is held for another
+    // pod, since only the running scheduler knows of such holds.
     view.volumes = Volumes::read(pod, objects, &|_| false)?;
     if let Some(why) = &view.volumes.refusal
         && profile.filters_by("VolumeBinding")
@@ -98,6 +101,8 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
     let cluster = cluster(objects, Deadline::default())?;
     let filters = Filters::new(&profile, &view, &cluster);
     for node in cluster.nodes() {
+        // As in the scheduler, pods of equal or higher priority that are nominated for the node
+        // count as running on it.
         let with_nominated = cluster.with_nominated(node, &view);
         report.nodes.push(node_report(
             &view,

@@ -63,8 +63,8 @@ impl Verdict {
 pub type Filter<'a> = Box<dyn Fn(&NodeView) -> Verdict + 'a>;
 pub type Score<'a> = Box<dyn Fn(&NodeView) -> i64 + 'a>;
 
-/// A scheduler plugin. Its filter and its score are prepared once for each pod, and then called for each node.
-/// Preparing returns `None` if the plugin does not apply to the pod.
+/// A scheduler plugin. `filter` and `score.prepare` run once for each pod, and return a closure
+/// that is then called for each node. They return `None` if the plugin does not apply to the pod.
 #[derive(Debug)]
 pub struct Plugin {
     pub name: &'static str,
@@ -72,8 +72,9 @@ pub struct Plugin {
     pub score: Option<Scoring>,
     /// The queueing hint: whether this change can help a pod that the filter rejected.
     pub helps: fn(&PodView, Change<'_>) -> bool,
-    /// Extracts the pod's fields that `helps` reads. Pods with equal inputs must get the same
-    /// result from `helps` for any [`Change::Pod`], because it is called for only one of them.
+    /// Extracts the fields of an unschedulable pod that `helps` reads. When a bound pod changes
+    /// ([`Change::Pod`]), the scheduler groups the unschedulable pods by this value, and calls
+    /// `helps` for only one pod of each group. So equal values must lead to the same result.
     pub hint_input: fn(&PodView) -> HintInput,
     /// Suggests what a user can do about a node that the filter rejected.
     pub advice: fn(&PodView, &NodeView) -> Vec<String>,
@@ -87,6 +88,7 @@ pub struct Scoring {
     pub normalise: fn(&mut [i64]),
 }
 
+/// A plugin that does nothing. It supplies the defaults for the entries of `PLUGINS`.
 const fn plugin(name: &'static str) -> Plugin {
     Plugin {
         name,

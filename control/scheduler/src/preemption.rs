@@ -1,7 +1,8 @@
 //! Preemption: finds the pods of lower priority whose deletion would make a pod schedulable.
 //!
-//! A node is a *candidate* if the pod fits once all pods of lower priority are removed. As many of those as possible
-//! are then put back: first the ones that a PodDisruptionBudget protects, then by priority. The rest are the *victims*.
+//! A node is a *candidate* if the pod fits once all pods of lower priority are removed. As many of
+//! the removed pods as possible are then put back. Pods that a PodDisruptionBudget protects come
+//! first, and otherwise higher priorities come first. The pods that stay removed are the *victims*.
 //! Upstream: `framework/preemption` and `defaultpreemption`.
 
 use std::borrow::Cow;
@@ -30,8 +31,9 @@ pub struct Victims {
     pub violations: usize,
 }
 
-/// Returns the nodes on which preemption helps, with their victims, or a message that says why there is none. The
-/// search begins at the offset `start`, which varies from pod to pod.
+/// Returns the nodes on which preemption helps, with their victims, or a message that says why
+/// there is no such node. `refusal` says why each node rejected the pod. The search begins at the
+/// offset `start` in the list of nodes, which varies from pod to pod.
 pub(crate) fn candidates(
     profile: &Profile,
     pod: &PodView,
@@ -53,13 +55,15 @@ pub(crate) fn candidates(
     let nodes: Vec<&NodeView> = resolvable
         .filter_map(|(name, _)| cluster.node(name))
         .collect();
+    // The search stops early once it has `enough` candidates, if one of them violates no budget.
     let (percentage, at_least) = pod.args.candidates;
     let enough = (nodes.len() * percentage / 100).max(at_least);
     let filters = Filters::new(profile, pod, cluster);
     let mut reasons: BTreeMap<Cow<'static, str>, usize> = BTreeMap::new();
     let (mut found, mut within_budget) = (Vec::new(), false);
-    let (last, first) = nodes.split_at(start % nodes.len().max(1));
-    for node in pod.deadline.limit(first.iter().chain(last)) {
+    let (before_start, from_start) = nodes.split_at(start % nodes.len().max(1));
+    // The iteration ends when the pod's scheduling deadline passes.
+    for node in pod.deadline.limit(from_start.iter().chain(before_start)) {
         match victims(pod, node, cluster, &filters, budgets) {
             Ok(victims) => {
                 within_budget |= victims.violations == 0;
@@ -94,6 +98,7 @@ fn victims(
     filters: &Filters<'_>,
     budgets: &Budgets,
 ) -> Result<Victims, Vec<Cow<'static, str>>> {
+    // The keys of `priorities` are the priorities of the node's pods, in ascending order.
     if node
         .priorities
         .keys()
@@ -109,7 +114,7 @@ fn victims(
         .cloned()
         .collect();
 
-    // Work on a copy of the node, which includes the pods that are nominated for it.
+    // Work on a copy of the node that also has the pods that are nominated for the node.
     let mut trial = cluster
         .with_nominated(node, pod)
         .unwrap_or_else(|| node.clone());
@@ -119,8 +124,9 @@ fn victims(
     if let Some(unfit) = filters.evaluate(&trial) {
         return Err(unfit.reasons);
     }
-    // Find the pods that a budget protects. The disruptions that the budgets allow are given to the
-    // least important pods first. A pod that is already terminating uses none.
+    // Find the *protected* pods, whose eviction would violate a budget. A budget's allowed
+    // disruptions are spent on the least important pods first, and the remaining pods are
+    // protected. A pod that is already terminating spends no disruption.
     lower.sort_by_key(|other| (other.terminating, Reverse(other.priority), other.created));
     lower.reverse();
     let mut lower: Vec<_> = budgets
@@ -129,7 +135,8 @@ fn victims(
         .zip(lower)
         .rev()
         .collect();
-    // Put back the protected pods first, and within each part the most important pods first.
+    // Put back the protected pods, and then the others. Within each group, the most important pods
+    // come first.
     lower.sort_by_key(|(protected, _)| !protected);
     for (_, other) in lower {
         if pod.deadline.has_passed() {
@@ -155,9 +162,10 @@ fn victims(
 }
 
 /// Picks the candidate with the fewest budget violations. Ties go to the lowest maximum priority of a victim, then the
-/// lowest sum of priorities, the fewest victims, and the youngest ones.
+/// lowest sum of priorities, then the fewest victims, and then the youngest victims.
 pub fn cheapest(candidates: Vec<Victims>) -> Option<Victims> {
     candidates.into_iter().min_by_key(|victims| {
+        // Shift the priorities so that none is negative. Another victim then never lowers the sum.
         let priorities = victims
             .pods
             .iter()

@@ -1,15 +1,19 @@
-//! The scheduler's state machine. Watch events and the outcomes of steps go in, and steps for the executor come out. It
-//! does no I/O.
+//! The scheduler's state machine, which does no I/O. Its inputs are watch events and the outcomes
+//! of steps, and its outputs are the steps to execute.
 //!
-//! An *attempt* filters and scores the nodes for one pod. A *step* is the write or the extender call that follows. For
-//! a pod that needs all of them, the steps are:
+//! An *attempt* filters and scores the nodes for one pod. A *step* is an API write or an extender
+//! call that follows from an attempt. A pod that needs every kind of step goes through this
+//! sequence:
 //!
 //! ```text
 //! Rank (extenders) -> Reserve (volumes) -> Claim (devices) -> Bind
 //! ```
 //!
-//! A pod without a feasible node preempts others, or is *parked*: set aside until a change in the
-//! cluster can make it schedulable.
+//! A pod without a feasible node preempts other pods, or is *parked*: set aside until a change in
+//! the cluster can make it schedulable.
+//!
+//! A `HeldPod` is a pod as the store has it, and a `PodView` holds what the scheduling plugins need
+//! to know about a pod.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -65,8 +69,8 @@ pub struct Scheduler {
     claiming: claiming::Claiming,
     /// Victims whose deletion is being written, by the uid of their preemptor.
     evicting: HashMap<String, Vec<Arc<PodInfo>>>,
-    /// Whether an extender call is in flight. Extenders expect one pod at a time, but pods that need none do not wait
-    /// for them.
+    /// Whether an extender call is in flight. Extenders expect one pod at a time. Pods that need no
+    /// extender are scheduled in the meantime.
     is_calling_extender: bool,
     /// The steps that are waiting to be executed.
     due: VecDeque<Step>,
@@ -90,7 +94,8 @@ impl Scheduler {
         }
     }
 
-    /// Discards all state except the record of the pods that have caused panics.
+    /// Discards all state except the record of which pods have caused panics. The quarantine's
+    /// copies of those pods are dropped too.
     pub fn reset(&mut self) {
         let mut quarantine = std::mem::take(&mut self.quarantine);
         quarantine.release();
@@ -119,6 +124,8 @@ impl Scheduler {
         due.into_iter().flatten().min()
     }
 
+    /// Fails the pods that have waited too long for volumes or devices, and requeues the pods whose
+    /// back-off has expired.
     pub fn flush(&mut self, now: Instant) {
         for name in self.reservations.overdue(now) {
             self.give_up(&name, "timed out waiting for the condition", now);
@@ -141,6 +148,7 @@ impl Scheduler {
     /// Attempts the next pod, if one is ready. The caller then passes the time that this took to
     /// [`Self::charge`].
     pub fn attempt_next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<ObjectName> {
+        // While an extender call is in flight, skip the pods that need an extender.
         let name = self.queue.take(!self.is_calling_extender)?;
         self.parked.remove(&name);
         let began = Instant::now();
@@ -208,8 +216,8 @@ impl Scheduler {
             .is_some_and(|view| view.uid == pod.uid())
     }
 
-    /// Runs one scheduling attempt. If extenders must be called, it runs a second time with their
-    /// result, because other pods may have been placed on the nodes in the meantime.
+    /// Runs one scheduling attempt. If extenders must be called, the attempt runs a second time
+    /// with their result, because other pods may have been placed on the nodes in the meantime.
     fn attempt(
         &mut self,
         name: &ObjectName,
@@ -236,6 +244,7 @@ impl Scheduler {
             Err(error) => return self.fail(&held, &error.to_string(), now),
         }
         if profile.filters_by(devices::PLUGIN) && view.may_need_devices() {
+            // If an earlier attempt left a claim for extended resources, delete that claim first.
             if self.discard_leftovers(&held, snapshot) {
                 return;
             }
@@ -254,8 +263,9 @@ impl Scheduler {
             .metrics
             .extension_point("Filter", &profile.name, "Success", began);
         if found.is_err() && view.devices.demand.is_some() {
-            // The search for devices can be slow, so the pod's retries must not delay newer pods.
-            // The search also gives up after a few nodes, so the next one starts at other nodes.
+            // The pod needs devices, and no node fits. Searching for devices can be slow, so queue
+            // the pod as if it were created 60 seconds from now, behind newer pods. The search also
+            // gives up after a few nodes, so move `start` on to other nodes.
             self.queue.demote(name, time::after(time::now(), 60));
             self.start = self.start.wrapping_add(devices::NODES_PER_ATTEMPT);
         }
@@ -276,7 +286,7 @@ impl Scheduler {
                 return self.push_step(&held, Work::Rank(nodes));
             }
         }
-        let pick = &mut |equals| caravel_host::random::range(0..equals);
+        let pick = &mut |tied_nodes| caravel_host::random::range(0..tied_nodes);
         let began = Instant::now();
         let node = best(
             &profile,
@@ -289,7 +299,8 @@ impl Scheduler {
         self.tracker
             .metrics
             .extension_point("Score", &profile.name, "Success", began);
-        // Claims with `WaitForFirstConsumer` must be bound on this node before the pod is.
+        // `are_open` means that the pod has unbound `WaitForFirstConsumer` claims. They must be
+        // bound to volumes on this node before the pod is bound.
         let work = if view.volumes.are_open() && profile.filters_by("VolumeBinding") {
             let (actions, promised) = view.volumes.reserve(node.location());
             let until = now + view.args.volume_timeout;
@@ -306,7 +317,9 @@ impl Scheduler {
         };
         let node = node.name.clone();
         self.hold_devices(&view, &node);
+        // Without volumes to reserve, the next step is `Claim` or `Bind`.
         let work = work.unwrap_or_else(|| self.bind(&pod, node.clone()));
+        // Assume the pod in the cache, and requeue the pods that its placement can help.
         self.place(name, now, |cluster| cluster.assume(&view, &node));
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("attempt", name);
@@ -333,6 +346,7 @@ impl Scheduler {
         self.report(pod, reporting::ERROR, message);
     }
 
+    /// Queues the Event and the status update that say why the pod is not scheduled.
     fn report(&mut self, pod: &HeldPod, reason: &str, message: &str) {
         let result = if reason == reporting::ERROR {
             "error"
@@ -343,6 +357,8 @@ impl Scheduler {
         let nominated = self.cluster.nomination(&pod.name());
         let decoded = pod.decode();
         let updated = reporting::unscheduled(&decoded, reason, message, nominated, time::now());
+        // For a large pod, the update holds only the stored bytes and the new status, to save
+        // memory.
         let update = updated.map(|updated| {
             if pod.is_small() {
                 Action::update_status(&updated)

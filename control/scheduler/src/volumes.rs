@@ -1,7 +1,8 @@
 //! Checks whether a node can serve a pod's PersistentVolumeClaims.
 //!
-//! The node must be able to reach the volume of each *bound* claim. An *open* claim is an unbound one with
-//! `WaitForFirstConsumer`: it needs a matching free volume on the node, or a class that can provision one there.
+//! The node must be able to reach the volume of each *bound* claim. An *open* claim is an unbound
+//! claim whose StorageClass has `WaitForFirstConsumer`. It needs a matching free volume on the
+//! node, or its class must be able to provision a volume there.
 //!
 //! This module also builds the writes that must precede the pod's binding. The PersistentVolume controller does the
 //! rest. Upstream: `plugins/volumebinding/binder.go`.
@@ -44,7 +45,7 @@ pub struct Volumes {
     has_missing_volume: bool,
     /// The open claims, smallest first.
     open: Vec<Open>,
-    /// The names of its `ReadWriteOncePod` claims, which no other pod may use.
+    /// The names of the pod's `ReadWriteOncePod` claims, which no other pod may use.
     pub exclusive_claims: Vec<String>,
     /// The CSI attach limits that apply to the pod's volumes.
     pub(crate) limits: Option<csi::Limits>,
@@ -76,11 +77,12 @@ struct Open {
     claim: Arc<PersistentVolumeClaim>,
     /// The node for which a volume is already being provisioned.
     selected: Option<String>,
-    /// The existing volumes that match the claim, best first.
+    /// The existing volumes that match the claim, best first, each with its node affinity.
     volumes: Vec<(Arc<PersistentVolume>, VolumeTopology)>,
     class: Option<Arc<StorageClass>>,
-    /// Selects the nodes with storage capacity for a new volume. `None` stands for every node.
-    room: Option<Vec<Selector>>,
+    /// Selects the nodes whose CSIStorageCapacity suffices for a new volume. `None` stands for
+    /// every node.
+    nodes_with_capacity: Option<Vec<Selector>>,
     /// The space that the built-in provisioner needs. Set only until a node is selected.
     request: Option<Request>,
 }
@@ -171,17 +173,18 @@ impl Volumes {
         let volumes = reserved
             .chain(indexes::free_volumes(&indexed, claim_class(&claim)))
             .filter(|volume| !is_taken(volume.metadata.name()));
+        // `false` includes the volumes that are not reserved for this claim.
         let mut volumes = matching::candidates(volumes, &claim, false);
         // Prefer the smallest volume. Upstream's PersistentVolume controller prefers fewer access
         // modes first, but its scheduler does not.
         volumes.sort_by_cached_key(|volume| matching::capacity(volume));
-        let room = class
+        let nodes_with_capacity = class
             .as_ref()
             .map(|class| csi::nodes_with_capacity(&claim, class, cluster));
         let request = class.as_ref().and_then(|class| Request::of(&claim, class));
         self.open.push(Open {
             request: request.filter(|_| annotation(&claim.metadata, SELECTED_NODE).is_none()),
-            room: room.transpose()?.flatten(),
+            nodes_with_capacity: nodes_with_capacity.transpose()?.flatten(),
             selected: annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned),
             volumes: volumes
                 .into_iter()
@@ -210,8 +213,8 @@ impl Volumes {
         !self.open.is_empty()
     }
 
-    /// The claims whose bound volumes exclude this node, each with the only node that holds its volume, if there is
-    /// one.
+    /// The claims whose bound volumes cannot be reached from this node. If a volume is on exactly
+    /// one node, that node's name is returned with the claim.
     pub fn unreachable(&self, node: Location<'_>) -> impl Iterator<Item = (&str, Option<&str>)> {
         let bound = self.bound.iter();
         bound
@@ -225,21 +228,25 @@ impl Volumes {
         if self.unreachable(node).next().is_some() {
             reasons.push(AFFINITY_CONFLICT);
         }
-        let lacks_room = |(open, choice): &(&Open, Choice<'_>)| {
+        let lacks_capacity = |(open, choice): &(&Open, Choice<'_>)| {
             let is_new = matches!(choice, Choice::Provision) && open.selected.is_none();
-            let room = open.room.as_ref().filter(|_| is_new);
-            room.is_some_and(|all| !all.iter().any(|selector| selector.matches(node.labels)))
+            let nodes_with_capacity = open.nodes_with_capacity.as_ref().filter(|_| is_new);
+            nodes_with_capacity
+                .is_some_and(|all| !all.iter().any(|selector| selector.matches(node.labels)))
         };
         match self.choose(node) {
             None => reasons.push(NONE_TO_BIND),
             Some(chosen) => {
-                // Reject the node only if the volumes' sizes would exceed its disk. Its actual free
-                // space is left for the provisioner to check, because a change of free space does
-                // not requeue an unschedulable pod.
+                // For local-path volumes, reject the node only if the volumes' sizes would add up
+                // to more than its disk. The provisioner checks the actual free space. The
+                // scheduler does not, because a change of free space does not requeue an
+                // unschedulable pod.
                 let refuses = |(request, fit): &(&Request, Fit)| {
                     !request.overcommit && *fit == Fit::Overcommitted
                 };
-                if chosen.iter().any(lacks_room) || self.fits(node, &chosen).iter().any(refuses) {
+                if chosen.iter().any(lacks_capacity)
+                    || self.fit_of_each_request(node, &chosen).iter().any(refuses)
+                {
                     reasons.push(NO_ROOM);
                 }
             }
@@ -258,11 +265,11 @@ impl Volumes {
     /// How well the pod's new local-path volumes fit on this node's disks: the worst result of any
     /// of them.
     pub fn fit(&self, node: Location<'_>) -> Fit {
-        let fits = self.fits(node, &self.choose(node).unwrap_or_default());
+        let fits = self.fit_of_each_request(node, &self.choose(node).unwrap_or_default());
         fits.iter().map(|(_, fit)| *fit).max().unwrap_or(Fit::Fits)
     }
 
-    fn fits<'a>(
+    fn fit_of_each_request<'a>(
         &self,
         node: Location<'_>,
         chosen: &[(&'a Open, Choice<'_>)],
@@ -418,8 +425,8 @@ fn can_provision(class: &StorageClass, node: Location<'_>) -> bool {
         && local_path::allowed(class, node.labels)
 }
 
-/// Checks the claims of a pod that was assigned `node`. Returns `None` while some are still unbound, and an error if
-/// one cannot be bound there.
+/// Checks whether the claims of a pod that was assigned to `node` are bound. Returns `None` while
+/// some are still unbound, and an error if a claim cannot be bound on that node.
 pub(crate) fn settled(
     pod: &Pod,
     node: Location<'_>,

@@ -1,7 +1,7 @@
 //! A pod's affinity, anti-affinity and topology spread constraints, parsed once for fast matching.
 //!
-//! A selector that cannot be parsed selects nothing; validation rejects it earlier. Upstream:
-//! `scheduler/framework/types.go` (`AffinityTerm`).
+//! A selector that cannot be parsed selects nothing; validation normally rejects such a selector
+//! before it is stored. Upstream: `scheduler/framework/types.go` (`AffinityTerm`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,15 +17,15 @@ pub struct PodRules {
     pub preferred: Vec<(i64, PodTerm)>,
 }
 
-/// One `PodAffinityTerm`. It matches the pods that `selector` selects in `namespaces`, and applies
-/// to the nodes that share their value of the label `topology_key`.
+/// One `PodAffinityTerm`. It matches the pods that `selector` selects in `namespaces`. It applies
+/// to each node that has the same value of the label `topology_key` as the node of a matched pod.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PodTerm {
     pub selector: Selector,
     pub topology_key: String,
     pub namespaces: BTreeSet<String>,
-    /// Selects further namespaces by label. An empty selector matches all of them;
-    /// [`PodRules::resolve`] adds the matches of any other to `namespaces`.
+    /// Selects further namespaces by label. An empty selector matches all namespaces. For a
+    /// non-empty selector, [`PodRules::resolve`] adds the matching namespaces to `namespaces`.
     pub namespace_selector: Option<Selector>,
 }
 
@@ -177,6 +177,8 @@ impl SpreadRule {
             .map(|rule| {
                 let mut selector = Selector::from_label_selector(rule.label_selector.as_ref())
                     .unwrap_or_else(|_| Selector::nothing());
+                // Narrow the selector to this pod's values of `matchLabelKeys`. The whole list is
+                // ignored if one of its keys is empty.
                 if !rule
                     .match_label_keys
                     .iter()

@@ -1,7 +1,7 @@
 //! Counts how many more pods each PodDisruptionBudget allows to be preempted.
 //!
-//! Upstream: `filterPodsWithPDBViolation`. Unlike there, a budget with an empty selector covers
-//! all pods of its namespace, as it does for evictions.
+//! Upstream: `filterPodsWithPDBViolation`. Unlike in upstream, a budget with an empty selector
+//! covers all pods of its namespace, as it does for evictions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,9 +17,10 @@ use crate::cache::pod_info::PodInfo;
 /// The disruptions that PodDisruptionBudgets still allow. Only the budgets that select a possible victim are read.
 #[derive(Default)]
 pub struct Budgets {
+    /// The snapshot to read the budgets from. Without one, there are no budgets.
     cluster: Option<Cluster>,
-    /// For each budget, the victims whose deletion is still being written, and which its status therefore does not
-    /// count yet.
+    /// For each budget, the names of the preempted pods whose deletion is still being written. The
+    /// budget's status does not count those pods yet.
     spent: BTreeMap<ObjectName, BTreeSet<String>>,
 }
 
@@ -67,7 +68,8 @@ impl Budgets {
         }
     }
 
-    /// For each pod, whether deleting it after the ones before it in `pods` violates a budget.
+    /// Assumes that `pods` are deleted in order, and returns for each pod whether its deletion
+    /// violates a budget.
     pub fn violations(&self, pods: &[Arc<PodInfo>]) -> Vec<bool> {
         let mut disruptions = BTreeMap::<ObjectName, usize>::new();
         let violates = |pod: &Arc<PodInfo>| {

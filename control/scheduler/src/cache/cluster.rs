@@ -2,8 +2,8 @@
 //! `pkg/scheduler/backend/cache`.
 //!
 //! - A *placed* pod counts towards a node's resources. It is either bound or assumed.
-//! - An *assumed* pod has been scheduled, but the store does not show its binding yet. Until it does, an event
-//!   that shows the pod without a node does not remove it.
+//! - An *assumed* pod has been scheduled, but the store does not show its binding yet. Until then,
+//!   the pod stays in the cache even if a watch event shows it without a node.
 //! - A *nominated* pod has preempted others, and waits for them to terminate on its nominated node.
 //! - A *trial copy* is a clone of a node on which preemption removes victims and adds nominated pods.
 
@@ -40,8 +40,8 @@ pub struct NodeView {
     /// The same sum for scoring, with default amounts for containers that request no CPU or memory.
     pub scoring_requested: Amounts,
     pub ports: Vec<HostPort>,
-    /// In a trial copy, the pods that were removed. Filters count pods once, on the real nodes, and
-    /// adjust those counts by this list and by `added_pods`.
+    /// In a trial copy, the pods that were removed. A filter that counts pods does so only on the
+    /// real nodes. For a trial copy, it adjusts the counts by this list and by `added_pods`.
     pub removed_pods: Vec<Arc<PodInfo>>,
     /// In a trial copy, the nominated pods that were added.
     pub added_pods: Vec<Arc<PodInfo>>,
@@ -146,6 +146,7 @@ impl NodeView {
             Some(count) if *count > 1 => *count -= 1,
             _ => _ = self.priorities.remove(&pod.priority),
         }
+        // A sum that has hit the largest integer has lost its true value, and must be recomputed.
         if self.requested.is_saturated() || self.scoring_requested.is_saturated() {
             self.recount_requests();
         } else {
@@ -186,7 +187,9 @@ pub struct Cluster {
     nominated: HashMap<ObjectName, String>,
     /// The nominated pods, by node.
     nominees: HashMap<String, BTreeMap<ObjectName, Arc<PodInfo>>>,
+    /// The placed pods, grouped by namespace, labels and affinity terms.
     groups: Groups,
+    /// The devices for dynamic resource allocation.
     pub devices: Inventory,
 }
 
@@ -216,7 +219,7 @@ impl Cluster {
     ///
     /// `selects` is called once for each [`Group`] of pods with the same namespace, labels and
     /// affinity terms. An index skips most groups that do not match `selector` and `namespace`, but
-    /// not all, so `selects` must check those too.
+    /// not all, so `selects` must check the selector and the namespace too.
     pub fn selected<F: Fn(&Group) -> bool>(
         &self,
         selector: &Selector,
@@ -389,6 +392,7 @@ impl Cluster {
 
     fn put(&mut self, mut pod: PodInfo, node: &str) {
         if let Some(group) = self.groups.add(pod.group(), node) {
+            // Share the group's equal copies of these values, to save memory.
             pod.labels = group.labels.clone();
             pod.pod_affinity = group.rules.clone();
         }

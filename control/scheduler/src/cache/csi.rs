@@ -1,7 +1,10 @@
 //! CSI limits for scheduling: how many volumes a node can attach, and where there is storage
-//! capacity for a new one.
+//! capacity for a new volume.
 //!
 //! Follows `plugins/nodevolumelimits/csi.go` and `hasEnoughCapacity` of `plugins/volumebinding`.
+//!
+//! A [`Summary`] holds the few fields of an object that are needed here. The store keeps a map of
+//! them, [`Summaries`], up to date. That map is a [`View`], as is `Attached`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -92,8 +95,8 @@ impl Summary for Provisioner {
     }
 }
 
-/// The PersistentVolume of each VolumeAttachment, by node and attachment. A volume counts until it is detached, even if
-/// no pod uses it.
+/// The PersistentVolume of each VolumeAttachment, by node name and attachment name. A volume counts
+/// towards the node's limit until it is detached, even if no pod uses it.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Attached(OrdMap<(String, String), ObjectName>);
 
@@ -125,9 +128,8 @@ impl View for Attached {
     }
 }
 
-/// The data that is needed to check one pod against the nodes' attach limits. The [`Summaries`] are
-/// maps that the store keeps up to date, with the few relevant fields of each object. They are
-/// shared and not copied, and are read only for the nodes that are checked.
+/// The data that is needed to check one pod against the nodes' attach limits. The maps are shared
+/// with the store, not copied. Only the entries of the nodes that are checked are read.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Limits {
     /// The pod's volumes whose driver has a limit on some node.
@@ -142,6 +144,7 @@ pub struct Limits {
 impl Limits {
     /// Returns `None` if none of the pod's CSI drivers has a limit on any node.
     pub fn read(claims: &[ObjectName], snapshot: &Snapshot) -> Option<Self> {
+        // The range covers every driver name.
         let any_limit = || {
             snapshot
                 .lookup_range(&NODES_BY_LIMITED_DRIVER, "".."~")
@@ -177,7 +180,8 @@ impl Limits {
         }
     }
 
-    /// Whether the node can attach the pod's volumes. `claims` are those of the pods that are already on it.
+    /// Whether the node can attach the pod's volumes. `claims` are the PVCs of the pods that are
+    /// already on the node.
     pub fn allow(&self, node: &str, claims: impl Iterator<Item = ObjectName>) -> bool {
         let Some(limits) = self.nodes.get(&ObjectName::cluster(node)) else {
             return true;
@@ -188,16 +192,16 @@ impl Limits {
                 .on(node)
                 .filter_map(|name| self.volumes.get(name).cloned()),
         );
-        limits.0.iter().all(|(driver, most)| {
+        limits.0.iter().all(|(driver, limit)| {
             let is_of_driver = |volume: &&Volume| volume.driver == *driver;
             let new = self.own.difference(&used).filter(is_of_driver).count();
-            new == 0 || new + used.iter().filter(is_of_driver).count() <= *most
+            new == 0 || new + used.iter().filter(is_of_driver).count() <= *limit
         })
     }
 }
 
-/// Returns selectors for the nodes with enough CSIStorageCapacity for the claim, or `None` if its driver does not
-/// publish capacity.
+/// Returns selectors for the nodes with enough CSIStorageCapacity for the claim, or `None` if the
+/// claim's driver does not publish capacity.
 pub fn nodes_with_capacity(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,
@@ -213,12 +217,12 @@ pub fn nodes_with_capacity(
     let mut selectors = Vec::new();
     let of_class = snapshot.lookup(&CAPACITIES_BY_CLASS, None, &name_of(class).name);
     for capacity in decoded::<CSIStorageCapacity, _>(of_class) {
-        let most = capacity
+        let max_size = capacity
             .maximum_volume_size
             .as_ref()
             .or(capacity.capacity.as_ref());
-        let most = most.and_then(|most| Quantity::try_from(most).ok());
-        if most.is_some() && most >= size {
+        let max_size = max_size.and_then(|max_size| Quantity::try_from(max_size).ok());
+        if max_size.is_some() && max_size >= size {
             selectors.extend(Selector::from_label_selector(capacity.node_topology.as_ref()).ok());
         }
     }

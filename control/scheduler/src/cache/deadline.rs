@@ -1,8 +1,9 @@
-//! The time limit of one attempt to schedule a pod. It is needed because a pod's author can give it
-//! any number of affinity terms, constraints and selectors, and so could block the scheduler.
+//! The time limit of one attempt to schedule a pod. The limit is needed because a pod can have any
+//! number of affinity terms, constraints and selectors, and so could keep the scheduler busy for a
+//! very long time.
 //!
-//! Loops over those, and over nodes, stop once the deadline has passed. Their results are then
-//! incomplete, and the attempt discards them.
+//! The loops over those rules and over the nodes stop once the deadline has passed. Their results
+//! are then incomplete, and the attempt discards them.
 
 use std::time::{Duration, Instant};
 

@@ -1,9 +1,9 @@
 //! Indexes the *placed* pods, which are bound to a node or are being bound, for inter-pod affinity
 //! and topology spread.
 //!
-//! A *group* is the pods that no selector can distinguish: they have the same namespace, labels and affinity terms.
-//! It is counted by node, and indexed by label. A selector is then tested once for each group that the index
-//! returns, and not once for each pod:
+//! A *group* is a set of pods that no selector can distinguish: they have the same namespace,
+//! labels and affinity terms. Each group counts its pods by node, and is indexed by its labels. A
+//! selector is then tested once for each group that the index returns, and not once for each pod:
 //!
 //! ```text
 //! 100 replicas with app=web  ->  one group: {node-a: 60, node-b: 40}
@@ -20,9 +20,10 @@ use crate::cache::affinity::{PodRules, PodTerm};
 
 /// The wildcard in an index key, which stands for any label or any namespace.
 const ANY: u64 = 0;
-/// An affinity term is not indexed by a selector requirement that has more values than this.
+/// A selector requirement with more values than this is not used to index its affinity term.
 const MAX_INDEXED_VALUES: usize = 16;
-/// The most index entries that are counted to find the rarest label of an affinity term.
+/// An affinity term is indexed by its requirement with the fewest index entries. In that
+/// comparison, counting stops at this number.
 const MAX_COUNTED: usize = 16;
 
 /// The fields of a pod that affinity and topology spread can see.
@@ -63,7 +64,8 @@ pub struct Groups {
     next_id: u64,
     /// Indexes the groups by their own labels.
     by_label: Postings,
-    /// Indexes the groups by one label that each of their affinity terms requires.
+    /// Indexes the groups by their affinity terms. Each term is listed under the labels of one of
+    /// its selector's requirements.
     by_term: Postings,
     hasher: RandomState,
 }
@@ -82,7 +84,7 @@ impl Groups {
         let id = self.next_id;
         self.next_id += 1;
         let namespace = self.hasher.hash_one(&group.namespace);
-        for label in self.labels(&group.labels) {
+        for label in self.label_hashes(&group.labels) {
             self.by_label.0.insert((label, namespace, id));
         }
         let terms = group.rules.terms();
@@ -119,7 +121,7 @@ impl Groups {
             self.by_term.0.remove(&(label, namespace, id));
         }
         let namespace = self.hasher.hash_one(&group.namespace);
-        for label in self.labels(&group.labels) {
+        for label in self.label_hashes(&group.labels) {
             self.by_label.0.remove(&(label, namespace, id));
         }
         self.placed.remove(&id);
@@ -134,7 +136,7 @@ impl Groups {
     ) -> impl Iterator<Item = &Placed> + use<'_> {
         let namespace = namespace.map(|name| self.hasher.hash_one(name));
         let mut choices: Vec<_> = equalities(selector)
-            .map(|requirement| self.values(requirement))
+            .map(|requirement| self.requirement_hashes(requirement))
             .collect();
         if choices.is_empty() {
             choices.push(vec![ANY]);
@@ -165,7 +167,7 @@ impl Groups {
         labels: &BTreeMap<String, String>,
     ) -> impl Iterator<Item = &Placed> + use<'_> {
         let mut ids = Vec::new();
-        for label in self.labels(labels) {
+        for label in self.label_hashes(labels) {
             for namespace in [self.hasher.hash_one(namespace), ANY] {
                 ids.extend(self.by_term.get(label, Some(namespace)));
             }
@@ -180,8 +182,8 @@ impl Groups {
     }
 
     /// Returns the index keys of a term, as hashes of label and namespace. Every pod that the term
-    /// selects matches one of these keys. Of the term's requirements, the one that the fewest other
-    /// terms are indexed by is used.
+    /// selects matches one of these keys. The keys come from a single requirement of the term's
+    /// selector: the requirement whose labels have the fewest entries in `by_term` so far.
     fn term_keys(&self, term: &PodTerm) -> Vec<(u64, u64)> {
         let namespace = term.only_namespace();
         let namespace = namespace.map_or(ANY, |name| self.hasher.hash_one(name));
@@ -192,18 +194,20 @@ impl Groups {
         };
         let rarest = equalities(&term.selector)
             .filter(|requirement| requirement.values.len() <= MAX_INDEXED_VALUES)
-            .map(|requirement| self.values(requirement))
+            .map(|requirement| self.requirement_hashes(requirement))
             .min_by_key(indexed_terms);
         let labels = rarest.unwrap_or_else(|| vec![ANY]).into_iter();
         labels.map(|label| (label, namespace)).collect()
     }
 
-    fn labels(&self, labels: &BTreeMap<String, String>) -> Vec<u64> {
+    /// The hash of each label, and the wildcard `ANY`.
+    fn label_hashes(&self, labels: &BTreeMap<String, String>) -> Vec<u64> {
         let hashes = labels.iter().map(|label| self.hasher.hash_one(label));
         hashes.chain([ANY]).collect()
     }
 
-    fn values(&self, requirement: &Requirement) -> Vec<u64> {
+    /// The hash of each label that satisfies the requirement.
+    fn requirement_hashes(&self, requirement: &Requirement) -> Vec<u64> {
         let values = requirement.values.iter();
         values
             .map(|value| self.hasher.hash_one((&requirement.key, value)))
@@ -259,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn the_index_finds_what_a_scan_finds() {
+    fn the_index_finds_the_same_pods_as_a_full_scan() {
         let random = &mut StdRng::seed_from_u64(1);
         let mut groups = Groups::default();
         let mut pods = Vec::new();

@@ -1,7 +1,8 @@
 //! Resolves a pod's default topology spread selector and the namespace selectors of its affinity
 //! terms.
 //!
-//! The default selector combines those of the pod's Services and of its controller. Upstream:
+//! A pod without its own spread constraints is spread among its *peers*: the pods of the same
+//! Services and controller. The default selector selects those peers. Upstream:
 //! `plugins/helper/spread.go` (`DefaultSelector`).
 
 use std::collections::BTreeMap;
@@ -21,6 +22,8 @@ use crate::cache::pod::PodView;
 pub fn complete(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
     if view.spread.is_empty() {
         view.peers = peers(pod, cluster);
+        // If the scheduler's configuration has default constraints, apply them to the peers.
+        // Otherwise `view.peers` stays set, and the built-in defaults use it.
         if let Some(rules) = &view.args.default_spread
             && let Some(peers) = view.peers.take()
         {
@@ -41,8 +44,8 @@ pub fn namespaces(selector: &Selector, cluster: &Snapshot) -> Vec<String> {
     selected.map(|entry| entry.meta.name.clone()).collect()
 }
 
-/// Returns the selector of the pod's peers: the pods of the same Services and controller. `None` if
-/// it has neither.
+/// Returns the selector of the pod's peers, or `None` if the pod has neither a Service nor a
+/// controller.
 fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let meta = Meta {
         namespace: pod.metadata.namespace().to_owned(),

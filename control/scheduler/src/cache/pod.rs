@@ -1,7 +1,7 @@
-//! The fields of a pod that scheduling depends on, computed once.
+//! A [`PodView`] has the fields of a pod that scheduling depends on, computed once.
 //!
-//! Pods with equal views schedule alike, so a change that leaves the view equal, such as a new
-//! annotation or condition, requeues nothing.
+//! Pods with equal views are scheduled in the same way, so a change that leaves the view equal,
+//! such as a new annotation or condition, requeues nothing.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -29,24 +29,24 @@ pub const SCHEDULER: &str = "default-scheduler";
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodView {
     pub info: PodInfo,
-    /// Whether it may preempt other pods, which `preemptionPolicy: Never` forbids.
+    /// Whether the pod may preempt other pods, which `preemptionPolicy: Never` forbids.
     pub preempts: bool,
-    /// Its node selector and node affinity.
+    /// The pod's node selector and node affinity.
     pub node_rules: NodeRules,
     pub tolerations: Vec<Toleration>,
     pub spread: Vec<SpreadRule>,
-    /// Selects the pods of the same Services and controller, which are spread by default if the pod has no
-    /// constraints of its own.
+    /// Selects the pods that have the same Services and controller as this pod. The default
+    /// topology spread constraints use this selector if the pod has no constraints of its own.
     pub peers: Option<Selector>,
-    /// The requirements of its PersistentVolumeClaims. Filled in for each scheduling attempt.
+    /// The requirements of the pod's PersistentVolumeClaims. Filled in for each scheduling attempt.
     pub volumes: Volumes,
-    /// The names of its ResourceClaims, without those that have not been generated yet.
+    /// The names of the pod's ResourceClaims, without those that have not been generated yet.
     pub resource_claims: Vec<String>,
-    /// The requirements of its ResourceClaims. Filled in for each scheduling attempt.
+    /// The requirements of the pod's ResourceClaims. Filled in for each scheduling attempt.
     pub devices: Devices,
-    /// Its profile's plugin arguments. Filled in for each scheduling attempt.
+    /// The plugin arguments of the pod's scheduler profile. Filled in for each scheduling attempt.
     pub args: Arc<Args>,
-    /// The deadline of the attempt that this view was read for.
+    /// The time at which the current scheduling attempt is aborted.
     pub deadline: Deadline,
 }
 
@@ -62,6 +62,8 @@ impl PodView {
     pub fn read(pod: &Pod) -> PodView {
         let metadata = &pod.metadata;
         let empty = Default::default();
+        // During an in-place resize, this spec has the largest of the desired, allocated and actual
+        // resources.
         let reserved = caravel_pod::resize::reserved(pod);
         let spec = reserved.as_deref().unwrap_or(&empty);
         let namespace = metadata.namespace().to_owned();

@@ -1,4 +1,5 @@
-//! The fields of a pod that matter to the scheduling of others. The cache holds only these for each bound pod.
+//! The fields of a pod that affect the scheduling of other pods. The scheduler's cache holds only
+//! these fields for each bound pod.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +15,8 @@ use crate::cache::resources::Amounts;
 pub struct PodInfo {
     pub name: ObjectName,
     pub uid: String,
-    /// The pod's labels. Once the pod is on a node, they and `pod_affinity` are shared with all
-    /// pods that have the same ones (its [`Group`]), to save memory.
+    /// The pod's labels. To save memory, pods on nodes share one copy of `labels` and
+    /// `pod_affinity` with the other pods of their [`Group`], in which both values are equal.
     pub labels: Arc<BTreeMap<String, String>>,
     pub pod_affinity: Arc<PodRules>,
     pub created: Option<Timestamp>,
@@ -26,7 +27,7 @@ pub struct PodInfo {
     /// The requests for scoring, with default amounts for containers that request no CPU or memory.
     pub scoring_requests: Amounts,
     pub ports: Vec<HostPort>,
-    /// The names of the PersistentVolumeClaims that it uses.
+    /// The names of the PersistentVolumeClaims that the pod uses.
     pub claims: Vec<String>,
 }
 
@@ -39,8 +40,8 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Whether the two ports cannot be used on one node. An empty address, or 0.0.0.0, stands for every
-    /// address.
+    /// Whether the two ports cannot be used on one node. An empty address, or 0.0.0.0, stands for
+    /// every address.
     pub fn conflicts(&self, other: &HostPort) -> bool {
         let any = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
         self.port == other.port
@@ -50,7 +51,8 @@ impl HostPort {
 }
 
 impl PodInfo {
-    /// Resolves the namespace selectors of its affinity terms.
+    /// Resolves the namespace selectors of the pod's affinity terms. `selected` returns the
+    /// namespaces that a selector matches.
     pub fn resolve_namespaces(&mut self, selected: impl Fn(&Selector) -> Vec<String>) {
         Arc::make_mut(&mut self.pod_affinity).resolve(selected);
     }
@@ -64,7 +66,7 @@ impl PodInfo {
         }
     }
 
-    /// Whether it uses this PersistentVolumeClaim or, for `None`, any claim.
+    /// Whether the pod uses this PersistentVolumeClaim. For `None`, whether it uses any claim.
     pub fn uses(&self, claim: Option<&ObjectName>) -> bool {
         match claim {
             Some(claim) => {

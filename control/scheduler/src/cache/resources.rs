@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use caravel_api::Quantity;
 use caravel_pod::resources::{self, ResourceList};
 use k8s_openapi::api::core::v1::PodSpec;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 
 /// The default requests of a container that has none. They count only for scoring, never for filtering.
 const ASSUMED_MILLI_CPU: i64 = 100;
@@ -23,7 +23,7 @@ pub struct Amounts {
 impl Amounts {
     /// Reads a resource list. It ignores `pods`, which no pod requests, and quantities that cannot be
     /// parsed.
-    pub fn read(list: Option<&BTreeMap<String, Written>>) -> Amounts {
+    pub fn read(list: Option<&BTreeMap<String, QuantityText>>) -> Amounts {
         Amounts::of(&resources::read(list))
     }
 

@@ -1,4 +1,4 @@
-//! The plugins' settings in one profile, with upstream's defaults.
+//! The settings of the scheduler's plugins in one profile, with upstream's defaults.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -16,14 +16,16 @@ pub struct Args {
     pub strategy: Strategy,
     /// The resources that the strategy scores, with their weights.
     pub scored: Vec<(String, i64)>,
-    /// The node affinity that applies to every pod, in addition to its own.
+    /// The node affinity that applies to every pod, in addition to the pod's own affinity.
     pub added_affinity: NodeRules,
     /// `hardPodAffinityWeight`: the score that a node gets for each existing pod whose required
     /// affinity selects the incoming pod.
     pub hard_affinity_weight: i64,
+    /// `ignorePreferredTermsOfExistingPods`.
     pub ignore_existing_preferences: bool,
     /// The spread constraints for pods without their own. `None` selects the system defaults.
     pub default_spread: Option<Vec<SpreadRule>>,
+    /// `bindTimeoutSeconds`: how long a pod waits for its volumes to be bound.
     pub volume_timeout: Duration,
     /// How long a pod waits for the binding conditions of its devices.
     pub binding_timeout: Duration,

@@ -26,23 +26,21 @@ pub fn unique<'a>(name: &str, values: impl Iterator<Item = &'a String>) -> Resul
     Ok(())
 }
 
-/// Deserializes a value, and refuses unknown fields. The Kubernetes API types drop those silently,
-/// so they are found by serializing the result again and comparing it with the input.
-pub fn strictly<T: Serialize + DeserializeOwned>(name: &str, written: &Value) -> Result<T> {
-    let read = T::deserialize(written).context(name.to_owned())?;
-    all_kept(name, written, &serde_json::to_value(&read)?)?;
-    Ok(read)
+/// Deserializes a value, and refuses unknown fields. The Kubernetes API types drop unknown fields
+/// silently, so this function serializes the result again and compares it with the input.
+pub fn strictly<T: Serialize + DeserializeOwned>(name: &str, input: &Value) -> Result<T> {
+    let parsed = T::deserialize(input).context(name.to_owned())?;
+    all_kept(name, input, &serde_json::to_value(&parsed)?)?;
+    Ok(parsed)
 }
 
-fn all_kept(path: &str, written: &Value, kept: &Value) -> Result<()> {
-    ensure!(
-        written.is_null() || !kept.is_null(),
-        "{path}: unknown field"
-    );
-    for (key, value) in written.as_object().into_iter().flatten() {
+/// Fails if `input` has a field that is missing from `kept`, its copy after the round trip.
+fn all_kept(path: &str, input: &Value, kept: &Value) -> Result<()> {
+    ensure!(input.is_null() || !kept.is_null(), "{path}: unknown field");
+    for (key, value) in input.as_object().into_iter().flatten() {
         all_kept(&format!("{path}.{key}"), value, &kept[key])?;
     }
-    for (index, value) in written.as_array().into_iter().flatten().enumerate() {
+    for (index, value) in input.as_array().into_iter().flatten().enumerate() {
         all_kept(&format!("{path}[{index}]"), value, &kept[index])?;
     }
     Ok(())

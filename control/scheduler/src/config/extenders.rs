@@ -67,7 +67,7 @@ pub fn read(specs: &[ExtenderSpec]) -> Result<Vec<Extender>> {
     for (index, spec) in specs.iter().enumerate() {
         extenders.push(spec.read().with_context(|| format!("extenders[{index}]"))?);
     }
-    // Upstream calls the ignorable ones last.
+    // As upstream does, call the ignorable extenders last.
     extenders.sort_by_key(|extender| extender.ignorable);
     Ok(extenders)
 }
@@ -101,9 +101,10 @@ impl ExtenderSpec {
                 "managedResources: {name:?} is not an extended resource such as example.com/gpu"
             );
         }
-        let least = i64::from(!self.prioritize_verb.is_empty());
+        // An extender that prioritizes nodes needs a weight of at least 1.
+        let min_weight = i64::from(!self.prioritize_verb.is_empty());
         Ok(Extender {
-            weight: within("weight", self.weight, least..=i64::from(i32::MAX))?,
+            weight: within("weight", self.weight, min_weight..=i64::from(i32::MAX))?,
             client: self
                 .tls_config
                 .client(self.timeout()?)
@@ -163,6 +164,7 @@ impl Tls {
     }
 }
 
+/// Returns the inline `data` if it is set, and otherwise the contents of `file`.
 fn pem(data: &Option<ByteString>, file: &Option<PathBuf>) -> Result<Option<Vec<u8>>> {
     match (data, file) {
         (None, Some(file)) => std::fs::read(file)

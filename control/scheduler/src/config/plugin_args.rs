@@ -1,4 +1,7 @@
 //! Reads the `pluginConfig` of a scheduler profile into [`Args`], field by field.
+//!
+//! `strictly` deserializes a value and refuses unknown fields, and `within` checks a number's
+//! range. The first argument of both is the field name for error messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -97,8 +100,10 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
             args.hard_affinity_weight = number(0..=100)?
         }
         ("InterPodAffinity", "ignorePreferredTermsOfExistingPods") => {
-            let word = value.as_str().and_then(caravel_yaml::boolean);
-            args.ignore_existing_preferences = word.map_or_else(|| strictly(field, value), Ok)?
+            // A YAML boolean that was parsed as a string, such as `yes`, is accepted too.
+            let from_text = value.as_str().and_then(caravel_yaml::boolean);
+            args.ignore_existing_preferences =
+                from_text.map_or_else(|| strictly(field, value), Ok)?
         }
         ("NodeAffinity", "addedAffinity") => {
             args.added_affinity = affinity(strictly(field, value)?).context("addedAffinity")?
@@ -156,6 +161,7 @@ fn strategy(args: &mut Args, value: &Value) -> Result<()> {
                 rising && !shape.is_empty(),
                 "shape: needs points of rising utilization"
             );
+            // The configuration has scores from 0 to 10, and the scheduler uses 0 to 100.
             let point = |point: &Point| {
                 Ok((
                     within("utilization", point.utilization, 0..=100)?,
@@ -203,6 +209,7 @@ fn affinity(added: NodeAffinity) -> Result<NodeRules> {
             rule.operator
         );
     }
+    // `NodeRules::read` takes a pod spec, so wrap the affinity in one.
     let affinity = Some(Affinity {
         node_affinity: Some(added),
         ..Affinity::default()

@@ -19,8 +19,8 @@ const BUILT_IN: [(&str, &str); 6] = [
     ("preBind", "VolumeBinding"),
     ("bind", "DefaultBinder"),
 ];
-/// Upstream's default plugins that do not exist here. A file may list them as disabled, but not as
-/// enabled.
+/// Upstream's default plugins that this scheduler lacks. A configuration file may list them as
+/// disabled, but not as enabled.
 const ABSENT: [&str; 2] = ["ImageLocality", "VolumeZone"];
 
 #[derive(Default, Deserialize)]
@@ -46,20 +46,20 @@ pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
         check(point, set).with_context(|| format!("plugins.{point}"))?;
     }
     let (filters, scores) = (enabled(sets, "filter")?, enabled(sets, "score")?);
-    // A plugin's pre-filter or pre-score step is part of its filter or score here, so it cannot be
-    // disabled separately.
+    // In this scheduler, a plugin's `preFilter` step is part of its filter, and its `preScore` step
+    // is part of its score. So these steps cannot be disabled separately.
     for (point, running) in [("preFilter", &filters), ("preScore", &scores)] {
-        // DynamicResources is exempt, because earlier releases accepted files that disable it only
-        // here.
+        // DynamicResources (`devices::PLUGIN`) is exempt, because earlier releases accepted files
+        // that disable only its `preFilter` or `preScore` step.
         for (name, _) in running
             .iter()
             .filter(|(name, _)| *name != crate::devices::PLUGIN)
         {
-            let off = sets.get(point).is_some_and(|set| {
+            let is_disabled = sets.get(point).is_some_and(|set| {
                 set.disables(name) && !set.enabled.iter().any(|on| on.name == *name)
             });
             ensure!(
-                !off,
+                !is_disabled,
                 "plugins.{point}: {name} cannot be disabled here alone; disable its filter or score too"
             );
         }
@@ -77,6 +77,8 @@ pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
         preempts: !enabled(sets, "postFilter")?.is_empty(),
         ..Profile::default()
     };
+    // Built-in work cannot be disabled, with two exceptions: preemption, and VolumeBinding if its
+    // filter is disabled too.
     for (point, name) in BUILT_IN {
         let optional =
             point == "postFilter" || (name == "VolumeBinding" && !profile.filters_by(name));
@@ -88,7 +90,7 @@ pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
     Ok(profile)
 }
 
-/// All plugins of an extension point; each is enabled by default.
+/// Returns all plugins of an extension point. Each of them is enabled by default.
 fn defaults(point: &str) -> Result<List> {
     let profile = Profile::default();
     let filters = profile.filters.iter().map(|plugin| (plugin.name, 1));
@@ -112,18 +114,18 @@ fn defaults(point: &str) -> Result<List> {
 }
 
 fn check(point: &str, set: &PluginSet) -> Result<()> {
-    let (here, anywhere) = (defaults(point)?, defaults("multiPoint")?);
+    let (at_this_point, at_any_point) = (defaults(point)?, defaults("multiPoint")?);
     let has = |list: &List, name: &str| list.iter().any(|(known, _)| *known == name);
     for Named { name, weight } in &set.enabled {
         ensure!(
-            has(&here, name),
+            has(&at_this_point, name),
             "enabled: plugin {name:?} is not supported at this extension point"
         );
         within("weight", *weight, 0..=i64::from(i32::MAX))?;
     }
     for Named { name, .. } in &set.disabled {
         ensure!(
-            name == "*" || has(&anywhere, name) || ABSENT.contains(&name.as_str()),
+            name == "*" || has(&at_any_point, name) || ABSENT.contains(&name.as_str()),
             "disabled: unknown plugin {name:?}"
         );
     }

@@ -17,8 +17,8 @@ pub struct Profile {
     /// The score plugins with their weights.
     pub scores: Vec<(&'static Plugin, i64)>,
     pub preempts: bool,
-    /// `percentageOfNodesToScore`: the search stops once this percentage of nodes is feasible. 0
-    /// adapts it to the cluster's size.
+    /// `percentageOfNodesToScore`: the search stops once this percentage of nodes is feasible.
+    /// With 0, the percentage depends on the cluster's size.
     pub percentage: usize,
     pub args: Arc<Args>,
 }
@@ -45,11 +45,12 @@ impl Profile {
         self.filters.iter().any(|filter| filter.name == plugin)
     }
 
-    /// Reads a pod for a scheduling attempt with this profile. The caller adds its volumes and
-    /// devices.
+    /// Builds the scheduler's view of a pod, for an attempt with this profile. The caller adds the
+    /// pod's volumes and devices.
     pub fn view(&self, pod: &Pod, objects: &Snapshot) -> PodView {
         let mut view = PodView::read(pod);
         view.args = self.args.clone();
+        // Add the default topology spread constraints, and resolve namespace selectors.
         peers::complete(&mut view, pod, objects);
         view
     }

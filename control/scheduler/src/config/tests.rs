@@ -43,6 +43,7 @@ fn the_file_of_a_standalone_kube_scheduler_is_accepted() {
 
 #[test]
 fn invalid_and_unsupported_fields_are_refused_by_name() {
+    // Each line has a file's body, and after `=>` a part of the expected error.
     let cases = "profile: [] => unknown field `profile`
 percentageOfNodesToScore: 101 => must be from 0 to 100, not 101
 podInitialBackoffSeconds: 11 => podMaxBackoffSeconds: must be from 11

@@ -53,7 +53,9 @@ fn cluster(nodes: &[Node], placed: &[PodView]) -> Cluster {
     cluster
 }
 
-/// Returns the node that is chosen for the pod, or else why it is unschedulable, with any victims.
+/// Returns the name of the node that is chosen for the pod. If there is none, returns why the pod
+/// is unschedulable, and which pods it would preempt. The search starts at the first node, uses no
+/// extenders, and breaks a tie by taking the first node.
 fn decided(pod: &PodView, cluster: &Cluster) -> String {
     let profile = Profile::default();
     match search(&profile, pod, cluster, 0, None) {
@@ -102,6 +104,7 @@ fn unschedulable_messages_match_upstream() {
             json!([{"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}]}]),
         )
     };
+    // A case is its name, the nodes, the pods on them, the pending pod, and the expected result.
     type Case = (&'static str, Vec<Node>, Vec<PodView>, Value, &'static str);
     let cases: Vec<Case> = vec![
         (
@@ -224,9 +227,9 @@ fn unschedulable_messages_match_upstream() {
             "a",
         ),
     ];
-    for (name, nodes, placed, wanted, expected) in cases {
+    for (name, nodes, placed, pending, expected) in cases {
         assert_eq!(
-            decided(&pod("p", wanted), &cluster(&nodes, &placed)),
+            decided(&pod("p", pending), &cluster(&nodes, &placed)),
             expected,
             "{name}"
         );
@@ -243,10 +246,11 @@ fn the_node_with_the_best_score_is_chosen() {
         )
     };
     let mut with_peers = pod("p", json!({}));
+    // `peers` selects the pods of the same Service, which the scheduler spreads by default.
     with_peers.peers = Some(caravel_api::selector::Selector::parse("app=web").unwrap());
     let prefers = json!({"spec": {"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
         {"weight": 1, "preference": {"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}}]}}}});
-    let near = json!({"spec": {"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
+    let near_cache = json!({"spec": {"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [
         {"labelSelector": {"matchLabels": {"app": "cache"}}, "topologyKey": "zone"}]}}}});
     let cache = |node: &str| {
         on(
@@ -257,6 +261,7 @@ fn the_node_with_the_best_score_is_chosen() {
     };
     let prefer_no_schedule =
         json!({"spec": {"taints": [{"key": "k", "effect": "PreferNoSchedule"}]}});
+    // A case is its name, the nodes, the pods on them, the pending pod, and the expected result.
     type Case = (&'static str, Vec<Node>, Vec<PodView>, PodView, &'static str);
     let cases: Vec<Case> = vec![
         (
@@ -297,23 +302,26 @@ fn the_node_with_the_best_score_is_chosen() {
                 labelled("b", json!({"zone": "2"})),
             ],
             vec![cache("b")],
-            pod("p", near.clone()),
+            pod("p", near_cache.clone()),
             "b",
         ),
         (
-            "the first pod that matches its own affinity",
+            "a pod whose affinity matches only itself can be scheduled",
             vec![labelled("a", json!({"zone": "1"}))],
             vec![],
             pod(
                 "p",
-                merged(near, &json!({"metadata": {"labels": {"app": "cache"}}})),
+                merged(
+                    near_cache,
+                    &json!({"metadata": {"labels": {"app": "cache"}}}),
+                ),
             ),
             "a",
         ),
     ];
-    for (name, nodes, placed, wanted, expected) in cases {
+    for (name, nodes, placed, pending, expected) in cases {
         assert_eq!(
-            decided(&wanted, &cluster(&nodes, &placed)),
+            decided(&pending, &cluster(&nodes, &placed)),
             expected,
             "{name}"
         );
@@ -355,6 +363,8 @@ fn a_nomination_reserves_capacity_against_equal_or_lower_priority() {
 
 #[test]
 fn in_a_large_cluster_the_search_stops_at_enough_feasible_nodes() {
+    // Each case has the number of nodes, and the number of feasible nodes at which the search stops
+    // with the default percentage (0).
     let cases = [
         (1, 1),
         (99, 99),
@@ -368,6 +378,7 @@ fn in_a_large_cluster_the_search_stops_at_enough_feasible_nodes() {
     }
 }
 
+/// Once the deadline of a scheduling attempt has passed, the filters run on no more nodes.
 #[test]
 fn an_attempt_past_its_deadline_judges_no_further_node() {
     let cluster = cluster(&[node("a", json!({}))], &[]);

@@ -8,8 +8,9 @@ use caravel_controllers::engine::writes::action::name_of;
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
-/// Returns `None` if the claim's devices are ready, and otherwise the time that the driver has left. It
-/// fails if the driver has reported a failure or timed out.
+/// Returns `None` if the claim's devices are ready, and otherwise the time that remains until the
+/// timeout. Returns an error if the driver has reported a failure, the timeout has passed, or the
+/// claim is no longer allocated.
 pub fn awaited(
     claim: &ResourceClaim,
     timeout: Duration,

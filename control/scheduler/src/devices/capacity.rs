@@ -5,15 +5,16 @@ use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
 use k8s_openapi::api::resource::v1::{CapacityRequirements, Device, DeviceCapacity};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as ApiQuantity;
 
 /// Parses a quantity. Validation has already refused invalid ones.
-pub fn amount(written: &Written) -> Quantity {
-    Quantity::try_from(written).unwrap_or_else(|_| Quantity::from_value(0))
+pub fn amount(quantity: &ApiQuantity) -> Quantity {
+    Quantity::try_from(quantity).unwrap_or_else(|_| Quantity::from_value(0))
 }
 
-/// Returns how much of each of the device's capacities the request consumes. `None` if the device lacks a requested
-/// capacity, has too little of it, or its request policy refuses the amount.
+/// Returns how much of each of the device's capacities the request consumes. Returns `None` if the
+/// device lacks a requested capacity or has too little of it, or if the capacity's request policy
+/// refuses the amount.
 pub fn consumption(
     requested: Option<&CapacityRequirements>,
     device: &Device,
@@ -36,9 +37,9 @@ pub fn consumption(
     each.collect()
 }
 
-/// Rounds the requested amount up to one that the request policy allows. Without a request, it is
-/// the policy's default, or else the whole capacity.
-fn rounded(requested: Option<&Written>, capacity: &DeviceCapacity) -> Option<Quantity> {
+/// Rounds the requested amount up to an amount that the request policy allows. If no amount is
+/// requested, returns the policy's default, or else the whole capacity.
+fn rounded(requested: Option<&ApiQuantity>, capacity: &DeviceCapacity) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
     let Some(requested) = requested.map(amount) else {
         let default = policy.and_then(|policy| policy.default.as_ref());

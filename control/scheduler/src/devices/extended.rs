@@ -1,5 +1,5 @@
-//! Extended resources that a DeviceClass provides. On a node that does not advertise them, the scheduler creates a
-//! ResourceClaim for the pod.
+//! Supports extended resources, such as `example.com/gpu`, that a DeviceClass provides. If a pod's
+//! node does not advertise such a resource, the scheduler creates a ResourceClaim for the pod.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -20,9 +20,10 @@ use super::capacity::amount;
 /// The DeviceClass of each extended resource, by resource name.
 pub type Classes = BTreeMap<String, Arc<DeviceClass>>;
 
-/// Returns the DeviceClass that provides `resource`. Of several with that `extendedResourceName`, the newest wins, and
-/// then the first by name.
+/// Returns the DeviceClass that provides `resource`. If several classes have that
+/// `extendedResourceName`, the newest wins. Ties are broken by name.
 pub fn class_of(resource: &str, objects: &Snapshot) -> Option<Arc<DeviceClass>> {
+    // Each class also provides an implicit resource: a fixed prefix followed by the class's name.
     if let Some(name) = resource.strip_prefix(IMPLICIT) {
         return objects.get(&ObjectName::cluster(name)).ok().flatten();
     }
@@ -34,7 +35,8 @@ pub fn class_of(resource: &str, objects: &Snapshot) -> Option<Arc<DeviceClass>> 
     .min_by_key(|class| Reverse(class.metadata.creation_timestamp.clone()))
 }
 
-/// Builds the ResourceClaim for these resources, and maps each container to its requests in that claim.
+/// Builds the ResourceClaim for the resources in `classes`, and maps each container to its requests
+/// in that claim.
 pub fn claim(
     pod: &Pod,
     classes: &Classes,
@@ -63,6 +65,7 @@ pub fn claim(
         }
     }
     requests.sort_by(|a, b| a.name.cmp(&b.name));
+    // The pod owns the claim, and the annotation marks it as a claim for extended resources.
     let mut metadata = generated(pod, "extended-resources");
     metadata.annotations = Some([(ANNOTATION.to_owned(), "true".to_owned())].into());
     metadata.finalizers = Some(vec![FINALIZER.to_owned()]);
@@ -78,12 +81,13 @@ pub fn claim(
     (claim, mappings)
 }
 
-/// A request's name, its number of devices, and the containers that use it.
+/// One device request: its name, its number of devices, and the containers that use it.
 type Part<'a> = (String, i64, Vec<&'a str>);
 
 /// Splits the pod's need for `resource` into device requests. Each container and sidecar has its
-/// own request. An init container reuses the devices of those that start after it, since they never
-/// run at the same time. If that is not enough, all init containers share one further request.
+/// own request. An init container reuses the devices of the containers and sidecars that start
+/// after it, since it has exited by then. The init containers that need more devices share one
+/// further request.
 fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
@@ -96,13 +100,17 @@ fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
     let all = init
         .chain(spec.containers.iter().map(|container| (container, true)))
         .enumerate();
-    let all = all.filter_map(|(index, (container, long_running))| {
-        Some((index, long_running, part(index, container, resource)?))
+    let all = all.filter_map(|(index, (container, is_long_running))| {
+        Some((index, is_long_running, part(index, container, resource)?))
     });
-    let (mut long_running, init_containers): (Vec<_>, Vec<_>) = all.partition(|entry| entry.1);
-    let mut rest: Option<Part<'a>> = None;
+    let (mut long_running, init_containers): (Vec<_>, Vec<_>) =
+        all.partition(|(_, is_long_running, _)| *is_long_running);
+    let mut shared: Option<Part<'a>> = None;
     for (index, _, (name, mut missing, container)) in init_containers {
-        for (_, _, (_, count, users)) in long_running.iter_mut().filter(|entry| entry.0 > index) {
+        let started_later = long_running
+            .iter_mut()
+            .filter(|(position, ..)| *position > index);
+        for (_, _, (_, count, users)) in started_later {
             if missing <= 0 {
                 break;
             }
@@ -110,17 +118,17 @@ fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
             users.extend(&container);
         }
         if missing > 0 {
-            let rest = rest.get_or_insert_default();
-            rest.2.extend(container);
-            if missing > rest.1 {
-                (rest.0, rest.1) = (name, missing);
+            let (shared_name, shared_count, shared_users) = shared.get_or_insert_default();
+            shared_users.extend(container);
+            if missing > *shared_count {
+                (*shared_name, *shared_count) = (name, missing);
             }
         }
     }
     long_running
         .into_iter()
-        .map(|entry| entry.2)
-        .chain(rest)
+        .map(|(_, _, request)| request)
+        .chain(shared)
         .collect()
 }
 

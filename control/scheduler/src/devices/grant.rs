@@ -15,9 +15,10 @@ use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 #[derive(Debug, Default)]
 pub struct Grants {
     pub node: String,
-    /// A claim for extended resources comes last, and has no name until it is created.
+    /// If devices provide the pod's extended resources, the scheduler creates a claim for them.
+    /// That claim comes last, and has no name until it is created.
     pub claims: Vec<Grant>,
-    /// The containers that use each request of the claim for extended resources.
+    /// For the claim for extended resources, which container uses each of its requests.
     pub mappings: Vec<ContainerExtendedResourceRequest>,
 }
 
@@ -25,7 +26,7 @@ pub struct Grants {
 pub struct Grant {
     pub claim: std::sync::Arc<ResourceClaim>,
     pub allocation: AllocationResult,
-    /// Whether this attempt chose the devices. If not, the claim was already allocated.
+    /// Whether this scheduling attempt chose the devices. If not, the claim was already allocated.
     pub is_new: bool,
 }
 
@@ -37,8 +38,9 @@ impl Grants {
 }
 
 impl Grant {
-    /// Returns the next write to the stored claim, or `None` once it is allocated as decided and reserved for
-    /// the pod.
+    /// Returns the next write to the stored claim, or `None` once the claim is allocated as decided
+    /// and reserved for the pod. Fails if somebody else has deleted, allocated or deallocated the
+    /// claim meanwhile.
     pub fn next_write(&self, stored: &ResourceClaim, pod: &Pod) -> Result<Option<Action>, String> {
         let meanwhile = |what| {
             Err(format!(
@@ -90,8 +92,8 @@ fn is_same(a: &AllocationResult, b: &AllocationResult) -> bool {
     a.node_selector == b.node_selector && devices(a).eq(devices(b))
 }
 
-/// Removes the pod's reservation, and deallocates the claim if it has no other consumer. Returns `None` if that
-/// changes nothing.
+/// Removes the reservation of the pod with the UID `pod`, and deallocates the claim if it has no
+/// other consumer. Returns `None` if nothing changes.
 pub fn withdraw(claim: &ResourceClaim, pod: &str) -> Option<Action> {
     let mut others = consumers(claim).to_vec();
     others.retain(|consumer| consumer.uid != pod);

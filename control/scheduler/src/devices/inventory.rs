@@ -18,7 +18,7 @@ pub type PoolId = (String, String);
 struct Published {
     slices: BTreeMap<String, Arc<ResourceSlice>>,
     /// The pool that the slices form. It is built on first use, since a driver publishes its slices
-    /// one by one, and rebuilding it for each would be wasted.
+    /// one by one, and rebuilding the pool after each slice would waste time.
     pool: OnceLock<Pool>,
 }
 
@@ -28,16 +28,16 @@ pub struct Inventory {
     pools: HashMap<PoolId, Published>,
     /// The number of ResourceSlices, by their `spec.nodeName` and their pool.
     by_node: HashMap<Option<String>, BTreeMap<PoolId, usize>>,
-    /// Stored allocations, by claim.
+    /// The allocations in the statuses of ResourceClaims, by claim.
     allocations: HashMap<ObjectName, AllocationResult>,
-    /// The devices in use, including allocations that are not written yet.
+    /// The devices in use, including those whose allocation is not written to its claim yet.
     pub usage: Usage,
 }
 
 impl Inventory {
     pub fn set_slice(&mut self, name: &str, slice: Option<Arc<ResourceSlice>>) {
         if let Some(old) = self.slices.remove(name) {
-            self.unlist(name, &old);
+            self.remove_from_pool(name, &old);
         }
         let Some(slice) = slice else { return };
         let on_node = self.by_node.entry(slice.spec.node_name.clone());
@@ -48,7 +48,7 @@ impl Inventory {
         self.slices.insert(name.to_owned(), slice);
     }
 
-    fn unlist(&mut self, name: &str, slice: &ResourceSlice) {
+    fn remove_from_pool(&mut self, name: &str, slice: &ResourceSlice) {
         let id = pool_id(slice);
         if let Some(published) = self.pools.get_mut(&id) {
             published.slices.remove(name);
@@ -81,8 +81,8 @@ impl Inventory {
     }
 
     /// The pools that may have devices for a node, sorted by name. An incomplete or invalid pool
-    /// makes requests with `allocationMode: All` fail, so it is included only if one of its slices
-    /// may serve the node.
+    /// makes requests with `allocationMode: All` fail, so such a pool (one with a `fault`) is
+    /// included only if one of its slices may serve the node.
     pub fn pools_of(&self, node: Location<'_>) -> Vec<(&PoolId, &Pool)> {
         let lists = [Some(node.name.to_owned()), None].map(|key| self.by_node.get(&key));
         let ids: BTreeSet<_> = lists
@@ -90,14 +90,14 @@ impl Inventory {
             .flatten()
             .flat_map(BTreeMap::keys)
             .collect();
-        let each = ids.into_iter().filter_map(|id| {
+        let pools = ids.into_iter().filter_map(|id| {
             let Published { slices, pool } = self.pools.get(id)?;
             let pool = pool.get_or_init(|| Pool::build(slices));
             let is_relevant =
                 pool.fault.is_none() || slices.values().any(|slice| may_serve(slice, node));
             is_relevant.then_some((id, pool))
         });
-        each.collect()
+        pools.collect()
     }
 }
 

@@ -1,4 +1,5 @@
-//! A pool of devices: the ResourceSlices of its newest generation, once all of them are published.
+//! Builds a pool of devices from the ResourceSlices of the pool's newest generation. A pool is
+//! usable only once all slices of that generation are published.
 //!
 //! Upstream: `k8s.io/dynamic-resource-allocation/structured`.
 
@@ -35,14 +36,15 @@ pub enum Fault {
 #[derive(Debug)]
 pub struct Offer {
     pub id: DeviceId,
-    /// The shared counters that the device consumes: the index of each in [`Pool::counters`], and
-    /// the amount.
+    /// The shared counters that the device consumes. Each item is the counter's index in
+    /// [`Pool::counters`], and the consumed amount.
     pub consumes: Vec<(usize, i128)>,
     slice: Arc<ResourceSlice>,
     /// The device's position in `slice`.
     index: usize,
     /// The node selector of the device, or else of its slice.
     terms: Option<Arc<[NodeTerm]>>,
+    /// The device as a CEL value, built on first use.
     variable: OnceLock<device::Device>,
 }
 
@@ -57,12 +59,13 @@ impl Pool {
             .filter(|slice| Some(slice.spec.pool.generation) == newest)
             .collect();
         let count = current.len() as i64;
-        let pool = match current
+        let is_complete = current
             .iter()
-            .all(|slice| slice.spec.pool.resource_slice_count == count)
-        {
-            true => Pool::complete(&current).map_err(Fault::Invalid),
-            false => Err(Fault::Incomplete),
+            .all(|slice| slice.spec.pool.resource_slice_count == count);
+        let pool = if is_complete {
+            Pool::from_all_slices(&current).map_err(Fault::Invalid)
+        } else {
+            Err(Fault::Incomplete)
         };
         pool.unwrap_or_else(|fault| Pool {
             fault: Some(fault),
@@ -70,7 +73,7 @@ impl Pool {
         })
     }
 
-    fn complete(slices: &[&Arc<ResourceSlice>]) -> Result<Pool, String> {
+    fn from_all_slices(slices: &[&Arc<ResourceSlice>]) -> Result<Pool, String> {
         let mut pool = Pool::default();
         let mut sets = Sets::new();
         for set in slices
@@ -176,7 +179,8 @@ impl Offer {
         }
     }
 
-    /// A single-valued attribute by its full name. A driver may omit its own domain.
+    /// Looks up a single-valued attribute by its full name, `DOMAIN/NAME`. If the domain is the
+    /// driver's name, the slice may list the attribute without the domain.
     pub fn attribute(&self, name: &str) -> Option<&DeviceAttribute> {
         let all = self.device().attributes.as_ref()?;
         let short = || name.strip_prefix(&self.id.driver)?.strip_prefix('/');

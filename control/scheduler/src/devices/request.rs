@@ -54,11 +54,12 @@ impl ClaimRequests {
         ClaimRequests::with_classes(claim, &class)
     }
 
+    /// Like [`Self::read`], but `class` looks up a DeviceClass by name.
     pub fn with_classes(
         claim: Arc<ResourceClaim>,
         class: &dyn Fn(&str) -> Option<Arc<DeviceClass>>,
     ) -> Result<ClaimRequests, String> {
-        let mut wanted = ClaimRequests {
+        let mut resolved = ClaimRequests {
             claim: claim.clone(),
             requests: Vec::new(),
         };
@@ -73,18 +74,18 @@ impl ClaimRequests {
                     .exactly
                     .as_ref()
                     .and_then(|exact| exact.admin_access);
-                wanted.request(name, spec, score, admin_access == Some(true), class)
+                resolved.resolve_alternative(name, spec, score, admin_access == Some(true), class)
             });
             let choices = choices.collect::<Result<_, _>>()?;
-            wanted.requests.push(choices);
+            resolved.requests.push(choices);
         }
-        match wanted.fewest(|_| true) {
-            ..=MAX_DEVICES => Ok(wanted),
+        match resolved.fewest(|_| true) {
+            ..=MAX_DEVICES => Ok(resolved),
             fewest => Err(too_many(&claim, fewest)),
         }
     }
 
-    fn request(
+    fn resolve_alternative(
         &self,
         name: String,
         spec: DeviceSubRequest,
@@ -153,6 +154,7 @@ pub fn too_many(claim: &ResourceClaim, count: usize) -> String {
 /// Returns the name, spec and score of each alternative of a request. An exact request has one.
 fn alternatives(request: &DeviceRequest) -> Vec<(String, DeviceSubRequest, i64)> {
     let Some(exact) = request.exactly.clone() else {
+        // The API allows at most 8 subrequests. The first one scores 8.
         let listed = request.first_available.iter().flatten().zip((1..=8).rev());
         let named = |subrequest: &DeviceSubRequest| format!("{}/{}", request.name, subrequest.name);
         return listed

@@ -11,7 +11,9 @@ use k8s_openapi::api::resource::v1::{
 use super::request::{ClaimRequests, Request, spec};
 use super::search::Pick;
 
+/// `wanted` is the claim with its parsed requests, and `picks` are the picks for that claim.
 pub fn allocation(wanted: &ClaimRequests, picks: &[&Pick], node: &str) -> AllocationResult {
+    // `pick.request` has the index of the request, and of its chosen `firstAvailable` alternative.
     let request = |pick: &Pick| &wanted.requests[pick.request.0][pick.request.1];
     let mut chosen: Vec<&Request> = picks.iter().map(|pick| request(pick)).collect();
     chosen.dedup_by_key(|request| request.name.clone());
@@ -52,8 +54,8 @@ fn result(request: &Request, pick: &Pick) -> DeviceRequestAllocationResult {
     }
 }
 
-/// Collects the device configuration: each class's once, and then the claim's, to which drivers
-/// give precedence.
+/// Collects the device configuration. The configuration of each DeviceClass is listed once. The
+/// claim's own configuration comes last, because drivers give it precedence.
 fn config(wanted: &ClaimRequests, chosen: &[&Request]) -> Vec<DeviceAllocationConfiguration> {
     let mut all = Vec::new();
     for (index, request) in chosen.iter().enumerate() {
@@ -110,7 +112,8 @@ fn node_selector(picks: &[&Pick], node: &str) -> Option<NodeSelector> {
             }];
             break;
         }
-        // Validation allows only one term, so the requirements can be merged.
+        // Validation allows only one term in a device's node selector, so the requirements of all
+        // devices can be merged into one term.
         for term in offer
             .node_selector()
             .iter()
@@ -129,6 +132,7 @@ fn node_selector(picks: &[&Pick], node: &str) -> Option<NodeSelector> {
     })
 }
 
+/// Appends the requirements in `more` that `all` does not have yet.
 fn add_new(all: &mut Vec<NodeSelectorRequirement>, more: &Option<Vec<NodeSelectorRequirement>>) {
     let known = all.len();
     for requirement in more.iter().flatten() {

@@ -1,4 +1,5 @@
-//! Chooses devices for a pod's claims on one node: a depth-first search, in the order in which drivers publish them.
+//! Chooses devices for a pod's ResourceClaims on one node. It is a depth-first search that tries
+//! the devices in the order in which their drivers publish them.
 //!
 //! A *candidate* is a device that is available on the node. A *pick* assigns a candidate to a request, and is undone
 //! when a later request cannot be satisfied:
@@ -8,8 +9,8 @@
 //! backtrack: a picks gpu-1, and b picks gpu-0
 //! ```
 //!
-//! The problem is NP-hard and a tenant writes the input, so the search has a limit of steps beside the attempt's time
-//! limit.
+//! The problem is NP-hard and a tenant writes the input, so the search has a limit of steps, in
+//! addition to the time limit of the pod's scheduling attempt.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +32,7 @@ mod candidate;
 /// The search's budgets. A step is roughly one check of one device.
 const STEPS_PER_NODE: usize = 200_000;
 const STEPS_PER_POD: usize = 2_000_000;
-/// The number of nodes that an attempt searches at least before its budget runs out.
+/// A scheduling attempt can search at least this many nodes before it runs out of steps.
 pub const NODES_PER_ATTEMPT: usize = STEPS_PER_POD / STEPS_PER_NODE;
 const NO_DEVICES: &str = "cannot allocate all claims";
 
@@ -40,7 +41,8 @@ const NO_DEVICES: &str = "cannot allocate all claims";
 pub enum Stop {
     /// The claims cannot be satisfied on this node.
     Unfit(String),
-    /// A selector failed. The pod is not scheduled anywhere, so that the mistake is noticed.
+    /// A CEL selector could not be evaluated. The pod is not scheduled anywhere, so that the
+    /// mistake is noticed.
     Error(String),
 }
 
@@ -48,8 +50,10 @@ pub enum Stop {
 #[derive(Debug, Default)]
 pub struct Effort {
     steps: usize,
+    /// Limits the evaluation of CEL selectors.
     selectors: Budget,
-    /// Caches whether a request's selectors match a device, by the addresses of both.
+    /// Caches whether a request's selectors match a device. The key is the memory addresses of the
+    /// request and the device.
     matches: HashMap<(usize, usize), bool>,
 }
 
@@ -65,14 +69,19 @@ impl Effort {
 /// A chosen device.
 #[derive(Clone, Debug)]
 pub struct Pick {
+    /// The index of the claim among the pod's claims.
     pub claim: usize,
-    /// The index of the request in its claim, and the index of the chosen alternative.
+    /// The index of the request in its claim, and the index of the chosen alternative (a subrequest
+    /// of `firstAvailable`).
     pub request: (usize, usize),
+    /// The device, as its ResourceSlice publishes it.
     pub offer: Arc<Offer>,
     /// The capacity that the pick consumes. Empty unless the device is shared.
     pub consumed: BTreeMap<String, Quantity>,
 }
 
+/// One alternative of a request, with its position. `index` has the same meaning as
+/// `Pick::request`.
 #[derive(Clone, Copy)]
 struct RequestRef<'a> {
     claim: usize,
@@ -84,6 +93,7 @@ struct Candidate<'a> {
     offer: &'a Arc<Offer>,
     /// An index into the search's pools.
     pool: usize,
+    /// How claims that are already allocated use the device.
     used: Option<&'a Use>,
     /// The indexes of the picks that use this device.
     picks: Vec<usize>,
@@ -144,6 +154,7 @@ pub fn allocate(
 }
 
 impl<'a> Search<'a> {
+    /// Counts `steps` against the budget, and fails once the budget is spent.
     fn step(&mut self, steps: usize) -> Result<(), Stop> {
         self.effort.steps += steps;
         match self.effort.steps > self.limit {
@@ -155,41 +166,44 @@ impl<'a> Search<'a> {
     /// Collects the node's candidates. Pools with binding conditions come last, since their devices take time to become
     /// ready.
     fn gather(&mut self, node: Location<'_>) -> Result<(), Stop> {
-        let mut slow = Vec::new();
+        let mut with_binding_conditions = Vec::new();
         for index in 0..self.pools.len() {
             let pool = self.pools[index].1;
             self.step(1 + pool.offers.len() / 4)?;
-            let here = pool
+            let available = pool
                 .offers
                 .iter()
                 .filter(|offer| offer.is_available_on(node));
-            let here = here.map(|offer| Candidate {
+            let available = available.map(|offer| Candidate {
                 offer,
                 pool: index,
                 used: self.usage.of(&offer.id),
                 picks: Vec::new(),
             });
-            let here: Vec<_> = here.collect();
-            match here
+            let available: Vec<_> = available.collect();
+            match available
                 .iter()
                 .any(|candidate| candidate.offer.device().binding_conditions.is_some())
             {
-                true => slow.extend(here),
-                false => self.candidates.extend(here),
+                true => with_binding_conditions.extend(available),
+                false => self.candidates.extend(available),
             }
         }
-        self.candidates.extend(slow);
+        self.candidates.extend(with_binding_conditions);
         Ok(())
     }
 
-    /// Whether there can be enough free devices. This quick count avoids trying every combination of too few.
+    /// Whether the node may have enough free devices. Without this quick count, the search would
+    /// try every combination on a node that has too few. Requests with admin access need no free
+    /// device.
     fn has_enough(&self) -> bool {
-        let ordinary = |claim: &Arc<ClaimRequests>| claim.fewest(|request| !request.admin_access);
+        let min_devices =
+            |claim: &Arc<ClaimRequests>| claim.fewest(|request| !request.admin_access);
         let free = self
             .candidates
             .iter()
             .filter(|candidate| candidate.used.is_none());
-        free.count() >= self.claims.iter().map(ordinary).sum()
+        free.count() >= self.claims.iter().map(min_devices).sum()
             || self
                 .candidates
                 .iter()
@@ -214,7 +228,8 @@ impl<'a> Search<'a> {
         self.satisfy(0, 0)
     }
 
-    /// Satisfies this request and all later ones, or leaves the picks as they were.
+    /// Picks devices for the request `index` of `claim`, and for all later requests. If that is
+    /// impossible, returns false and leaves the picks as they were.
     fn satisfy(&mut self, claim: usize, index: usize) -> Result<bool, Stop> {
         self.step(1)?;
         let Some(wanted) = self.claims.get(claim) else {
@@ -232,7 +247,7 @@ impl<'a> Search<'a> {
         for at in alternatives(self.claims, claim, index) {
             let found = match at.request.count {
                 Some(count) => count <= room && self.pick_count(at, count, 0)?,
-                None => self.all(at, room)?,
+                None => self.pick_all(at, room)?,
             };
             if found {
                 return Ok(true);
@@ -241,7 +256,8 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    /// Extends `found` to `count` usable candidates, from `next` on.
+    /// Adds the indexes of usable candidates to `found` until it has `count` of them, and returns
+    /// whether it has. `next` is the index of the next candidate to check.
     fn fill(
         &mut self,
         at: RequestRef<'a>,
@@ -259,8 +275,9 @@ impl<'a> Search<'a> {
         Ok(found.len() == count)
     }
 
-    /// Picks `count` more devices, and then satisfies the later requests. It tries them only in ascending order, since
-    /// their order does not matter.
+    /// Picks `count` more devices, starting at the candidate `next`, and then satisfies the later
+    /// requests. Candidates are picked only in ascending order, since the order of a request's
+    /// devices does not matter.
     fn pick_count(
         &mut self,
         at: RequestRef<'a>,
@@ -283,7 +300,9 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    fn all(&mut self, at: RequestRef<'a>, room: usize) -> Result<bool, Stop> {
+    /// Handles `allocationMode: All`: picks every matching device, and then satisfies the later
+    /// requests. `room` is the number of devices that the claim may still get.
+    fn pick_all(&mut self, at: RequestRef<'a>, room: usize) -> Result<bool, Stop> {
         let wanted = &self.claims[at.claim];
         if let Some(((driver, name), pool)) =
             self.pools.iter().find(|entry| entry.1.fault.is_some())

@@ -33,12 +33,14 @@ fn object<K: Kind + serde::de::DeserializeOwned>(name: &str, mut base: Value, sp
 /// - `slice SPEC`, `rule SPEC` or `class NAME SPEC`, which adds a ResourceSlice, a DeviceTaintRule
 ///   or a DeviceClass. A slice is on the node `n1` unless it says otherwise.
 /// - `NODE CLAIM [& CLAIM] => EXPECTED`, which allocates the claims of one pod on that node.
-///   `EXPECTED` lists `REQUEST=DEVICE[:CAPACITY]`, or is an error, or is `none` if there are not
-///   enough devices. Allocated devices stay in use for the following lines.
+///   `EXPECTED` is a list of `REQUEST=DEVICE[:CAPACITY]`, an error message, or `none` if there are
+///   not enough devices. Allocated devices stay in use for the following lines.
 ///
 /// In a claim, `ONE` stands for a request `r` for any one device, and `ANY` for the DeviceClass
-/// that selects all devices.
+/// that selects all devices. All devices have the driver `d.io`. By default, each slice is a pool
+/// of its own, named `o` and the index of its line.
 fn play(script: &str) -> Vec<AllocationResult> {
+    // `objects` holds the API objects, and `inventory` the published devices and their usage.
     let (mut objects, mut inventory, mut all) =
         (Listed::default(), Inventory::default(), Vec::new());
     objects
@@ -119,6 +121,7 @@ fn allocate(
         json!({"containers": [], "resourceClaims": entries}),
         "",
     ));
+    // The pod has no other resource requests, and no claim is being allocated for another pod.
     let devices = Devices::read(
         &pod,
         &Amounts::default(),
@@ -179,7 +182,7 @@ fn constraints_and_alternatives() {
 }
 
 #[test]
-fn only_complete_and_valid_pools_count() {
+fn only_complete_and_valid_pools_are_used() {
     play(
         "slice pool: {name: p, generation: 1, resourceSliceCount: 1}, devices: [{name: old}]
         slice pool: {name: p, generation: 2, resourceSliceCount: 2}, devices: [{name: a}]
@@ -235,6 +238,8 @@ fn partitions_share_counters_across_nodes() {
 
 #[test]
 fn consumable_capacity() {
+    // A device's `requestPolicy` rounds a request up, and supplies a default. `odd` is not a
+    // multiple of the step.
     let wants = |amount| {
         format!(
             "requests: [{{name: r, exactly: {{ANY, capacity: {{requests: {{memory: {amount}}}}}}}}}]"
@@ -256,8 +261,12 @@ fn consumable_capacity() {
     ));
 }
 
+/// The search for devices has a step limit, and skips combinations that cannot succeed.
 #[test]
 fn the_search_is_bounded_and_prunes() {
+    // There are 64 devices. `half` is true for 31 of them, and `pair` has 20 different values. The
+    // first claim can never be satisfied, and its search times out. The other searches must finish
+    // without trying every combination.
     let devices = (0..64).map(|n| {
         format!(
             "{{name: d{n}, attributes: {{half: {{bool: {}}}, pair: {{int: {}}}}}}}",
@@ -280,7 +289,7 @@ fn the_search_is_bounded_and_prunes() {
 }
 
 #[test]
-fn an_allocation_has_its_nodes_and_configuration() {
+fn an_allocation_records_its_node_selector_and_configuration() {
     let all = play(
         "class tuned config: [{opaque: {driver: d.io, parameters: {from: class}}}]
         slice devices: [{name: slow, bindingConditions: [Up], bindingFailureConditions: [Down], bindsToNode: true}], allNodes: true
@@ -310,7 +319,8 @@ fn an_allocation_has_its_nodes_and_configuration() {
         ])
     );
     // The device `slow` has binding conditions, and a timeout of 10 seconds. Each case is the
-    // condition that its driver reports, and the seconds since the allocation.
+    // condition that its driver reports, the seconds since the allocation, and the expected result:
+    // the time left to wait, `None` if the device is ready, or an error.
     let since = all[2].allocation_timestamp.clone().unwrap().0;
     for (condition, seconds, expected) in [
         ("Other", 4, Ok(Some(Duration::from_secs(6)))),
@@ -337,7 +347,7 @@ fn an_allocation_has_its_nodes_and_configuration() {
 }
 
 #[test]
-fn init_containers_borrow_the_devices_of_an_extended_resource() {
+fn init_containers_reuse_the_devices_of_other_containers_for_an_extended_resource() {
     let container = |name, count, more| {
         format!(
             "{{name: {name}, resources: {{requests: {{cpu: '1', e.com/gpu: '{count}'}}}}, {more}}}"
@@ -379,6 +389,7 @@ fn init_containers_borrow_the_devices_of_an_extended_resource() {
                 users.join(",")
             )
         });
+    // An init container exits before the later containers start, so it can reuse their devices.
     // Each line has a request's name, its number of devices, and the containers that use it.
     assert_eq!(
         requests.collect::<Vec<_>>(),

@@ -1,6 +1,6 @@
-//! Tracks which DRA devices are allocated. Uses are reference-counted, because the same allocation
-//! is added twice: when the scheduler decides on it, and when the watch shows it in the stored
-//! claim.
+//! Tracks which DRA devices are allocated. Allocations are reference-counted, because the same
+//! allocation is added twice: first when the scheduler makes it, and again when the watch shows it
+//! in the stored ResourceClaim.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -26,9 +26,11 @@ impl DeviceId {
     }
 }
 
+/// The allocations of one device.
 #[derive(Clone, Debug, Default)]
 pub struct Use {
-    /// The reference count of each share ID. `None` is an exclusive allocation of the whole device.
+    /// The reference count of each `shareID`. A *share* is one allocation of a device that allows
+    /// several. The key `None` is an exclusive allocation of the whole device.
     shares: HashMap<Option<String>, usize>,
     /// The consumed amount of each capacity, in billionths.
     consumed: BTreeMap<String, i128>,
@@ -43,6 +45,7 @@ impl Use {
         self.consumed.get(capacity).copied().unwrap_or(0)
     }
 
+    /// Adds the result's capacity if `sign` is 1, and subtracts it if `sign` is -1.
     fn consume(&mut self, result: &DeviceRequestAllocationResult, sign: i128) {
         for (name, quantity) in result.consumed_capacity.iter().flatten() {
             let sum = self.consumed.entry(name.clone()).or_default();
@@ -51,6 +54,7 @@ impl Use {
     }
 }
 
+/// The allocations of all devices.
 #[derive(Clone, Debug, Default)]
 pub struct Usage(HashMap<DeviceId, Use>);
 
@@ -70,7 +74,7 @@ impl Usage {
         }
     }
 
-    /// Removes one use of an allocation. Returns true if a device or a share became free.
+    /// Removes one reference to an allocation. Returns true if a device or a share became free.
     pub fn remove(&mut self, allocation: &AllocationResult) -> bool {
         let mut freed = false;
         for (id, result) in counted(allocation) {
@@ -94,12 +98,13 @@ impl Usage {
     }
 }
 
-/// The allocation's results that occupy a device. Admin access leaves a device available.
+/// The allocation's results that occupy a device. A result with `adminAccess` does not, because the
+/// device stays available.
 fn counted(
     allocation: &AllocationResult,
 ) -> impl Iterator<Item = (DeviceId, &DeviceRequestAllocationResult)> {
-    let ordinary = results(allocation).iter();
-    ordinary
+    let all_results = results(allocation).iter();
+    all_results
         .filter(|result| result.admin_access != Some(true))
         .map(|result| {
             (

@@ -32,8 +32,8 @@ const DEADLINE: Duration = Duration::from_secs(30);
 const WRITE_DEADLINE: Duration = Duration::from_secs(65);
 const POLL: Duration = Duration::from_millis(50);
 
-/// Makes every write as the user of the default scheduler. It is used for Events, which name a
-/// pod's profile as their source, although a profile has no identity of its own.
+/// Makes every write as the user of the default scheduler. Events need this wrapper: their source
+/// is the pod's scheduler profile, and a profile has no user of its own.
 pub struct AsScheduler(pub Arc<dyn Executor>);
 
 #[async_trait]
@@ -53,7 +53,8 @@ pub struct StepExecutor {
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
     pub claim_locks: Arc<claims::ClaimLocks>,
-    /// Limits the concurrent steps of pods of medium size, with a fair share for each namespace.
+    /// Limits the concurrent steps of pods whose objects are of medium size. Each namespace gets a
+    /// fair share.
     pub medium: Arc<FairSemaphore<String>>,
 }
 
@@ -64,14 +65,14 @@ impl StepExecutor {
             _ => &[],
         };
         let namespace = &pod.entry.meta.namespace;
-        // A decoded pod can take much memory. Steps with a large pod wait for a permit that the
-        // whole server shares, those with a medium one for a permit of the scheduler, and small
-        // pods are not limited.
-        let (_turn, _permit);
+        // A decoded pod can take much memory. A step with a large pod object waits for a permit
+        // that the whole server shares. A step with a medium one waits for one of the scheduler's
+        // own permits. Small pod objects need no permit.
+        let (_large_permit, _medium_permit);
         if victims.iter().chain([&pod]).any(|pod| pod.entry.is_large()) {
-            _turn = large_object_turn("scheduler", namespace).await;
+            _large_permit = large_object_turn("scheduler", namespace).await;
         } else if !pod.is_small() {
-            _permit = self.medium.acquire(namespace).await;
+            _medium_permit = self.medium.acquire(namespace).await;
         }
         let pod = pod.decode();
         #[cfg(test)]
@@ -97,7 +98,9 @@ impl StepExecutor {
                 }
                 Outcome::Bound(result)
             }
+            // Binds the pod's PersistentVolumeClaims, or selects the node for provisioning them.
             Work::Reserve(actions) => Outcome::Reserved(self.write_all(actions).await),
+            // Allocates the pod's ResourceClaims.
             Work::Claim(grants) => Outcome::Claimed(self.claim(&pod, grants).await),
             Work::Release(actions) => {
                 if let Err(error) = self.write_all(actions).await
@@ -133,9 +136,11 @@ impl StepExecutor {
                 }
                 Outcome::Preempted
             }
+            // The extenders filter and score the nodes.
             Work::Rank(nodes) => Outcome::Ranked(
                 extender::rank(extenders, &pod, nodes, &self.store.snapshot()).await,
             ),
+            // The extenders review a proposed preemption.
             Work::Review(proposal, message) => Outcome::Reviewed(
                 extender::review(extenders, &pod, proposal, &self.store.snapshot()).await,
                 message,
@@ -148,6 +153,8 @@ impl StepExecutor {
             .config
             .extenders_of(pod)
             .find(|extender| !extender.bind_verb.is_empty());
+        // The extender's `bind` returns `None` if the call failed and the extender is ignorable.
+        // The scheduler then binds the pod itself.
         if let Some(binder) = binder
             && binder
                 .bind(pod, node)
@@ -164,8 +171,8 @@ impl StepExecutor {
         };
         let result = self.write(action).await.map(drop);
         if result.as_ref().is_err_and(|error| error.code == 504) {
-            // The write timed out, and may still be committed. Wait until that is decided, so that
-            // the pod stays assumed on its node until then.
+            // The write timed out, and may still be committed. Wait for its outcome, so that the
+            // scheduler keeps the pod assumed on the node in the meantime.
             self.store.await_undecided_writes().await;
         }
         result
@@ -238,7 +245,7 @@ impl StepExecutor {
     }
 
     /// Performs the writes in order and stops at the first error. After a success, it waits until
-    /// this replica shows them.
+    /// the local store shows them.
     async fn write_all(&self, actions: Vec<Action>) -> Result<(), ApiError> {
         let mut newest = Revision(0);
         for action in actions {

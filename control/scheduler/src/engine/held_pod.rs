@@ -1,6 +1,6 @@
-//! A pod that the scheduler holds while it waits for a write or for its volumes. Thousands of pods
-//! can wait like this, and a decoded pod can take much memory. So only a small pod is kept decoded,
-//! and a larger one is decoded each time that it is used (ADR 96).
+//! A pod that the scheduler holds while waiting for an API write or for the pod's volumes.
+//! Thousands of pods can wait like this, and a decoded pod can take much memory. So only a small
+//! pod is kept decoded, and a larger one is decoded each time that it is used (ADR 96).
 
 use std::sync::Arc;
 
@@ -19,7 +19,8 @@ pub struct HeldPod {
 const MAX_KEPT: usize = 128 << 10;
 
 impl HeldPod {
-    /// Returns the held pod and its decoded form, or `None` if it does not exist or cannot be decoded.
+    /// Returns the held pod and its decoded form, or `None` if the pod does not exist or cannot be
+    /// decoded.
     pub fn get(snapshot: &Snapshot, name: &ObjectName) -> Option<(Self, Arc<Pod>)> {
         let entry = snapshot.entry(&Pod::resource_type().key(&name.namespace, &name.name))?;
         let pod = entry.decode::<Pod>().ok()?;

@@ -18,8 +18,8 @@ use crate::plugins::hint_input::HintInput;
 use crate::plugins::{PLUGINS, Plugin};
 
 /// A pod with more affinity terms and spread constraints than this is requeued without checking its
-/// hints. The time of an attempt counts against a namespace's share of the scheduler, but the time
-/// of a hint does not, so hints must stay cheap.
+/// hints. The time of a scheduling attempt counts against a namespace's share of the scheduler.
+/// The time spent on hints does not, so hints must stay cheap.
 const HINTED_TERMS: usize = 64;
 
 /// The plugins that rejected a pod, each with the pod's fields that its hint reads. It is `None`
@@ -27,6 +27,7 @@ const HINTED_TERMS: usize = 64;
 type Class = Option<Vec<(&'static str, HintInput)>>;
 type Classes = HashMap<Class, BTreeSet<ObjectName>>;
 
+/// A parked pod, with the plugins that rejected it.
 struct Refused {
     pod: PodView,
     plugins: Vec<&'static Plugin>,
@@ -62,8 +63,8 @@ impl Refused {
 #[derive(Default)]
 pub struct Parked {
     pods: HashMap<ObjectName, Refused>,
-    /// The pods with required affinity or spread constraints, which another pod's arrival can help. They
-    /// are kept apart, since arrivals are the most frequent change.
+    /// The pods with required affinity or spread constraints, which the binding of another pod (an
+    /// *arrival*) can help. They are kept apart, since arrivals are the most frequent change.
     dependent: Classes,
     /// All other pods.
     others: Classes,
@@ -71,16 +72,17 @@ pub struct Parked {
 
 impl Parked {
     pub fn add(&mut self, mut pod: PodView, refusal: &Refusal) {
+        // Drop the state of the failed attempt, which would keep old objects in memory.
         pod.devices.demand = None;
         pod.deadline = Deadline::default();
         pod.volumes.release_views();
-        let refused = |plugin: &&Plugin| {
+        let has_rejected = |plugin: &&Plugin| {
             refusal
                 .verdicts
                 .values()
                 .any(|unfit| unfit.plugin == plugin.name)
         };
-        let plugins = PLUGINS.iter().filter(refused).collect();
+        let plugins = PLUGINS.iter().filter(has_rejected).collect();
         let name = pod.name.clone();
         self.remove(&name);
         let refused = Refused { pod, plugins };
@@ -139,6 +141,7 @@ impl Parked {
                 .is_some_and(|name| self.pods[name].is_helped(change))
         });
         let mut names = Vec::from_iter(helped.flatten().cloned());
+        // A pod has left the node, which may make room for the pods that are nominated for it.
         if after.is_none() {
             let nominees = cluster.nominees(&node.name).map(|pod| &pod.name);
             names.extend(
@@ -155,6 +158,7 @@ impl Parked {
 /// Whether a change requeues the pod regardless of which plugin rejected it.
 fn always_helps(pod: &PodView, change: Change<'_>, cluster: &Cluster) -> bool {
     match change {
+        // `only` has the nodes to which the pod is restricted by name, if it is restricted.
         Change::NodeAdded(node) => pod
             .node_rules
             .only()
@@ -162,11 +166,14 @@ fn always_helps(pod: &PodView, change: Change<'_>, cluster: &Cluster) -> bool {
         Change::NodeRemoved(node) => cluster.nomination(&pod.name) == Some(node),
         Change::Node { after: node, .. } => cluster.nomination(&pod.name) == Some(&node.name),
         Change::Pod { .. } => false,
+        // `claim` is the changed PVC. It is `None` for another storage object, which may help every
+        // pod that has a PVC.
         Change::Storage(claim) => pod.uses(claim),
     }
 }
 
 #[cfg(test)]
 thread_local! {
+    /// Counts the calls of `is_helped`.
     pub static CHECKS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }

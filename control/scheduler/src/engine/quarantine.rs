@@ -1,5 +1,5 @@
-//! Quarantines the pods on which the scheduler has panicked: their changes are hidden from it until
-//! a back-off expires. This module does no I/O, and the caller passes the time.
+//! Quarantines the pods on which the scheduler has panicked. Changes of such a pod are hidden from
+//! the scheduler until a back-off expires. This module does no I/O, and the caller passes the time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,8 +11,9 @@ use caravel_store::{Entry, Snapshot};
 use tokio::time::Instant;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
-/// Each panic costs a rebuild of the scheduler's state. If a namespace has several such pods, all its pending pods wait
-/// this long after each panic, so that it cannot starve other namespaces.
+/// Each panic costs a rebuild of the scheduler's state. If several pods of one namespace have
+/// caused a panic, all pending pods of that namespace wait this long after each panic, so that the
+/// namespace cannot starve the others.
 const NAMESPACE_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -55,7 +56,8 @@ impl Quarantine {
                 .insert(namespace.clone(), now + NAMESPACE_PAUSE);
         }
         let is_bound = is_bound(pod);
-        // Hiding a bound pod would free its resources, so it is quarantined only after a second panic.
+        // If a bound pod is hidden, the scheduler considers its resources free. Such a pod is
+        // therefore quarantined only after a second panic.
         let is_spared = is_bound && earlier.is_none();
         let mut backoff = earlier.map_or(BACKOFF, |earlier| earlier.backoff);
         let until = if is_spared {
@@ -79,6 +81,7 @@ impl Quarantine {
             return false;
         }
         let offender = self.offenders.get(pod.meta.uid.as_str());
+        // A back-off no longer applies if the pod has been bound since the panic.
         let own = offender
             .filter(|offender| offender.is_bound == is_bound(pod))
             .map(|offender| offender.until);

@@ -1,4 +1,4 @@
-//! The scheduling queue. Pure: the caller passes the time.
+//! The scheduling queue. It does no I/O, and the caller passes the time.
 //!
 //! ```text
 //! active --take--> in flight --error--> back-off --delay--> active
@@ -29,7 +29,7 @@ pub const UNSCHEDULABLE: &str = "unschedulable";
 /// The event label in metrics for a pod that is requeued after a failed attempt.
 pub const ATTEMPT_FAILURE: &str = "ScheduleAttemptFailure";
 
-/// The number of pods by the queue that they entered and the event that moved them.
+/// The number of pods that entered a queue, by the queue's name and the event that moved them.
 pub type Arrivals = BTreeMap<[&'static str; 2], u64>;
 
 /// The state of a pod in the scheduling queue.
@@ -50,16 +50,18 @@ struct Waiting {
     sort_key: SortKey,
     state: QueueState,
     attempts: u32,
-    /// Whether extenders take part in its scheduling.
+    /// Whether scheduler extenders take part in scheduling the pod.
     uses_extenders: bool,
-    /// The time of its last failed attempt.
+    /// The time of the pod's last failed attempt.
     failed: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 pub struct Queue {
+    /// Every pod that is in one of the queues or in flight.
     waiting: HashMap<ObjectName, Waiting>,
     back_off: BackOff,
+    /// The active queue. Its sort key is the pod's priority, creation time and name.
     ready: Ready,
     backing_off: BTreeSet<(Instant, ObjectName)>,
     unschedulable: BTreeSet<(Instant, ObjectName)>,
@@ -84,7 +86,7 @@ impl Queue {
         uses_extenders: bool,
         now: Instant,
     ) {
-        // A pod that was demoted keeps its later time.
+        // Keep the later creation time that `demote` may have put into the pod's sort key.
         let age = created.max(
             self.waiting
                 .get(name)
@@ -101,6 +103,7 @@ impl Queue {
         };
         let failed = self.waiting.get(name).and_then(|waiting| waiting.failed);
         self.remove(name);
+        // `Taken` is only a placeholder, which `ready_or_back_off` replaces.
         self.waiting.insert(
             name.clone(),
             Waiting {
@@ -146,7 +149,7 @@ impl Queue {
         std::mem::take(&mut self.arrivals)
     }
 
-    fn count(&mut self, queue: &'static str, event: &'static str) {
+    fn count_arrival(&mut self, queue: &'static str, event: &'static str) {
         *self.arrivals.entry([queue, event]).or_default() += 1;
     }
 
@@ -196,7 +199,7 @@ impl Queue {
         waiting.failed = Some(now);
         waiting.state = QueueState::Unschedulable(now);
         self.unschedulable.insert((now, name.clone()));
-        self.count(UNSCHEDULABLE, ATTEMPT_FAILURE);
+        self.count_arrival(UNSCHEDULABLE, ATTEMPT_FAILURE);
     }
 
     /// Requeues the pod if it is unschedulable, after a change that may help it.
@@ -258,7 +261,7 @@ impl Queue {
             Some(until) => {
                 waiting.state = QueueState::BackingOff(until);
                 self.backing_off.insert((until, name.clone()));
-                self.count(BACKOFF, event);
+                self.count_arrival(BACKOFF, event);
             }
             None => self.make_ready(name, event),
         }
@@ -269,7 +272,7 @@ impl Queue {
             waiting.state = QueueState::Ready;
             self.ready.insert(&waiting.sort_key, waiting.uses_extenders);
             self.ready_count += 1;
-            self.count(ACTIVE, event);
+            self.count_arrival(ACTIVE, event);
         }
     }
 
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn priority_then_age_then_name() {
+    fn pods_are_ordered_by_priority_then_age_then_name() {
         let mut queue = Queue::default();
         let now = Instant::now();
         for (pod, priority, created) in [("late", 0, 9), ("b", 0, 5), ("a", 0, 5), ("high", 7, 9)] {

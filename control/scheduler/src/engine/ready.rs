@@ -1,12 +1,12 @@
 //! The active queue, which shares the scheduler's time fairly between namespaces. Pure: the caller passes the time.
 //!
 //! Higher priority goes first, as upstream. Within a priority, the namespace that has used the least time goes first,
-//! and within a namespace the oldest pod. So a namespace with one pending pod does not wait behind another's backlog of
-//! thousands.
+//! and within a namespace the oldest pod goes first. So a namespace with one pending pod does not
+//! wait behind another's backlog of thousands.
 //!
 //! Any tenant may use any PriorityClass, so priority alone would let one namespace starve the
-//! others. Once a namespace has used [`LEAD`] more time than another that is waiting, that one goes
-//! first whatever its priority.
+//! others. Once a namespace has used [`LEAD`] more time than another waiting namespace, the
+//! namespace with the least time goes first, regardless of priority.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -17,13 +17,13 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 const LEAD: Duration = Duration::from_secs(1);
-/// An attempt to schedule a pod cannot be interrupted, so a pod that arrives during a long one has
-/// to wait. A namespace is therefore paused after an attempt that takes longer than this, which
-/// keeps the scheduler idle for most of the time. The value is higher in a debug build, which is
-/// several times slower.
+/// An attempt to schedule a pod cannot be interrupted, so a pod that arrives during a long attempt
+/// has to wait. A namespace is therefore paused after an attempt that takes longer than this. The
+/// scheduler is then free for other namespaces most of the time. The value is higher in a debug
+/// build, which is several times slower.
 const LONG_ATTEMPT: Duration =
     Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 100 });
-/// A pause lasts this many times as long as the attempt exceeded [`LONG_ATTEMPT`].
+/// A pause lasts this factor times the amount by which the attempt exceeded [`LONG_ATTEMPT`].
 const PAUSE_FACTOR: u32 = 4;
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
@@ -32,18 +32,21 @@ pub type SortKey = (Reverse<i32>, Option<Timestamp>, ObjectName);
 
 #[derive(Debug, Default)]
 struct Namespace {
-    /// Its active pods: those without extenders, and those with them.
+    /// The namespace's queued pods. Index 0 has those that need no scheduler extender, and index 1
+    /// those that need one.
     pods: [BTreeSet<SortKey>; 2],
     /// The time that the scheduler has spent on its pods.
     used: Duration,
     is_paused: bool,
 }
 
-/// The first pod of each namespace that is not paused, sorted by priority and by the namespace's used time. There is
-/// one lane for pods without extenders, and one for pods with them.
+/// The first pod of each namespace that is not paused, in two orders. There is one lane for pods
+/// that need no extender, and one for the other pods.
 #[derive(Debug, Default)]
 struct Lane {
+    /// Sorted by the pod's priority, and then by the namespace's used time.
     by_priority: BTreeSet<(Reverse<i32>, Duration, SortKey)>,
+    /// Sorted by the namespace's used time.
     by_time: BTreeSet<(Duration, SortKey)>,
 }
 
@@ -52,10 +55,12 @@ pub struct Ready {
     namespaces: HashMap<String, Namespace>,
     lanes: [Lane; 2],
     /// The least time that any waiting namespace has used. When a namespace gets a pod, its used
-    /// time is raised to this value, so that it cannot save up time while it has no pods.
+    /// time is raised to this value, so that a namespace gains no advantage from having had no
+    /// pods.
     floor: Duration,
     /// Namespaces without pods, which are remembered until the floor reaches their used time.
     idle: BTreeSet<(Duration, String)>,
+    /// The paused namespaces, each with the end of its pause.
     paused: BTreeSet<(Instant, String)>,
 }
 
@@ -74,6 +79,8 @@ impl Ready {
         });
     }
 
+    /// Removes and returns the next pod. Pods that need an extender are skipped unless
+    /// `with_extenders` is set.
     pub fn take(&mut self, with_extenders: bool) -> Option<ObjectName> {
         let lanes = || {
             self.lanes
@@ -103,6 +110,8 @@ impl Ready {
         Some(sort_key.2)
     }
 
+    /// Adds the duration of an attempt to the used time of the namespace `name`, and pauses the
+    /// namespace if the attempt was long.
     pub fn charge(&mut self, name: &str, took: Duration, now: Instant) {
         let pause = (took.saturating_sub(LONG_ATTEMPT) * PAUSE_FACTOR).min(LONGEST_PAUSE);
         self.update(name, |namespace| {
@@ -188,10 +197,12 @@ mod tests {
         })
     }
 
+    /// One namespace's backlog delays another namespace's pod by at most [`LEAD`].
     #[test]
     fn a_namespaces_backlog_delays_another_by_its_lead_at_most() {
-        // Each case is the priority of the backlog, and how many of its attempts of 1 ms come
-        // before another namespace's pod of priority 0.
+        // The namespace `greedy` has a backlog, and each attempt takes 1 ms. Each case has the
+        // backlog's priority, and the number of attempts that a pod of priority 0 in another
+        // namespace waits for.
         for (priority, waits_for) in [(-1, 0..=0), (0, 0..=1), (1, 1000..=1001)] {
             let (mut ready, now) = (Ready::default(), Instant::now());
             add(&mut ready, "greedy", priority, 10_000);
@@ -211,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn namespaces_share_time_and_not_attempts() {
+    fn fairness_counts_the_time_used_and_not_the_number_of_attempts() {
         let (mut ready, now) = (Ready::default(), Instant::now());
         add(&mut ready, "costly", 0, 100);
         add(&mut ready, "other", 0, 100);

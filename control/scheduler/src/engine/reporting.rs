@@ -1,4 +1,5 @@
-//! Builds the pod conditions and Events that report a scheduling decision. Pure.
+//! Builds the pod conditions and Events that report a scheduling decision. The functions write
+//! nothing themselves.
 //!
 //! Upstream: `schedule_one.go` (`handleSchedulingFailure`), `framework/preemption`
 //! (`prepareCandidate`).
@@ -53,8 +54,8 @@ pub fn preempted(victim: &Pod, by: &Pod, node: &str) -> EventRecord {
     )
 }
 
-/// Returns the pod with the condition `PodScheduled=False` and its nominated node, or `None` if its
-/// status already says so.
+/// Returns the pod with the condition `PodScheduled=False` and its nominated node, or `None` if the
+/// pod's status already has both.
 pub fn unscheduled(
     pod: &Pod,
     reason: &str,
@@ -63,7 +64,7 @@ pub fn unscheduled(
     now: Timestamp,
 ) -> Option<Pod> {
     let mut updated = pod.clone();
-    set(&mut updated, "PodScheduled", "False", reason, message, now);
+    set_condition(&mut updated, "PodScheduled", "False", reason, message, now);
     updated.status.get_or_insert_default().nominated_node_name = nominated.map(str::to_owned);
     (updated != *pod).then_some(updated)
 }
@@ -75,7 +76,7 @@ pub fn disrupted(pod: &Pod, by: &Pod, now: Timestamp) -> Pod {
         "{}: preempting to accommodate a higher priority pod",
         scheduler_of(by)
     );
-    set(
+    set_condition(
         &mut updated,
         "DisruptionTarget",
         "True",
@@ -86,7 +87,14 @@ pub fn disrupted(pod: &Pod, by: &Pod, now: Timestamp) -> Pod {
     updated
 }
 
-fn set(pod: &mut Pod, type_: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
+fn set_condition(
+    pod: &mut Pod,
+    type_: &str,
+    status: &str,
+    reason: &str,
+    message: &str,
+    now: Timestamp,
+) {
     let generation = pod.metadata.generation;
     let conditions = pod
         .status

@@ -1,5 +1,5 @@
-//! Pods that have been assigned a node and wait for their volumes. They have left the queue, and
-//! their resources on the node stay reserved.
+//! Pods that have been assigned a node and wait for their volumes. They have left the scheduling
+//! queue, and their resources on the node stay reserved.
 //!
 //! Upstream: the Reserve and PreBind phases of `plugins/volumebinding`.
 
@@ -13,9 +13,10 @@ use crate::engine::held_pod::HeldPod;
 pub struct Reservation {
     pub pod: HeldPod,
     pub node: String,
-    /// The PersistentVolumes that were chosen for its claims.
+    /// The PersistentVolumes that were chosen for the pod's claims.
     pub volumes: Vec<String>,
-    /// Whether the writes that bind its volumes, or select their node, have succeeded.
+    /// Whether the scheduler's writes for the pod have succeeded. They bind a chosen volume to its
+    /// claim, or tell a provisioner which node was selected.
     written: bool,
     /// When the wait for the volumes times out.
     until: Instant,
@@ -49,7 +50,7 @@ impl Reservations {
         }
     }
 
-    /// Whether the volume was chosen for a pod's claim, which the store may not show yet.
+    /// Whether the volume was chosen for a pod's claim. The datastore may not show that choice yet.
     pub fn is_promised(&self, volume: &str) -> bool {
         self.0
             .values()

@@ -2,10 +2,10 @@
 //! binds in flight. It runs only while this server is the leader, and is the only module of this
 //! crate that spawns tasks.
 //!
-//! An *attempt* filters and scores the nodes for one pod. A *step* is the write or the extender
-//! call that follows, and runs as a task of its own. In each *round*, the loop processes the watch
-//! events and the finished steps, and then makes a limited number of attempts. The [`Window`]
-//! limits the steps in flight.
+//! An *attempt* filters and scores the nodes for one pod. A *step* is the API write or the extender
+//! call that follows an attempt. Each step runs as a task in the set `writes`. In each *round*, the
+//! loop processes the watch events and the finished steps, and then makes a limited number of
+//! attempts. The [`Window`] limits the steps in flight.
 
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
@@ -38,10 +38,12 @@ use crate::scheduler::Scheduler;
 /// The most steps in flight for pods of medium size, which bounds the memory of their decoded
 /// copies. Small pods have no such limit, and large ones have a stricter one.
 const MEDIUM_STEPS: usize = 16;
-/// The most steps that a round starts, and its longest duration, before watch events are processed again.
+/// A round ends after this many steps or after `MAX_ROUND_DURATION`, so that watch events are
+/// processed again.
 const MAX_ROUND_STEPS: usize = 128;
 const MAX_ROUND_DURATION: Duration = Duration::from_millis(10);
-/// Under sustained load, changes and finished writes are collected for this long.
+/// Under sustained load, changes and finished writes are collected for this long between two
+/// rounds.
 const INTERVAL: Duration = Duration::from_millis(4);
 const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long other pods' writes may take to finish after a panic.
@@ -93,6 +95,8 @@ enum Source {
 async fn schedule(context: StepExecutor) {
     let mut scheduler = Scheduler::new(context.config.clone(), context.metrics.clone());
     loop {
+        // An earlier write that timed out may still be committed. Wait for its outcome before
+        // loading the state.
         context.store.await_undecided_writes().await;
         let mut writes = JoinSet::new();
         let scheduling = until_watch_expires(&context, &mut scheduler, &mut writes);
@@ -100,14 +104,15 @@ async fn schedule(context: StepExecutor) {
         // Wait for the writes of ResourceClaims that are in flight. Otherwise an allocation could
         // be committed after the next snapshot is taken, and its devices could be chosen for a
         // second pod.
-        let mut left = scheduler.claim_writes();
-        while left > 0
+        let mut pending_claims = scheduler.claim_writes();
+        while pending_claims > 0
             && let Some(ended) = writes.join_next().await
         {
-            left -= usize::from(matches!(ended, Ok((_, Ok(Outcome::Claimed(_))))));
+            pending_claims -= usize::from(matches!(ended, Ok((_, Ok(Outcome::Claimed(_))))));
         }
         if let Err(panic) = result {
             context.metrics.progress.record_panic();
+            // `suspect` is the pod that was being processed when the panic occurred.
             let Some(pod) = scheduler.suspect.take() else {
                 resume_unwind(panic);
             };
@@ -142,7 +147,8 @@ async fn until_watch_expires(
     }
 }
 
-/// Reports that a pod caused a panic, and hides it from the scheduler until a back-off expires.
+/// Reports that a pod caused a panic, and hides the pod from the scheduler until a back-off
+/// expires.
 fn quarantine(context: &StepExecutor, scheduler: &mut Scheduler, name: &ObjectName) {
     let message = "the scheduler panicked on this pod; this is a bug";
     tracing::error!(pod = %name, "{message}");
@@ -167,13 +173,14 @@ fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
     {
         let snapshot = context.store.snapshot();
         for pod in scheduler.quarantine.release() {
+            // `false` means that the pod was not deleted.
             scheduler.pod_changed(&pod, false, &snapshot, now);
         }
     }
 }
 
-/// Loads the current objects, and opens the watches for later changes. Nodes come before pods, which are placed on
-/// them.
+/// Loads the current objects, and opens the watches for later changes. Nodes are loaded before
+/// pods, because the cache places each pod on its node.
 async fn load_and_watch(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
@@ -249,6 +256,8 @@ async fn work(
                 step_finished(context, scheduler, &mut window, result);
             }
             retry_quarantined(context, scheduler);
+            // Fail the pods that have waited too long, and requeue the pods whose back-off has
+            // expired.
             scheduler.flush(Instant::now());
             Ok::<_, Gone>(schedule_some(context, scheduler, writes, &mut window))
         })?;
@@ -338,6 +347,7 @@ fn schedule_some(
         } else if began > until {
             break;
         } else if let Some(pod) = scheduler.attempt_next(&snapshot, began) {
+            // Count the attempt's duration against the namespace's share of the scheduler's time.
             scheduler.charge(&pod.namespace, began.elapsed(), Instant::now());
         } else {
             return true;
@@ -358,6 +368,7 @@ fn step_finished(
             .map_or_else(JoinError::id, |(id, _)| *id),
     );
     match finished_step {
+        // `on_pod` blames this pod if the closure panics.
         Ok((_, (pod, outcome))) => scheduler.on_pod(pod.name(), |scheduler| {
             // A step that panicked has no outcome. Pass the panic on, since only rebuilding the
             // state frees everything that was reserved for the pod.

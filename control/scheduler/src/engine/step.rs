@@ -12,6 +12,7 @@ use crate::engine::held_pod::HeldPod;
 use crate::extender::Proposal;
 
 pub struct Step {
+    /// The pod, which is kept encoded if it is large.
     pub pod: HeldPod,
     pub work: Work,
 }
@@ -22,8 +23,8 @@ pub enum Work {
     /// Makes the writes that bind the pod's PersistentVolumeClaims, or that select the node for
     /// provisioning them.
     Reserve(Vec<Action>),
-    /// Allocates the pod's ResourceClaims and reserves them for it. This follows once the pod has a
-    /// node and its volumes.
+    /// Allocates the pod's ResourceClaims and reserves them for the pod. This step runs once
+    /// the pod's node is chosen and its volumes are bound.
     Claim(Grants),
     /// Releases ResourceClaims, after which the pod is retried.
     Release(Vec<Action>),
@@ -31,7 +32,7 @@ pub enum Work {
     Note(Box<EventRecord>),
     /// Reports a failed attempt: emits the Event, and writes the pod's status if it changed.
     Report(Box<EventRecord>, Vec<Action>),
-    /// Writes the nomination, and only then deletes the victims.
+    /// Writes the pod's `nominatedNodeName`, and only then deletes the victims.
     Preempt {
         node: String,
         message: String,
@@ -43,6 +44,7 @@ pub enum Work {
     Review(Proposal, String),
 }
 
+/// The result of a step. Each variant is named after the `Work` that it reports on.
 pub enum Outcome {
     Bound(Result<(), ApiError>),
     Reserved(Result<(), ApiError>),
@@ -51,6 +53,7 @@ pub enum Outcome {
     Released,
     Preempted,
     Ranked(Result<ExtenderResult, String>),
+    /// The second field repeats the string of `Work::Review`.
     Reviewed(Result<Proposal, String>, String),
 }
 

@@ -35,7 +35,7 @@ impl<Id: PartialEq> Window<Id> {
 
     /// If the limit on recent writes is reached, returns the time at which the oldest of them
     /// becomes stalled and makes room for another. `None` if that limit is not reached, or if the
-    /// total limit is.
+    /// total limit is reached too.
     pub fn opens_at(&self) -> Option<Instant> {
         let (_, oldest) = self.recent.front()?;
         (self.recent.len() >= RECENT && self.total < TOTAL).then(|| *oldest + STALLED_AFTER)
@@ -62,6 +62,7 @@ mod tests {
     #[test]
     fn stalled_writes_make_room_up_to_a_limit() {
         let (mut window, mut now, mut started) = (Window::new(), Instant::now(), 0);
+        // Starts writes until the window is full, and returns how many were started in the test.
         let mut fill = |window: &mut Window<usize>, now| {
             while !window.is_full(now) {
                 window.start(started, now);

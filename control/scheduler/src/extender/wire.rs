@@ -1,9 +1,10 @@
-//! One HTTP call to an extender. Responses are read as Go reads them: field names are case-insensitive, and
-//! `null` is an empty value.
+//! Makes one HTTP call to a scheduler extender. Responses are read as Go reads them: field names
+//! are case-insensitive, and `null` is an empty value.
 
 use serde_json::Value;
 
-/// The maximum size of a response, which may repeat every node that was sent.
+/// The maximum size of a response. It is large, because a response may repeat every Node that was
+/// sent.
 const MAX_RESPONSE: usize = 64 << 20;
 /// The most characters of an extender's own text that appear in conditions and Events.
 const MAX_TEXT: usize = 256;
@@ -14,12 +15,12 @@ pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Resu
         .body(arguments.to_string())
         .send()
         .await
-        .map_err(causes)?;
+        .map_err(describe_error)?;
     if response.status() != 200 {
         return Err(format!("code {}", response.status().as_u16()));
     }
     let mut bytes = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(causes)? {
+    while let Some(chunk) = response.chunk().await.map_err(describe_error)? {
         bytes.extend_from_slice(&chunk);
         if bytes.len() > MAX_RESPONSE {
             return Err(format!("the response is longer than {MAX_RESPONSE} bytes"));
@@ -33,7 +34,7 @@ pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Resu
     }
 }
 
-fn causes(error: reqwest::Error) -> String {
+fn describe_error(error: reqwest::Error) -> String {
     caravel_http::describe(&error.without_url())
 }
 

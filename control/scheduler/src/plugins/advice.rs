@@ -1,4 +1,6 @@
-//! The advice of `explain-pending` for each filter: what a user can do about a node that it rejects.
+//! The advice that the command `explain-pending` prints. Each public function belongs to one
+//! scheduler filter, and says what a user can do about a node that the filter has rejected for a
+//! pod.
 
 use std::collections::BTreeSet;
 
@@ -70,8 +72,9 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
         ));
     }
     for (name, wanted) in pod.needs() {
-        let has = node.allocatable.get(name);
-        let free = has.saturating_sub(node.requested.get(name));
+        let allocatable = node.allocatable.get(name);
+        let free = allocatable.saturating_sub(node.requested.get(name));
+        // An extended resource that the pod gets from a DeviceClass needs no capacity on the node.
         if wanted <= free || pod.devices.class_provides(name, &node.allocatable) {
             continue;
         }
@@ -80,18 +83,18 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
             "memory" | "ephemeral-storage" => Quantity::from_bytes(amount).canonical(),
             _ => Quantity::from_value(amount).canonical(),
         };
-        let or = if has == 0 && name.starts_with("hugepages-") {
+        let alternative = if allocatable == 0 && name.starts_with("hugepages-") {
             "reserve huge pages on the node".to_owned()
-        } else if has == 0 && name.contains('/') {
+        } else if allocatable == 0 && name.contains('/') {
             "check the name, and that a device plugin or a DeviceClass offers it".to_owned()
-        } else if wanted > has {
+        } else if wanted > allocatable {
             "use a larger node".to_owned()
         } else {
             format!("free {}", show(wanted.saturating_sub(free)))
         };
-        let (wanted, free, has) = (show(wanted), show(free.max(0)), show(has));
+        let (wanted, free, allocatable) = (show(wanted), show(free.max(0)), show(allocatable));
         advice.push(format!(
-            "{name}: {wanted} requested, {free} of {has} free; request less, or {or}"
+            "{name}: {wanted} requested, {free} of {allocatable} free; request less, or {alternative}"
         ));
     }
     if !advice.is_empty() {
@@ -104,6 +107,7 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
     advice
 }
 
+/// Advises a pod whose `ReadWriteOncePod` claim is in use by another pod.
 pub fn claims(pod: &PodView, _: &NodeView) -> Vec<String> {
     vec![format!(
         "delete the other pod that uses {}",
@@ -147,11 +151,12 @@ pub fn spread(pod: &PodView, node: &NodeView) -> Vec<String> {
 }
 
 pub fn affinity(pod: &PodView, node: &NodeView) -> Vec<String> {
-    let here = node.pods.values().filter(|other| {
+    // `conflicts` yields the topology keys of the anti-affinity terms that keep two pods apart.
+    let conflicting = node.pods.values().filter(|other| {
         pod.conflicts(other)
             .any(|key| node.labels.contains_key(key))
     });
-    let here: BTreeSet<_> = here
+    let moves: BTreeSet<_> = conflicting
         .map(|other| {
             format!(
                 "move pod {}, or make the anti-affinity preferred",
@@ -159,8 +164,8 @@ pub fn affinity(pod: &PodView, node: &NodeView) -> Vec<String> {
             )
         })
         .collect();
-    if !here.is_empty() {
-        return here.into_iter().collect();
+    if !moves.is_empty() {
+        return moves.into_iter().collect();
     }
     if let Some(term) = pod
         .pod_affinity

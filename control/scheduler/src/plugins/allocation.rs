@@ -1,7 +1,8 @@
 //! The score of `NodeResourcesFit`: prefers the node that would be emptiest, unless the profile has another
 //! strategy.
 //!
-//! Containers without requests count with default ones. Upstream: `noderesources/resource_allocation.go`.
+//! The fields `scoring_requests` and `scoring_requested` assume default amounts for containers
+//! that request no CPU or memory. Upstream: `noderesources/resource_allocation.go`.
 
 use super::{MAX_SCORE, Score};
 use crate::cache::cluster::{Cluster, NodeView};
@@ -11,20 +12,22 @@ use crate::config::args::Strategy;
 pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
     Some(Box::new(|node| {
         let (mut sum, mut weights) = (0, 0);
+        // `scored` lists the resources that the scheduler profile scores, with their weights.
         for (name, weight) in &pod.args.scored {
-            let (wanted, has) = (pod.scoring_requests.get(name), node.allocatable.get(name));
+            let (wanted, allocatable) =
+                (pod.scoring_requests.get(name), node.allocatable.get(name));
             // An extended resource counts only for pods that use it.
-            if has <= 0 || (wanted == 0 && name.contains('/')) {
+            if allocatable <= 0 || (wanted == 0 && name.contains('/')) {
                 continue;
             }
             let used = node
                 .scoring_requested
                 .get(name)
                 .saturating_add(wanted)
-                .clamp(0, has);
-            let percent = |amount: i64| amount.saturating_mul(MAX_SCORE) / has;
+                .clamp(0, allocatable);
+            let percent = |amount: i64| amount.saturating_mul(MAX_SCORE) / allocatable;
             let score = match &pod.args.strategy {
-                Strategy::LeastAllocated => percent(has - used),
+                Strategy::LeastAllocated => percent(allocatable - used),
                 Strategy::MostAllocated => percent(used),
                 Strategy::Shape(points) => interpolate(points, percent(used)),
             };

@@ -13,12 +13,14 @@ pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option
         return None;
     }
     Some(Box::new(|node| {
-        let part = |wanted: i64, has: i64| (has > 0).then(|| (wanted as f64 / has as f64).min(1.0));
-        let cpu = part(
+        let utilization = |requested: i64, allocatable: i64| {
+            (allocatable > 0).then(|| (requested as f64 / allocatable as f64).min(1.0))
+        };
+        let cpu = utilization(
             node.requested.milli_cpu + pod.requests.milli_cpu,
             node.allocatable.milli_cpu,
         );
-        let memory = part(
+        let memory = utilization(
             node.requested.memory + pod.requests.memory,
             node.allocatable.memory,
         );

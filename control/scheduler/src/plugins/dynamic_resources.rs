@@ -1,5 +1,6 @@
-//! `DynamicResources`: accepts only nodes on which the pod's ResourceClaims are allocated, or can
-//! be.
+//! The scheduler plugin `DynamicResources`. It accepts only the nodes on which the pod's
+//! ResourceClaims are already allocated or can be allocated. `pod.devices.demand` describes the
+//! devices that the pod needs, and is `None` if it needs none.
 
 use super::{Filter, Score, Verdict};
 use crate::cache::cluster::{Change, Cluster, NodeView};
@@ -25,12 +26,13 @@ pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option
     Some(Box::new(|node| demand.score(&node.name)))
 }
 
-/// The queueing hint: whether a change can make a pod schedulable that this filter rejected.
+/// The queueing hint: whether `change` can help a pod that this filter rejected.
 pub fn helps(_: &PodView, change: Change<'_>) -> bool {
     matches!(change, Change::Node { before, after }
         if before.labels != after.labels || before.allocatable != after.allocatable)
 }
 
+/// What the user can do about a rejected node.
 pub fn advice(_: &PodView, node: &NodeView) -> Vec<String> {
     vec![format!(
         "compare kubectl get resourceclaims with kubectl get resourceslices --field-selector spec.nodeName={}",

@@ -1,6 +1,7 @@
 //! The key by which unschedulable pods are grouped for queueing hints. A plugin's *queueing hint*
 //! says whether a change in the cluster can make a pod schedulable. Pods with equal keys get the
-//! same answer, so a change of a bound pod is checked against only one pod of each group.
+//! same answer, so when a bound pod changes, the hint is evaluated for only one unschedulable pod
+//! of each group.
 
 use caravel_api::{ObjectName, Selector};
 
@@ -26,12 +27,14 @@ pub enum HintInput {
 
 impl HintInput {
     pub fn resources(pod: &PodView) -> Self {
-        let none = Amounts::default();
+        // A DeviceClass provides a resource only on nodes that do not advertise it, so ask about a
+        // node that advertises nothing.
+        let no_allocatable = Amounts::default();
         let needs = pod.needs().map(|(name, wanted)| {
             (
                 name.to_owned(),
                 wanted,
-                pod.devices.class_provides(name, &none),
+                pod.devices.class_provides(name, &no_allocatable),
             )
         });
         Self::Resources(needs.collect())

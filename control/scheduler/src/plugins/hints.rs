@@ -1,6 +1,7 @@
-//! Queueing hints: for each filter, whether a change in the cluster can make a pod schedulable that
-//! the filter rejected. A false positive costs one scheduling attempt. A false negative delays the
-//! pod until its periodic retry, after five minutes.
+//! Queueing hints: each function belongs to one filter. Given a pod that the filter rejected, it
+//! returns whether a change in the cluster can make that pod schedulable. A false positive costs
+//! one scheduling attempt. A false negative delays the pod until its periodic retry, after five
+//! minutes.
 
 use crate::cache::cluster::Change;
 use crate::cache::pod::PodView;
@@ -50,12 +51,14 @@ pub fn resources(pod: &PodView, change: Change<'_>) -> bool {
         } if after.is_none_or(|after| after.requests != before.requests) => node,
         _ => return false,
     };
+    // Each request must fit the empty node, unless a DeviceClass provides the resource.
     pod.needs().all(|(name, wanted)| {
         wanted <= node.allocatable.get(name) || pod.devices.class_provides(name, &node.allocatable)
     })
 }
 
 pub fn spread(pod: &PodView, change: Change<'_>) -> bool {
+    // A hard topology spread constraint is one with `DoNotSchedule`.
     let mut rules = pod.spread.iter().filter(|rule| rule.hard);
     match change {
         Change::Node { before, after } => {
@@ -76,10 +79,11 @@ pub fn affinity(pod: &PodView, change: Change<'_>) -> bool {
         Change::Node { before, after } => before.labels != after.labels,
         Change::Pod { before, after, .. } => {
             let wanted = |other| pod.affinity_selects(other);
+            // The number of anti-affinity conflicts between the two pods.
             let conflicts =
                 |other: Option<&PodInfo>| other.map_or(0, |other| pod.conflicts(other).count());
-            // Removing the last matching pod helps too, because a pod that matches its own affinity may then go
-            // anywhere.
+            // Removing a matching pod may help too. Once no placed pod matches, a pod that matches
+            // its own affinity may be scheduled anywhere.
             before.is_some_and(wanted) != after.is_some_and(wanted)
                 || conflicts(after) < conflicts(before)
         }

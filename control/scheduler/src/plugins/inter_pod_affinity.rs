@@ -1,5 +1,9 @@
-//! `InterPodAffinity`: filters and scores nodes by the pod's affinity and anti-affinity terms, and by those of
-//! the pods that are already on nodes.
+//! `InterPodAffinity`: filters and scores nodes by the pod's affinity and anti-affinity terms, and
+//! by the terms of the pods that are already on nodes.
+//!
+//! A [`Group`] stands for all placed pods that look the same to affinity rules. `pod.deadline`
+//! limits the time of one scheduling attempt, and `pod.deadline.limit` ends an iteration once that
+//! time is up.
 //!
 //! Upstream: `interpodaffinity/{filtering,scoring}.go`.
 
@@ -48,14 +52,15 @@ fn selects(term: &PodTerm, group: &Group) -> bool {
     term.selects(&group.namespace, &group.labels)
 }
 
+/// Returns the nodes that run pods which `term` selects, with the number of those pods.
 fn selected<'a>(term: &PodTerm, cluster: &'a Cluster) -> impl Iterator<Item = (&'a NodeView, i64)> {
     cluster.selected(&term.selector, term.only_namespace(), |group| {
         selects(term, group)
     })
 }
 
-/// Counts the keys that are labels of the node.
-fn present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
+/// Counts how many of these topology keys are labels of the node.
+fn count_present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
     keys.filter(|key| node.labels.contains_key(*key)).count() as i64
 }
 
@@ -65,6 +70,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
         mut anti_affinity_counts,
         mut existing_anti_affinity_counts,
     ] = <[TopologyCounts<'a>; 3]>::default();
+    // `with_terms_for` yields the groups that have a term which may select `pod`.
     for (group, nodes) in cluster.with_terms_for(pod) {
         for term in group
             .rules
@@ -103,7 +109,8 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             .iter()
             .filter(|other| pod.affinity_selects(other))
             .count() as i64;
-        // A pod that matches its own affinity may go to any node while no other pod matches it.
+        // A pod that matches its own affinity may go to any node while no other pod matches that
+        // affinity. `total_matches` counts each pod once for each topology key.
         let is_first_match =
             matches_itself && total_matches == victims * affinity_counts.0.len() as i64;
         let satisfied = |key: &&str| {
@@ -113,15 +120,16 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
         if !affinity_counts.0.keys().all(satisfied) {
             return Verdict::unresolvable("node(s) didn't match pod affinity rules");
         }
-        // For anti-affinity, `trial_delta` accounts for both the victims and the nominated pods.
+        // For anti-affinity, both victims and nominated pods matter. `trial_delta` is the change
+        // that they make to the count.
         if anti_affinity_counts.sum_for(node)
-            + node.trial_delta(|other| present(node, pod.anti_affinity_keys(other)))
+            + node.trial_delta(|other| count_present(node, pod.anti_affinity_keys(other)))
             > 0
         {
             return Verdict::unschedulable("node(s) didn't match pod anti-affinity rules");
         }
         if existing_anti_affinity_counts.sum_for(node)
-            + node.trial_delta(|other| present(node, other.anti_affinity_keys(pod)))
+            + node.trial_delta(|other| count_present(node, other.anti_affinity_keys(pod)))
             > 0
         {
             return Verdict::unschedulable(

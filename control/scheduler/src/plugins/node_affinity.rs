@@ -1,5 +1,6 @@
-//! `NodeAffinity`: filters nodes by `nodeSelector` and required node affinity, and scores them by preferred node
-//! affinity.
+//! `NodeAffinity`: filters nodes by `nodeSelector` and required node affinity, and scores them by
+//! preferred node affinity. `pod.node_rules` holds all three. An *unresolvable* verdict means that
+//! preemption cannot help.
 
 use super::{Filter, Score, Verdict};
 use crate::cache::cluster::{Cluster, NodeView};
@@ -8,7 +9,8 @@ use crate::cache::pod::PodView;
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let added = &pod.args.added_affinity;
     // Skip the filter if neither the pod nor its profile (`addedAffinity`) restricts the nodes.
-    if pod.node_rules.are_free() && added.are_free() {
+    let is_unrestricted = pod.node_rules.are_free() && added.are_free();
+    if is_unrestricted {
         return None;
     }
     Some(Box::new(|node| {

@@ -8,24 +8,25 @@ use crate::cache::cluster::Cluster;
 use crate::cache::pod::PodView;
 
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
-    let needs: Vec<_> = pod.needs().collect();
+    let requests: Vec<_> = pod.needs().collect();
     Some(Box::new(move |node| {
-        let mut lack = InsufficientResources::default();
+        let mut insufficient = InsufficientResources::default();
         if node.pods.len() as i64 + 1 > node.max_pods {
-            lack.reasons.push(Cow::Borrowed("Too many pods"));
+            insufficient.reasons.push(Cow::Borrowed("Too many pods"));
         }
-        for (name, wanted) in needs
+        // Skip the extended resources that the pod gets from a DeviceClass on this node.
+        for (name, wanted) in requests
             .iter()
             .filter(|need| !pod.devices.class_provides(need.0, &node.allocatable))
         {
-            lack.check(
+            insufficient.check(
                 name,
                 *wanted,
                 node.requested.get(name),
                 node.allocatable.get(name),
             );
         }
-        lack.verdict()
+        insufficient.verdict()
     }))
 }
 
@@ -38,14 +39,14 @@ struct InsufficientResources {
 }
 
 impl InsufficientResources {
-    fn check(&mut self, name: &str, wanted: i64, used: i64, has: i64) {
-        if wanted > has - used {
+    fn check(&mut self, name: &str, wanted: i64, used: i64, allocatable: i64) {
+        if wanted > allocatable - used {
             self.reasons.push(match name {
                 "cpu" => Cow::Borrowed("Insufficient cpu"),
                 "memory" => Cow::Borrowed("Insufficient memory"),
                 _ => Cow::Owned(format!("Insufficient {name}")),
             });
-            self.unresolvable |= wanted > has;
+            self.unresolvable |= wanted > allocatable;
         }
     }
 

@@ -1,5 +1,9 @@
-//! `PodTopologySpread`: spreads pods over topology domains by their `topologySpreadConstraints`. A pod without any
-//! is spread over nodes and zones, together with the pods of its Services and controller.
+//! `PodTopologySpread`: spreads pods over topology domains by their `topologySpreadConstraints`. A
+//! pod without constraints is spread over nodes and zones, together with the pods of its Services
+//! and controller.
+//!
+//! A [`SpreadRule`] is one constraint. It is `hard` for `DoNotSchedule`. `pod.deadline.limit` and
+//! `limit_nodes` end an iteration once the scheduling attempt has run out of time.
 //!
 //! Upstream: `podtopologyspread/{filtering,scoring}.go`, with the system's default constraints.
 
@@ -15,8 +19,8 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 /// The score of a node that is ignored, because it lacks a topology label.
 const IGNORED: i64 = -1;
 
-/// Returns the nodes of the pods that a constraint counts, with their numbers. As upstream, an empty selector
-/// counts none.
+/// Returns the nodes that run pods which match a constraint, each with the number of those pods. As
+/// upstream, an empty selector matches no pod.
 fn peers<'a>(
     rule: &SpreadRule,
     pod: &PodView,
@@ -31,7 +35,7 @@ fn peers<'a>(
 }
 
 /// Whether a constraint counts this node, given its `nodeAffinityPolicy` and `nodeTaintsPolicy`.
-fn counts(rule: &SpreadRule, pod: &PodView, node: &NodeView) -> bool {
+fn includes_node(rule: &SpreadRule, pod: &PodView, node: &NodeView) -> bool {
     (!rule.honor_affinity || pod.node_rules.allow(&node.name, &node.labels))
         && (!rule.honor_taints || node.untolerated(pod).next().is_none())
 }
@@ -58,7 +62,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
                 rules.len() == 1 || rules.iter().all(|rule| node.labels.contains_key(&rule.key));
             node.labels
                 .get(&rule.key)
-                .filter(|_| has_all_keys && counts(rule, pod, node))
+                .filter(|_| has_all_keys && includes_node(rule, pod, node))
         };
         let mut pods: HashMap<&str, i64> = HashMap::new();
         let nodes = cluster.nodes().map(|node| (node, 0));
@@ -70,6 +74,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
                 *pods.entry(domain_name).or_default() += count;
             }
         }
+        // With fewer domains than `minDomains`, the minimum counts as zero.
         let enough = rule
             .min_domains
             .is_none_or(|least| pods.len() as i64 >= least);
@@ -95,9 +100,11 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
                 );
             };
             let here = domain.pods.get(domain_name.as_str()).copied().unwrap_or(0);
-            // The lowest count among the other domains.
+            // The lowest count among the other domains is the second lowest if this domain has the
+            // lowest.
             let elsewhere = domain.fewest[usize::from(here == domain.fewest[0])];
             // During preemption, victims are removed from `node`, and nominated pods are added.
+            // `trial_delta` is the resulting change in the number of matching pods.
             let here = here + node.trial_delta(|other| pod.spreads_with(domain.rule, other).into());
             if here + domain.self_match - elsewhere.min(here) > domain.rule.max_skew {
                 return Verdict::unschedulable(
@@ -136,7 +143,7 @@ pub fn score<'a>(
     let mut prepared: Vec<(SpreadRule, f64, HashMap<&'a str, i64>)> = Vec::new();
     for rule in pod.deadline.limit(&rules) {
         let scored_nodes = fitting.iter().filter(|node| is_scored(&rules, node));
-        let size = if rule.key == HOSTNAME {
+        let domain_count = if rule.key == HOSTNAME {
             scored_nodes.count()
         } else {
             scored_nodes
@@ -148,12 +155,12 @@ pub fn score<'a>(
         for (node, count) in pod.deadline.limit_nodes(peers(rule, pod, cluster)) {
             if let Some(domain_name) = node.labels.get(&rule.key)
                 && is_scored(&rules, node)
-                && counts(rule, pod, node)
+                && includes_node(rule, pod, node)
             {
                 *pods.entry(domain_name).or_default() += count;
             }
         }
-        prepared.push((rule.clone(), (size as f64 + 2.0).ln(), pods));
+        prepared.push((rule.clone(), (domain_count as f64 + 2.0).ln(), pods));
     }
     Some(Box::new(move |node| {
         if !is_scored(&rules, node) {
@@ -173,6 +180,7 @@ pub fn score<'a>(
 
 /// The system's default constraints, for a pod of a Service or a controller.
 fn defaults(pod: &PodView) -> Vec<SpreadRule> {
+    // This selects the pods of the same Services and controller.
     let Some(selector) = &pod.peers else {
         return Vec::new();
     };
@@ -190,7 +198,7 @@ fn defaults(pod: &PodView) -> Vec<SpreadRule> {
         .collect()
 }
 
-/// Scales the scores so that fewer matching pods give a higher one. An ignored node gets 0.
+/// Scales the scores so that fewer matching pods give a higher score. An ignored node gets 0.
 pub fn normalise(scores: &mut [i64]) {
     let valid = || scores.iter().copied().filter(|score| *score != IGNORED);
     let (min, max) = (valid().min().unwrap_or(0), valid().max().unwrap_or(0));

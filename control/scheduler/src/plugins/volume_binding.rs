@@ -1,4 +1,5 @@
-//! `VolumeBinding`: accepts only nodes that can reach the pod's bound volumes, and can bind or provision the others.
+//! `VolumeBinding`: accepts only nodes that can reach the pod's bound volumes, and can bind or
+//! provision its other volumes.
 
 use caravel_controllers::storage::local_path::Fit;
 
@@ -28,12 +29,14 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
 }
 
 /// Returns the best [`Fit`] that any otherwise feasible node has for the pod's new local-path
-/// volumes. A `Fit` says how well they fit on a node's disk, and a lower value is better. The
-/// filter rejects the nodes with a worse one. `None` means that no node is rejected for this.
+/// volumes. A `Fit` says how well the volumes fit on a node's disk, and a lower value is better.
+/// The filter rejects the nodes with a worse `Fit`. `None` means that the filter rejects no node
+/// for its `Fit`.
 ///
-/// A local volume cannot follow its pod to another node, so disk space must outrank every score,
-/// and is checked in the filter. Comparing with the best node, and not with a fixed limit, lets a
-/// pod still run if its volume fits nowhere and its class allows overcommitting.
+/// A local volume cannot follow its pod to another node, so disk space must outrank every score. It
+/// is therefore checked in the filter. Nodes are compared with the best node and not with a fixed
+/// limit. That lets a pod run even if its volume fits nowhere, provided that the StorageClass
+/// allows overcommitting.
 fn best_fit(pod: &PodView, cluster: &Cluster) -> Option<Fit> {
     if !pod.volumes.need_space() {
         return None;

@@ -3,6 +3,10 @@
 //! A pod is *placed* if the cache counts it on a node, because it is bound or is being bound. An
 //! unschedulable pod is *parked* until a change can help it. A pod with a *reservation* has been
 //! assigned a node, and waits for its volumes to be bound.
+//!
+//! In `Scheduler`, `cluster` is the cache of nodes and placed pods, `waiting` has all pending pods,
+//! and `tracker` records their metrics. `on_pod(name, work)` runs `work`, and blames that pod if
+//! `work` panics.
 
 use std::sync::Arc;
 
@@ -29,7 +33,9 @@ impl Scheduler {
         let claims = PersistentVolumeClaim::resource_type().prefix(None);
         let claim = claims.contains(&entry.key).then(|| entry.key.object());
         self.requeue(Change::Storage(claim.as_ref()), now);
-        // A volume with a `claimRef` concerns only that claim's pods and the pod that it was chosen for.
+        // The rest rechecks the pods with reservations. If a volume with a `claimRef` has changed,
+        // only two kinds of pods are affected: the users of that claim, and a pod that has reserved
+        // the volume.
         let is_volume = PersistentVolume::resource_type()
             .prefix(None)
             .contains(&entry.key);
@@ -48,6 +54,7 @@ impl Scheduler {
             return;
         }
         for name in self.reservations.waiting() {
+            // If `claim` is `None`, any pod with a claim counts.
             let is_used = self
                 .waiting
                 .get(&name)
@@ -71,6 +78,7 @@ impl Scheduler {
                     .get(&pod)
                     .is_some_and(|held| held.node == *name)
                 {
+                    // Fail the pod's scheduling attempt, so that the pod is retried.
                     self.give_up(&pod, &format!("node {name:?} not found"), now);
                 }
             }
@@ -80,6 +88,8 @@ impl Scheduler {
             Ok(node) => node,
             Err(error) => return tracing::error!(%error, "a node cannot be read"),
         };
+        // `set_node` returns the previous state only if the change matters to scheduling. That
+        // state is not `known` if the Node object did not exist before.
         if let Some(before) = &self.cluster.set_node(&node)
             && let Some(after) = &self.cluster.node(name).cloned()
         {
@@ -107,6 +117,7 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
+        // The changes of a pod that has recently caused a panic are held back for a while.
         if !self.quarantine.hold_back(entry, deleted, now) {
             self.on_pod(entry.key.object(), |scheduler| {
                 scheduler.update_pod(entry, deleted, snapshot, now)
@@ -156,9 +167,9 @@ impl Scheduler {
         }
         match (self.waiting.get(&name), pod::nominated_node(&pod)) {
             (Some(old), _) if **old == view => return,
-            // The pod is new to this scheduler, so an earlier leader has nominated it. Adopt that
-            // nomination. From now on the cache decides, and the pod's status is only written from
-            // it.
+            // The pod is new to this scheduler but has a nominated node, which an earlier leader
+            // must have set. Copy that nomination into the cache. From now on the cache is the
+            // source of truth, and the nomination in the pod's status is not read again.
             (None, Some(node)) => self.cluster.nominate(&view, node),
             _ => {}
         }
@@ -171,11 +182,12 @@ impl Scheduler {
 
     /// The fast path for a placed pod whose binding, status or labels have changed: returns its
     /// updated cache entry without decoding the pod. Returns `None` if the pod must be decoded.
-    /// This applies only at `metadata.generation` 1, which shows that the spec has not changed and
-    /// that the pod is not being resized.
+    /// The fast path applies only at `metadata.generation` 1, which shows that the spec has not
+    /// changed and that the pod is not being resized.
     fn placed_as_before(&self, name: &ObjectName, entry: &Entry) -> Option<PodInfo> {
         let meta = &entry.meta;
         let before = self.cluster.placed(name)?;
+        // The functions in `mentions` search the pod's JSON text.
         let is_same = meta.generation == 1
             && meta.uid.as_str() == before.uid
             && meta.node.as_deref() == before.node.as_deref()
@@ -192,6 +204,7 @@ impl Scheduler {
     /// Whether an unbound pod belongs to another scheduler, judged from its JSON without decoding
     /// it. Returns false if in doubt.
     fn awaits_another_scheduler(&self, entry: &Entry) -> bool {
+        // A pod whose JSON contains the default scheduler's name anywhere is a case of doubt.
         if entry.meta.node.is_some() || mentions::word(entry, pod::SCHEDULER) {
             return false;
         }
@@ -211,6 +224,7 @@ impl Scheduler {
         self.remove_pending(name, now);
     }
 
+    /// Forgets the pod as a pending pod, and frees what was held for it.
     fn remove_pending(&mut self, name: &ObjectName, now: Instant) {
         if self.waiting.remove(name).is_some() {
             self.queue.remove(name);
@@ -234,6 +248,8 @@ impl Scheduler {
         self.place(name, now, |cluster| cluster.forget(name));
     }
 
+    /// Removes the pod's nomination. That frees room on the nominated node, unless the pod is now
+    /// placed there.
     pub(super) fn drop_nomination(&mut self, name: &ObjectName, now: Instant) {
         let Some(nominee) = self.cluster.forget_nomination(name) else {
             return;
@@ -247,7 +263,8 @@ impl Scheduler {
         }
     }
 
-    /// Applies `change` to the cache, and requeues the pods that this pod's arrival, update or removal can help.
+    /// Applies `change` to the cache, and requeues the pods that can be helped by the arrival,
+    /// update or removal of the pod `name`.
     pub(super) fn place(
         &mut self,
         name: &ObjectName,

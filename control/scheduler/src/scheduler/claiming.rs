@@ -4,6 +4,10 @@
 //! [`Grants`] are the claims of one pod, with the devices that were chosen for them. These devices
 //! are *held*: they count as allocated from the decision until the watch shows the outcome of the
 //! write, so that they are never chosen twice.
+//!
+//! This file extends `Scheduler`. Its field `parked` has the unschedulable pods, which wait for a
+//! change. A *step* is a `Work` item, such as an API write, that runs asynchronously. A `HeldPod`
+//! is a reference to a stored pod, and has nothing to do with held devices.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -129,7 +133,8 @@ impl Scheduler {
         }
     }
 
-    /// Holds the devices that the pod gets on its node.
+    /// Holds the devices that the pod gets on `node`. A pod's `demand` is the devices that it
+    /// needs.
     pub(super) fn hold_devices(&mut self, view: &PodView, node: &str) {
         let Some(grants) = view
             .devices
@@ -150,6 +155,7 @@ impl Scheduler {
     /// otherwise binding it.
     pub(super) fn bind(&mut self, pod: &Pod, node: String) -> Work {
         let grants = self.claiming.decided.remove(&name_of(pod));
+        // `extended_name` is the claim that the scheduler created for the pod's extended resources.
         if grants.is_none() && claims::extended_name(pod).is_none() {
             return Work::Bind(node);
         }
@@ -160,8 +166,8 @@ impl Scheduler {
         }))
     }
 
-    /// Releases the devices of a pod that will not be bound as decided. Those that are being written stay held until
-    /// the write finishes.
+    /// Releases the devices of a pod that will not be bound as decided. Devices whose claims are
+    /// being written stay held until the write finishes.
     pub(super) fn release_devices(&mut self, name: &ObjectName, now: Instant) {
         self.claiming.unready.remove(name);
         if let Some(grants) = self.claiming.decided.remove(name) {
@@ -179,6 +185,7 @@ impl Scheduler {
 
     fn stop_holding(&mut self, grants: &Grants, now: Instant) {
         let usage = &mut self.cluster.devices.usage;
+        // `remove` returns true if a device has become free.
         if grants
             .new_allocations()
             .filter(|allocation| usage.remove(allocation))
@@ -223,6 +230,7 @@ impl Scheduler {
             .or_default()
             .push(grants);
         self.stop_holding_watched(now);
+        // Stop if the pod is no longer pending, or if a new pod has taken its name.
         if !self.is_waiting(&name, pod) {
             return;
         }
@@ -251,6 +259,8 @@ impl Scheduler {
         }
     }
 
+    /// Checks the binding conditions of a pod in `unready`. Binds the pod if its devices are ready,
+    /// fails it on an error, and otherwise keeps it waiting.
     fn check_conditions(&mut self, name: &ObjectName, snapshot: &Snapshot, now: Instant) {
         let Some(mut unready) = self.claiming.unready.remove(name) else {
             return;
@@ -264,6 +274,7 @@ impl Scheduler {
                 .filter(|stored| claims::is_reserved_for(stored, unready.pod.uid()));
             let stored =
                 stored.ok_or_else(|| format!("claim {claim} is no longer reserved for the pod"))?;
+            // This yields the time until the timeout, or `None` if the claim's devices are ready.
             binding::awaited(&stored, unready.timeout, time::now())
         });
         match awaited
@@ -290,7 +301,8 @@ impl Scheduler {
         }
     }
 
-    /// Deletes the claim for extended resources that an earlier attempt has left. Returns true if there is one.
+    /// Deletes any claim that an earlier scheduling attempt created for the pod's extended
+    /// resources. Returns true if there is such a claim.
     pub(super) fn discard_leftovers(&mut self, pod: &HeldPod, snapshot: &Snapshot) -> bool {
         let all = ResourceClaim::resource_type().prefix(None);
         let owned = snapshot.owned_by(pod.uid());
@@ -300,6 +312,8 @@ impl Scheduler {
         let mut actions = Vec::new();
         for claim in owned.filter_map(|entry| entry.decode::<ResourceClaim>().ok()) {
             if made_for(&claim) == Some(pod.uid()) {
+                // `withdraw` removes the pod's reservation, and deallocates a claim without other
+                // consumers.
                 actions.extend(withdraw(&claim, pod.uid()));
                 let exists = claim.metadata.deletion_timestamp.is_none();
                 actions.extend(exists.then(|| Action::delete(&*claim)));
@@ -312,7 +326,8 @@ impl Scheduler {
         found
     }
 
-    /// PostFilter: releases the allocations that make nodes infeasible for the pod. Returns true if there is one.
+    /// PostFilter: releases the allocations that make nodes infeasible for the pod. Returns true if
+    /// there is such an allocation.
     pub(super) fn deallocate(&mut self, pod: &HeldPod, view: &PodView, refusal: &Refusal) -> bool {
         let claims = view
             .devices
@@ -334,8 +349,9 @@ impl Scheduler {
         found
     }
 
-    /// Marks a pod as unschedulable because a CEL selector failed. It is not retried after a
-    /// back-off, since it would fail in the same way until a claim, a class or a slice changes.
+    /// Marks a pod as unschedulable because a CEL selector failed. The pod is not retried after a
+    /// back-off, since the selector would fail in the same way until a claim, a class or a slice
+    /// changes.
     pub(super) fn selector_failed(
         &mut self,
         pod: &HeldPod,
@@ -353,6 +369,7 @@ impl Scheduler {
     }
 }
 
+/// The names of the existing claims whose devices this scheduling attempt has chosen.
 fn new_claims(grants: &Grants) -> impl Iterator<Item = ObjectName> {
     let new = grants
         .claims

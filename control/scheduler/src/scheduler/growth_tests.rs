@@ -11,9 +11,9 @@ use serde_json::Value;
 
 use super::*;
 
-/// The objects of one tenant, where `@` stands for its name. Each tenant has one node, which a pod
-/// of low priority fills. The new pod belongs to the tenant `own`, and all other tenants are
-/// unrelated.
+/// The objects of one tenant, where `@` stands for the tenant's name. Each tenant has one node,
+/// whose CPU is fully requested by a pod of low priority. The pod to schedule belongs to the tenant
+/// `own`, and all other tenants are unrelated.
 const TENANT: &str = "
 {apiVersion: v1, kind: Namespace, metadata: {name: @, labels: {team: @}}}
 {apiVersion: v1, kind: Node, metadata: {name: @, labels: {host: @}, annotations: {caravel.io/local-path-space: '{\"\": {\"device\": 1, \"capacity\": 100, \"available\": 100}}'}}, status: {allocatable: {pods: '9', cpu: '1'}}}
@@ -41,21 +41,23 @@ async fn put(store: &Store, lines: &str) {
     }
 }
 
-/// Schedules the pending pod with a new scheduler. Returns the number of store entries that this
-/// read, and the scheduler's next action.
+/// Schedules the pending pod with a new scheduler. Returns the number of store entries that were
+/// read for that pod, and the scheduler's next action.
 fn schedule(snapshot: &Snapshot) -> (u64, &'static str) {
     let mut scheduler = Scheduler::default();
     let now = Instant::now();
+    let is_deleted = false;
     for node in snapshot.list(&Node::resource_type().prefix(None)) {
-        scheduler.node_changed(node, false, now);
+        scheduler.node_changed(node, is_deleted, now);
     }
     let pods = snapshot.list(&Pod::resource_type().prefix(None));
     let (placed, waiting): (Vec<_>, Vec<_>) = pods.partition(|pod| pod.meta.node.is_some());
     for pod in placed {
-        scheduler.pod_changed(pod, false, snapshot, now);
+        scheduler.pod_changed(pod, is_deleted, snapshot, now);
     }
+    // `visits` counts the store entries that this thread has read.
     let before = visits();
-    scheduler.pod_changed(waiting[0], false, snapshot, now);
+    scheduler.pod_changed(waiting[0], is_deleted, snapshot, now);
     let step = scheduler.next(snapshot, now + Duration::from_secs(1));
     let work = match step.unwrap().work {
         Work::Bind(_) => "bind",
@@ -76,6 +78,8 @@ async fn scheduling_reads_no_unrelated_objects() {
     let with_affinity = "containers: [], affinity: {podAffinity: {requiredDuringSchedulingIgnoredDuringExecution: \
         [{topologyKey: host, labelSelector: {matchLabels: {app: own}}, namespaces: [ns], namespaceSelector: {matchLabels: {team: own}}}]}}";
     let preempts = "priority: 9, nodeSelector: {host: own}, containers: [{name: c, resources: {requests: {cpu: '1'}}}]";
+    // Each case has the spec of the pod to schedule, and the expected action. "reserve" means that
+    // the scheduler first selects the node for provisioning a volume.
     let cases = [
         ("containers: []".to_owned(), "bind"),
         (with_affinity.to_owned(), "bind"),
@@ -90,6 +94,7 @@ async fn scheduling_reads_no_unrelated_objects() {
         put(&store, SHARED).await;
         put(&store, &TENANT.replace('@', "own")).await;
         for number in 0..unrelated {
+            // The names sort both before and after `own`.
             let name = format!("{}{number}", ["a", "z"][number % 2]);
             put(&store, &TENANT.replace('@', &name)).await;
         }

@@ -1,5 +1,8 @@
 //! The PostFilter phase: a pod without a feasible node preempts others. If that is not possible, it
 //! is *parked*: set aside until a change in the cluster can make it schedulable.
+//!
+//! A pending pod has two forms: `HeldPod` is the whole object, and `PodView` has the fields that
+//! scheduling depends on. `push_step` queues work, such as a write, that is executed later.
 
 use std::sync::Arc;
 
@@ -31,6 +34,8 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
+        // If the pod's device allocations made nodes infeasible, release them instead of
+        // preempting.
         if self.deallocate(pod, &view, refusal) {
             return;
         }
@@ -39,10 +44,13 @@ impl Scheduler {
             Err("not eligible due to a terminating pod on the nominated node.".to_owned())
         } else {
             let mut budgets = Budgets::read(snapshot);
+            // `evicting` holds the victims of earlier preemptions whose deletion is still being
+            // written.
             self.evicting
                 .values()
                 .flatten()
                 .for_each(|victim| budgets.spend(victim));
+            // Start the search for candidate nodes at a random position.
             let start = caravel_host::random::range(0..=refusal.nodes);
             candidates(profile, &view, &self.cluster, refusal, &budgets, start)
                 .inspect_err(|_| self.drop_nomination(&view.name, now))
@@ -58,12 +66,12 @@ impl Scheduler {
                 .extension_point("PostFilter", &profile.name, status, began);
             self.tracker.metrics.preemptions.inc();
         }
-        let needs_review = self
+        let extenders_review_victims = self
             .config
             .extenders_of(&pod.decode())
             .any(|extender| !extender.preempt_verb.is_empty());
         match found {
-            Ok(found) if needs_review => {
+            Ok(found) if extenders_review_victims => {
                 let proposal = found.into_iter().map(|victims| {
                     let uids = victims.pods.iter().map(|pod| pod.uid.clone()).collect();
                     (victims.node, (uids, victims.violations))
@@ -134,6 +142,7 @@ impl Scheduler {
     ) {
         let name = pod.name();
         self.drop_nomination(&name, now);
+        // `waiting` holds the pending pods.
         let (Some(view), Some(Victims { node, mut pods, .. })) =
             (self.waiting.get(&name).cloned(), cheapest(found))
         else {
@@ -144,6 +153,7 @@ impl Scheduler {
             );
             return self.retry(&name, now);
         };
+        // Pods of lower priority lose their nomination for the node, and are scheduled again.
         let outranked = self
             .cluster
             .nominees(&node)
@@ -155,6 +165,7 @@ impl Scheduler {
         self.cluster.nominate(&view, &node);
         self.tracker.finish(&name, "unschedulable");
         self.tracker.metrics.victims.observe(pods.len() as f64);
+        // Do not delete a victim twice.
         pods.retain(|victim| {
             !victim.terminating
                 && !self
@@ -179,8 +190,8 @@ impl Scheduler {
         );
     }
 
-    /// Whether pods of lower priority are still terminating on the nominated node, and that node can still become
-    /// feasible.
+    /// Whether pods of lower priority are still terminating on the nominated node, and preemption
+    /// can still make that node feasible.
     fn waits_for_victims(&self, view: &PodView, refusal: &Refusal) -> bool {
         let node = self.cluster.nomination(&view.name);
         let node = node.filter(|node| {

@@ -1,5 +1,6 @@
-//! The PreBind phase for volumes. A pod that has been assigned a node keeps a *reservation* of that
-//! node, and is bound once all its PersistentVolumeClaims are bound.
+//! The PreBind phase for volumes. Once the scheduler has chosen a node for a pod, the pod keeps a
+//! *reservation* of that node until all its PersistentVolumeClaims are bound. Only then is the pod
+//! itself bound to the node.
 
 use caravel_api::{ApiError, ObjectName};
 use caravel_store::Snapshot;
@@ -10,7 +11,8 @@ use crate::engine::reservations::Reservation;
 use crate::volumes;
 
 impl Scheduler {
-    /// Handles the result of the writes that bind a pod's volumes or select their node.
+    /// Handles the result of the API writes that bind a pod's claims to volumes, or that select the
+    /// node on which their volumes are provisioned.
     pub(super) fn reserved(
         &mut self,
         name: &ObjectName,
@@ -30,12 +32,13 @@ impl Scheduler {
         }
     }
 
-    /// Continues towards binding if the pod's claims are all bound, and fails the attempt if one
-    /// cannot be bound. Otherwise the pod keeps waiting.
+    /// If the pod's claims are all bound, queues the next step towards binding the pod. If a claim
+    /// cannot be bound, fails the scheduling attempt. Otherwise the pod keeps waiting.
     pub(super) fn check_volumes(&mut self, name: &ObjectName, snapshot: &Snapshot, now: Instant) {
         let Some(reservation) = self.reservations.get(name) else {
             return;
         };
+        // `settled` is `None` while a claim is still unbound.
         let settled = match self.cluster.node(&reservation.node) {
             Some(node) => volumes::settled(&reservation.pod.decode(), node.location(), snapshot),
             None => Some(Err(format!("node {:?} not found", reservation.node))),

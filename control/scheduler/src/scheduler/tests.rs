@@ -34,11 +34,12 @@ impl Fixture {
     ///
     /// - `node NAME CPU YAML` or `pod NAME CPU YAML`, which creates or updates the object with
     ///   these further fields.
-    /// - `budget APP ALLOWED`, a PodDisruptionBudget for the pods with this label `app`.
+    /// - `budget APP ALLOWED`, a PodDisruptionBudget that allows this many disruptions of the pods
+    ///   with the label `app=APP`.
     /// - `namespace NAME TEAM`, a Namespace with the label `team`.
     /// - `delete POD`.
     /// - `= STEPS`, which runs the scheduler and expects these steps, such as `p on a` for a
-    ///   binding. A bare `=` expects that no pod is attempted.
+    ///   binding, or `p waits` for a failed attempt. A bare `=` expects that no pod is attempted.
     async fn play(&mut self, script: &str) {
         for (index, line) in script.lines().enumerate() {
             let mut words = line.trim().splitn(4, ' ');
@@ -63,6 +64,7 @@ impl Fixture {
             match verb {
                 "budget" => {}
                 "namespace" => self.scheduler.namespaces_changed(&snapshot, self.now),
+                // The flag of `node_changed` and `pod_changed` says whether the object was deleted.
                 "node" => self.scheduler.node_changed(
                     &snapshot
                         .entry(&Node::resource_type().key("", name))
@@ -106,6 +108,7 @@ impl Fixture {
         found.unwrap().0
     }
 
+    /// Tells the scheduler that the step for the pod `name` has finished with `outcome`.
     fn finish_step(&mut self, name: &str, outcome: Outcome) {
         self.scheduler
             .ended(&self.pod(name), outcome, &self.store.snapshot(), self.now);
@@ -151,7 +154,7 @@ fn object(kind: &str, name: &str, amount: &str, more: &str) -> Value {
     object
 }
 
-/// Each paragraph is played on a new scheduler.
+/// Runs several scripts, which are separated by blank lines, each on a new scheduler.
 async fn play(config: &str, scripts: &str) {
     for script in scripts.trim().split("\n\n") {
         Fixture::new(config).await.play(script).await;
@@ -221,7 +224,7 @@ async fn only_a_change_that_can_help_requeues_a_pod() {
 }
 
 #[tokio::test]
-async fn budgets_are_violated_only_when_nothing_else_helps() {
+async fn preemption_violates_a_disruption_budget_only_as_a_last_resort() {
     let scripts = "
         node a 2
         budget db 0
@@ -377,7 +380,7 @@ async fn a_slow_extender_delays_only_its_own_pods() {
 }
 
 #[tokio::test]
-async fn advice_for_each_node() {
+async fn the_explanation_of_a_pending_pod_gives_advice_for_each_node() {
     let mut fixture = Fixture::new("").await;
     let script = "node a 2 taints: [{key: node.kubernetes.io/unreachable, effect: NoSchedule}, {key: node.kubernetes.io/unreachable, effect: NoExecute}]
         node b 2 taints: [{key: k, value: v, effect: NoSchedule}]
@@ -450,7 +453,8 @@ async fn metrics_follow_the_attempts_and_the_queues() {
 
 #[tokio::test]
 async fn a_bound_pod_at_generation_1_is_updated_without_reading_its_spec() {
-    // The first script changes a spec without raising its generation, which shows that the spec is not read.
+    // A pod at generation 1 has an unchanged spec, so the scheduler need not decode the spec again.
+    // The first script proves this by lowering a request without raising the generation.
     let scripts = "
         node a 2
         pod db 2 generation: 1
@@ -478,6 +482,8 @@ async fn a_bound_pod_at_generation_1_is_updated_without_reading_its_spec() {
 
 #[tokio::test]
 async fn a_deletion_is_checked_against_only_one_of_each_set_of_equivalent_pending_pods() {
+    // `CHECKS` counts how often the scheduler checks whether a change can help a pending pod. The
+    // 22 pending pods form two sets: those that request 1 CPU, and those that request 5.
     use crate::engine::parked::CHECKS;
     let mut fixture = Fixture::new("").await;
     fixture

@@ -1,5 +1,5 @@
-//! Applies random changes of pods and nodes to the scheduler's cache, and compares it with a simple
-//! model.
+//! Applies random changes of pods and nodes to the scheduler's cache, and compares the cache with a
+//! simple model.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::*;
 
 #[test]
-fn nodes_and_priorities_stay_exact_and_replicas_share_their_labels() {
+fn the_cache_tracks_nodes_and_priorities_and_stores_equal_labels_once() {
     let random = &mut StdRng::seed_from_u64(1);
     let mut cluster = Cluster::default();
     let mut nodes = BTreeSet::new();
@@ -38,12 +38,14 @@ fn nodes_and_priorities_stay_exact_and_replicas_share_their_labels() {
             BTreeSet::from_iter(cluster.nodes().map(|node| node.name.clone())),
             nodes
         );
+        // The map also has entries for absent Nodes to which pods are bound. They are not `known`.
         for node in cluster.nodes.values() {
             assert_eq!(node.known, nodes.contains(&node.name));
             assert!(node.known || !node.pods.is_empty());
             let priorities = BTreeSet::from_iter(node.pods.values().map(|pod| pod.priority));
             assert!(node.priorities.keys().eq(&priorities));
         }
+        // All pods have the same labels, so they must share one allocation.
         let copies = BTreeSet::from_iter(
             cluster
                 .placed_pods

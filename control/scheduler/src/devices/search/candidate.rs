@@ -2,8 +2,9 @@
 //! device on the node, and its `offer` is what its ResourceSlice publishes. A *pick* assigns a
 //! candidate to a request, and is undone when the search backtracks.
 //!
-//! In these methods, `at` is the request that is being satisfied, and `index` identifies a
-//! candidate.
+//! In these methods, `at` is the request that is being satisfied, and `index` is a position in
+//! `Search::candidates`. A candidate's `used` says how already allocated claims use the device, and
+//! its `picks` are positions in `Search::picks`. A *shared* device allows multiple allocations.
 
 use std::ptr;
 
@@ -32,7 +33,7 @@ impl<'a> Search<'a> {
     }
 
     /// Whether the device matches the request's selectors and capacity requirements. The result is
-    /// cached.
+    /// cached in `effort`, which lasts for one pod's searches on all nodes.
     pub(super) fn matches(&mut self, at: RequestRef<'a>, index: usize) -> Result<bool, Stop> {
         let offer = self.candidates[index].offer;
         let key = (
@@ -100,6 +101,7 @@ impl<'a> Search<'a> {
         let offer = self.candidates[index].offer;
         let tolerations = at.request.spec.tolerations.as_deref().unwrap_or_default();
         let id = (&*offer.id.driver, &*offer.id.pool, &*offer.id.device);
+        // `self.rules` are the cluster's DeviceTaintRules.
         taints::of_device(id, Some(offer.device()), self.rules)
             .filter(|taint| matches!(&*taint.effect, "NoSchedule" | "NoExecute"))
             .all(|taint| {
@@ -109,17 +111,18 @@ impl<'a> Search<'a> {
             })
     }
 
+    /// The device's value of the attribute that the claim's constraint with this index compares.
     fn attribute(
         &self,
         at: RequestRef<'a>,
         constraint: usize,
         index: usize,
     ) -> Option<&'a DeviceAttribute> {
-        let rule = &self.claims[at.claim].constraints()[constraint];
-        let name = rule
+        let definition = &self.claims[at.claim].constraints()[constraint];
+        let name = definition
             .match_attribute
             .as_ref()
-            .or(rule.distinct_attribute.as_ref())?;
+            .or(definition.distinct_attribute.as_ref())?;
         self.candidates[index].offer.attribute(name)
     }
 
@@ -128,6 +131,7 @@ impl<'a> Search<'a> {
             let Some(value) = self.attribute(at, constraint, index) else {
                 return false;
             };
+            // The attribute values of the devices that are already picked under this constraint.
             let others = self.constrained.get(&(at.claim, constraint));
             let others = others.map_or(&[][..], Vec::as_slice);
             match self.claims[at.claim].constraints()[constraint].match_attribute {
@@ -177,12 +181,13 @@ impl<'a> Search<'a> {
         if !self.charges_counters(index) {
             return Ok(true);
         }
-        let (offer, number) = (self.candidates[index].offer, self.candidates[index].pool);
-        let pool = self.pools[number].1;
-        if !self.counters.contains_key(&number) {
+        let (offer, pool_index) = (self.candidates[index].offer, self.candidates[index].pool);
+        let pool = self.pools[pool_index].1;
+        if !self.counters.contains_key(&pool_index) {
             self.step(pool.offers.len() + pool.counters.len() / 16)?;
         }
-        let left = self.counters.entry(number).or_insert_with(|| {
+        // `self.counters` has the remaining amounts of each pool's counters, computed on first use.
+        let left = self.counters.entry(pool_index).or_insert_with(|| {
             // Allocated devices of other nodes consume the pool's counters too.
             let allocated = pool
                 .offers
@@ -213,7 +218,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Picks a candidate. The caller has checked that it fits.
+    /// Picks a candidate. The caller has checked that the candidate fits.
     pub(super) fn pick(&mut self, at: RequestRef<'a>, index: usize) {
         self.charge_counters(index, 1);
         for &constraint in &at.request.constraints {

@@ -1,6 +1,6 @@
-//! Allocates a pod's ResourceClaims and reserves them for it, as the scheduler has decided in
-//! [`Grants`]. Others change these claims too, so each write is computed from the currently stored
-//! claim.
+//! Allocates a pod's ResourceClaims and reserves them for the pod. The scheduler has already chosen
+//! the devices, and [`Grants`] holds that decision. [`StepExecutor`] performs the writes. Other
+//! clients change these claims too, so each write is computed from the currently stored claim.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Weak};
@@ -23,11 +23,11 @@ use crate::engine::step::Claimed;
 /// The most writes to one object. Two are needed without conflicts, and the rest are retries.
 const MAX_WRITES: u32 = 12;
 /// The most retries, a second apart, of a write that timed out. If this leader commits nothing for
-/// that long, another one has replaced it, and its writes can no longer take effect.
+/// that long, it has been replaced as leader, and so its writes can no longer take effect.
 const MAX_TIMEOUT_RETRIES: u32 = 120;
 
-/// A lock for each ResourceClaim. Pods that share a claim write it one at a time, or all but one of their writes would
-/// conflict.
+/// A lock for each ResourceClaim. If several pods share a claim, their writes to it are made one at
+/// a time. Otherwise all but one would conflict.
 #[derive(Default)]
 pub struct ClaimLocks(parking_lot::Mutex<HashMap<ObjectName, Weak<Mutex<()>>>>);
 
@@ -66,6 +66,8 @@ impl StepExecutor {
         let (mut names, mut extended) = (BTreeSet::new(), None);
         for grant in &grants.claims {
             let mut name = name_of(&*grant.claim);
+            // A claim without a name is the one for the pod's extended resources, which must be
+            // created.
             if name.name.is_empty() {
                 name.name = self.create(&grant.claim).await?;
                 extended = Some(PodExtendedResourceClaimStatus {
@@ -89,6 +91,7 @@ impl StepExecutor {
             self.converge(&name, next).await?;
             names.insert(name.name);
         }
+        // Record the claim for extended resources, if there is one, in the pod's status.
         let next = |snapshot: &Snapshot| {
             let mut pod = Pod::clone(&*pending_pod(pod, snapshot)?);
             let status = &mut pod
@@ -106,6 +109,7 @@ impl StepExecutor {
         let created = self.apply(Action::create(claim)).await;
         let created =
             created.map_err(|error| format!("create claim for extended resources: {error}"))?;
+        // Wait until the local store shows the new claim.
         let _ = self
             .store
             .at_least(created.revision, Instant::now() + DEADLINE)
@@ -152,15 +156,16 @@ impl StepExecutor {
 
     /// Writes `action`, and repeats it after a timeout. A write that timed out may still be
     /// committed later. The repeated write has the same resourceVersion, so once it succeeds or
-    /// conflicts, the first one can no longer change anything.
+    /// conflicts, the first write can no longer change anything.
     async fn write_until_decided(&self, action: Action) -> Result<Revision, ApiError> {
         let mut result = self.write(action.clone()).await;
-        if !result.as_ref().is_err_and(is_undecided) {
+        if !result.as_ref().is_err_and(is_timeout) {
             return result;
         }
         for _ in 0..MAX_TIMEOUT_RETRIES {
             sleep(Duration::from_secs(1)).await;
             result = self.write(action.clone()).await;
+            // Success, Not Found and Conflict all decide the outcome.
             let is_decided = !result
                 .as_ref()
                 .is_err_and(|error| ![404, 409].contains(&error.code));
@@ -182,6 +187,6 @@ fn pending_pod(pod: &Pod, snapshot: &Snapshot) -> Result<Arc<Pod>, String> {
         .ok_or_else(|| "the pod no longer waits for a node".to_owned())
 }
 
-fn is_undecided(error: &ApiError) -> bool {
+fn is_timeout(error: &ApiError) -> bool {
     error.code == 504
 }

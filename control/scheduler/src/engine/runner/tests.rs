@@ -1,5 +1,6 @@
 //! Runs the scheduling loop against an in-memory store and a fake executor, and checks bindings,
-//! conditions and Events.
+//! conditions and Events. The *executor* performs the scheduler's API writes, and the fake one also
+//! logs them.
 
 use caravel_controllers::fake::FakeExecutor;
 use caravel_controllers::{Controller, Settings, engine::runner::run_controllers, storage};
@@ -31,11 +32,13 @@ impl TestCluster {
         }
     }
 
+    /// Creates a node.
     async fn node(&self, name: &str, cpu: &str) {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "status": {"allocatable": {"cpu": cpu, "memory": "1Gi", "pods": "10"}}});
         self.executor.put(&node).await.unwrap();
     }
 
+    /// Creates a pending pod.
     async fn pod(&self, name: &str, cpu: &str, priority: i32) {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "ns", "uid": name},
@@ -89,7 +92,7 @@ impl TestCluster {
 }
 
 #[tokio::test]
-async fn a_pod_waits_for_a_node_and_gets_it() {
+async fn a_pending_pod_is_bound_once_a_node_exists() {
     let cluster = TestCluster::start().await;
     cluster.pod("p", "1", 0).await;
     cluster
@@ -171,8 +174,8 @@ async fn a_pod_of_higher_priority_preempts_another() {
     cluster.stop().await;
 }
 
-/// Three pods with `WaitForFirstConsumer` claims. One volume already exists on node b, and the others are provisioned
-/// on their pod's node.
+/// Three pods have `WaitForFirstConsumer` claims. One volume already exists on node b, and the
+/// other two volumes are provisioned on their pod's node.
 #[tokio::test]
 async fn each_pod_is_bound_to_the_node_of_its_volume() {
     static CONTROLLERS: [Controller; 2] = [storage::claim::CONTROLLER, storage::volume::CONTROLLER];
@@ -252,7 +255,7 @@ async fn each_pod_is_bound_to_the_node_of_its_volume() {
 }
 
 #[tokio::test]
-async fn a_waiting_claim_gets_the_smallest_volume_whatever_its_access_modes() {
+async fn a_claim_gets_the_smallest_volume_even_if_that_has_extra_access_modes() {
     let cluster = TestCluster::start().await;
     cluster.node("n", "1").await;
     let volume = |name: &str, size: &str, modes: &[&str]| {
@@ -295,14 +298,15 @@ fn panics(cluster: &TestCluster) -> i32 {
         .sum()
 }
 
-/// In tests, the scheduler panics on a pod named `panic-in-STAGE`.
+/// In tests, the scheduler panics on a pod whose name starts with `panic-in-STAGE`. The stages are
+/// handling a `change` of the pod, an `attempt` to schedule it, and executing a resulting `step`.
 #[tokio::test(start_paused = true)]
 async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
     for name in ["panic-in-change", "panic-in-attempt", "panic-in-step"] {
         let cluster = TestCluster::start().await;
         cluster.node("n", "1").await;
         cluster.pod(name, "1", 0).await;
-        // It is tried after 0, 10 and 30 seconds.
+        // The pod is tried after 0, 10 and 30 seconds.
         sleep(Duration::from_secs(45)).await;
         assert_eq!(panics(&cluster), 3, "{name}");
         cluster.pod("good", "1", 0).await;
@@ -312,6 +316,7 @@ async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
     }
 }
 
+/// If several pods of a namespace cause panics, all its pending pods wait 5 s after each panic.
 #[tokio::test(start_paused = true)]
 async fn many_panicking_pods_delay_only_their_namespace() {
     let cluster = TestCluster::start().await;

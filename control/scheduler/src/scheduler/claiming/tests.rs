@@ -1,6 +1,6 @@
 //! Tests that a DRA device is never given to two pods. There is one device, and two pods `a` and
-//! `b`, each with a ResourceClaim of the same name. The test decides when a write finishes, and
-//! when the watch reports it.
+//! `b`, each with a ResourceClaim that is named like the pod. Each test controls when the write of
+//! an allocation finishes, and when the watch reports that write.
 
 use caravel_controllers::fake::FakeExecutor;
 use caravel_store::Store;
@@ -17,7 +17,7 @@ struct Fixture {
 
 impl Fixture {
     /// Sets up the cluster, and lets the scheduler choose the device for `a`. Returns that pod, and
-    /// the allocation that is yet to be written.
+    /// its `Grants`, the allocation that is yet to be written.
     async fn new() -> (Fixture, HeldPod, Grants) {
         let mut fixture = Fixture {
             store: Store::memory().await.unwrap(),
@@ -67,11 +67,14 @@ impl Fixture {
             .clone()
     }
 
+    /// Passes a watch event about `entry` to the scheduler. In such calls, the `bool` argument says
+    /// whether the object was deleted.
     fn deliver_event(&mut self, entry: &Arc<Entry>) {
         self.scheduler
             .devices_changed(entry, false, &self.store.snapshot(), self.now);
     }
 
+    /// Tells the scheduler the result of writing the pod's allocation.
     fn finish_write(&mut self, pod: &HeldPod, claimed: Claimed) {
         self.scheduler.ended(
             pod,
@@ -99,6 +102,7 @@ impl Fixture {
     }
 }
 
+/// The ResourceClaim of the pod `name`. With `grants`, it is allocated and reserved for that pod.
 fn claim(name: &str, grants: Option<&Grants>) -> Value {
     let reserved = json!([{"resource": "pods", "name": name, "uid": format!("pod-{name}")}]);
     let status = grants.map_or(
@@ -113,6 +117,7 @@ fn claim(name: &str, grants: Option<&Grants>) -> Value {
 async fn a_device_is_held_until_the_watch_shows_its_allocation() {
     let (mut fixture, pod, grants) = Fixture::new().await;
     let written = fixture.put(claim("a", Some(&grants))).await;
+    // The result lists the names of the pod's claims.
     let result = Ok(["a".to_owned()].into());
     fixture.finish_write(
         &pod,
@@ -134,6 +139,7 @@ async fn a_device_is_held_until_the_watch_shows_its_allocation() {
 async fn a_deleted_pod_holds_its_device_until_the_write_has_failed() {
     let (mut fixture, pod, grants) = Fixture::new().await;
     let snapshot = fixture.store.snapshot();
+    // Report that pod `a` was deleted.
     fixture.scheduler.pod_changed(
         &snapshot.by_uid("pod-a").unwrap(),
         true,
@@ -153,13 +159,14 @@ async fn a_deleted_pod_holds_its_device_until_the_write_has_failed() {
 }
 
 #[tokio::test]
-async fn each_write_is_decided_on_the_stored_claim() {
+async fn the_next_write_depends_on_the_stored_claim() {
     let (_, pod, grants) = Fixture::new().await;
     let mut other = claim("a", Some(&grants))["status"].clone();
     other["allocation"]["devices"]["results"][0]["device"] = "other".into();
     let allocated = json!({"allocation": grants.claims[0].allocation});
-    // Each case is the stored claim's metadata and status, and a part of the next write or the
-    // error.
+    // Each case is the stored claim's metadata and status, and a part of the expected result.
+    // `update` adds the finalizer, `status` writes the allocation or the reservation, and `done`
+    // means that no write is needed. The last two results are errors.
     for (metadata, status, expected) in [
         (json!({"uid": "a"}), json!({}), "update"),
         (
