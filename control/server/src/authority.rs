@@ -29,7 +29,8 @@ struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     authority: Option<AuthorityPem>,
     /// Used instead of `authority` during a CA rotation. An older release does not know this field,
-    /// and so fails to start. That is intended: it would reject the old CA's valid certificates.
+    /// and so fails to start. That is intended, because such a release would reject the valid
+    /// certificates of the old CA.
     #[serde(skip_serializing_if = "Option::is_none")]
     rotating: Option<AuthorityPem>,
 }
@@ -57,8 +58,8 @@ pub(crate) fn revision(snapshot: &Snapshot) -> Option<Revision> {
     snapshot.entry(&Key::from(KEY)).map(|entry| entry.revision)
 }
 
-/// Waits until the record changes after the revision `after`. If the watch fails, it waits for
-/// ever, so callers need a timeout.
+/// Waits until the record changes after the revision `after`. If the watch fails, this function
+/// waits forever, so callers need a timeout.
 pub(crate) async fn changed(store: &Store, after: Revision) {
     if let Ok(mut watch) = store.watch(KeyRange::prefix(KEY), after).await
         && watch.next().await.is_ok()
@@ -78,7 +79,8 @@ pub(crate) fn stored(snapshot: &Snapshot) -> Result<Option<(AuthorityPem, Revisi
     Ok(Some((pem, entry.revision)))
 }
 
-/// The authority in this server's replica, which may be stale. It needs no quorum.
+/// Reads the authority from this server's replica of the datastore. The read needs no quorum, so
+/// the result may be stale.
 pub(crate) fn local(store: &Store) -> Result<Option<Authority>> {
     let load = |(pem, _)| Authority::load(&pem, DEFAULT_ISSUER);
     Ok(stored(&store.snapshot())?.map(load).transpose()?)
@@ -98,6 +100,7 @@ pub(crate) fn peer(authority: &Authority, id: u64) -> Result<PeerTls> {
 pub(crate) async fn load_or_create(store: &Store) -> Result<Authority> {
     let key = Key::from(KEY);
     for _ in 0..2 {
+        // Wait until this replica has caught up with the leader.
         store.fresh_snapshot().await?;
         if let Some(known) = local(store)? {
             return Ok(known);

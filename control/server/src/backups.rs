@@ -2,7 +2,7 @@
 //! restore (ADR 95).
 //!
 //! A *trial restore* restores a snapshot into a scratch directory and opens the result. If that succeeds, the snapshot
-//! is *proven*. Only a proven snapshot lets retention delete older ones that may be good.
+//! is *proven*. Old snapshots that may be good are deleted only after a newer one has been proven.
 
 pub(crate) mod last_backup;
 mod proof;
@@ -70,8 +70,8 @@ pub fn list(dir: &Path) -> Result<Vec<BackupFile>> {
             proof,
         });
     }
-    let age = |head: &BackupHead| (head.created, head.revision);
-    found.sort_by_key(|file| (file.head.as_ref().map(age), file.path.clone()));
+    let order = |head: &BackupHead| (head.created, head.revision);
+    found.sort_by_key(|file| (file.head.as_ref().map(order), file.path.clone()));
     Ok(found)
 }
 

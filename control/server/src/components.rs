@@ -1,11 +1,15 @@
 //! Lists a server's *components*: the named loops that the supervisor runs. The list has two parts,
-//! and the simulated cluster of the tests runs only the first, [`in_memory`].
+//! [`in_memory`] and [`with_io`]. The simulated cluster of the tests runs only [`in_memory`].
 //!
 //! A component that fails is restarted, unless it is *essential*: then the server exits. So a loop
 //! that reads API objects is never essential, because one bad object could stop every server.
 //!
 //! A `while_leader` component runs only on the Raft leader, and gets that leader's term as its
-//! `epoch`. A `graceful` one is given time to finish at shutdown, and a `finite` one may return.
+//! `epoch`. A `graceful` component is given time to finish at shutdown, and a `finite` component
+//! may return.
+//!
+//! A component that can restart is defined by its name, its inputs, and the function that runs it.
+//! An `Assembly` holds the server's parts, which are built but not yet started.
 
 use crate::authority::ca_follower::CaFollower;
 use crate::authority::renewal::PeerCertificate;
@@ -30,7 +34,8 @@ use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// The components that need only the store, the API and its dialer.
+/// The components that need only the store, the API server, and the API server's dialer for
+/// connections to nodes.
 pub(crate) fn in_memory(
     server: &Assembly,
     executor: Arc<impl Executor + autoscaling::Api>,
@@ -136,6 +141,7 @@ pub(crate) fn with_io(
         port: quorum.port(),
         etc: config.etc_dir.clone(),
     };
+    // This watches the cluster-wide settings for changes.
     let settings = drift::Follower::new(store.clone(), config.clone());
     let manifests_dir = config
         .manifests_dir
@@ -195,6 +201,7 @@ pub(crate) fn with_io(
         ),
         Component::restarting("raft-level", membership.clone(), level::follow),
     ];
+    // A server may hold the API's virtual IP only while it is in contact with a quorum.
     if config.cluster.api_address.is_some() {
         list.push(Component::restarting(
             "quorum-contact",
@@ -203,7 +210,7 @@ pub(crate) fn with_io(
         ));
     }
     // During an upgrade, a new binary first runs on trial, and must show that it works before it
-    // replaces the old one.
+    // permanently replaces the old binary.
     if caravel_upgrade::trial::Trial::current().is_some() {
         let progress = [
             (
@@ -229,7 +236,7 @@ async fn serve_api(
         .context("serve the API")
 }
 
-/// Runs the components until `stop`, or until an essential one ends.
+/// Runs the components until `stop`, or until an essential component exits.
 pub(crate) async fn run(
     list: Vec<Component>,
     statuses: &Statuses,
@@ -237,7 +244,8 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let result = supervise(list, statuses, stop).await;
     result.map_err(|stopped| match stopped.failure {
-        // These errors are written for the operator, and need no prefix.
+        // A component's own error is written for the operator, so it is not prefixed with the
+        // component's name.
         Failure::Error(error) => anyhow::Error::from_boxed(error),
         _ => stopped.into(),
     })

@@ -24,21 +24,21 @@ use tokio::sync::watch;
 /// A server's configuration.
 #[derive(Clone, Debug)]
 pub struct ServerConfig {
-    /// `/var/lib/caravel/server`: the database (`db/`) and what must survive a restart.
+    /// `/var/lib/caravel/server`: the database (`db/`) and other state that must survive a restart.
     pub data_dir: PathBuf,
-    /// `/etc/caravel`: secrets that are kept apart from the data: the key ring (`keys/`), the admin kubeconfig, a join
-    /// token.
+    /// The directory `/etc/caravel`, for secrets that are kept apart from the data. These are the
+    /// encryption keys (`keys/`), the admin kubeconfig and a join token.
     pub etc_dir: PathBuf,
     /// Where the API listens.
     pub listen: SocketAddr,
     /// The Raft port, on the same address as `listen`.
     pub peer_port: u16,
-    /// The servers of a cluster to join, as `https://IP:6443`. `None` creates a new cluster. Only the first start uses
-    /// it.
+    /// The servers of a cluster to join, as `https://IP:6443`. `None` creates a new cluster. This
+    /// field is used only at the server's first start.
     pub join: Option<Vec<String>>,
     /// The setting `token`: the token to join with. It may be a *chosen secret*, which is a
     /// password that the administrator picked instead of a generated token. If the cluster was
-    /// created with that secret, this server also admits other machines that present it.
+    /// created with that secret, this server also admits other machines that present the secret.
     pub join_token: Option<String>,
     /// A chosen secret that admits only nodes.
     pub agent_token: Option<String>,
@@ -47,15 +47,15 @@ pub struct ServerConfig {
     pub snapshot_retention: usize,
     pub snapshot_dir: Option<PathBuf>,
     /// The address at which nodes and pods reach this server. The default is loopback, which
-    /// `check` refuses, so the caller must set an address of the machine.
+    /// [`ServerConfig::check`] refuses, so the caller must set an address of the machine.
     pub advertise: IpAddr,
     /// This server's name.
     pub name: String,
     /// Further names and addresses of the serving certificate.
     pub tls_sans: Vec<String>,
     /// The setting `server-token`: a join token that the administrator picked, as
-    /// `K10<hash>::<id>:<secret>`, `<id>:<secret>` or a bare secret. Without it, a token is
-    /// generated.
+    /// `K10<hash>::<id>:<secret>`, `<id>:<secret>` or a bare secret. This server accepts it from
+    /// other machines, whereas `join_token` is what it presents. By default, a token is generated.
     pub token: Option<String>,
     /// Whether this machine also runs a node, which joins with the token in [`ServerConfig::node_token_path`].
     pub node_beside: bool,
@@ -79,8 +79,8 @@ pub struct ServerConfig {
     pub datastore_quota: Option<u64>,
     /// The CA for automatic certificates (`--acme-*`).
     pub acme: Option<caravel_acme::Config>,
-    /// If the API has a virtual IP (`api_address`), the server publishes here when it last reached
-    /// a quorum. Only a server with a quorum may hold that IP.
+    /// If the API has a virtual IP (`api_address`), the server publishes on this channel the time
+    /// of its last contact with a quorum. Only a server with a quorum may hold that IP.
     pub quorum_contact: watch::Sender<Option<crate::QuorumContact>>,
     /// The health of the supervised loops, including those that the caller runs beside the server.
     pub components: caravel_supervisor::Statuses,
@@ -88,8 +88,8 @@ pub struct ServerConfig {
     pub scheduler: Arc<caravel_scheduler::Config>,
     /// The cluster-wide settings that this server runs with.
     pub cluster: ClusterSettings,
-    /// The same settings as text, with those that this server was given explicitly.
-    /// [`ServerConfig::inheriting`] sets it.
+    /// The cluster-wide settings as text, and which of them this server was given explicitly.
+    /// [`ServerConfig::inheriting`] sets this field.
     pub settings: LocalSettings,
 }
 
@@ -111,13 +111,14 @@ impl FileAccess {
 /// One server's view of the cluster-wide settings.
 #[derive(Clone, Debug, Default)]
 pub struct LocalSettings {
-    /// The values that its flags, environment or file give, even if they equal the defaults.
+    /// The values from the server's flags, environment or file, even if they equal the defaults.
     pub(crate) given: Values,
-    /// The values that it runs with.
+    /// The values that the server runs with.
     pub(crate) running: Values,
 }
 
-/// Checks the cluster, given the path of the admin kubeconfig.
+/// A function that examines the cluster and returns a JSON report. Its argument is the path of the
+/// admin kubeconfig.
 pub type Check =
     fn(PathBuf) -> futures::future::BoxFuture<'static, anyhow::Result<serde_json::Value>>;
 
@@ -129,7 +130,7 @@ pub struct UiConfig {
     pub servers: Option<Check>,
     /// Runs the checks of `caravel doctor` for the web UI.
     pub doctor: Option<Check>,
-    /// Like `doctor`, but it also checks all API objects, even those that the user may not list.
+    /// Like `doctor`, but it also checks all API objects, whatever the requesting user may list.
     pub diagnosis: Option<Check>,
 }
 
@@ -249,6 +250,8 @@ impl ServerConfig {
             ));
         }
         for (cluster, service) in pods.iter().zip(services.iter()) {
+            // These are prefix lengths: that of one node's pod CIDR, and the shortest and the
+            // longest for the Service CIDR.
             let (node_bits, least, most) = match cluster {
                 IpNet::V4(_) => (24, 8, 28),
                 IpNet::V6(_) => (64, 48, 124),
@@ -318,7 +321,7 @@ impl ServerConfig {
         Err(ServerConfigError::ApiAddress(address, why))
     }
 
-    /// The URL of `api_address`.
+    /// The URL of the API at its virtual IP (`api_address`), which all servers share.
     #[must_use]
     pub fn shared_url(&self) -> Option<String> {
         let address = SocketAddr::new(self.cluster.api_address?, self.listen.port());
@@ -429,6 +432,7 @@ mod tests {
                 .is_err()
         );
         assert!(with("fd00:42::/64", "fd00:43::/112").check().is_err());
+        // `pool` is the load balancer pool, and `address` is the API's virtual IP.
         for (pool, address, is_valid) in [
             ("192.0.2.64/26", "192.0.2.9", true),
             ("10.41.0.0-10.42.0.0", "192.0.2.9", false),

@@ -1,10 +1,10 @@
 //! Atomically replaces a stopped server's datastore, as a restore or a cluster reset does (ADR 50).
-//! The result is a new cluster with one member, so the server's *enrollment* is replaced too. That
-//! is the set of files that say which member of which cluster this server is.
+//! The result is a new cluster with one member, so the server's *enrollment* is replaced too. The
+//! enrollment is the set of files that identify this server as a member of a cluster.
 //!
-//! The new store is written to `db.part` and opened. Renaming that to `db.committed` commits the replacement: after a
-//! crash, whoever locks the directory next completes the remaining steps. After an error, all steps are undone instead.
-//! The old store is never deleted.
+//! The new store is written to `db.part` and opened. Renaming `db.part` to `db.committed` commits
+//! the replacement. After a crash from then on, whoever locks the directory next completes the
+//! remaining steps. After an error, all steps are undone instead. The old store is never deleted.
 //!
 //! ```text
 //! write db.part -> rename it to db.committed -> rename db to db.before-TIME -> rename db.committed to db
@@ -50,7 +50,8 @@ const COMMITTED_INSIDE: &str = "db/restore.committed";
 /// file, so a crash cannot leave a half-moved store that looks valid.
 const STORE_FILES: [&str; 3] = ["guard", "sled", "settings.json"];
 
-/// The records that a new cluster does not inherit: the old one's members, and its pending key rotation.
+/// The records that a new cluster does not inherit: the old cluster's members, and its pending
+/// rotation of the encryption key.
 pub(crate) fn left_out() -> [KeyRange; 2] {
     [caravel_peers::roster::range(), rotation::range()]
 }
@@ -112,8 +113,9 @@ impl<'a> Datastore<'a> {
         self.store(CURRENT)
     }
 
-    /// Replaces the store with the contents of `backup`, and returns the new path of the old store, if there was one.
-    /// The keys in `keys` become this machine's. `progress` gets the number of written objects.
+    /// Replaces the store with the contents of `backup`, and returns the new path of the old store,
+    /// if there was one. `keys` is a directory of encryption keys, which this machine adopts.
+    /// `progress` is called with the number of objects that have been written.
     pub fn replace(
         &self,
         backup: Backup<'_>,
@@ -124,7 +126,8 @@ impl<'a> Datastore<'a> {
         let db = self.path(CURRENT);
         let is_mount = self.is_mount()?;
         // An empty mount point or symlink means that the administrator wants the store on another
-        // disk, so it is written inside `db`. `is_begun` says whether a directory contains a store.
+        // disk, so the new store is written inside `db`. `is_begun` says whether a directory
+        // contains a store.
         let is_inside = (is_mount || db.is_symlink()) && !caravel_store::is_begun(&db);
         ensure!(
             is_inside || !is_mount,
@@ -142,6 +145,7 @@ impl<'a> Datastore<'a> {
         }
         let old_keys = SavedFiles::read(&own_keys)?;
         let old_enrollment = SavedFiles::read(&self.config.etc_dir.join(enrollment::DIR))?;
+        // Start a new list of renames for `undo`.
         self.renames.take();
         let attempt = || {
             let cluster = self.write(partial, backup, keys, progress)?;
@@ -161,7 +165,8 @@ impl<'a> Datastore<'a> {
         })
     }
 
-    /// After a refused join, moves the store aside and deletes the enrollment. Returns the store's new path.
+    /// After the cluster has refused to let this server join, moves the store aside and deletes the
+    /// enrollment. Returns the store's new path.
     pub fn abandon(&self) -> Result<PathBuf> {
         let old = if self.is_mount()? || self.path(CURRENT).is_symlink() {
             let name = self.free_name("db/before")?;
@@ -184,15 +189,16 @@ impl<'a> Datastore<'a> {
         keys: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<String> {
-        // A cluster's generation orders it after the cluster that it was restored from. Using the
-        // current time also orders two restores of the same snapshot.
+        // A restored cluster gets a higher *generation* number than the original, which shows which
+        // one is newer. Using the current time as the minimum also orders two restores of the same
+        // snapshot.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
         backup.first_revision = Some(revision::first(
             backup.head.revision,
             caravel_api::clock::system(),
         ));
-        // Read the cluster's settings during the restore, to write this server's cache of them
-        // below.
+        // Have the restore return the record of the cluster's settings, which this server caches in
+        // a file below.
         backup.capture.push(Cache::source());
         let mut store = self.store(name);
         if let Some(keys) = keys {
@@ -212,7 +218,7 @@ impl<'a> Datastore<'a> {
     }
 
     /// Completes a replacement that was interrupted. Release 0.5.0 committed a store without
-    /// opening it first, so the store may be unusable. It is then set aside.
+    /// opening it first, so the store may be unusable. An unusable store is set aside.
     fn resume(&self, committed: &str) -> Result<()> {
         self.ensure_stopped()?;
         let is_inside = committed == COMMITTED_INSIDE;
@@ -236,6 +242,7 @@ impl<'a> Datastore<'a> {
         Ok(())
     }
 
+    /// Runs the steps after the commit. Returns the new path of the old store, if there was one.
     fn complete(&self, committed: &str, cluster: String) -> Result<Option<PathBuf>> {
         self.enroll(cluster)?;
         if committed == COMMITTED_INSIDE {
@@ -252,10 +259,11 @@ impl<'a> Datastore<'a> {
         Ok(old)
     }
 
-    /// Undoes the steps in reverse order, so that a crash meanwhile leaves a state that the replacement also passes
-    /// through.
+    /// Undoes the steps in reverse order, so that a crash during the undo leaves the same state as
+    /// a crash during the replacement.
     fn undo(&self, enrollment: &SavedFiles, keys: &SavedFiles) -> Result<()> {
         let renames = self.renames.take();
+        // The first rename is the commit, so it is undone last.
         if let Some(((partial, committed), later)) = renames.split_first() {
             for (from, to) in later.iter().rev() {
                 create_dir(&self.path(from).with_file_name(""))?;
@@ -306,7 +314,7 @@ impl<'a> Datastore<'a> {
         Ok(())
     }
 
-    /// Moves the store's files from `db` into a directory inside it.
+    /// Moves the store's files from `db` into `dir`, which is a directory inside `db`.
     fn move_down(&self, dir: &str) -> Result<()> {
         let path = self.path(dir);
         create_dir(&path).with_context(|| format!("create {}", path.display()))?;
@@ -319,6 +327,7 @@ impl<'a> Datastore<'a> {
         Ok(())
     }
 
+    /// Replaces the enrollment with one in which this server is the founder of `cluster`.
     fn enroll(&self, cluster: String) -> Result<()> {
         let founder = Enrollment {
             cluster,
@@ -366,7 +375,7 @@ impl<'a> Datastore<'a> {
         })
     }
 
-    /// Makes one change. A test can make it fail afterwards.
+    /// Runs `change`. A test can inject a failure after any such step.
     fn step(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
         change()?;
         #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Makes a starting server a member of the quorum: it creates a cluster, joins one, or returns to one. At shutdown it
-//! transfers the leadership.
+//! Makes a starting server a member of the Raft cluster. The server creates a cluster, joins one,
+//! or returns to its cluster after a restart. At shutdown, a leader transfers the leadership.
 //!
 //! The [`Enrollment`] is a file outside the data directory that says which member of which cluster
 //! this server is. It also says whether the server is the *founder*, which created the cluster, and
@@ -56,7 +56,7 @@ use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
 const RETRY: Duration = Duration::from_secs(1);
-/// The error when neither the store nor the enrollment's files provide a peer certificate.
+/// The error for when the store has no CA to issue a peer certificate, and no saved one exists.
 const NO_TLS: &str = "the certificate for the other servers is lost: its files are not in the directory peer beside the keys. \
                       Put them back from a backup of the machine, or move the data directory away and join again with --join URL --token TOKEN";
 /// How long a leader that shuts down tries to transfer the leadership.
@@ -79,7 +79,8 @@ pub(crate) enum Start {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disk {
     Absent,
-    /// The store's directory, but no store. A join creates the directory when it gets its ID.
+    /// The store's directory exists, but is empty. A joining server creates the directory when it
+    /// gets its ID.
     Empty,
     HasStore,
 }
@@ -87,6 +88,7 @@ pub(crate) enum Disk {
 impl Disk {
     pub fn of(data_dir: &Path) -> Self {
         let dir = data_dir.join("db");
+        // A partly created store counts too.
         if caravel_store::is_begun(&dir) {
             Self::HasStore
         } else if dir.exists() {
@@ -129,6 +131,7 @@ pub(crate) struct Quorum {
     pub membership: Membership,
     pub authority: Arc<Authority>,
     transport: Arc<GrpcTransport>,
+    /// Accepts the connections of the other servers.
     served: PeerServer,
     /// Runs Raft, its heartbeats and all connections between servers.
     _raft: DedicatedThread,
@@ -140,7 +143,7 @@ pub(crate) struct Quorum {
 /// A failure that waiting cannot fix: a damaged or foreign disk, a refused token, or a server that was removed.
 pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result<Quorum> {
     let etc = &config.etc_dir;
-    let datastore = caravel_host::blocking(|| Datastore::lock(config))?;
+    let data_dir_lock = caravel_host::blocking(|| Datastore::lock(config))?;
     let start = decide(
         Disk::of(&config.data_dir),
         Enrollment::load(etc)?,
@@ -157,11 +160,12 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
             return Err(RestartNeeded.into());
         }
     };
-    // The store's tasks stay on the thread that opens it.
+    // Open the store on Raft's thread, because the store's tasks run on the thread that opens it.
     let opening = open_store(config.clone(), enrolled.clone(), transport.clone());
     let store = raft.run(opening.boxed()).await?;
-    drop(datastore);
+    drop(data_dir_lock);
     let tls = credentials(&config.etc_dir, &store, enrolled.as_ref()).await?;
+    // `speak_as` sets the identity and the certificate that this server presents to its peers.
     transport.speak_as(store.identity(), tls.clone());
     let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
         .context("serve the peer port")?;
@@ -176,7 +180,11 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let peers = peers.unwrap_or_default();
     let join = config.join.as_deref().unwrap_or_default();
     let registration = Box::pin(registration::run(&store, &transport, &me, &peers, join));
+    // The registration may wait long for a quorum, so `during` keeps the certificate valid
+    // meanwhile.
     if let Err(error) = renewal.during(registration).await {
+        // If the cluster has refused an unfinished join and the server now has a different token,
+        // move the store aside and restart to join again.
         let token = config.join.as_ref().and(config.join_token.as_deref());
         let token = token.and_then(|token| JoinToken::from_setting(token).ok());
         let has_new_token = enrolled
@@ -194,7 +202,8 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     // Compare clocks with the other servers before any further certificate is issued. The timeout
     // is short, so that a server that is down does not delay the start.
     Box::pin(renewal.clocks().compare(RETRY / 2)).await;
-    // The replica is current now: the CA may have been rotated while this server was down.
+    // Load the CA (`Authority`) only now that the replica has caught up, because the CA may have
+    // been rotated while this server was down.
     let authority = match authority::local(&store)? {
         Some(authority) => authority,
         None => authority::load_or_create(&store).await?,
@@ -281,8 +290,10 @@ fn member(config: &ServerConfig, store: &Store) -> Member {
         name: config.name.clone(),
         peer_address: config.peer_address(),
         api_url: config.node_url(),
+        // The random ID of the data directory, which tells a wiped disk from the original.
         incarnation: identity.incarnation,
         removed: false,
+        // The highest version of the Raft log's formats that this server can read.
         supports: store.supports().0,
     }
 }
@@ -294,33 +305,41 @@ async fn open_store(
 ) -> Result<Store> {
     let enrolled = enrolled.as_ref();
     let dir = config.data_dir.join("db");
-    let mut store = StoreConfig::single(&dir, config.etc_dir.join("keys"));
-    store.address = config.peer_address();
-    store.timing = config.timing();
+    let mut store_config = StoreConfig::single(&dir, config.etc_dir.join("keys"));
+    store_config.address = config.peer_address();
+    store_config.timing = config.timing();
     // During an upgrade, a new binary runs on trial and may be rolled back. It must then not offer
     // a higher level (version of the log's formats) than the old binary can read.
     if let Some(trial) = caravel_upgrade::trial::Trial::current() {
-        store.supports = store.supports.min(caravel_store::Level(trial.level));
-        store.is_on_trial = true;
+        store_config.supports = store_config.supports.min(caravel_store::Level(trial.level));
+        store_config.is_on_trial = true;
     }
     if let Some(enrolled) = enrolled {
-        store.node_id = enrolled.id;
-        store.cluster = Some(enrolled.cluster()?);
-        store.bootstrap = enrolled.founder;
+        store_config.node_id = enrolled.id;
+        store_config.cluster = Some(enrolled.cluster()?);
+        store_config.bootstrap = enrolled.founder;
     }
-    let opened = match Store::open_with(store.clone(), transport.clone()).await {
+    let opened = match Store::open_with(store_config.clone(), transport.clone()).await {
         Err(OpenError::Lost(lost)) => {
-            Box::pin(open_from_peer(&config, store, &lost, enrolled, transport)).await
+            Box::pin(open_from_peer(
+                &config,
+                store_config,
+                &lost,
+                enrolled,
+                transport,
+            ))
+            .await
         }
         opened => opened.map_err(anyhow::Error::from),
     };
     opened.with_context(|| format!("open the store in {}", dir.display()))
 }
 
-/// Opens a store whose objects are unreadable, with a copy from another server. It retries until it gets one.
+/// Opens a store whose objects are unreadable, and replaces the objects with another server's copy.
+/// Retries until a server sends a usable copy. `lost` describes the damaged store.
 async fn open_from_peer(
     config: &ServerConfig,
-    store: StoreConfig,
+    store_config: StoreConfig,
     lost: &Lost,
     enrolled: Option<&Enrollment>,
     transport: Arc<GrpcTransport>,
@@ -349,7 +368,7 @@ async fn open_from_peer(
                     continue;
                 }
             };
-            match Store::open_mended(store.clone(), transport.clone(), received).await {
+            match Store::open_mended(store_config.clone(), transport.clone(), received).await {
                 // That server's copy is too old. Try the next one.
                 Err(OpenError::Lost(_)) => {}
                 opened => return Ok(opened?),
@@ -359,18 +378,20 @@ async fn open_from_peer(
     }
 }
 
-/// The peer certificate. It is newly issued if this replica has the CA or creates it, and otherwise the saved one.
+/// Returns the certificate for connections between servers. If this replica has the CA or creates
+/// the CA, a new certificate is issued. Otherwise the saved certificate is used.
 async fn credentials(etc: &Path, store: &Store, enrolled: Option<&Enrollment>) -> Result<PeerTls> {
-    let founds = enrolled.is_none_or(|enrolled| enrolled.founder);
+    let is_founder = enrolled.is_none_or(|enrolled| enrolled.founder);
     let saved =
         || Ok::<_, anyhow::Error>(enrollment::load_tls(etc)?.filter(|_| enrolled.is_some()));
     let authority = match authority::local(store)? {
         Some(authority) => authority,
-        // The replica lost its newest entries in a power failure. Even a founder uses the saved certificate: other
-        // servers may have joined since, and would accept none from a new CA.
+        // The replica has no CA, for example because it lost its newest entries in a power failure.
+        // Even a founder then prefers the saved certificate, because other servers may have joined
+        // and would reject a certificate from a new CA.
         None => match saved()? {
             Some(tls) => return Ok(tls),
-            None if founds => authority::load_or_create(store).await?,
+            None if is_founder => authority::load_or_create(store).await?,
             None => bail!(NO_TLS),
         },
     };
@@ -389,7 +410,7 @@ async fn credentials(etc: &Path, store: &Store, enrolled: Option<&Enrollment>) -
     Ok(tls)
 }
 
-/// Gets a server ID, a certificate, the settings and the key ring from a cluster.
+/// Gets a server ID, a certificate, the settings and the encryption keys from a cluster.
 async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
     let servers = config.join.clone().unwrap_or_default();
     let token = config.join_token.as_deref().context(
@@ -475,7 +496,7 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
     Ok(())
 }
 
-/// Waits after a temporary `error`, and returns any other.
+/// Sleeps before a retry if `error` is temporary. Otherwise it fails with `error`.
 async fn wait_to_retry(error: JoinError, throttle: &mut LogThrottle) -> Result<()> {
     if !error.is_temporary() {
         return Err(error).context("join the cluster");
@@ -485,6 +506,7 @@ async fn wait_to_retry(error: JoinError, throttle: &mut LogThrottle) -> Result<(
     Ok(())
 }
 
+/// Copies the keys for encryption at rest into `dir`, from the first of `peers` that sends them.
 async fn copy_keys(transport: &GrpcTransport, peers: &[(u64, String)], dir: &Path) -> Result<()> {
     let mut refused = Vec::new();
     for (id, address) in peers {
@@ -495,8 +517,8 @@ async fn copy_keys(transport: &GrpcTransport, peers: &[(u64, String)], dir: &Pat
         match transport.keys(&target).await {
             Ok((keys, current)) => {
                 caravel_store::keys::take_over(dir, &keys, current)?;
-                // Fetch the retired keys now, since that server may be removed as soon as this one votes. A failure is
-                // retried later.
+                // Fetch the retired (no longer current) keys now, because the peer may be removed
+                // as soon as the joining server becomes a voter. A failure is retried later.
                 retired_keys::fetch(transport, &target, dir).await;
                 return Ok(());
             }

@@ -1,6 +1,9 @@
 //! Starts a server step by step, and shuts it down.
 //!
-//! The API is served only after the built-in objects exist.
+//! A server first opens its [`Quorum`]: its replica of the datastore and its connections to the
+//! other servers. It then inherits the cluster-wide settings, and builds the [`Assembly`], which
+//! holds the API server. After creating the built-in objects, it starts its *components*, the
+//! supervised loops. The API is served only from then on.
 
 pub mod assembly;
 pub mod bootstrap;
@@ -35,7 +38,7 @@ const BACKLOG: u32 = 1024;
 /// Runs a server until `shutdown`.
 ///
 /// # Errors
-/// A step of the start failed, or a supervised loop stopped that the server cannot run without.
+/// A step of the start failed, or an essential component stopped.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()> {
     // Boxing erases the future's type, which is nested too deeply for the compiler.
     steps(config, shutdown).boxed_local().await
@@ -47,12 +50,13 @@ async fn steps(config: ServerConfig, shutdown: CancellationToken) -> Result<()> 
     // Report invalid metrics rules before anything is started.
     gathering::adapter(&config.metrics, Arc::default())?;
     directories(&config)?;
-    // If the clock has gone back, continue from the date of this server's last certificate.
+    // Even if the clock has gone back, no new certificate may be dated before this server's last
+    // one.
     authority::renewal::recall_time(&config.etc_dir);
     let socket = bind(config.listen)?;
-    let peers = listen(bind(SocketAddr::new(config.listen.ip(), config.peer_port))?)?;
+    let peer_listener = listen(bind(SocketAddr::new(config.listen.ip(), config.peer_port))?)?;
     let Some(opened) = shutdown
-        .run_until_cancelled(Box::pin(quorum::open(&config, peers)))
+        .run_until_cancelled(Box::pin(quorum::open(&config, peer_listener)))
         .await
     else {
         return Ok(());
@@ -88,6 +92,7 @@ async fn serve(
         Some(cluster),
     )?);
     let creating = async {
+        // Store the join secrets that the administrator has configured.
         retry_temporary(|| secrets::record(&store, config).boxed_local()).await?;
         server.create_built_in_objects().await?;
         retry_temporary(|| node_token::keep(&server.api, config).boxed_local()).await
@@ -103,11 +108,14 @@ async fn serve(
     let executor = Arc::new(ApiExecutor {
         api: server.api.clone(),
     });
+    // The components come in two groups: those that need only the store and the API, and those that
+    // need sockets or files.
     let mut list = components::in_memory(&server, executor)?;
     list.extend(components::with_io(
         &server, quorum, listener, tls, kubeconfig, &stop,
     ));
     tracing::info!(listen = %config.listen, took = ?started.elapsed(), "the server is up");
+    // While this guard lives, `preflight` can use the open store.
     let _serving = crate::start::preflight::Serving::begin(&quorum.store, config);
     components::run(list, &config.components, stop).await
 }
@@ -144,7 +152,8 @@ fn create_with_mode(dir: &Path, mode: u32) -> std::io::Result<()> {
 }
 
 /// Binds a port without listening, so that a port conflict is reported early. Until [`listen`], connections are
-/// refused, so clients try another server instead of waiting for this one, which may itself be waiting for a majority.
+/// refused, so clients try another server instead of waiting for this one, which may itself be
+/// waiting for a quorum.
 fn bind(address: SocketAddr) -> Result<TcpSocket> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),

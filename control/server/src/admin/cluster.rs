@@ -48,8 +48,8 @@ use view::{LocalStatus, View};
 
 /// How often a watch of events checks for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The most concurrent watches of events.
-const WATCHES: usize = 64;
+/// The maximum number of concurrent watches of events.
+const MAX_WATCHES: usize = 64;
 
 #[derive(Clone)]
 pub(crate) struct ClusterService {
@@ -86,7 +86,7 @@ impl ClusterService {
             server_token: crate::quorum::join::server_token::configured(config),
             flushes: Arc::default(),
             doctor: Arc::new(Doctor::new(config)),
-            watches: Arc::new(Semaphore::new(WATCHES)),
+            watches: Arc::new(Semaphore::new(MAX_WATCHES)),
             stop,
         }
     }
@@ -99,7 +99,8 @@ impl ClusterService {
         self.membership.store()
     }
 
-    /// The replication progress of each server, according to the leader. Empty if the leader cannot be reached.
+    /// The replication progress of each server, according to the leader. The list is empty if the
+    /// leader cannot be reached.
     async fn replication(&self) -> Vec<Replication> {
         let status = self.store().status();
         if status.leads {
@@ -108,10 +109,13 @@ impl ClusterService {
                 .map(|replica| Replication {
                     id: replica.id,
                     lag: replica.lag(status.last_log),
+                    // The time since the replica's last response. For one that has never responded,
+                    // it is `led`, the time since this leader's election.
                     silent_ms: replica.silent_ms(status.led),
                 })
                 .collect();
         }
+        // This server is a follower, so request the leader's status, if a leader is known.
         let Some(leader) = self.membership.elsewhere() else {
             return Vec::new();
         };
@@ -132,7 +136,7 @@ impl ClusterService {
         }
     }
 
-    /// The current state of the cluster. `lags` comes from the leader.
+    /// The current state of the cluster. `lags` is the result of [`Self::replication`].
     fn view(&self, lags: &[Replication]) -> Result<View, Status> {
         let snapshot = self.store().snapshot();
         // The roster records every server that has ever joined, including removed ones.
@@ -189,8 +193,8 @@ fn now() -> u64 {
     caravel_api::time::now().as_second().unsigned_abs()
 }
 
-/// The Unix time in milliseconds by the machine's own clock, even if the server knows that to be
-/// wrong. `caravel doctor` uses it to check the clock.
+/// The Unix time in milliseconds by the machine's own clock, even if the server knows that this
+/// clock is wrong. `caravel doctor` uses the value to check the clock.
 fn now_ms() -> u64 {
     u64::try_from(caravel_api::time::now_micro().as_millisecond()).unwrap_or(0)
 }
@@ -207,7 +211,7 @@ fn latency(counted: &Counted) -> Latency {
     }
 }
 
-fn status(error: &MembershipError) -> Status {
+fn grpc_status(error: &MembershipError) -> Status {
     let text = error.to_string();
     match error {
         MembershipError::NotLeader | MembershipError::Unreached(_) => Status::unavailable(text),
@@ -267,6 +271,7 @@ impl Cluster for ClusterService {
             leader: view.leader,
             term: view.term,
             members: view.members,
+            // The cluster's feature level, which is the version of the Raft log's formats.
             level: self.store().level().0,
             shared_flags: self.shared_flags.clone(),
             inherits_settings: crate::config::settings::Record::load(&self.store().snapshot())
@@ -283,7 +288,7 @@ impl Cluster for ClusterService {
         self.membership
             .remove(id)
             .await
-            .map_err(|error| status(&error))?;
+            .map_err(|error| grpc_status(&error))?;
         Ok(Response::new(RemoveMemberResponse {}))
     }
 
@@ -295,7 +300,7 @@ impl Cluster for ClusterService {
         self.membership
             .promote(id)
             .await
-            .map_err(|error| status(&error))?;
+            .map_err(|error| grpc_status(&error))?;
         Ok(Response::new(PromoteMemberResponse {}))
     }
 
@@ -304,8 +309,9 @@ impl Cluster for ClusterService {
         request: Request<TransferLeadershipRequest>,
     ) -> Result<Response<TransferLeadershipResponse>, Status> {
         let to = request.into_inner().to;
+        // If `to` is 0, the reachable voter with the longest log becomes the leader.
         let leader = self.membership.lead((to != 0).then_some(to)).await;
-        let leader = leader.map_err(|error| status(&error))?;
+        let leader = leader.map_err(|error| grpc_status(&error))?;
         Ok(Response::new(TransferLeadershipResponse { leader }))
     }
 
@@ -336,7 +342,7 @@ impl Cluster for ClusterService {
             })
         }));
         let store = self.store().clone();
-        // Record the snapshot only after the client has received all of it.
+        // Record the time of the last backup only after the client has received the whole snapshot.
         let noted = async move {
             if let Err(error) = last_backup::note(&store, &head).await {
                 tracing::warn!(
@@ -379,6 +385,7 @@ impl Cluster for ClusterService {
             disk_free_bytes,
             last_snapshot: view.snapshots.into_iter().max_by_key(|saved| saved.created),
             level: status.level.0,
+            // The highest feature level that this server supports.
             supports: status.supports.0,
         }))
     }
@@ -398,7 +405,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<Self::WatchEventsStream>, Status> {
         let permit = self.watches.clone().try_acquire_owned();
         let permit = permit.map_err(|_| {
-            Status::resource_exhausted(format!("{WATCHES} watches of events are open already"))
+            Status::resource_exhausted(format!("{MAX_WATCHES} watches of events are open already"))
         })?;
         let first = self.view(&self.replication().await)?;
         let mut tick = interval(POLL_INTERVAL);
@@ -530,7 +537,8 @@ impl Cluster for ClusterService {
 }
 
 impl ClusterService {
-    /// The state of one member's encryption keys.
+    /// The state of one member's encryption keys. `key` is the ID of the key in use, and `holds`
+    /// lists the IDs of all keys that the member has.
     async fn encryption_of(&self, id: u64, address: String, name: String) -> MemberSealing {
         if id == self.store().identity().node {
             let encryption = self.store().encryption_status();

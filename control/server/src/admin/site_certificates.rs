@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 /// The most certificates, and the most orders, that are reported.
 const MAX_REPORTED: usize = 500;
-/// A renewal is overdue in the last fifth of a certificate's lifetime, but no earlier than this many seconds before it expires.
+/// A renewal is overdue in the last fifth of a certificate's lifetime, but no earlier than this
+/// many seconds before the certificate expires.
 const SOON: i64 = 30 * 86_400;
 /// The divisor that gives that last fifth.
 const LAST_PART: i64 = 5;
@@ -46,7 +47,7 @@ pub(crate) fn served(snapshot: &Snapshot, now: i64) -> Vec<Site> {
 }
 
 /// Selects up to [`MAX_REPORTED`] certificates, the overdue ones first. They are taken round-robin
-/// from the namespaces, so that one with many cannot crowd out the others.
+/// from the namespaces, so that a namespace with many cannot crowd out the others.
 fn most_urgent(mut sites: Vec<Site>, now: i64) -> Vec<Site> {
     sites.sort_by_cached_key(|site| (site.overdue_at, site.namespace.clone(), site.secret.clone()));
     let mut turns = HashMap::<String, usize>::new();
@@ -83,8 +84,8 @@ impl View for FailingOrders {
     }
 }
 
-/// Up to [`MAX_REPORTED`] failing orders. They are taken round-robin from the namespaces, so that
-/// one with many cannot crowd out the others.
+/// Up to [`MAX_REPORTED`] failing orders. They are taken round-robin from the namespaces, so that a
+/// namespace with many cannot crowd out the others.
 pub(crate) fn failing_orders(snapshot: &Snapshot) -> Vec<FailingOrder> {
     let view = snapshot.view::<FailingOrders>();
     let turn = |turn: usize| view.0.values().filter_map(move |orders| orders.get(turn));
@@ -154,6 +155,8 @@ mod tests {
         );
     }
 
+    /// The reported certificates and failing orders, which become metric series, are limited in
+    /// number. A namespace with many of them does not crowd out the others.
     #[tokio::test]
     async fn certificate_series_are_bounded_and_hide_no_namespace() {
         let site = |namespace: &str, overdue_at| Site {
@@ -170,8 +173,8 @@ mod tests {
         let quiet = reported.iter().filter(|site| site.namespace == "quiet");
         assert_eq!((reported.len(), quiet.count()), (500, 2));
 
-        // The ConfigMap with `count` failing orders of `namespace`. It counts only in
-        // `kube-system`.
+        // Builds the ConfigMap that records `count` failing orders of `namespace`. Such a ConfigMap
+        // is ignored unless it is stored in `kube-system`.
         let ledger = |stored_in: &str, namespace: &str, count: usize| {
             let backoffs = Value::from_iter(
                 (0..count).map(|secret| (secret.to_string(), json!({"message": "refused"}))),

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 const MAX_REPORTED: usize = 500;
-/// The most certificates of one namespace in a cluster-wide report, so that one tenant's do not hide the others'.
+/// The most certificates of one namespace in a cluster-wide report, so that one tenant cannot crowd
+/// the others out of the report.
 const MAX_OF_A_NAMESPACE: usize = 50;
 /// How much of `tls.crt` is parsed. The leaf certificate comes first, and has a few KiB.
 const MAX_PEM_BYTES: usize = 32 << 10;
@@ -21,7 +22,8 @@ pub(crate) struct Certificate {
     pub name: String,
     pub not_before: i64,
     pub not_after: i64,
-    /// Whether the type is `kubernetes.io/tls`. The proxies also serve Secrets of other types.
+    /// Whether the type is `kubernetes.io/tls`. The Ingress proxies also use certificates from
+    /// Secrets of other types.
     #[serde(skip)]
     has_tls_type: bool,
 }
@@ -73,7 +75,7 @@ impl Certificates {
     }
 }
 
-/// The certificates that expire first, of one namespace or all.
+/// The certificates that expire first, in one namespace or in the whole cluster.
 pub(crate) fn report(snapshot: &Snapshot, namespace: Option<&str>) -> Vec<Certificate> {
     snapshot.view::<Certificates>().first_to_expire(namespace)
 }
@@ -124,7 +126,7 @@ mod tests {
     #[test]
     fn one_namespace_cannot_hide_the_certificates_of_others() {
         let mut all = Certificates::default();
-        for (namespace, count, first) in
+        for (namespace, count, first_expiry) in
             [("loud", 1000, 0), ("quiet", 2, 5000), ("quieter", 1, 4000)]
         {
             for index in 0..count {
@@ -132,7 +134,7 @@ mod tests {
                     namespace: namespace.to_owned(),
                     name: index.to_string(),
                     not_before: 0,
-                    not_after: first + index,
+                    not_after: first_expiry + index,
                     has_tls_type: true,
                 });
             }

@@ -26,7 +26,8 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// How long a check's result is reused, so that many open pages cost no more than one.
+/// How long the report on the servers and the report of `caravel doctor` are cached, so that many
+/// open browser tabs cost no more than one tab.
 const SERVERS_TTL: Duration = Duration::from_secs(2);
 const DOCTOR_TTL: Duration = Duration::from_secs(15);
 
@@ -43,12 +44,14 @@ struct Reports {
     doctor: Cached,
     /// Allows one scheduling explanation at a time, since each reads all pods and nodes.
     explaining: Arc<Mutex<()>>,
-    /// Allows two queries of request rates at a time, round-robin between namespaces. More would
-    /// delay the autoscalers' queries.
+    /// Allows two queries of request rates at a time, round-robin between namespaces. More queries
+    /// would delay the autoscalers' queries.
     querying: FairSemaphore<String>,
+    /// Runs the health checks on the cluster's objects.
     problems: problems::Problems,
 }
 
+/// `gathering` is the server's collector of metrics.
 pub(crate) fn new(config: &ServerConfig, store: Store, gathering: &Gathering) -> Ui {
     let reports = Arc::new(Reports {
         store,
@@ -84,6 +87,8 @@ impl Reports {
             Report::Autoscaler(name) => self.autoscaler(&name),
             Report::Certificates(namespace) => self.certificates(namespace).await,
             Report::Traffic(namespace) => self.traffic(&namespace).await,
+            // Reports what would be affected if the machine failed. `may_list` tells which kinds
+            // the user may list.
             Report::Failure(machine, may_list) => {
                 failure::report(
                     &self.problems,
@@ -104,6 +109,8 @@ impl Reports {
         }
     }
 
+    /// Runs `check`, a function that computes a report, unless the cached result is younger than
+    /// `ttl`.
     async fn check(
         &self,
         check: Option<crate::config::Check>,
@@ -140,6 +147,8 @@ impl Reports {
             let mut report = json!({ "certificates": certificates });
             if namespace.is_none() {
                 let now = caravel_api::time::now().as_second();
+                // A report for all namespaces also lists the certificates that sites are served
+                // with, and the ACME orders that fail.
                 report["sites"] = json!(site_certificates::served(&snapshot, now));
                 report["failingOrders"] = json!(site_certificates::failing_orders(&snapshot));
             }

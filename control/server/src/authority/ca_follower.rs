@@ -2,8 +2,9 @@
 //! are due. On the leader, it also updates the ConfigMap and the ClusterTrustBundle that publish
 //! the CAs.
 //!
-//! The *peer certificate* authenticates this server to the other servers. A new one is put to use
-//! last, after it is on disk, because a CA rotation counts this server as switched from then on.
+//! The *peer certificate* authenticates this server to the other servers. The server saves a
+//! new peer certificate to disk before it presents that certificate, because a CA rotation counts
+//! the server as switched as soon as it presents the certificate.
 
 use crate::authority;
 use crate::authority::renewal::{self, PeerCertificate};
@@ -29,9 +30,14 @@ const REPUBLISH: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(crate) struct CaFollower {
     pub api: Arc<ApiServer>,
+    /// This server's in-memory copy of the CAs and of the key that signs service account tokens.
+    /// The module `authority` reads the copy in the datastore.
     pub authority: Arc<Authority>,
+    /// The peer certificate, with the Raft client (`transport`), the Raft listener (`port`) and the
+    /// directory (`etc`) that each hold a copy of it.
     pub peer: PeerCertificate,
-    /// The warnings about nodes whose certificate renewal was refused. This loop expires old ones.
+    /// The warnings about nodes whose certificate renewal was refused. This loop removes the old
+    /// warnings.
     pub refusals: Arc<Refusals>,
     /// The file with the join token for nodes, which contains the CA's hash.
     pub node_token: PathBuf,
@@ -46,11 +52,12 @@ impl CaFollower {
             let seen = store.snapshot().revision();
             renewal::check_clock(&mut clock_warning);
             self.refusals.expire();
-            let followed = Box::pin(self.reconcile(&mut adopted, &mut published)).await;
+            let reconciled = Box::pin(self.reconcile(&mut adopted, &mut published)).await;
             let stall_guard = caravel_supervisor::busy();
             let renewed = self.peer.renew_if_due().await;
             drop(stall_guard);
-            let _warning = followed.and(renewed).err().map(|error| {
+            // The warning is shown until this variable is dropped, at the end of the iteration.
+            let _warning = reconciled.and(renewed).err().map(|error| {
                 let message = format!("the server's certificates cannot be updated: {}", describe(&error));
                 let remedy = "check that etc-dir is writable and that the cluster accepts writes; the server retries by itself";
                 tracing::warn!("{message}: {remedy}");
@@ -62,6 +69,8 @@ impl CaFollower {
         }
     }
 
+    /// `adopted` is the revision of the stored CAs that this server uses. `published` is when this
+    /// server last published the CAs.
     async fn reconcile(
         &self,
         adopted: &mut Option<Revision>,
@@ -87,6 +96,8 @@ impl CaFollower {
         Ok(())
     }
 
+    /// Loads the stored CAs. After a CA rotation, also updates the join token's file and the peer
+    /// certificate.
     async fn adopt(&self) -> Result<()> {
         let _stall_guard = caravel_supervisor::busy();
         let store = self.api.store();
@@ -102,15 +113,17 @@ impl CaFollower {
         let ca = self.authority.ca_pem();
         let tls = match old.ca == ca {
             true => None,
-            // The signing CA is the same, so keep the certificate and its key. Only the file with
-            // the CA bundle then changes, and a power failure cannot leave a certificate without
-            // its key.
+            // The signing CA, which is the first in the bundle, is unchanged. Keep the certificate
+            // and its key, so that only the bundle's file changes, and a power failure cannot leave
+            // a certificate without its key.
             false if hash_of_first(&old.ca) == hash_of_first(&ca) => Some(PeerTls { ca, ..old }),
+            // Issue a new peer certificate from the new signing CA.
             false => Some(authority::peer(&self.authority, store.identity().node)?),
         };
         let (token, etc) = (self.node_token.clone(), self.peer.etc.clone());
         let (hash, saved) = (self.authority.ca_hash(), tls.clone());
         let save = move || {
+            // Write the CA's hash into the join token.
             node_token::pin(&token, hash)?;
             saved.map_or(Ok(()), |tls| enrollment::save_tls(&etc, &tls))
         };

@@ -1,11 +1,11 @@
-//! Compares this server's clock with the other servers' clocks (docs/adr/058). If it differs from
-//! their median, it is *overruled*: the process uses the median instead. The machine's clock is
-//! never changed.
+//! Compares this server's clock with the other servers' clocks (docs/adr/058). If this server's
+//! clock differs from the median, it is *overruled*: the process uses the median instead. The
+//! machine's clock is never changed.
 //!
 //! `clock::machine()` is the machine's own clock, and `clock::system()` is the time in use, which
-//! `clock::expect` overrides. The *signing time* is the latest time that a server has seen, and
-//! dates its certificates. A clock is *not set* if it shows an impossibly early date, as it does on
-//! a machine without a real-time clock.
+//! `clock::expect` overrides. The *signing time* is the latest time that a server has seen. The
+//! server dates the certificates that it signs with that time. A clock is *not set* if it shows an
+//! impossibly early date, as it does on a machine without a real-time clock.
 
 mod median;
 
@@ -26,12 +26,13 @@ use tokio::time::{sleep, timeout};
 const TICK: Duration = Duration::from_secs(1);
 /// The interval between comparisons while this server's clock is right.
 const PERIOD: Duration = Duration::from_secs(10);
-/// A server that reaches no other for this long trusts its own clock again. The others may be rejecting it because the
-/// time that it took from them is outdated.
+/// If this server reaches no other server for this long, it trusts its own clock again. The time
+/// that it adopted earlier may be outdated, and may be the reason why its connections fail.
 const ALONE: Duration = Duration::from_secs(15);
 const SET_CLOCK: &str = "synchronize the clocks with NTP (systemd-timesyncd or chrony)";
 
-/// Whether another server's clock was set at the last comparison.
+/// Whether any other server had a clock that is set, at the last comparison. `PerHost` gives each
+/// simulated host its own value.
 static PEER_HAS_DATE: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 
 /// Whether this server or another has a clock that is set. If none has, the time in use is only the
@@ -45,7 +46,7 @@ pub(crate) struct Clocks {
     transport: Arc<GrpcTransport>,
     last_response: Instant,
     /// The servers whose port is open but whose last call failed, each with a message if an expired certificate was the
-    /// cause. The TLS error does not always reveal that.
+    /// cause. The TLS error does not always reveal that cause.
     failing: BTreeMap<u64, Option<String>>,
     warnings: BTreeMap<String, Warning>,
 }
@@ -64,6 +65,7 @@ impl Clocks {
     /// Compares the clocks every `PERIOD`, or every `TICK` while something is wrong.
     pub async fn follow(mut self) -> std::convert::Infallible {
         loop {
+            // The supervisor reports this task as stalled if the guard is held for too long.
             let stall_guard = caravel_supervisor::busy();
             self.compare(PERIOD).await;
             drop(stall_guard);
@@ -89,7 +91,7 @@ impl Clocks {
         let responses = join_all(requests).await;
         let mut peers = Vec::new();
         let mut failed_before = std::mem::take(&mut self.failing);
-        let before = self.last_response;
+        let previous_response = self.last_response;
         for (member, response) in others.iter().zip(responses) {
             match response {
                 Ok(Ok(readings)) => {
@@ -107,7 +109,10 @@ impl Clocks {
                 Ok(Err(_)) | Err(_) => {}
             }
         }
-        if others.is_empty() || self.last_response > before || before.elapsed() > ALONE {
+        if others.is_empty()
+            || self.last_response > previous_response
+            || previous_response.elapsed() > ALONE
+        {
             adopt(&peers, others.len() + 1);
         }
         let mut problems = Vec::from_iter(self.failing.values().flatten().cloned());
@@ -137,8 +142,8 @@ impl Clocks {
     }
 }
 
-/// Fetches a server's machine clock and signing time. Returns `None` if its release does not report
-/// them.
+/// Fetches a server's machine clock and signing time. A `Reading` keeps advancing after it is
+/// taken. Returns `None` if the server's release does not report these times.
 async fn read(
     transport: &GrpcTransport,
     target: Target,
@@ -162,6 +167,7 @@ fn adopt(peers: &[Clock], servers: usize) {
     clock::expect(time);
     let has_date = |peer: &Clock| !signing_time::is_impossible(peer.machine);
     PEER_HAS_DATE.store(peers.iter().any(has_date), Ordering::Relaxed);
+    // If a majority confirms this time, forget any later signing time that a wrong clock caused.
     if median::is_confirmed(time, peers, servers) {
         signing_time::reset(time);
     }

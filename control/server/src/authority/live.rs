@@ -1,5 +1,7 @@
 //! Certificates and trust roots that update themselves inside a rustls configuration, on renewal and on CA rotation.
-//! The users of the configuration never have to replace it.
+//! The code that uses the configuration never has to replace it.
+//!
+//! The `Authority` holds the cluster's current CAs (`Cas`), and issues certificates.
 
 use anyhow::Result;
 use caravel_auth::authority::Cas;
@@ -28,7 +30,9 @@ pub(super) struct Live<T> {
 }
 
 struct Derived<T> {
+    /// The CAs that the value was derived from.
     cas: Arc<Cas>,
+    /// When the value was derived.
     at: SystemTime,
     value: Arc<T>,
 }
@@ -98,6 +102,8 @@ pub(super) fn verifier(authority: &Arc<Authority>) -> Result<Arc<dyn ServerCertV
     };
     let trusted = Live::new(authority, Box::new(derive))?;
     Ok(caravel_tls::verifier(&tls::provider(), move |presented| {
+        // Verify the server's certificates against the current CAs. If this machine's clock is
+        // wrong, `tls::now()` is the time that the cluster's servers agree on.
         presented.at(tls::now()).verify(&*trusted.get())
     }))
 }

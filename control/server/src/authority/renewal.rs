@@ -1,8 +1,9 @@
 //! Renews the CA and the *peer certificate*, with which this server authenticates to the other
-//! servers. It also reports a clock that is behind (docs/adr/048).
+//! servers. This module also reports a clock that is behind (docs/adr/048).
 //!
 //! Certificates are dated by the *signing time*. That is the wall clock, unless the clock has gone
-//! backwards: then it continues from the latest time that the server has seen.
+//! backwards: in that case, the signing time continues from the latest time that the server has
+//! seen.
 
 use super::clocks::Clocks;
 use super::{local, peer, rotation, stored};
@@ -23,19 +24,22 @@ use std::time::{Duration, SystemTime};
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Restores the signing time from the saved peer certificate, so that no new certificate is dated before it.
+/// Restores the signing time from the saved peer certificate, so that no new certificate is dated
+/// before the saved one.
 pub(crate) fn recall_time(etc: &Path) {
     if let Ok(Some(tls)) = enrollment::load_tls(etc)
         && let Some(validity) = Validity::of_pem(&tls.certificate)
     {
         signing_time::observe(validity.issued());
     }
+    // If the machine's clock is obviously not set, make the process use the signing time instead.
     if signing_time::is_impossible(clock::machine()) {
         clock::expect(signing_time::now());
     }
 }
 
-/// Holds a warning while the clock is behind.
+/// Sets `warning` while the clock is behind, and clears it otherwise. The warning is shown to
+/// operators until it is dropped.
 pub(crate) fn check_clock(warning: &mut Option<Warning>) {
     if !signing_time::clock_is_behind() {
         *warning = None;
@@ -47,7 +51,8 @@ pub(crate) fn check_clock(warning: &mut Option<Warning>) {
     }
 }
 
-/// The peer certificate, with the Raft client, the listener and the directory that each hold a copy of it.
+/// Renews the peer certificate in the three places that hold a copy: the Raft client (`transport`),
+/// the listener for other servers (`port`), and the directory `etc`.
 #[derive(Clone)]
 pub(crate) struct PeerCertificate {
     pub store: Store,
@@ -57,7 +62,8 @@ pub(crate) struct PeerCertificate {
 }
 
 impl PeerCertificate {
-    /// Renews the certificate from the local replica's CA, because there may be no quorum without a valid certificate.
+    /// Renews the certificate if it is due. The CA is read from this server's own replica of the
+    /// datastore, because without a valid certificate the server may be unable to reach a quorum.
     pub async fn renew_if_due(&self) -> Result<()> {
         let old = self.transport.tls().context("no peer certificate")?;
         if Validity::of_pem(&old.certificate)
@@ -65,16 +71,18 @@ impl PeerCertificate {
         {
             return Ok(());
         }
-        // This replica may be older than the certificate, as it is just after a join. It then has
-        // no CA yet, or one from before a rotation, so wait until it has caught up.
+        // The replica's data may be older than the certificate, for example just after a join. The
+        // replica then has no CA yet, or a CA from before a rotation. In that case, do nothing
+        // until the replica has caught up.
         let Some(authority) = local(&self.store)?
             .filter(|authority| old.ca.contains(authority.cluster_ca().cert_pem()))
         else {
             return Ok(());
         };
+        // Issue a new peer certificate for this server's member ID.
         let tls = peer(&authority, self.store.identity().node)?;
-        // Use the new certificate before saving it. Otherwise a full disk would leave the old one
-        // in use until it expires.
+        // Use the new certificate before saving it. Otherwise a full disk would leave the old
+        // certificate in use until it expires.
         self.port.replace(&tls)?;
         self.transport.speak_as(self.store.identity(), tls.clone());
         tracing::info!("renewed the peer certificate");
@@ -82,12 +90,14 @@ impl PeerCertificate {
         caravel_host::try_spawn_blocking(move || enrollment::save_tls(&etc, &tls)).await?
     }
 
+    /// Returns the task that compares this server's clock with those of the other servers.
     pub fn clocks(&self) -> Clocks {
         Clocks::new(self.store.clone(), self.transport.clone())
     }
 
-    /// Awaits `waiting`, and keeps the certificate valid meanwhile. A starting server may wait long for the others, and
-    /// its clock may be set during that time.
+    /// Awaits `waiting`, and keeps the certificate valid meanwhile. A starting server may wait a
+    /// long time for the other servers. If its clock is corrected during that time, the certificate
+    /// may become due.
     pub async fn during<T>(&self, waiting: impl Future<Output = T>) -> T {
         let mut waiting = Box::pin(waiting);
         let mut clocks = Box::pin(self.clocks().follow());
@@ -125,7 +135,8 @@ pub(crate) async fn renew_ca_if_due(store: &Store) -> Result<()> {
     Ok(())
 }
 
-/// The CA is renewed three years before it expires, for clients that read it only when they start.
+/// The CA is renewed three years before it expires, because some clients read the CA's certificate
+/// only when they start.
 fn is_ca_due(not_after: SystemTime, now: SystemTime) -> bool {
     now + CA_VALIDITY / 10 * 3 >= not_after
 }

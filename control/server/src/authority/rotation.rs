@@ -1,8 +1,8 @@
 //! Starts and finishes a CA rotation, and reports its progress (docs/adr/029).
 //!
-//! Each step is one write of the datastore record that holds the cluster's CAs. The start adds a
-//! new CA, which signs from then on, while the old one stays trusted. Servers and nodes then renew
-//! their certificates by themselves. The finish drops the old CA.
+//! A rotation has two steps, and each is one write of the datastore record that holds the cluster's
+//! CAs. `start` adds a new CA, which signs from then on, while the old one stays trusted. Servers
+//! and nodes then renew their certificates by themselves. `finish` drops the old CA.
 //!
 //! A [`CaHolder`] is one server or node with its progress. A *stock kubelet* is upstream's kubelet
 //! on a node that does not run Caravel.
@@ -27,7 +27,8 @@ use tonic::Status;
 /// The most names that one message lists.
 const MAX_NAMES: usize = 10;
 
-/// The authority's record and its revision, with each server's and node's progress in the rotation.
+/// The record of the cluster's CAs and its revision, with each server's and node's progress in the
+/// rotation.
 struct Observed {
     pem: AuthorityPem,
     revision: Revision,
@@ -48,7 +49,8 @@ pub(crate) async fn start(membership: &Membership) -> Result<(), Status> {
     Ok(())
 }
 
-/// Finishes the rotation. `caller` is the client's certificate chain, which must stay valid unless `force` is set.
+/// Finishes the rotation. `caller` is the client's certificate chain. Unless `force` is set, the
+/// call is refused if that chain would become invalid.
 pub(crate) async fn finish(
     membership: &Membership,
     caller: &[CertificateDer<'_>],
@@ -137,7 +139,8 @@ fn names_where(holders: &[CaHolder], pick: impl Fn(State) -> bool) -> Option<Str
     }
 }
 
-/// A server's or node's progress, given the CAs that it trusts. Both lists are hashes of CAs, the signing one first.
+/// A server's or node's progress, given the CAs that it trusts and those that it should trust. Both
+/// lists hold hashes of CAs, with the signing CA first.
 fn state(trusted: &[String], wanted: &[String]) -> State {
     if trusted.first() != wanted.first() {
         State::OldCertificates
@@ -148,8 +151,9 @@ fn state(trusted: &[String], wanted: &[String]) -> State {
     }
 }
 
-/// The progress of a node in a cluster whose CA was rotated, from the annotation that lists the CAs
-/// that it trusts. A Caravel node sets that itself. For a stock kubelet, the administrator sets it.
+/// The progress of a node in a cluster whose CA was rotated. It is read from the annotation that
+/// lists the CAs that the node trusts. A Caravel node sets the annotation itself. For a stock
+/// kubelet, the administrator sets it.
 fn node_state(node: &Node, wanted: &[String]) -> State {
     let trusted = annotation(&node.metadata, TRUSTED_CAS).unwrap_or_default();
     let state = state(
@@ -177,7 +181,8 @@ async fn observe(membership: &Membership) -> Result<Observed, Status> {
     let wanted = [hashes(&pem.cluster_cert), hashes(previous.unwrap_or(""))].concat();
     let servers = store.members().list().into_iter();
     let servers =
-        join_all(servers.map(|replica| server(membership, &snapshot, replica, &wanted))).await;
+        join_all(servers.map(|replica| server_progress(membership, &snapshot, replica, &wanted)))
+            .await;
     let was_rotated = !pem.cluster_predecessors.cross_certificates.is_empty();
     let nodes = snapshot.all::<Node>(None).map(|node| {
         let node = node.map_err(internal)?;
@@ -204,14 +209,16 @@ async fn observe(membership: &Membership) -> Result<Observed, Status> {
     })
 }
 
-async fn server(
+/// Asks one server which CAs it trusts, and returns its progress.
+async fn server_progress(
     membership: &Membership,
     snapshot: &Snapshot,
     Replica { id, address, .. }: Replica,
     wanted: &[String],
 ) -> CaHolder {
     let transport = membership.transport();
-    let trusted = match id == membership.store().identity().node {
+    let is_this_server = id == membership.store().identity().node;
+    let trusted = match is_this_server {
         true => Ok(transport.trusted_cas()),
         false => (transport.observe(&Target { id, address }).await).map(|seen| seen.trusted_cas),
     };
@@ -220,9 +227,9 @@ async fn server(
         Ok(trusted) if trusted.is_empty() => State::OlderRelease,
         Ok(trusted) => state(&trusted, wanted),
     };
-    let known = roster::find(snapshot, id).ok().flatten();
+    let member = roster::find(snapshot, id).ok().flatten();
     CaHolder {
-        name: known.map_or_else(|| id.to_string(), |member| member.name),
+        name: member.map_or_else(|| id.to_string(), |member| member.name),
         state: state.into(),
     }
 }
@@ -279,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotation_starts_when_every_server_can_follow() {
+    fn a_rotation_starts_only_if_every_server_is_current() {
         for (previous, server, refusal) in [
             ("", Current, None),
             ("old", Current, Some("in progress")),
@@ -330,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stock_kubelet_is_current_by_its_annotation_or_after_the_rotation() {
+    fn a_stock_kubelet_is_current_if_annotated_or_still_ready_after_the_finish() {
         for (trusted, ready, wanted, expected) in [
             ("", "True", "new,old", MustRejoin),
             ("old", "True", "new,old", MustRejoin),

@@ -1,7 +1,8 @@
 //! Starts and finishes a rotation of the key that signs service account tokens (docs/adr/049).
 //!
 //! Each step is one write to the datastore. The start adds a new key, while tokens of the previous
-//! key stay valid. The finish drops the previous key.
+//! key stay valid. The finish drops the previous key. The keys are stored in one record with the
+//! cluster's CAs, which is called `pem` below.
 
 use super::rotation::{internal, write};
 use super::stored;
@@ -13,8 +14,8 @@ use caravel_rpc::cluster::v1::RotateTokenKeyRequest;
 use caravel_store::{Replica, Target};
 use tonic::Status;
 
-/// The seconds for which the old key stays valid, so that nodes renew tokens of the default lifetime and pods reload
-/// them.
+/// The minimum seconds between the start and the finish. In this time, nodes renew the tokens that
+/// have the default lifetime, and pods reload their tokens.
 const OVERLAP: i64 = 3600;
 
 pub(crate) async fn rotate(
@@ -46,7 +47,7 @@ pub(crate) async fn rotate(
 }
 
 /// Checks that the requested step may follow `last`, the latest rotation. That rotation is still in
-/// progress if it has a previous key.
+/// progress if its `previous` key is set.
 fn check_step(
     last: Option<&KeyRotation>,
     request: RotateTokenKeyRequest,
@@ -67,6 +68,7 @@ fn check_step(
     }
 }
 
+/// Checks that every other server is reachable, and runs a release that picks up a new token key.
 async fn check_servers(membership: &Membership) -> Result<(), String> {
     let store = membership.store();
     for Replica { id, address, .. } in store.members().list() {

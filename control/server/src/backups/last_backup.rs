@@ -1,7 +1,7 @@
 //! Records each server's last backup in the replicated state, so that every server can report it.
 //!
-//! A scheduled backup is recorded once a test restore of it has succeeded, and a manual one once it
-//! has been downloaded. The record does not say that the file still exists.
+//! A scheduled backup is recorded once a test restore of it has succeeded, and a manual backup is
+//! recorded once it has been downloaded. The record does not say that the file still exists.
 
 use anyhow::Result;
 use caravel_api::{Encoded, Key, KeyRange};
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_last_one_counts() {
+    async fn a_newer_backup_replaces_the_record() {
         let store = Store::memory().await.unwrap();
         assert!(all(&store.snapshot()).is_empty());
         for created in [5, 9] {

@@ -1,4 +1,5 @@
-//! Records the outcome of a snapshot's trial restore in the hidden file `.NAME.proof` beside it (ADR 95).
+//! Records the outcome of a snapshot's trial restore in the hidden file `.NAME.proof` beside the
+//! snapshot (ADR 95).
 //!
 //! A *trial restore* tests a snapshot by restoring it into a scratch directory. The record has the
 //! snapshot's length and checksum, so it is ignored if a different file later takes the same name.
@@ -9,12 +10,12 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-const SUFFIX: &str = ".proof";
+const PROOF_SUFFIX: &str = ".proof";
 
 /// Whether a snapshot is known to restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proof {
-    /// It was restored, and the result was opened.
+    /// The snapshot was restored, and the restored store could be opened.
     Proven,
     /// The trial failed or could not run, for this reason.
     Failed(String),
@@ -65,7 +66,7 @@ pub(super) fn remove_orphans(dir: &Path) {
         let name = entry.file_name().to_string_lossy().into_owned();
         let snapshot = name
             .strip_prefix('.')
-            .and_then(|rest| rest.strip_suffix(SUFFIX));
+            .and_then(|rest| rest.strip_suffix(PROOF_SUFFIX));
         let snapshot = snapshot.filter(|name| name.ends_with(super::SUFFIX));
         if snapshot.is_some_and(|name| matches!(dir.join(name).try_exists(), Ok(false))) {
             // A record that cannot be deleted only wastes space.
@@ -76,9 +77,10 @@ pub(super) fn remove_orphans(dir: &Path) {
 
 fn path(snapshot: &Path) -> PathBuf {
     let name = snapshot.file_name().unwrap_or_default().display();
-    snapshot.with_file_name(format!(".{name}{SUFFIX}"))
+    snapshot.with_file_name(format!(".{name}{PROOF_SUFFIX}"))
 }
 
+/// Returns the snapshot's length and checksum.
 fn identify(snapshot: &Path) -> io::Result<(u64, String)> {
     let file = File::open(snapshot)?;
     let bytes = file.metadata()?.len();
@@ -98,6 +100,7 @@ mod tests {
         let record = dir.path().join(".caravel-1-2.snapshot.proof");
         let recorded = include_str!("../../../../tests/upgrade/formats/snapshot-proof.json");
         fs::write(&record, recorded).unwrap();
+        // The record is for a snapshot of 40 bytes, each with the value 7.
         for (content, expected) in [
             (&[7; 40][..], Proof::Proven),
             (&[7; 39], Proof::Unchecked),

@@ -1,4 +1,4 @@
-//! Restores a snapshot, as the start of a new cluster.
+//! Restores a snapshot of the datastore. The restored datastore starts a new cluster.
 
 use super::{Progress, open};
 use crate::config::ServerConfig;
@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 pub struct Restore<'a> {
     pub file: &'a Path,
     /// A directory with the keys that the snapshot is encrypted with. The default is this
-    /// machine's.
+    /// machine's key directory.
     pub keys: Option<&'a Path>,
-    /// Whether an existing datastore is moved aside. Otherwise it is an error.
+    /// Whether an existing datastore is moved aside. If false, an existing datastore is an error.
     pub replace: bool,
 }
 
@@ -22,7 +22,8 @@ pub struct Restore<'a> {
 /// header, and the path to which the old datastore was moved, if there was one.
 ///
 /// # Errors
-/// The backup is damaged or encrypted with other keys, a datastore exists without `replace`, or a server has it open.
+/// The snapshot is damaged or encrypted with other keys, a datastore exists without `replace`, or a
+/// server has it open.
 pub fn restore(
     config: &ServerConfig,
     options: Restore<'_>,
@@ -35,6 +36,7 @@ pub fn restore(
     let created_dirs = Vec::from_iter(config.data_dir.ancestors().take_while(|dir| !dir.exists()));
     let datastore = Datastore::lock(config)?;
     let db = datastore.current().dir;
+    // `is_begun` is true for a complete or a partly created datastore.
     ensure!(
         options.replace || !caravel_store::is_begun(&db),
         "{} already contains a datastore; pass --replace to move it aside",

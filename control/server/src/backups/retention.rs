@@ -1,8 +1,9 @@
 //! Decides which of a server's local snapshots are deleted, and deletes them.
 //!
-//! A snapshot is *proven* if a trial restore of it into a scratch directory succeeded. A new proven
-//! snapshot deletes older ones beyond the retention count, so the newest proven one always stays. A
-//! new snapshot that is not proven deletes only earlier ones whose trial failed.
+//! A snapshot is *proven* if a trial restore of it into a scratch directory succeeded. When a new
+//! snapshot is proven, older snapshots beyond the retention count are deleted, so the newest proven
+//! snapshot always stays. When a new snapshot is not proven, the only snapshots that are deleted
+//! are earlier ones whose trial failed.
 
 use super::{BackupFile, Proof, file_name, list, proof};
 use anyhow::{Context as _, Result};
@@ -18,13 +19,14 @@ pub(super) fn apply(dir: &Path, newest: &BackupHead, is_proven: bool, keep: usiz
         tracing::info!(path = %old.display(), "deleting a snapshot beyond snapshot-retention");
         fs::remove_file(old).with_context(|| format!("remove {}", old.display()))?;
     }
+    // Also delete the trial results of snapshots that no longer exist.
     proof::remove_orphans(dir);
     Ok(())
 }
 
-/// Returns the files to delete so that `keep` snapshots remain, always including `newest`. It
-/// considers only those that the same server of the same cluster scheduled, and never a renamed
-/// file.
+/// Returns the files to delete so that `keep` snapshots remain, always including `newest`. Only
+/// snapshots from the schedule of the same server and cluster are considered. A renamed file is
+/// never deleted.
 ///
 /// A snapshot's age is judged by its revision, since the clock may have been wrong.
 fn surplus<'a>(
@@ -33,7 +35,7 @@ fn surplus<'a>(
     is_proven: bool,
     keep: usize,
 ) -> Vec<&'a Path> {
-    let is_older = |file: &&BackupFile| {
+    let is_candidate = |file: &&BackupFile| {
         file.head.as_ref().is_some_and(|head| {
             head != newest
                 && head.cluster == newest.cluster
@@ -43,10 +45,11 @@ fn surplus<'a>(
     };
     let (mut surplus, mut others): (Vec<_>, Vec<_>) = found
         .iter()
-        .filter(is_older)
+        .filter(is_candidate)
         .partition(|file| matches!(file.proof, Proof::Failed(_)));
     if is_proven {
         others.sort_by_key(|file| file.head.as_ref().map(|head| head.revision));
+        // Keep the oldest ones in the list, to be deleted. The 1 counts `newest`.
         others.truncate((others.len() + 1).saturating_sub(keep));
         surplus.extend(others);
     }
@@ -126,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn retention_deletes_only_its_own_schedule_and_ignores_the_clock() {
+    fn retention_deletes_only_this_servers_scheduled_snapshots_in_revision_order() {
         // The columns: the cluster, the ID of the scheduling server, the creation time, the
         // revision.
         let heads = [
@@ -170,9 +173,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_proven_snapshot_displaces_one_that_may_be_good() {
+    fn a_possibly_good_snapshot_is_deleted_only_for_a_proven_one() {
         // `files` has one letter for each snapshot, oldest first: Proven, Failed or Unchecked.
-        // `deleted` has indexes into it.
+        // `deleted` has indexes into `files`.
         for (files, keep, deleted) in [
             ("PF", 1, &[][..]),
             ("UUUF", 1, &[]),

@@ -1,6 +1,6 @@
 //! Backups in an S3-compatible store: upload, list, download and retention. See docs/operate/backups.md.
 //!
-//! An upload is one PUT with its length, which the store completes or discards as a whole.
+//! An upload is a single PUT with a `Content-Length`, so the store keeps all of it or nothing.
 
 mod client;
 mod config;
@@ -32,7 +32,7 @@ impl Remote {
     /// Reads the credentials and the CA, and sends nothing yet.
     ///
     /// # Errors
-    /// Either is missing or invalid.
+    /// The credentials or the CA are missing or invalid.
     pub fn open(config: &S3Config) -> Result<Self> {
         Ok(Self {
             client: Client::new(config)?,
@@ -43,7 +43,7 @@ impl Remote {
     /// The backups of all clusters, oldest first. Other objects are left out.
     ///
     /// # Errors
-    /// The store is unreachable or refuses.
+    /// The store is unreachable, or refuses the request.
     pub async fn list(&self) -> Result<Vec<Stored>> {
         let prefix = self.config.key("");
         let objects = self.client.list(&prefix).await;
@@ -74,7 +74,7 @@ impl Remote {
     /// Uploads a file, and checks that the store has all of it.
     ///
     /// # Errors
-    /// As [`list`](Self::list); the file is unreadable.
+    /// Fails as [`list`](Self::list) does, or if the file is unreadable.
     pub async fn upload(&self, name: &Name, file: &Path) -> Result<()> {
         let name = name.to_string();
         let key = self.config.key(&name);
@@ -96,7 +96,7 @@ impl Remote {
     /// Downloads an object, given by its name or its `s3://` URL, to a temporary file.
     ///
     /// # Errors
-    /// As [`list`](Self::list); there is no such object, or no space.
+    /// Fails as [`list`](Self::list) does, if there is no such object, or if the disk is full.
     pub async fn download(&self, name: &str) -> Result<NamedTempFile> {
         let folder = self.config.url("");
         let name = name.strip_prefix(&folder).unwrap_or(name);
@@ -128,8 +128,9 @@ impl Remote {
     }
 }
 
-/// A temporary file whose name ends like `name`, because messages show it. `name` is ASCII, and is shortened, since a
-/// long server name can exceed the limit of a file name.
+/// Creates a temporary file whose name ends with `name`, because error messages show the file's
+/// name. `name` must be ASCII. Only its end is used, because a long server name could make the file
+/// name too long.
 fn temporary_file(name: &str) -> Result<NamedTempFile> {
     let end = &name[name.len().saturating_sub(200)..];
     let file = NamedTempFile::with_suffix(format!("-{}", end.replace('/', "-")));
@@ -139,7 +140,7 @@ fn temporary_file(name: &str) -> Result<NamedTempFile> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_snapshot_of_a_server_with_the_longest_name_has_a_file() {
+    fn a_temporary_file_can_be_created_for_the_longest_server_name() {
         let name = format!("scheduled-1-{}-2-3.snapshot", "s".repeat(253));
         let file = super::temporary_file(&name).unwrap();
         assert!(file.path().to_string_lossy().ends_with("s-2-3.snapshot"));

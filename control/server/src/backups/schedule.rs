@@ -2,8 +2,8 @@
 //! and reports what failed.
 //!
 //! The test is a *trial restore*: the snapshot is restored into a scratch directory, and the result
-//! is opened. A snapshot that passes is *proven*, and a [`Proof`] is the recorded outcome. Only a
-//! proven snapshot causes older ones that may be good to be deleted.
+//! is opened. A snapshot that passes is *proven*, and a [`Proof`] is the recorded outcome. Older
+//! snapshots that may be good are deleted only after a newer snapshot has been proven.
 
 use super::upload::{self, Saved};
 use super::{Proof, S3Config, file_name, open, retention, scratch, verify};
@@ -28,7 +28,8 @@ const RETRY: Duration = Duration::from_secs(300);
 /// The wait after a snapshot could not be proven. It is long because each attempt is expensive: it
 /// writes a snapshot, restores it, and uploads it.
 const RETRY_UNPROVEN: Duration = Duration::from_secs(3600);
-/// A save that takes longer has stalled. The directory may be on a slow network file system.
+/// A save that takes longer than this counts as stalled. The limit is generous because the
+/// directory may be on a slow network file system.
 const SAVE_LIMIT: Duration = Duration::from_secs(1800);
 /// A trial restore is stopped if it is still writing after this long.
 const PROOF_LIMIT: Duration = Duration::from_secs(3600);
@@ -65,11 +66,13 @@ pub(crate) async fn follow(api: Arc<ApiServer>, schedule: Schedule) {
         return std::future::pending().await;
     }
     let (dir, cluster) = (schedule.dir.clone(), api.store().identity().cluster);
-    let server = api.store().identity().node;
-    let earlier = caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster, server));
+    let server_id = api.store().identity().node;
+    let earlier =
+        caravel_host::try_spawn_blocking(move || upload::newest(&dir, cluster, server_id));
     let mut earlier = earlier.await.unwrap_or_default();
-    // The newest snapshot of an earlier run may not be uploaded yet. Its name in the bucket says
-    // whether it is proven, so run its trial restore first if it has not had one.
+    // The newest snapshot from before this restart may not be uploaded yet. A snapshot's name in
+    // the bucket says whether it is proven, so an unchecked snapshot needs its trial restore before
+    // the upload.
     if let Some(earlier) = &mut earlier
         && earlier.proof == Proof::Unchecked
         && schedule.bucket.is_some()
@@ -102,10 +105,10 @@ impl Schedule {
         }
     }
 
-    /// The first snapshot is saved after a tenth of the interval, so that a server that restarts
-    /// often still saves snapshots.
+    /// Saves snapshots for ever, and publishes each in `newest`. The first snapshot is saved after
+    /// a tenth of the interval, so that a server that restarts often still saves snapshots.
     async fn keep_saving(&self, events: &Recorder, newest: watch::Sender<Option<Saved>>) {
-        let earlier = newest.borrow().as_ref().and_then(unproven);
+        let earlier = newest.borrow().as_ref().and_then(unproven_message);
         let mut warnings = Vec::from_iter(earlier.map(unproven_warning));
         let mut wait = self.interval / 10;
         loop {
@@ -126,7 +129,7 @@ impl Schedule {
                     continue;
                 }
             };
-            if let Some(message) = unproven(&saved) {
+            if let Some(message) = unproven_message(&saved) {
                 events
                     .warning(&self.server, "SnapshotNotProven", &message)
                     .await;
@@ -142,6 +145,7 @@ impl Schedule {
                 }
                 wait = self.interval;
             }
+            // Add a notice if the directory has snapshots that the retention never deletes.
             warnings
                 .extend(retention::unmanaged_notice(self.dir.clone(), &saved.head.cluster).await);
             newest.send_replace(Some(saved));
@@ -154,8 +158,9 @@ impl Schedule {
         let (head, pieces) = store.backup(created, Some(store.identity().node)).await?;
         let path = self.dir.join(file_name(&head));
         let (dir, newest, keep) = (self.dir.clone(), head.clone(), self.retention);
-        let retain = move |is_proven| retention::apply(&dir, &newest, is_proven, keep);
-        let (dir, file, retain_unproven) = (self.dir.clone(), path.clone(), retain.clone());
+        let apply_retention = move |is_proven| retention::apply(&dir, &newest, is_proven, keep);
+        let (dir, file, apply_early_retention) =
+            (self.dir.clone(), path.clone(), apply_retention.clone());
         on_disk(move || {
             fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
             retention::remove_partial(&dir);
@@ -167,19 +172,19 @@ impl Schedule {
                 out.commit()
             };
             write().with_context(|| format!("write {}", file.display()))?;
-            // Apply the retention before the trial too, so that failed snapshots do not accumulate if no trial ever
-            // returns.
-            retain_unproven(false)
+            // Apply the retention before the trial too, with this snapshot as not proven. Otherwise
+            // snapshots would accumulate if no trial ever finished.
+            apply_early_retention(false)
         })
         .await?;
         let proof = self.prove(&path).await;
         if proof == Proof::Proven {
-            on_disk(move || retain(true)).await?;
+            on_disk(move || apply_retention(true)).await?;
         }
         Ok(Saved { head, path, proof })
     }
 
-    /// Runs a trial restore, and records its outcome. Dropping the future stops it.
+    /// Runs a trial restore, and records its outcome. Dropping the future stops the trial.
     async fn prove(&self, file: &Path) -> Proof {
         let (file, keys, parents) = (file.to_owned(), self.keys.clone(), self.scratch.clone());
         let stopped = CancellationToken::new();
@@ -192,7 +197,7 @@ impl Schedule {
                 }
             };
             // Record a failure in advance. If the trial crashes the server, the next start then
-            // does not repeat it.
+            // does not repeat the trial.
             record(&Proof::Failed(
                 "its trial restore has not finished".to_owned(),
             ));
@@ -211,6 +216,8 @@ impl Schedule {
             let verified = open(&file, &keys)
                 .and_then(|backup| verify::rehearse(&file, backup, &parents, &mut may_continue));
             let proof = match verified {
+                // `unproven` has a reason if no trial was possible, for example for lack of disk
+                // space.
                 Ok(verified) => verified.unproven.map_or(Proof::Proven, Proof::Failed),
                 Err(_) if stopped.is_cancelled() => Proof::Unchecked,
                 Err(error) => Proof::Failed(describe(&error)),
@@ -231,7 +238,7 @@ async fn on_disk(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<(
 }
 
 /// Returns the warning's message if the snapshot's trial restore failed.
-fn unproven(saved: &Saved) -> Option<String> {
+fn unproven_message(saved: &Saved) -> Option<String> {
     let Proof::Failed(reason) = &saved.proof else {
         return None;
     };

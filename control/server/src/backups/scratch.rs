@@ -12,8 +12,8 @@ use tempfile::TempDir;
 
 const PREFIX: &str = ".caravel-verify-";
 const SUFFIX: &str = ".part";
-/// A trial stops when fewer bytes than this are free. Closing the restored datastore can then still
-/// use up to half of this reserve.
+/// A trial stops when fewer bytes than this are free. After it has stopped, closing the restored
+/// datastore may still use up to half of this reserve.
 const RESERVE: u64 = 128 << 20;
 /// A datastore that was just restored takes about this many times the size of its snapshot.
 const GROWTH: u64 = 3;

@@ -1,5 +1,7 @@
-//! Saves, proves and restores snapshots of a real store. A snapshot is *proven* if a trial restore
-//! of it into a scratch directory succeeded.
+//! Tests saving, proving and restoring snapshots (backup files) of a real store. A snapshot is
+//! *proven* if a trial restore of it into a scratch directory succeeded. Its `Proof`, a separate
+//! file, records that result. The method `store.snapshot()` is unrelated: it returns the store's
+//! current objects.
 
 use super::*;
 use crate::backups::last_backup;
@@ -41,7 +43,7 @@ fn paths(config: &ServerConfig) -> Vec<PathBuf> {
     found.into_iter().map(|file| file.path).collect()
 }
 
-/// Returns a configuration of the same server whose trial restores fail, because they find no keys.
+/// Returns a copy of `config` with which trial restores fail, because they find no encryption keys.
 fn failing(config: &ServerConfig) -> ServerConfig {
     ServerConfig {
         etc_dir: config.etc_dir.join("absent"),
@@ -50,7 +52,7 @@ fn failing(config: &ServerConfig) -> ServerConfig {
 }
 
 #[tokio::test]
-async fn the_newest_proven_snapshot_outlives_failed_ones() {
+async fn retention_keeps_the_newest_proven_snapshot_when_later_proofs_fail() {
     let dir = tempfile::tempdir().unwrap();
     let config = config(dir.path());
     let store = store(&config).await;
@@ -65,7 +67,8 @@ async fn the_newest_proven_snapshot_outlives_failed_ones() {
     assert_eq!(Proof::load(&failed.path), Proof::Proven);
     let newest = save(&config, &store).await;
     assert_eq!(paths(&config), [newest.path]);
-    // Nothing is left over: no scratch directory, and no proof file of a deleted snapshot.
+    // Each directory has only its two expected entries: no scratch directory is left, and no proof
+    // file of a deleted snapshot.
     for dir in [&config.data_dir, &config.snapshots()] {
         assert_eq!(fs::read_dir(dir).unwrap().count(), 2);
     }
@@ -80,6 +83,7 @@ async fn only_a_proven_snapshot_counts_as_the_last_backup_and_an_unproven_one_is
     let store = store(&config).await;
     let server = Server::start(store.clone(), Nodes::default());
     let api = server.await.unwrap().api();
+    // Runs the scheduled backups (`follow`) until `is_done`.
     let run_until = async |config: &ServerConfig, is_done: &dyn Fn() -> bool| {
         let waiting = tokio::time::timeout(Duration::from_secs(60), async {
             while !is_done() {
@@ -133,6 +137,8 @@ async fn retention_spares_renamed_and_manual_snapshots() {
     let path_of = |name: &str| config.snapshots().join(name);
     let first = save(&config, &store).await.path;
     caravel_host::files::rename(first, path_of("before-upgrade.snapshot")).unwrap();
+    // The arguments are the creation time, and the ID of the scheduling server, which a manual
+    // snapshot lacks.
     let (manual, pieces) = store.backup(7, None).await.unwrap();
     fs::write(
         path_of(&file_name(&manual)),
@@ -145,7 +151,7 @@ async fn retention_spares_renamed_and_manual_snapshots() {
 }
 
 #[tokio::test]
-async fn a_machine_without_the_keys_is_told_where_they_are() {
+async fn a_restore_on_a_new_machine_needs_the_old_keys() {
     let dir = tempfile::tempdir().unwrap();
     let old = config(&dir.path().join("old"));
     let store = store(&old).await;
@@ -165,11 +171,11 @@ async fn a_machine_without_the_keys_is_told_where_they_are() {
 
     let (keys, mut progress) = (old.etc_dir.join("keys"), None);
     options.keys = Some(&keys);
-    let (restored, aside) = restore(&config, options, &mut |done, total| {
+    let (restored, replaced_store) = restore(&config, options, &mut |done, total| {
         progress = Some((done, total))
     })
     .unwrap();
-    assert_eq!((&restored, aside), (&saved.head, None));
+    assert_eq!((&restored, replaced_store), (&saved.head, None));
     assert_eq!(progress, Some((1, 1)));
     // The restore has copied the keys, so this machine can now open the old cluster's backups.
     open(&saved.path, &config.etc_dir.join("keys")).unwrap();
@@ -195,6 +201,7 @@ async fn a_starting_server_uploads_only_its_own_scheduled_snapshot() {
     let store = store(&config).await;
     let (cluster, server) = (store.identity().cluster, store.identity().node);
     let own = save(&config, &store).await;
+    // Add two newer snapshots: a manual one, and one that another server has scheduled.
     for (later, scheduled_by) in [(1, None), (2, Some(server ^ 1))] {
         let created = own.head.created + later;
         let (head, pieces) = store.backup(created, scheduled_by).await.unwrap();

@@ -1,4 +1,5 @@
-//! Keeps this server's newest scheduled backup in S3. A failure is retried until it succeeds or there is a newer backup.
+//! Uploads this server's newest scheduled backup to S3. A failed upload is retried until it
+//! succeeds or there is a newer backup. Messages for users call a backup a *snapshot*.
 
 use super::s3::{Name, Remote, S3Config};
 use super::{Proof, file_name, list};
@@ -16,17 +17,17 @@ use tokio::sync::watch;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
-/// A snapshot on this server's disk.
+/// A backup on this server's disk.
 #[derive(Clone)]
 pub(super) struct Saved {
     pub head: BackupHead,
     pub path: PathBuf,
-    /// The outcome of the trial restore that tested the snapshot.
+    /// The outcome of the trial restore that tested the backup.
     pub proof: Proof,
 }
 
 /// Returns the newest backup in `dir` that the server with the ID `server` saved on its schedule. A
-/// starting server needs it, because its upload may have been interrupted.
+/// starting server looks for that backup, because the upload may have been interrupted.
 pub(super) fn newest(dir: &Path, cluster: u128, server: u64) -> Option<Saved> {
     let found = list(dir).ok()?.into_iter();
     let saved = found.filter_map(|found| {
@@ -44,7 +45,7 @@ pub(super) fn newest(dir: &Path, cluster: u128, server: u64) -> Option<Saved> {
     own.max_by_key(|saved| (saved.head.revision, saved.head.created))
 }
 
-/// Uploads each snapshot that appears in `saved`, and returns when that channel is closed.
+/// Uploads each backup that appears in `saved`, and returns when that channel is closed.
 pub(super) async fn follow(
     config: &S3Config,
     events: &Recorder,

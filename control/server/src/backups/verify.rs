@@ -1,5 +1,6 @@
 //! Tests a snapshot by a *trial restore*: restores it into a scratch directory, and opens the
-//! result as a starting server does. A snapshot that passes is *proven*.
+//! result as a starting server does. A snapshot that passes is *proven*. The outcome is recorded as
+//! a [`Proof`], in a file beside the snapshot.
 
 use super::scratch::Scratch;
 use super::{Progress, Proof, file_name, open};
@@ -14,12 +15,12 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub struct Verified {
     pub head: BackupHead,
-    /// Why no trial restore was possible, if the snapshot could only be read.
+    /// If the snapshot was only read through, the reason why no trial restore was possible.
     pub unproven: Option<String>,
 }
 
 /// Verifies a snapshot for a user, on any machine. For a scheduled snapshot that has not been
-/// renamed, the outcome is recorded beside the file, where retention reads it.
+/// renamed, the outcome is recorded, because it affects which old snapshots the server keeps.
 ///
 /// # Errors
 /// The snapshot is damaged, is encrypted with other keys, or cannot be restored.
@@ -27,7 +28,8 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     let backup = open(file, keys)?;
     let is_scheduled =
         backup.head.scheduled_by.is_some() && file.ends_with(file_name(&backup.head));
-    // `/tmp` is often in memory, so it is the last choice.
+    // List the places for the scratch directory. `/tmp` is often in memory, so it is the last
+    // choice.
     let chosen = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
     let usual = ["/var/tmp".into(), file.with_file_name("."), "/tmp".into()];
     let parents = Vec::from_iter(chosen.map(PathBuf::from).into_iter().chain(usual));
@@ -38,7 +40,8 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     });
     let proof = match &verified {
         Ok(verified) => verified.unproven.is_none().then_some(Proof::Proven),
-        // Do not record a failure: retention would delete the snapshot, although the fault may be this machine's.
+        // After a failure, only withdraw an earlier proof. Recording the failure would make the
+        // server delete the snapshot, although the fault may be this machine's.
         Err(_) => (Proof::load(file) == Proof::Proven).then_some(Proof::Unchecked),
     };
     if is_scheduled && let Some(proof) = proof {
@@ -49,8 +52,9 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     verified
 }
 
-/// Runs a trial restore below the first of `parents` that has space. If none has, `backup` is only read. An error from
-/// `progress` stops the trial.
+/// Runs a trial restore in the first of the directories `parents` that has enough space. If none
+/// has enough, `backup` is only read through to check for damage. An error from `progress` stops
+/// the trial.
 pub(super) fn rehearse(
     file: &Path,
     mut backup: Backup<'_>,
@@ -69,9 +73,10 @@ pub(super) fn rehearse(
     });
     if let Some(scratch) = scratch {
         let (mut space, mut may_continue) = (Ok(()), Ok(()));
-        // The key ranges that a real restore leaves out too.
+        // Skip the same key ranges that a real restore skips.
         let left_out = datastore::left_out();
         let result = backup::rehearse(scratch.path(), &mut backup, &left_out, &mut |objects| {
+            // Stop before the trial fills the disk.
             space = scratch.ensure_space(0);
             may_continue = progress(objects);
             space.is_ok() && may_continue.is_ok()

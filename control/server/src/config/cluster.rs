@@ -1,7 +1,8 @@
 //! Declares the cluster-wide settings (ADR 99).
 //!
-//! One declaration gives a setting its field, its flag, its environment variable, its key in the
-//! configuration file, its default, and its row in `docs/reference/cli.md`:
+//! One declaration gives a setting its field in `ClusterSettings`, its flag, its environment
+//! variable, its key in the configuration file, its default, and its row in
+//! `docs/reference/cli.md`:
 //!
 //! ```text
 //! /// The help text.
@@ -11,9 +12,9 @@
 //! The cluster stores each value, and servers inherit it. [`Kind`] says how:
 //!
 //! - `Changeable`: a server takes the stored value when it starts.
-//! - `Early`: the same, but the value is needed before the datastore opens, so it is cached in a
-//!   file.
-//! - `Fixed`: it cannot change while existing objects depend on it.
+//! - `Early`: like `Changeable`, but the value is needed before the datastore opens, so it is
+//!   cached in a file.
+//! - `Fixed`: the value cannot change while existing objects depend on it.
 //! - `Annotation`: the value is stored in an annotation that nodes watch.
 //! - `Node`: nodes inherit the value, unless they have their own.
 
@@ -95,6 +96,7 @@ declare! {
     horizontal_pod_autoscaler_cpu_initialization_period: Duration = "5m0s", Changeable, "DURATION";
 }
 
+// Lets these enums be used as the values of settings.
 choices!(
     Component,
     PodEncryption,
@@ -248,7 +250,8 @@ mod tests {
     #[test]
     fn values_are_stored_as_earlier_releases_stored_them() {
         let delay = "horizontal-pod-autoscaler-initial-readiness-delay";
-        // `stored` is `None` if the value is refused.
+        // `stored` is `None` if the value is refused. An unknown item of a list is dropped, because
+        // a later release may have stored it.
         for (name, given, stored) in [
             ("election-timeout", "1s", Some("1000")),
             ("node-monitor-grace-period", "1m", Some("60")),

@@ -7,7 +7,8 @@ use clap::builder::{PossibleValue, ValueParser};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-/// Values by flag name, written as on a command line. An empty value means "none".
+/// The values of settings by flag name, each written as on a command line. An empty string stands
+/// for an optional setting that has no value.
 pub type Values = BTreeMap<String, String>;
 
 /// How the servers share a setting.
@@ -21,9 +22,11 @@ pub enum Kind {
     /// Like `Changeable`, but the value is needed before the store opens. The server reads it from
     /// a file in which it caches the cluster's settings.
     Early,
-    /// The cluster's value is an annotation, which kubectl can change and nodes watch.
+    /// The cluster stores the value in an annotation. Users can change the annotation with kubectl,
+    /// and nodes watch it.
     Annotation,
-    /// Nodes take the cluster's value, unless they have their own. Servers may therefore differ in it.
+    /// A setting of nodes. Each node takes the cluster's value unless it is configured with its
+    /// own, so servers may have different values.
     Node,
     /// The value depends on a server's own files, so it is not inherited. It is only compared
     /// between servers, to report differences.
@@ -41,6 +44,7 @@ pub struct Declaration {
     pub kind: Kind,
     /// The name of the value in `--help`, such as `DURATION`.
     pub placeholder: &'static str,
+    /// Whether the flag is a switch, takes one value, or takes a list.
     pub form: Form,
     pub choices: Vec<PossibleValue>,
     /// Checks a value or one item of a list, and returns the text that the cluster stores.
@@ -48,7 +52,7 @@ pub struct Declaration {
 }
 
 impl Declaration {
-    /// The texts are leaked, because clap needs static strings and the table is built once.
+    /// The strings are leaked, because clap needs static strings and the table is built once.
     pub(super) fn new<T: Value>(
         field: &str,
         help: &'static str,
@@ -84,7 +88,8 @@ pub struct InvalidValue {
     pub(crate) reason: String,
 }
 
-/// Parses the entry of `values` for the struct's `field`, or else the default.
+/// Parses the value that `values` has for a `field` of `ClusterSettings`. If the value is absent,
+/// `default` is parsed instead.
 pub(super) fn parsed<T>(
     values: &Values,
     field: &str,
@@ -101,6 +106,8 @@ pub(super) fn parsed<T>(
     })
 }
 
+/// A declaration is the help text as a doc comment, followed by
+/// `field: Type = default, Kind, "PLACEHOLDER"` and optionally by a parsing function.
 macro_rules! declare {
     (@parser $value:ty) => { <$value as Value>::parse };
     (@parser $value:ty, $parse:path) => { |text| $parse(text).map_err(|error| error.to_string()) };

@@ -1,4 +1,5 @@
-//! Value parsers for duration flags. A flag that used to take a bare number still accepts one.
+//! Value parsers for duration flags. A flag that took a bare number in an earlier release still
+//! accepts one.
 
 use std::time::Duration;
 
@@ -45,6 +46,8 @@ pub fn milliseconds(text: &str) -> Result<u64, DurationError> {
     count(text, Duration::from_millis(1), "milliseconds")
 }
 
+/// Parses a duration or a bare number as a whole number of `unit`. `name` is the unit's name, for
+/// errors.
 fn count<T: TryFrom<i128>>(
     text: &str,
     unit: Duration,

@@ -1,11 +1,14 @@
 //! Cluster-wide settings, which are stored once and inherited by every server (ADR 70).
 //!
-//! A server's *given* settings are those in its own flags, environment or file. An *edit* is a
-//! difference from what the same server was given at its last start, and only an edit changes the
-//! stored value. A *fixed* setting, such as the Service CIDR, cannot change while objects depend on
-//! it. Each server also keeps a *cache* of the stored values in a file, for the *early* settings
-//! that it needs before it has a quorum.
+//! A server's *given* settings are those in its own flags, environment or file. Its *running*
+//! settings are the values in effect. An *edit* is a given setting that differs from the server's
+//! last start. Only an edit changes the stored value.
 //!
+//! A *fixed* setting, such as the Service CIDR, cannot change while objects depend on it. An
+//! *early* setting is needed before the server has a quorum, so each server keeps a *cache* of the
+//! stored values in a file.
+//!
+//! The stored [`Record`] has the cluster's values, and a `Report` of each server's given settings.
 //! `config/cluster.rs` declares the settings, `merge` decides what a starting server changes, and
 //! `drift` finds the differences that `caravel doctor` reports.
 
@@ -48,8 +51,8 @@ pub(crate) enum SettingsError {
     Config(#[from] ServerConfigError),
 }
 
-/// The error with which a first start with `--join` stops. The caller restarts the process, because
-/// the privileges that the process needs depend on the settings that it has just inherited.
+/// The error that ends a server's first start with `--join`. The caller restarts the process,
+/// because the privileges that the process needs depend on the settings that it has just inherited.
 #[derive(Debug, thiserror::Error)]
 #[error("the server must restart with the cluster's settings")]
 pub struct RestartNeeded;
@@ -85,13 +88,16 @@ impl ServerConfig {
         Ok(inherited.unwrap_or(self))
     }
 
-    /// The value for the annotation of `pod-encryption`. Only a server that was given the setting writes it.
+    /// Nodes learn the setting `pod-encryption` from an annotation, and this returns the
+    /// annotation's value. It is `None` if this server was not given the setting, because such a
+    /// server does not write the annotation.
     pub(crate) fn pod_encryption(&self) -> Option<String> {
         let is_given = self.settings.given.contains_key(POD_ENCRYPTION);
         is_given.then(|| self.cluster.encryption_annotation())
     }
 
-    /// Fails if the next start would, because an edit contradicts the inherited settings.
+    /// Returns an error if the server's next start would fail because an edit contradicts the
+    /// inherited settings.
     pub(crate) fn check_edits(&self) -> anyhow::Result<()> {
         let Some(cache) = Cache::load(&self.data_dir) else {
             return Ok(());
@@ -141,8 +147,8 @@ impl ServerConfig {
         Ok(config)
     }
 
-    /// The configuration with `values` applied. A server that cannot hold an inherited API address, as with
-    /// `bind-address`, runs without it.
+    /// The configuration with `values` applied. If this server cannot serve an inherited API
+    /// address, for example because `bind-address` is set, that address is left out.
     fn runnable(&self, values: &Values) -> Result<Self, SettingsError> {
         match self.with_values(values) {
             Err(SettingsError::Config(ServerConfigError::ApiAddress(..)))
@@ -190,6 +196,7 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
         given: config.settings.given.clone(),
         has_node_settings: true,
     };
+    // `usage` describes the network settings that existing objects depend on.
     let usage = caravel_host::blocking(|| network::Usage::of(&snapshot));
     let mut merged = merge::merge(&before, own, &record::members(&snapshot)?, &usage);
     if !merged.changes.is_empty() {
@@ -198,8 +205,9 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     }
     if merged.record != before {
         let mut txn = merged.record.replacing(&snapshot)?;
-        // Change the annotation in the same transaction as the record. Once the record has this
-        // server's given settings, a later start sees no edit, so a crash in between would lose it.
+        // Change the annotation of `pod-encryption` in the same transaction as the record. Once the
+        // record has this server's given settings, a later start sees no edit. With two
+        // transactions, a crash between them would leave the annotation unchanged for good.
         if config.settings.given.contains_key(POD_ENCRYPTION)
             && let Some(value) = merged.running.get(POD_ENCRYPTION)
             && let Some(switch) = network::switch_encryption(&snapshot, value)?
@@ -211,6 +219,7 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     for change in &merged.changes {
         tracing::info!("{change}");
     }
+    // The cluster has no values until every server has stored its report.
     if merged.record.values.is_none() {
         return Ok(config.clone());
     }
@@ -218,7 +227,8 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     for setting in table::of_kind(Kind::Early) {
         setting.set(&mut merged.running, setting.value(&config.settings.running));
     }
-    // If the stored values do not work on this server, it keeps its own, and `drift` reports the reason.
+    // If the stored values do not work on this server, the server keeps its own configuration, and
+    // `drift` reports the reason.
     let inherited = config.runnable(&merged.running);
     Ok(inherited.unwrap_or_else(|_| config.clone()))
 }

@@ -1,6 +1,7 @@
 //! The types that a cluster-wide setting can have, each with its parser and its stored text.
 //!
-//! Servers of different releases compare stored texts, so the text of a value must never change.
+//! Servers of different releases compare stored texts, so the format of a value's text must never
+//! change.
 
 use super::duration;
 use caravel_api::Selector;
@@ -40,7 +41,8 @@ pub(super) trait Value: Sized {
     fn text(&self) -> String;
 }
 
-/// Implements [`Value`] for types whose stored text is their `Display`.
+/// Implements [`Value`] for types whose stored text is their `Display` output. Each line gives the
+/// type, its [`Form`] and its parser.
 macro_rules! displayed {
     ($($value:ty: $form:ident, $parse:path;)+) => {$(
         impl Value for $value {
@@ -102,7 +104,8 @@ pub(super) use choices;
 
 impl Value for Duration {
     fn parse(text: &str) -> Result<Self, String> {
-        // The stored text may have more decimal places than Go's format allows.
+        // First try the stored form, such as `1.5s`. It may have more decimal places than
+        // `duration::parse`, which reads Go's duration format, allows.
         let seconds = text.strip_suffix('s').map(f64::from_str);
         match seconds.map(|seconds| seconds.map(Self::try_from_secs_f64)) {
             Some(Ok(Ok(stored))) => Ok(stored),
@@ -171,8 +174,8 @@ impl<T: Value + ValueEnum + Ord> Value for BTreeSet<T> {
         T::choices()
     }
 
-    /// Skips unknown items, because a later release may have stored choices that this one lacks. On
-    /// the command line, clap still refuses them.
+    /// Skips unknown items, because a later release may have stored choices that this release
+    /// lacks. On the command line, clap still refuses unknown items.
     fn parse(text: &str) -> Result<Self, String> {
         Ok(text.split(',').flat_map(T::parse).collect())
     }

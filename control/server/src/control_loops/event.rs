@@ -1,7 +1,7 @@
 //! Records Events in `kube-system` about things that are not API objects, such as a manifest file or a backup.
 //!
-//! Every server must be able to record these, so this module cannot use the controllers' event
-//! recorder, which runs only on the leader.
+//! Every server must be able to record such Events, so this module cannot use the controllers'
+//! event recorder, which runs only on the leader.
 
 use caravel_api::Kind;
 use caravel_apiserver::ApiServer;
@@ -34,8 +34,8 @@ impl Recorder {
         self.record("Warning", name, reason, message).await;
     }
 
-    /// Creates or updates the Event. There is one for each server, subject (`about`) and reason,
-    /// and it holds the latest message.
+    /// Creates or updates the Event. Each combination of server, subject (`about`) and reason has
+    /// one Event, which holds the latest message.
     async fn record(&self, level: &str, about: &str, reason: &str, message: &str) {
         let component = self.kind.to_ascii_lowercase();
         let hash = Sha256::digest(format!("{}\0{about}\0{reason}", self.server));

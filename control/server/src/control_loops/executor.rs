@@ -1,8 +1,9 @@
-//! Carries out the actions of controllers and the scheduler, as calls to the in-process API server
-//! under each one's own identity. It also makes the autoscaler's API requests.
+//! Carries out the actions of controllers and the scheduler, as calls to the in-process API server.
+//! Each call uses the identity of the controller or scheduler that planned the action. This module
+//! also makes the autoscaler's API requests.
 //!
 //! Every write carries an *epoch*, the term of the leader that decided on it. The write is refused
-//! if another leader has begun since.
+//! if another leader has been elected since.
 
 use async_trait::async_trait;
 use caravel_api::percent;
@@ -22,7 +23,7 @@ pub(crate) struct ApiExecutor {
 
 impl ApiExecutor {
     /// Returns an in-process API client that acts as the controller or scheduler named `identity`.
-    fn verbs(&self, epoch: Epoch, identity: &str) -> Internal {
+    fn client(&self, epoch: Epoch, identity: &str) -> Internal {
         match identity {
             "kube-scheduler" | "scheduler" | "default-scheduler" | "system:kube-scheduler" => self
                 .api
@@ -40,7 +41,8 @@ impl ApiExecutor {
     }
 }
 
-/// The service account of a controller. The DaemonSet controller records events under a slightly different name.
+/// Returns the name of a controller's service account. It equals the name in the controller's
+/// Events, except for the DaemonSet controller.
 fn account(controller: &str) -> &str {
     match controller {
         "daemonset-controller" => "daemon-set-controller",
@@ -78,8 +80,9 @@ impl Executor for ApiExecutor {
         identity: &str,
         action: Action,
     ) -> Result<Applied, ApiError> {
-        let verbs = self.verbs(epoch, identity);
+        let client = self.client(epoch, identity);
         let written = match action {
+            // A create or an update whose object is built only now.
             Action::Deferred(deferred) => {
                 return self.apply(epoch, identity, deferred.build()).await;
             }
@@ -89,7 +92,7 @@ impl Executor for ApiExecutor {
                 object,
                 ..
             } => {
-                verbs
+                client
                     .create(resource_type, &namespace, input(object))
                     .await?
             }
@@ -98,7 +101,7 @@ impl Executor for ApiExecutor {
                 name,
                 object,
             } => {
-                verbs
+                client
                     .update(resource_type, &name.namespace, input(object))
                     .await?
             }
@@ -107,7 +110,7 @@ impl Executor for ApiExecutor {
                 name,
                 object,
             } => {
-                verbs
+                client
                     .update_status(resource_type, &name.namespace, input(object))
                     .await?
             }
@@ -117,7 +120,7 @@ impl Executor for ApiExecutor {
                 how,
                 ..
             } => {
-                verbs
+                client
                     .delete(resource_type, &name.namespace, &name.name, &options(&how))
                     .await?
             }
@@ -126,7 +129,7 @@ impl Executor for ApiExecutor {
                     "/apis/certificates.k8s.io/v1/certificatesigningrequests/{}/approval",
                     percent::encode(&name.name)
                 );
-                verbs.put(&path, &object).await?;
+                client.put(&path, &object).await?;
                 let revision = self.api.store().snapshot().revision();
                 return Ok(Applied {
                     revision,
@@ -139,54 +142,58 @@ impl Executor for ApiExecutor {
             } => {
                 // An empty patch stores the object again, in its kind's current storage version.
                 let nothing = Value::Object(serde_json::Map::new());
-                verbs
+                client
                     .merge(resource_type, &name.namespace, &name.name, "", &nothing)
                     .await?
             }
             Action::Finalize { object, .. } => {
                 let namespace = caravel_codec::from_value(&object).map_err(ApiError::internal)?;
-                verbs.finalize(&namespace).await?
+                client.finalize(&namespace).await?
             }
             Action::Bind { pod, uid, node } => {
                 let uid = (!uid.is_empty()).then_some(uid.as_str());
-                verbs
+                client
                     .bind(&pod.namespace, &pod.name, uid, node.as_str())
                     .await?
             }
-            Action::Provision { node, volume } => verbs.provision(node.as_str(), volume).await?,
+            // Creates a directory on a node, and then the local PersistentVolume for it.
+            Action::Provision { node, volume } => client.provision(node.as_str(), volume).await?,
             Action::Discard { node, path } => {
-                verbs.remove_directory(node.as_str(), &path).await?;
+                client.remove_directory(node.as_str(), &path).await?;
                 return Ok(Applied {
                     revision: Revision(0),
                     name: path,
                 });
             }
+            // Has a node create (if `exists`) or delete a volume's directory on shared storage.
             Action::SharedDirectory {
                 node,
                 volume,
                 exists,
             } => {
-                Box::pin(verbs.shared_directory(node.as_str(), *volume, exists)).await?;
+                Box::pin(client.shared_directory(node.as_str(), *volume, exists)).await?;
                 return Ok(Applied {
                     revision: Revision(0),
                     name: String::new(),
                 });
             }
+            // Cleans up the objects that extension API servers store.
             Action::Extensions(operation) => {
                 match operation {
                     Operation::Empty { namespace } => {
-                        Box::pin(verbs.empty_extensions(&namespace)).await?
+                        Box::pin(client.empty_extensions(&namespace)).await?
                     }
                     Operation::Orphan { owner } => {
-                        Box::pin(verbs.orphan_extensions(&owner)).await?
+                        Box::pin(client.orphan_extensions(&owner)).await?
                     }
-                    Operation::Collect => Box::pin(verbs.collect_extensions()).await?,
+                    Operation::Collect => Box::pin(client.collect_extensions()).await?,
                 }
                 return Ok(Applied {
                     revision: Revision(0),
                     name: String::new(),
                 });
             }
+            // The controllers' engine handles Events and groups of actions itself.
             Action::Emit(_) | Action::Isolated(_) => {
                 return Err(ApiError::internal("this action is not a write"));
             }
@@ -198,20 +205,20 @@ impl Executor for ApiExecutor {
     }
 }
 
-/// These requests pass the whole request stack, so they reach whatever serves the path: this server, another one, or a
-/// metrics adapter.
+/// The autoscaler's requests pass through all filters of the API server, so they reach whatever
+/// serves the path: this server, another server, or a metrics adapter.
 #[async_trait]
 impl Api for ApiExecutor {
     async fn get(&self, path: &str) -> Result<Value, ApiError> {
-        let verbs = self
+        let client = self
             .api
             .internal(UserInfo::controller(autoscaling::IDENTITY), None);
-        let body = verbs.read(path).await?;
+        let body = client.read(path).await?;
         serde_json::from_slice(&body).map_err(ApiError::internal)
     }
 
     async fn put(&self, epoch: Epoch, path: &str, object: &Value) -> Result<(), ApiError> {
-        let verbs = self.verbs(epoch, autoscaling::IDENTITY);
-        verbs.put(path, object).await.map(|_| ())
+        let client = self.client(epoch, autoscaling::IDENTITY);
+        client.put(path, object).await.map(|_| ())
     }
 }

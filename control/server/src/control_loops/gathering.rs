@@ -1,5 +1,6 @@
 //! Scrapes the nodes' metrics while this server is the leader, and serves the resource, custom and
-//! external metrics APIs from them. A *round* is one scrape of all nodes.
+//! external metrics APIs from them. A *round* is one scrape of all nodes, and the [`Gatherer`] runs
+//! the rounds.
 
 mod changes;
 mod inventory;
@@ -34,7 +35,8 @@ pub(crate) struct Gathering {
     /// The CPU and memory usage of nodes and pods.
     usages: Arc<Usages>,
     adapter: Arc<Adapter>,
-    /// Notifying this starts an extra round, as when a query needs new series.
+    /// Notifying this starts an extra round, for example when a query needs series that have not
+    /// been scraped yet.
     hurry: Arc<Notify>,
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
@@ -42,7 +44,8 @@ pub(crate) struct Gathering {
 
 impl Gathering {
     /// # Errors
-    /// The metrics rules are invalid (the error names the line), or the Prometheus address is.
+    /// The metrics rules are invalid (the error names the line), or the Prometheus address is
+    /// invalid.
     pub(crate) fn new(store: Store, config: &MetricsConfig) -> Result<Self> {
         let hurry = Arc::new(Notify::new());
         Ok(Self {
@@ -56,7 +59,7 @@ impl Gathering {
         })
     }
 
-    /// Where the autoscaler records its decisions.
+    /// The history in which the autoscaler records its decisions.
     pub(crate) fn timelines(&self) -> Arc<Timelines> {
         self.timelines.clone()
     }
@@ -66,7 +69,7 @@ impl Gathering {
         self.adapter.clone()
     }
 
-    /// Where the autoscaler learns of changes of load.
+    /// The signals that notify the autoscaler of changes in load.
     pub(crate) fn signals(&self) -> Arc<Signals> {
         self.signals.clone()
     }
@@ -89,6 +92,7 @@ impl Gathering {
         }
         if settings.is_enabled(Component::CustomMetrics) {
             apis.push(Arc::new(custom(CustomMetrics::GROUP)));
+            // The same API is also served under its former group name.
             apis.push(Arc::new(custom(CustomMetrics::OLDER)));
             apis.push(Arc::new(ExternalMetrics {
                 adapter: self.adapter.clone(),
@@ -101,6 +105,7 @@ impl Gathering {
     /// The metrics endpoints that every round scrapes on each node.
     fn readings(&self) -> Vec<Arc<dyn Reading>> {
         let mut readings: Vec<Arc<dyn Reading>> = vec![self.usages.clone()];
+        // The adapter reads the cluster's objects from the store through this wrapper.
         let cluster = Arc::new(inventory::Stored(self.store.clone(), Default::default()));
         if let Some(series) = PodSeries::of(&self.adapter, cluster) {
             readings.push(Arc::new(series));
@@ -135,10 +140,11 @@ impl Gathering {
         // endpoints.
         monitoring.refresh().await;
         tasks.spawn("monitors", monitoring.follow());
+        // If the metrics come from Prometheus, `follow` periodically refreshes the list of series.
         let adapter = self.adapter;
         tasks.spawn("prometheus", async move { adapter.follow().await });
         // The gatherer runs in this future and not in its own task, so it has certainly stopped
-        // before the next term starts another.
+        // before the next term starts a new gatherer.
         tokio::select! {
             never = gatherer.run(nodes(&self.store)) => match never {},
             ended = tasks.first_end() => ended,
@@ -146,6 +152,8 @@ impl Gathering {
     }
 }
 
+/// Builds the adapter that evaluates queries of custom metrics.
+///
 /// # Errors
 /// See [`Gathering::new`].
 pub(crate) fn adapter(config: &MetricsConfig, hurry: Arc<Notify>) -> Result<Adapter> {
@@ -193,7 +201,7 @@ fn nodes(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
     move || {
         let snapshot = store.snapshot();
         let entries = snapshot.list(&NodeObject::resource_type().prefix(None));
-        let now = entries.map(|entry| {
+        let current = entries.map(|entry| {
             let name = entry.meta.name.clone();
             let node = match known.remove(&name) {
                 Some((revision, node)) if revision == entry.revision => node,
@@ -201,7 +209,7 @@ fn nodes(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
             };
             (name, (entry.revision, node))
         });
-        known = caravel_host::blocking(|| now.collect());
+        known = caravel_host::blocking(|| current.collect());
         known
             .values()
             .filter_map(|(_, node)| node.clone())

@@ -3,9 +3,9 @@
 //! It follows k3s's `pkg/deploy`. After a file is applied, the objects that were removed from it
 //! are *pruned*, which means deleted.
 //!
-//! Every server applies its own directory. For each file, the datastore has an [`inventory`]: the
-//! file's objects, and which version each server has. It keeps servers from undoing each other's
-//! work.
+//! Every server applies its own directory. For each file, the datastore has an [`inventory`], which
+//! lists the file's objects and each server's version of the file. The inventory keeps servers from
+//! undoing each other's work.
 
 mod deploy;
 mod inventory;
@@ -30,12 +30,13 @@ const POLL: Duration = Duration::from_secs(1);
 const IDLE_POLL: Duration = Duration::from_secs(5);
 /// Pruning waits until two scans in a row find the same directory, but for at most this many scans.
 const MAX_UNSETTLED: u32 = 30;
-/// How long a file must stay unchanged before objects are deleted: a half-written one may parse.
+/// How long a file must stay unchanged before it is pruned. A half-written file may be valid YAML
+/// that lacks some of its objects.
 const PRUNE_AFTER: Duration = Duration::from_secs(15);
 const BACKOFF: Backoff = Backoff::new(POLL, Duration::from_secs(60));
 /// The number of failed attempts after which a transient failure is reported.
 const REPORT_FROM: u32 = 3;
-/// An unchanged failure is reported again before its event expires.
+/// An unchanged failure is reported again after this time, so that its Event does not expire.
 const REMIND: Duration = Duration::from_secs(600);
 
 /// Progress with one version of one file.
@@ -46,7 +47,7 @@ struct Tracked {
     /// When this version was first tracked.
     since: Instant,
     progress: Progress,
-    /// The checksum of its content, once all objects are applied and only pruning is left.
+    /// The checksum of the file's content, once all objects are applied and only pruning is left.
     applied: Option<String>,
     /// The file cannot be read or parsed.
     broken: bool,
@@ -60,8 +61,8 @@ struct Watcher {
     dir: PathBuf,
     events: Recorder,
     files: BTreeMap<String, Tracked>,
-    /// Whether an inventory may name this server for a file that it no longer has.
-    stale: bool,
+    /// Whether this server may still be listed in the inventory of a file that was deleted here.
+    has_stale_inventories: bool,
 }
 
 /// Polls `dir`, and applies and prunes its files. It never returns.
@@ -74,12 +75,13 @@ pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
             kind: "Manifest",
         },
         files: BTreeMap::new(),
-        stale: true,
+        has_stale_inventories: true,
     };
     caravel_host::blocking(|| warn_if_world_writable(&watcher.dir));
     let (mut previous, mut unsettled) = (Listing::new(), 0);
     loop {
         let dir = watcher.dir.clone();
+        // The supervisor reports this loop as stalled if the scan hangs.
         let stall_guard = caravel_supervisor::busy();
         let listing = caravel_host::try_spawn_blocking(move || scan::scan(&dir)).await;
         let listing = listing.ok().flatten();
@@ -87,8 +89,8 @@ pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
         if let Some(listing) = &listing {
             watcher.track(&previous, listing);
             let settled = *listing == previous;
-            if settled && watcher.stale {
-                watcher.stale = watcher.forget_deleted(listing).await.is_err();
+            if settled && watcher.has_stale_inventories {
+                watcher.has_stale_inventories = watcher.forget_deleted(listing).await.is_err();
             }
             // Do not prune while the directory is changing: an object that was removed from one
             // file may be moving to another that is still being written.
@@ -109,8 +111,10 @@ pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
 }
 
 impl Watcher {
+    /// Stops tracking files that have changed or were deleted. Starts tracking those that are the
+    /// same in both scans.
     fn track(&mut self, previous: &Listing, listing: &Listing) {
-        self.stale |= previous.keys().any(|name| !listing.contains_key(name));
+        self.has_stale_inventories |= previous.keys().any(|name| !listing.contains_key(name));
         self.files
             .retain(|name, file| listing.get(name) == Some(&file.found));
         for (name, found) in listing {
@@ -131,7 +135,8 @@ impl Watcher {
         }
     }
 
-    /// Takes this server out of the inventories of files that it no longer has. Their objects stay.
+    /// Removes this server from the inventories of files that are no longer in its directory. The
+    /// objects of those files are not deleted.
     async fn forget_deleted(&self, listing: &Listing) -> anyhow::Result<()> {
         let (store, server) = (self.events.api.store(), &self.events.server);
         let unreadable = listing
@@ -229,7 +234,8 @@ impl Watcher {
     }
 }
 
-/// Manifests are applied with an administrator's rights.
+/// Warns if any user can write to `dir`, because manifests are applied with an administrator's
+/// rights.
 fn warn_if_world_writable(dir: &Path) {
     if dir
         .metadata()
@@ -258,9 +264,10 @@ impl Tracked {
             let message = format!("the manifest {file_label} is not applied: {}", failure.why);
             self.warning = Some(Warning::problem(message, "correct or remove the file"));
         }
-        let known = |(why, at): &(String, Instant)| *why == failure.why && at.elapsed() < REMIND;
-        let early = failure.transient && self.failures < REPORT_FROM;
-        if early || self.reported.as_ref().is_some_and(known) {
+        let is_recently_reported =
+            |(why, at): &(String, Instant)| *why == failure.why && at.elapsed() < REMIND;
+        let is_too_early = failure.transient && self.failures < REPORT_FROM;
+        if is_too_early || self.reported.as_ref().is_some_and(is_recently_reported) {
             return;
         }
         self.reported = Some((failure.why.clone(), Instant::now()));

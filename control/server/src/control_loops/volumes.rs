@@ -1,10 +1,9 @@
 //! Drives the backups, verifications, restores and moves of local volumes, on the leader (ADR 92).
 //!
-//! An *operation* is one such request. Its *record* is an annotation on the PersistentVolume, and
-//! there is no other state. Each active operation has one task, which sends *jobs* (single HTTP
-//! requests, such as "restore this backup") to nodes, and is aborted when the record is cancelled
-//! or replaced. A new leader continues from the recorded phase. A move, for example, passes through
-//! these:
+//! Each of these is an *operation*. Its only state is its *record*, an annotation on the
+//! PersistentVolume. Each active operation has one task, which sends requests such as "restore this
+//! backup" to nodes. The task is aborted when the operation is cancelled or replaced. A new leader
+//! continues from the phase in the record. A move, for example, has these phases:
 //!
 //! ```text
 //! Running -> Stopping -> Copying -> Switching -> Cleaning -> Succeeded
@@ -48,21 +47,22 @@ const SCHEDULE_INTERVAL: Duration = Duration::from_secs(5);
 const DEBOUNCE: Duration = Duration::from_millis(200);
 
 /// Runs the operations and starts scheduled backups. `epoch` is this leader's term, and writes are
-/// refused once it has ended.
+/// refused once the term has ended.
 pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
     let store = api.store();
     let client = api.internal(UserInfo::apiserver(), Some(epoch));
     let mut revisions = store.revisions();
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<_, AbortHandle>::new();
-    // A backup pauses pods. This queue keeps two replicas of a workload from being paused at once.
+    // A backup pauses pods. Backups wait for their turn in this queue, which keeps two replicas of
+    // a workload from being paused at once.
     let turns = Turns::default();
     let mut next_schedule = Instant::now();
     loop {
         let cluster = Cluster::from(store.snapshot());
         let active = caravel_host::blocking(|| schedule::active(&cluster));
         while tasks.try_join_next().is_some() {}
-        let mut earlier = std::mem::take(&mut running);
+        let mut previous_tasks = std::mem::take(&mut running);
         for (volume, operation) in &active {
             let record = Record {
                 store: store.clone(),
@@ -73,19 +73,25 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
             };
             let key = (volume.clone(), record.annotation, record.id);
             let inputs = (record, turns.clone());
-            let task = earlier.remove(&key).filter(|task| !task.is_finished());
+            let task = previous_tasks
+                .remove(&key)
+                .filter(|task| !task.is_finished());
             running.insert(
                 key,
                 task.unwrap_or_else(|| tasks.spawn(restart_on_panic(inputs, driver::run))),
             );
         }
-        earlier.values().for_each(AbortHandle::abort);
+        // The remaining tasks belong to operations that are no longer active.
+        previous_tasks.values().for_each(AbortHandle::abort);
         if Instant::now() >= next_schedule {
             next_schedule = Instant::now() + SCHEDULE_INTERVAL;
             let now = caravel_api::time::now();
+            // `begin_due` returns the PersistentVolumes whose scheduled backups are due, each with
+            // the record of a new backup. Writing that record starts the backup.
             for volume in caravel_host::blocking(|| {
                 schedule::begin_due(&cluster, &active, &turns.waiting(), now)
             }) {
+                // The supervisor reports a stall if this guard is held for too long.
                 let _stall_guard = busy();
                 if let Err(error) = client
                     .update(

@@ -1,8 +1,8 @@
 //! Maintains the *datastore quota*, the limit on the total bytes of stored objects (ADR 73).
 //!
-//! Every server keeps all objects in memory, so each derives its own quota from its memory and
-//! publishes that in the datastore. All servers enforce the smallest quota of any voter, and warn
-//! before it is reached.
+//! Every server keeps all objects in memory, so each server derives its own quota from its memory,
+//! and publishes the quota in the datastore. All servers enforce the smallest quota of any voter,
+//! and warn before that quota is reached.
 
 use crate::config::ServerConfig;
 use anyhow::Result;
@@ -20,16 +20,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// The usage at which a warning is raised. Writes are refused from 80 % at the earliest.
+/// The percentage of the quota at which a warning is raised. No write is refused below 80 %.
 const WARN_PERCENT: u64 = 60;
 
 /// One server's quota. A server of release 0.4.0 has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Record {
     bytes: u64,
-    /// The bytes that were in use when this quota took effect, or 0 if they were well below it. A
-    /// cluster that was already large may grow somewhat beyond its baseline. The baseline is
-    /// stored, because otherwise each restart would allow more growth.
+    /// The bytes that were in use when this quota took effect, or 0 if the usage was well below the
+    /// quota. A cluster that was already large may grow somewhat beyond its baseline. The baseline
+    /// is stored, because otherwise each restart would allow more growth.
     baseline: u64,
 }
 
@@ -58,15 +58,19 @@ impl Record {
 
     /// Returns this server's record, given the stored one and the bytes in use.
     ///
-    /// With little data, the quota is the minimum of `range`. Otherwise the stored record stays,
-    /// unless `range` has changed or the usage is far above it. A new quota is one and a half times
-    /// the usage, within `range`, so that the existing data can still grow.
+    /// `range` holds the allowed quotas. With little data, the quota is the smallest of them.
+    /// Otherwise the stored record stays, unless `range` has changed or the usage is far above the
+    /// stored limit. A new quota is one and a half times the usage, clamped to `range`, so that the
+    /// existing data can still grow.
     fn next(stored: Option<Self>, range: RangeInclusive<u64>, used: u64) -> Self {
         let (min, max) = range.into_inner();
         let with_baseline = |baseline: u64| Self {
             bytes: (baseline / 2 * 3).clamp(min, max),
             baseline,
         };
+        // `was_bypassed` means that the usage is over 10 % more than the limit admits, as happens
+        // after a release without the quota has run. It ignores the number of servers, which is
+        // given as 1.
         let is_current = |stored: &Self| {
             *stored == with_baseline(stored.baseline) && !stored.limit(1).was_bypassed(used)
         };
@@ -95,18 +99,20 @@ fn warning(limit: Limit, snapshot: &Snapshot) -> Option<Warning> {
     if percent < WARN_PERCENT {
         return None;
     }
-    let (namespace, own) = snapshot.usage().largest()?;
+    let (namespace, namespace_bytes) = snapshot.usage().largest()?;
     let message = format!(
         "the datastore's quota of {} MiB is {percent} % used, and {} take the most, {} MiB",
         limit.bytes >> 20,
         objects_of(namespace),
-        own >> 20
+        namespace_bytes >> 20
     );
-    Some(if limit.has_room(own, total, MAX_OBJECT as u64) {
-        Warning::notice(message, REMEDY)
-    } else {
-        Warning::problem(format!("{message}: large new ones are refused"), REMEDY)
-    })
+    Some(
+        if limit.has_room(namespace_bytes, total, MAX_OBJECT as u64) {
+            Warning::notice(message, REMEDY)
+        } else {
+            Warning::problem(format!("{message}: large new ones are refused"), REMEDY)
+        },
+    )
 }
 
 pub(crate) struct QuotaMonitor {
@@ -232,10 +238,12 @@ mod tests {
 
     #[test]
     fn only_a_new_quota_raises_the_baseline() {
+        // Columns: the case, the stored record, the bytes in use, and the expected record. The
+        // arguments of `record` are the quota and the baseline.
         #[rustfmt::skip]
         let cases = [
-            ("an upgrade", None, 100, record(150, 100)),
-            ("an upgrade with too much", None, 200, record(160, 200)),
+            ("no stored record", None, 100, record(150, 100)),
+            ("no stored record, and more data than the largest quota", None, 200, record(160, 200)),
             ("less memory", Some(record(400, 0)), 200, record(160, 200)),
             ("a restart when full", Some(record(100, 0)), 105, record(100, 0)),
             ("a restart above the quota", Some(record(160, 200)), 240, record(160, 200)),

@@ -11,8 +11,8 @@ use caravel_store::backup::Backup;
 use k8s_openapi::api::core::v1::Service;
 use serde_json::Value;
 
-/// Returns the datastore records for `object`, whose resource is named `plural`. A Service also
-/// reserves its cluster IPs and node ports.
+/// Returns the datastore records for `object`, whose resource is named `plural`. For a Service,
+/// there are further records that reserve its cluster IPs and node ports.
 ///
 /// # Errors
 /// The object cannot be decoded as its kind, or is too large.
@@ -31,7 +31,8 @@ pub fn records(plural: &str, object: &Value) -> Result<Vec<(Key, Encoded)>> {
         return Ok(vec![(key, Encoded::new(object.to_string())?)]);
     };
     let resource = caravel_registry::resource_for(resource_type).context("it is not stored")?;
-    // No defaults are applied: a pod template must stay equal to its ControllerRevision.
+    // No defaults are applied, because a pod template must stay equal to the copy in its
+    // ControllerRevision.
     let decoded = resource.from_value(object.clone())?;
     let json = resource.encode_stored(&*decoded);
     let mut records = vec![(resource_type.key(namespace, name), Encoded::new(json)?)];
@@ -41,7 +42,8 @@ pub fn records(plural: &str, object: &Value) -> Result<Vec<(Key, Encoded)>> {
     Ok(records)
 }
 
-/// Replaces the datastore that `config` names, as a restore does. `revision` is the old cluster's last one.
+/// Replaces the datastore that `config` names, as a restore does. `authority` holds the cluster's
+/// CAs, and `revision` is the old cluster's last revision.
 ///
 /// # Errors
 /// A server has the datastore open, or the disk fails.

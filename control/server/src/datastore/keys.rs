@@ -1,17 +1,17 @@
-//! Copies a restored snapshot's encryption keys to this machine, so that its server starts and other snapshots of the
-//! cluster can be read.
+//! Copies a restored snapshot's encryption keys to this machine, so that the server can start, and
+//! can read the cluster's other snapshots.
 
 use anyhow::{Context as _, Result, ensure};
 use caravel_store::keys::{self, KeyError, KeyRing};
 use std::path::Path;
 
-/// Fails if the key directories `from` and `own` have different keys with the same ID, so that
-/// [`adopt`] would fail. It changes nothing.
+/// Checks whether [`adopt`] would find a conflict, and changes nothing. It fails if the snapshot's
+/// key directory `from` and this machine's key directory `own` have different keys with one ID.
 pub(super) fn check(from: &Path, own: &Path) -> Result<()> {
     let held = match KeyRing::open(own, false) {
         Ok(ring) => ring.bytes(),
-        // This machine's keys are missing or damaged. Copying may repair that, and `adopt` fails if
-        // it does not.
+        // This machine's keys are missing or damaged. Copying the snapshot's keys may repair them.
+        // If they are still unusable after that, `adopt` fails.
         Err(KeyError::Missing(_) | KeyError::Bad(..)) => return Ok(()),
         Err(error) => return Err(error.into()),
     };

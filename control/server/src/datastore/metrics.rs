@@ -1,7 +1,7 @@
 //! The store's Prometheus metrics: Raft, disk, objects and watchers, computed at each scrape.
 //!
-//! A metric that upstream or etcd also has keeps their name (`apiserver_storage_objects`). The rest begin with
-//! `caravel_`.
+//! A metric that Kubernetes or etcd also has keeps the same name, such as
+//! `apiserver_storage_objects`. The other names begin with `caravel_`.
 
 use crate::admin::site_certificates;
 use crate::backups::last_backup;
@@ -13,7 +13,7 @@ use caravel_exporter::prometheus::proto::{
 use caravel_store::latency::{BOUNDS, Counted};
 use caravel_store::{CacheUsage, EncryptionStatus, Replica, Status, Store};
 
-/// Reads the store when it is scraped.
+/// A collector that reads the store's status at each scrape.
 pub(crate) struct StoreMetrics(pub Store);
 
 impl Collector for StoreMetrics {
@@ -29,10 +29,10 @@ impl Collector for StoreMetrics {
         families.extend(encryption_at_rest(&encryption));
         families.extend(self.store(&status, &caches));
         families.extend(self.replicas());
-        families.extend(self.saved());
+        families.extend(self.last_backups());
         families.extend(caravel_host::blocking(|| self.certificates()));
         families.extend(caravel_host::blocking(|| self.volume_backups()));
-        families.extend([build(), kubernetes_build()]);
+        families.extend([caravel_build(), kubernetes_build()]);
         families.push(self.objects());
         let cluster = format!("{:032x}", self.0.identity().cluster);
         families.push(family(
@@ -49,8 +49,8 @@ impl Collector for StoreMetrics {
     }
 }
 
-fn flag(is: bool) -> f64 {
-    f64::from(u8::from(is))
+fn flag(is_set: bool) -> f64 {
+    f64::from(u8::from(is_set))
 }
 
 fn encryption_at_rest(encryption: &EncryptionStatus) -> [MetricFamily; 2] {
@@ -220,9 +220,9 @@ impl StoreMetrics {
     fn replicas(&self) -> Vec<MetricFamily> {
         let status = self.0.status();
         let (last_log, time_as_leader) = (status.last_log, status.led);
-        let known = self.0.members().list();
+        let members = self.0.members().list();
         let per_server = |number: &dyn Fn(&Replica) -> Option<f64>| -> Vec<Metric> {
-            let metrics = known.iter().filter_map(|member| {
+            let metrics = members.iter().filter_map(|member| {
                 Some(labelled("server", &member.id.to_string(), number(member)?))
             });
             metrics.collect()
@@ -243,13 +243,13 @@ impl StoreMetrics {
                     .map(|silent| silent as f64 / 1000.0)
             }),
         );
-        let mut known = vec![lag, silent];
-        known.retain(|family| !family.get_metric().is_empty());
-        known
+        let mut families = vec![lag, silent];
+        families.retain(|family| !family.get_metric().is_empty());
+        families
     }
 
-    /// The time of each server's last snapshot.
-    fn saved(&self) -> Option<MetricFamily> {
+    /// The time at which each server last saved a snapshot of the datastore as a backup.
+    fn last_backups(&self) -> Option<MetricFamily> {
         let saved = last_backup::all(&self.0.snapshot()).into_iter();
         let metrics: Vec<Metric> = saved
             .map(|backup| labelled("server", &backup.member.to_string(), backup.created as f64))
@@ -264,7 +264,8 @@ impl StoreMetrics {
         })
     }
 
-    /// The expiry and failing orders of the certificates of Ingresses and Gateways.
+    /// The expiry of *site certificates*, which are those of Ingresses and Gateways, and the ACME
+    /// orders for them that are failing.
     fn certificates(&self) -> Vec<MetricFamily> {
         let snapshot = self.0.snapshot();
         let sites = site_certificates::served(&snapshot, caravel_api::time::now().as_second());
@@ -384,7 +385,7 @@ impl StoreMetrics {
 }
 
 /// The Caravel release, as a label.
-fn build() -> MetricFamily {
+fn caravel_build() -> MetricFamily {
     family(
         "caravel_build_info",
         "Always 1; the release is the label.",
@@ -393,10 +394,12 @@ fn build() -> MetricFamily {
     )
 }
 
-/// The version of `/version`, which the usual alert on version skew compares with the nodes'.
+/// The Kubernetes version that `/version` reports. The usual alert on version skew compares it with
+/// the version of the nodes.
 fn kubernetes_build() -> MetricFamily {
     let mut metric = value(1.0);
     let labels = caravel_api::release::BUILD_LABELS;
+    // `labelled` is used only to build the label, so its value does not matter.
     let labels = labels.map(|(name, text)| labelled(name, text, 1.0).take_label());
     metric.set_label(labels.concat());
     family(

@@ -1,4 +1,5 @@
-//! Makes a stopped server a cluster of one with all its data, as k3s's `--cluster-reset` does (ADR 50).
+//! Turns a stopped server into a single-member cluster that keeps all its data, as k3s's
+//! `--cluster-reset` does (ADR 50).
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -12,9 +13,9 @@ pub enum Reset {
     /// The server was already the only member, so nothing was changed.
     NotNeeded,
     Done {
-        /// The revision and the number of the objects that were kept.
+        /// The datastore's revision, and how many objects were kept.
         kept: BackupHead,
-        /// The new path of the old datastore.
+        /// The path to which the old datastore was moved.
         old: Option<PathBuf>,
     },
 }
@@ -32,6 +33,7 @@ pub fn run(config: &ServerConfig) -> Result<Reset> {
         return Ok(Reset::NotNeeded);
     }
     let kept = survivor.backup.head.clone();
+    // Restore those objects like a backup, without reporting progress.
     let old = datastore.replace(survivor.backup, None, &mut |_| ())?;
     Ok(Reset::Done { kept, old })
 }

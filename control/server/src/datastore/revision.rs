@@ -1,9 +1,10 @@
-//! Chooses the first revision of a restored or reset cluster, so that no earlier cluster has used
-//! it (ADR 75).
+//! Chooses the first revision of a restored or reset cluster, so that the new cluster reuses no
+//! revision of an earlier cluster (ADR 75).
 //!
-//! It is normally the Unix time in microseconds. No cluster commits more than one revision per
-//! microsecond, so that is above every revision of an earlier cluster. If the clock cannot be
-//! trusted, it is the snapshot's revision plus a large gap and a random offset.
+//! The first revision is normally the Unix time in microseconds. No cluster commits more than one
+//! revision per microsecond, so this number is above every revision of an earlier cluster. If the
+//! clock cannot be trusted, the first revision is the snapshot's revision plus a large gap
+//! (`REVISIONS_APART`) and a random offset.
 
 use caravel_auth::signing_time;
 use caravel_store::backup::REVISIONS_APART;
@@ -36,7 +37,8 @@ mod tests {
         let today = 1_800_000_000;
         let restored = first(500, at(today));
         assert!(restored < 1 << 53, "a JSON number holds it exactly");
-        // A second later, restore an older snapshot, the same one, or one of the restored cluster.
+        // One second later, restore an older snapshot, the same snapshot, or a snapshot that was
+        // taken of the restored cluster.
         for saved in [1, 500, restored + 10] {
             assert_eq!(first(saved, at(today + 1)), restored + 1_000_000);
         }

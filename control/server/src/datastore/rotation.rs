@@ -1,10 +1,11 @@
 //! Rotates the key with which all servers encrypt their data at rest.
 //!
 //! A replicated record, [`ClusterKeys`], names the current key and, during a rotation, the next
-//! one. It has their IDs and fingerprints, never the keys. The leader sends the next key to every
-//! member over the Raft port, and makes it current once all have it on disk. Each server then
-//! switches to it, re-encrypts its data, and retires the old key. A *retired* key is kept only to
-//! read old snapshots. Every step is idempotent, so a new leader continues the rotation.
+//! one. The record has their IDs and fingerprints, but never the keys themselves. The leader sends
+//! the next key to every member over the Raft port, and makes that key current once all members
+//! have it on disk. Each server then switches to the new key, re-encrypts its data, and retires the
+//! old key. A *retired* key is kept only to read old snapshots. Every step is idempotent, so a new
+//! leader continues the rotation.
 //!
 //! ```text
 //! current 1, next 2    the leader distributes key 2
@@ -31,7 +32,7 @@ const KEY: &str = "/registry/caravel/sealing/keys";
 /// How often a server checks for the next step.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The record's key range, which a restored cluster must not inherit.
+/// The record's location in the datastore. A restored cluster must not inherit the record.
 pub(crate) fn range() -> KeyRange {
     KeyRange::prefix(PREFIX)
 }
@@ -71,7 +72,7 @@ pub(crate) fn cluster_keys(snapshot: &Snapshot) -> Result<Option<(ClusterKeys, R
     Ok(Some((cluster_keys, entry.revision)))
 }
 
-fn write(cluster_keys: &ClusterKeys, expect: Expect) -> Result<Txn> {
+fn put_record(cluster_keys: &ClusterKeys, expect: Expect) -> Result<Txn> {
     let mut record = serde_json::to_value(cluster_keys)?;
     if let Value::Object(members) = &mut record {
         members.insert("metadata".to_owned(), json!({ "name": "keys" }));
@@ -131,10 +132,11 @@ async fn record_next(
         current,
         next: Some(next),
     };
-    let txn = write(&cluster_keys, expect).map_err(BeginError::Failed)?;
+    let txn = put_record(&cluster_keys, expect).map_err(BeginError::Failed)?;
     match store.commit(txn).await {
         Ok(_) => Ok(id),
-        // Another rotation began first. The new key stays here unused, and is retired with the current one.
+        // Another rotation began first. The new key stays unused on this server, and is later
+        // retired with the current key.
         Err(CommitError::Conflict(..)) => {
             let winner = newest_key_id(store).await.map_err(BeginError::Failed)?;
             Err(BeginError::UnderWay(winner))
@@ -172,10 +174,10 @@ enum KeyAction {
     /// Fetch this key from another server.
     Fetch(KeyRef),
     /// Send the next key, which this server has, to every member.
-    HandRound(KeyRef),
+    Distribute(KeyRef),
     /// Choose another next key, because this server has a different key with that ID.
     Replace(KeyRef),
-    /// Retire this key, which no record needs any more.
+    /// Retire this key, with which no data is encrypted any more.
     Retire(u32),
 }
 
@@ -194,8 +196,8 @@ fn decide(
     leads: bool,
 ) -> KeyAction {
     if let Some(cluster_keys) = cluster_keys {
-        // Switch only to a higher ID. The record names a lower one only if it comes from a backup
-        // that is older than this server's key.
+        // Switch only to a higher ID. The record names a lower ID only if the record comes from a
+        // backup that is older than this server's key.
         if cluster_keys.current.id > encryption.key {
             return match local_key(&cluster_keys.current) {
                 LocalKey::Same => KeyAction::Use(cluster_keys.current.id),
@@ -205,12 +207,13 @@ fn decide(
         if let Some(next) = &cluster_keys.next {
             return match local_key(next) {
                 _ if !leads => KeyAction::Nothing,
-                LocalKey::Same => KeyAction::HandRound(next.clone()),
+                LocalKey::Same => KeyAction::Distribute(next.clone()),
                 LocalKey::None => KeyAction::Fetch(next.clone()),
                 LocalKey::Other => KeyAction::Replace(next.clone()),
             };
         }
     }
+    // `encryption.key` is the ID of the key in use, and `holds` has the IDs of all local keys.
     let old = encryption.holds.iter().find(|id| **id < encryption.key);
     match old {
         Some(old) if !encryption.is_reencrypting() => KeyAction::Retire(*old),
@@ -227,7 +230,7 @@ struct Failures {
     refused: Vec<u64>,
 }
 
-/// Takes this server's steps in every rotation. It never returns.
+/// Carries out this server's part of every rotation. It never returns.
 pub(crate) async fn follow(membership: Membership) {
     let mut logged_silent = Vec::new();
     loop {
@@ -249,7 +252,8 @@ async fn reconcile(membership: &Membership) -> Result<Failures> {
     let snapshot = store.snapshot();
     let known = cluster_keys(&snapshot)?;
     let cluster_keys = known.as_ref().map(|(cluster_keys, _)| cluster_keys);
-    // This is `Some` only on the leader. Writes under it fail once another leader has begun.
+    // This is `Some` only on the leader. It identifies the leader's term, and `commit_under` fails
+    // once that term is over.
     let epoch = *store.leadership().borrow();
     let (held, _) = store.keys();
     let local_key = |key_ref: &KeyRef| match held.get(&key_ref.id) {
@@ -289,7 +293,7 @@ async fn reconcile(membership: &Membership) -> Result<Failures> {
             }
             failures = responses;
         }
-        (KeyAction::HandRound(next), Some((cluster_keys, revision)), Some(epoch)) => {
+        (KeyAction::Distribute(next), Some((cluster_keys, revision)), Some(epoch)) => {
             let key = held
                 .get(&next.id)
                 .copied()
@@ -302,7 +306,7 @@ async fn reconcile(membership: &Membership) -> Result<Failures> {
                     current: next,
                     next: None,
                 };
-                let txn = write(&settled, Expect::At(revision))?;
+                let txn = put_record(&settled, Expect::At(revision))?;
                 store.commit_under(epoch, txn).await?;
                 tracing::info!(
                     key = settled.current.id,
@@ -313,8 +317,8 @@ async fn reconcile(membership: &Membership) -> Result<Failures> {
         (KeyAction::Replace(_), Some((cluster_keys, revision)), Some(epoch)) => {
             replace(store, &cluster_keys, revision, epoch).await?;
         }
-        // This server is no longer the leader.
-        (KeyAction::HandRound(_) | KeyAction::Replace(_), ..) => {}
+        // `decide` returns these actions only on the leader, and only if there is a record.
+        (KeyAction::Distribute(_) | KeyAction::Replace(_), ..) => {}
     }
     Ok(failures)
 }
@@ -344,7 +348,7 @@ async fn replace(
         next: Some(next),
         ..cluster_keys.clone()
     };
-    let txn = write(&cluster_keys, Expect::At(revision))?;
+    let txn = put_record(&cluster_keys, Expect::At(revision))?;
     store.commit_under(epoch, txn).await?;
     Ok(())
 }
@@ -396,8 +400,8 @@ mod tests {
 
     #[test]
     #[expect(clippy::too_many_lines, reason = "a table of cases")]
-    fn each_server_follows_and_the_leader_leads() {
-        let agreed = |current, next: Option<u32>| ClusterKeys {
+    fn the_action_depends_on_the_record_and_the_local_keys() {
+        let record = |current, next: Option<u32>| ClusterKeys {
             current: named(current),
             next: next.map(named),
         };
@@ -408,8 +412,8 @@ mod tests {
             old_state,
         };
         // The columns: a name, the stored record, this server's status (the key in use, the keys
-        // that it has, whether data with an old key remains), whether it has the record's key,
-        // whether it is the leader, and the expected action.
+        // that it has, whether data with an old key remains), how its own key compares with the
+        // record's, whether it is the leader, and the expected action.
         let cases = [
             (
                 "never rotated",
@@ -421,100 +425,92 @@ mod tests {
             ),
             (
                 "a follower waits for the leader",
-                Some(agreed(1, Some(2))),
+                Some(record(1, Some(2))),
                 encryption(1, &[1], false),
                 LocalKey::None,
                 false,
                 KeyAction::Nothing,
             ),
-            // The leader has the next key, and distributes it.
             (
-                "the leader hands round what it holds",
-                Some(agreed(1, Some(2))),
+                "the leader distributes the next key",
+                Some(record(1, Some(2))),
                 encryption(1, &[1, 2], false),
                 LocalKey::Same,
                 true,
-                KeyAction::HandRound(named(2)),
+                KeyAction::Distribute(named(2)),
             ),
-            // The leader lacks the next key, and fetches it.
             (
-                "and looks for what it does not",
-                Some(agreed(1, Some(2))),
+                "the leader fetches the next key if it lacks it",
+                Some(record(1, Some(2))),
                 encryption(1, &[1], false),
                 LocalKey::None,
                 true,
                 KeyAction::Fetch(named(2)),
             ),
-            // The leader has a different key with the next key's ID.
             (
-                "a number that is taken",
-                Some(agreed(1, Some(2))),
+                "the leader has a different key with the next key's ID",
+                Some(record(1, Some(2))),
                 encryption(1, &[1, 2], false),
                 LocalKey::Other,
                 true,
                 KeyAction::Replace(named(2)),
             ),
-            // Key 2 has become current, so this server switches to it.
             (
-                "agreed: used",
-                Some(agreed(2, None)),
+                "a server switches to the key that has become current",
+                Some(record(2, None)),
                 encryption(1, &[1, 2], false),
                 LocalKey::Same,
                 false,
                 KeyAction::Use(2),
             ),
-            // Key 2 became current while this server was down.
             (
-                "agreed while this server was away",
-                Some(agreed(2, None)),
+                "a server fetches a key that became current while it was down",
+                Some(record(2, None)),
                 encryption(1, &[1], false),
                 LocalKey::None,
                 false,
                 KeyAction::Fetch(named(2)),
             ),
-            // Key 1 stays while data is still encrypted with it.
             (
-                "old records are left",
-                Some(agreed(2, None)),
+                "the old key stays while data is encrypted with it",
+                Some(record(2, None)),
                 encryption(2, &[1, 2], true),
                 LocalKey::Same,
                 true,
                 KeyAction::Nothing,
             ),
-            // All data is re-encrypted, so key 1 is retired.
             (
-                "none are",
-                Some(agreed(2, None)),
+                "the old key is retired once all data is re-encrypted",
+                Some(record(2, None)),
                 encryption(2, &[1, 2], false),
                 LocalKey::Same,
                 true,
                 KeyAction::Retire(1),
             ),
-            // No key is retired during a rotation.
             (
-                "not while the next rotation is under way",
-                Some(agreed(2, Some(3))),
+                "no key is retired during a rotation",
+                Some(record(2, Some(3))),
                 encryption(2, &[1, 2], false),
                 LocalKey::None,
                 false,
                 KeyAction::Nothing,
             ),
             (
-                "an old record never leads back to an old key",
-                Some(agreed(1, None)),
+                "a record from an old backup does not bring back an old key",
+                Some(record(1, None)),
                 encryption(2, &[2], false),
                 LocalKey::None,
                 true,
                 KeyAction::Nothing,
             ),
         ];
-        for (name, agreed, encryption, mine, leads, expected) in cases {
-            let seen = match mine {
+        for (name, record, encryption, local_key, leads, expected) in cases {
+            let seen = match local_key {
                 LocalKey::Same => || LocalKey::Same,
                 LocalKey::Other => || LocalKey::Other,
                 LocalKey::None => (|| LocalKey::None) as fn() -> LocalKey,
             };
-            let step = decide(agreed.as_ref(), &encryption, |_| seen(), leads);
+            let step = decide(record.as_ref(), &encryption, |_| seen(), leads);
             assert_eq!(step, expected, "{name}");
         }
     }
@@ -525,7 +521,7 @@ mod tests {
         let membership = Membership::new(store.clone(), caravel_peers::GrpcTransport::new());
         assert_eq!(begin(&store).await.unwrap(), 2);
         assert!(matches!(begin(&store).await, Err(BeginError::UnderWay(2))));
-        // The loser of a race reports the winner's key.
+        // If two rotations begin at once, the one that loses reports the other's key.
         let lost = record_next(&store, named(1), named(9), Expect::Absent).await;
         assert!(matches!(lost, Err(BeginError::UnderWay(2))));
         for _ in 0..4 {
@@ -537,8 +533,8 @@ mod tests {
         assert_eq!(begin(&store).await.unwrap(), 3);
     }
 
-    /// After restoring a backup from the middle of a rotation, the cluster uses its server's key, and rotates with a
-    /// new ID.
+    /// A backup is made during a rotation, and restored after it. The cluster then keeps the key
+    /// that the server was using, and the next rotation gets a new ID.
     #[tokio::test]
     async fn a_restore_forgets_a_rotation_and_keeps_the_keys() {
         let dir = tempfile::tempdir().unwrap();
@@ -551,7 +547,7 @@ mod tests {
         let open = || Store::open(caravel_store::StoreConfig::single(&db, &keys));
         let alone =
             |store: &Store| Membership::new(store.clone(), caravel_peers::GrpcTransport::new());
-        let settled = async |store: &Store, key: u32| {
+        let finish_rotation = async |store: &Store, key: u32| {
             let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
             while store.encryption_status().holds != [key] {
                 assert!(
@@ -575,7 +571,7 @@ mod tests {
         let file = dir.path().join("one.snapshot");
         std::fs::write(&file, pieces.flatten().collect::<Vec<u8>>()).unwrap();
         // The rotation completes, and the key that encrypted the backup is retired.
-        settled(&store, 2).await;
+        finish_rotation(&store, 2).await;
         store.shutdown().await;
         let options = crate::backups::Restore {
             file: &file,
@@ -588,7 +584,7 @@ mod tests {
         assert!(cluster_keys(&store.snapshot()).unwrap().is_none());
         assert_eq!(store.encryption_status().key, 2);
         assert_eq!(begin(&store).await.unwrap(), 3);
-        settled(&store, 3).await;
+        finish_rotation(&store, 3).await;
         store.shutdown().await;
     }
 }

@@ -1,5 +1,5 @@
-//! Salvages a stopped server's damaged datastore: creates a new cluster, with this server as its
-//! only member, from the part that is still readable (ADR 95).
+//! Salvages a stopped server's damaged datastore. The part that is still readable becomes a new
+//! cluster, with this server as its only member (ADR 95).
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -14,9 +14,9 @@ pub struct Salvaged {
     pub damage: String,
     /// The number of objects that were kept.
     pub objects: u64,
-    /// The part of the log that could not be recovered.
+    /// The part of the Raft log that could not be recovered.
     pub loss: Loss,
-    /// The new path of the old datastore.
+    /// The path to which the old datastore was moved.
     pub old: Option<PathBuf>,
 }
 
@@ -32,6 +32,7 @@ pub fn run(config: &ServerConfig, may_reset: bool) -> Result<Option<Salvaged>> {
     let Some(salvage) = Salvage::read(&current).with_context(reading)? else {
         return Ok(None);
     };
+    // `survivor` holds the readable objects as a backup, and lists the cluster's other servers.
     ensure!(
         may_reset || salvage.survivor.others.is_empty(),
         "this cluster has other servers, which may have all writes. If a majority can run, remove this server and join it again. Otherwise run \

@@ -8,8 +8,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-/// The size of the largest file that is copied. Keys and certificates are far smaller, so a restore
-/// does not change any larger file.
+/// The size of the largest file that is copied. A restore changes only keys and certificates, which
+/// are far smaller.
 const MAX_FILE: u64 = 1 << 20;
 
 #[derive(PartialEq)]
@@ -33,7 +33,7 @@ pub(super) struct SavedFiles {
 }
 
 impl SavedFiles {
-    /// `dir` need not exist.
+    /// Copies `dir` into memory. The directory need not exist.
     pub fn read(dir: &Path) -> Result<Self> {
         let mut entries = BTreeMap::new();
         walk(dir, &mut entries).with_context(|| format!("read {}", dir.display()))?;
@@ -45,7 +45,8 @@ impl SavedFiles {
         })
     }
 
-    /// Writes only what differs, so it succeeds on a read-only directory that has not changed.
+    /// Returns the directory to its saved state, and removes what was added since. This writes only
+    /// what differs, so it succeeds on a read-only directory that has not changed.
     pub fn put_back(&self) -> Result<()> {
         let now = Self::read(&self.dir)?.entries;
         let putting_back = |path: &Path| format!("put {} back", path.display());
@@ -83,7 +84,8 @@ fn walk(path: &Path, entries: &mut BTreeMap<PathBuf, Entry>) -> io::Result<()> {
         metadata => metadata?,
     };
     let mode = metadata.mode() & 0o7777;
-    // Only the top directory is followed if it is a link, since links may form a loop.
+    // A symlink to a directory is followed only at the top, where `entries` is still empty, because
+    // symlinks may form a loop.
     let entry = if metadata.is_dir() && (entries.is_empty() || !path.is_symlink()) {
         entries.insert(path.to_owned(), Entry::Directory { mode });
         return match fs::read_dir(path) {

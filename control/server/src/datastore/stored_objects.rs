@@ -1,9 +1,10 @@
-//! Lists and deletes the objects of a stopped server, even if they do not fit in its memory (ADR
-//! 73).
+//! Lists and deletes the objects of a stopped server, even if they do not fit in its memory
+//! (ADR 73).
 //!
-//! A replica that was edited alone would diverge from the others. A deletion is therefore a
-//! *cluster reset* (ADR 50): it writes a new datastore without the objects, for a new cluster whose
-//! only member is this server. A [`Survivor`] holds the contents that are copied to it.
+//! Editing one server's datastore would make it diverge from those of the other servers.
+//! A deletion is therefore a *cluster reset* (ADR 50): it writes a new datastore without the
+//! objects, for a new cluster whose only member is this server. A [`Survivor`] holds the contents
+//! that are copied to the new datastore, and the IDs of the `others` in the old cluster.
 
 use crate::config::ServerConfig;
 use crate::datastore::Datastore;
@@ -60,11 +61,11 @@ impl Selection {
 pub struct Deleted {
     pub objects: usize,
     pub bytes: u64,
-    /// The new path of the old datastore.
+    /// The path to which the old datastore was moved.
     pub old: Option<PathBuf>,
 }
 
-/// Blocks while it reads.
+/// Lists the stored objects, without the servers' own records. Blocks while it reads.
 ///
 /// # Errors
 /// The server is running, or its datastore is absent or damaged.
@@ -79,7 +80,7 @@ pub fn list(config: &ServerConfig) -> Result<impl Iterator<Item = StoredObject>>
     }))
 }
 
-/// Blocks until the new datastore is on disk.
+/// Deletes the selected objects. Blocks until the new datastore is on disk.
 ///
 /// # Errors
 /// As [`list`]; nothing matches; or the cluster has other servers, and `may_reset` is false.
@@ -118,7 +119,8 @@ pub fn delete(config: &ServerConfig, selection: &Selection, may_reset: bool) -> 
     })
 }
 
-/// Reads the datastore without the objects in `ranges`. It also returns their keys and sizes.
+/// Reads the datastore without the objects in `ranges`. Also returns the keys and sizes of the
+/// objects that were left out.
 fn read_without(
     datastore: &Datastore<'_>,
     ranges: Vec<KeyRange>,

@@ -1,10 +1,11 @@
-//! Interrupts and fails a replacement of the datastore, as a restore makes it, at each of its
-//! steps.
+//! Tests how a restore replaces the datastore, with a crash or a failure at each step.
 //!
-//! The new store is written to `PARTIAL`, renamed to `COMMITTED`, and then takes the place of
-//! `CURRENT`. If `CURRENT` is a link to another disk, the `_INSIDE` directories within it are used
-//! instead. The server's *enrollment*, which says which cluster it belongs to, must always match
-//! the store. A store consists of the file `guard` and the directory `sled`.
+//! The new store is written to the directory `PARTIAL`, renamed to `COMMITTED`, and then takes the
+//! place of `CURRENT`. If `CURRENT` is a link to another disk, the directories `PARTIAL_INSIDE` and
+//! `COMMITTED_INSIDE` on that disk are used instead. The server's *enrollment*, which says which
+//! cluster it belongs to, must always match the store. A store consists of the file `guard` and the
+//! directory `sled`. `Datastore::lock` completes or discards an interrupted replacement, so locking
+//! again simulates a restart.
 
 use super::*;
 use caravel_api::{Encoded, Key};
@@ -15,6 +16,7 @@ use std::collections::BTreeMap;
 
 /// Writes a new store into the directory `name`, with the objects of the store in `from`.
 fn write(datastore: &Datastore<'_>, name: &str, from: &str) -> Result<()> {
+    // `Survivor` reads a stopped store from its disk.
     let backup = Survivor::read(&datastore.store(from))?.backup;
     datastore.write(name, backup, None, &mut |_| ()).map(drop)
 }
@@ -66,6 +68,7 @@ async fn a_crash_after_any_step_leaves_the_old_cluster_or_the_new_one() {
         assert!(store.snapshot().entry(&key).is_some(), "step {done}");
         assert_eq!(enrolled.cluster().unwrap(), store.identity().cluster);
         assert_eq!(store.identity() != old.identity(), is_committed);
+        // Each restore increases the cluster's generation.
         assert_eq!(store.generation() > 0, is_committed);
         let stores = fs::read_dir(&config.data_dir).unwrap().count();
         assert_eq!(stores, 1 + usize::from(is_committed), "step {done}");
@@ -104,6 +107,7 @@ async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
         drop(locked);
 
         let locked = Datastore::lock(&config).unwrap();
+        // `is_begun` tells whether the directory contains a store, or a part of one.
         assert_eq!(caravel_store::is_begun(disk.path()), done > 1);
         if done == 1 {
             let backup = Survivor::read(&locked.store("source")).unwrap().backup;
@@ -158,10 +162,13 @@ async fn a_failure_at_any_step_changes_nothing() {
     let source = tempfile::tempdir().unwrap();
     let keys = source.path().join("keys");
     let mut ring = KeyRing::open(&keys, true).unwrap();
+    // Add a second encryption key, and make it current, so that the restore also has to change the
+    // machine's keys.
     ring.hold(2, [2; 32]).unwrap();
     ring.choose(2).unwrap();
     let snapshot = filled(StoreConfig::single(source.path().join("db"), &keys)).await;
-    // The machine has a store already, has nothing, or has `db` as a link to another disk.
+    // In the three cases, the machine already has a store, has no data, or has `db` as a link to
+    // another disk.
     for machine in ["used", "new", "another disk"] {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());
@@ -196,10 +203,10 @@ async fn a_failure_at_any_step_changes_nothing() {
 }
 
 #[tokio::test]
-async fn a_committed_store_that_cannot_be_opened_blocks_nothing() {
+async fn a_committed_store_that_cannot_be_opened_does_not_block_another_restore() {
     // The directory `name` holds a damaged store if `is_written`, and is empty otherwise. The last
-    // case is what release 0.5.0 left on another disk: it moved the new files into `db` before it
-    // had opened them.
+    // case is what release 0.5.0 left on another disk: that release moved the new files into `db`
+    // before it had checked that they can be opened.
     for (name, is_written) in [(COMMITTED, true), (COMMITTED, false), (CURRENT, true)] {
         let dir = tempfile::tempdir().unwrap();
         let config = config(dir.path());

@@ -1,9 +1,9 @@
-//! Confirms several times a second that this server can serve a linearizable read, which shows that
-//! it is in contact with a quorum.
+//! Confirms several times a second that this server can serve a linearizable read
+//! (`fresh_snapshot`). A successful read shows that the server is in contact with a quorum.
 //!
-//! The API's virtual IP is held by one server with a quorum, and has to move to another within
-//! three seconds. The store's own signal, `Store::contact`, is too slow for that: it takes ten
-//! seconds to turn false.
+//! The API's virtual IP is held by one server that is in contact with a quorum. If that server
+//! loses contact, the IP has to move to another server within three seconds. The store's own
+//! signal, `Store::contact`, is too slow for that: it takes ten seconds to turn false.
 
 use caravel_store::Store;
 use std::time::Duration;
@@ -11,7 +11,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
 const INTERVAL: Duration = Duration::from_millis(200);
-/// A read that waits for a dead leader must not delay the next one, which finds the new leader.
+/// This timeout is short, so that a read that waits for a dead leader does not delay the next read,
+/// which will find the new leader.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The last successful read.

@@ -1,9 +1,10 @@
-//! Stores a server's *enrollment*: which member of which cluster it is, and the certificate with
-//! which it authenticates to the other servers.
+//! Stores a server's *enrollment*: the cluster that the server belongs to, its member ID, and the
+//! certificate with which it authenticates to the other servers.
 //!
 //! The files are in `/etc/caravel/peer` and not in the data directory, so they survive the loss of
 //! the data disk. A server can then tell that it has lost its data and is not new. Otherwise it
-//! could create a second cluster, or vote twice in one Raft term.
+//! could create a second cluster, or vote twice in one Raft term. The parameter `etc` is the path
+//! of `/etc/caravel`.
 
 use anyhow::{Context, Result};
 use caravel_peers::PeerTls;
@@ -36,8 +37,8 @@ pub(crate) struct Enrollment {
     pub created_by: Option<String>,
 }
 
-/// Returns the `created_by` for a new enrollment: that of the existing one in `etc`, or else this
-/// release.
+/// Returns the `created_by` for a new enrollment. If `etc` already has an enrollment, its value is
+/// kept. Otherwise the value is this release's version.
 pub(crate) fn creator(etc: &Path) -> Option<String> {
     match Enrollment::load(etc) {
         Ok(Some(earlier)) => earlier.created_by,
@@ -51,8 +52,9 @@ impl Enrollment {
         u128::from_str_radix(&self.cluster, 16).context("the cluster's ID")
     }
 
-    /// Whether the server may enroll again with the token ID `token` after this enrollment was refused. The same token
-    /// never qualifies, or a removed server would rejoin by itself.
+    /// Whether the server may enroll again, with the token ID `token`, after the cluster has
+    /// refused this enrollment. The token that was used before never qualifies, because a removed
+    /// server would then rejoin by itself.
     pub fn may_rejoin_with(&self, token: &str) -> bool {
         !self.admitted && self.token.as_ref().is_some_and(|used| used != token)
     }
@@ -96,7 +98,8 @@ pub(crate) fn save_tls(etc: &Path, tls: &PeerTls) -> Result<()> {
     write(&file(etc, "cert.pem"), tls.certificate.as_bytes())?;
     write(&file(etc, "key.pem"), tls.key.as_bytes())?;
     // Write the CA last. A starting server that finds a new CA in this file assumes that the
-    // certificate and the key are new too, so a crash must not leave it without them.
+    // certificate and the key are new too, so a crash must not leave a new CA beside an old
+    // certificate.
     write(&file(etc, "ca.pem"), tls.ca.as_bytes())
 }
 
@@ -129,7 +132,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn an_enrollment_is_saved_for_its_owner_only() {
+    fn an_enrollment_is_saved_with_mode_0600_and_loaded_again() {
         let etc = tempfile::tempdir().unwrap();
         assert_eq!(Enrollment::load(etc.path()).unwrap(), None);
         let enrollment = Enrollment {
@@ -165,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_without_its_key_is_none() {
+    fn load_tls_returns_none_if_the_key_is_missing() {
         let etc = tempfile::tempdir().unwrap();
         assert!(load_tls(etc.path()).unwrap().is_none());
         let tls = PeerTls {

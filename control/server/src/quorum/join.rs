@@ -51,7 +51,7 @@ use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
 /// The most addresses in a node's certificate.
-const ADDRESSES: usize = 16;
+const MAX_ADDRESSES: usize = 16;
 
 /// The implementation of the `Join` service.
 pub(crate) struct JoinService {
@@ -96,9 +96,9 @@ impl JoinService {
         living.into_iter().map(|member| member.api_url).collect()
     }
 
-    /// The user and the validity of the caller's certificate, if it is this node's and a trusted CA
-    /// signed it. The certificate may have expired. The TLS handshake has proved that the caller
-    /// has its private key.
+    /// The user and the validity of the caller's certificate, if that certificate belongs to `node`
+    /// and a trusted CA signed it. The certificate may have expired. The TLS handshake has proved
+    /// that the caller has the private key.
     fn presented(&self, connection: &Connection, node: &str) -> Option<(UserInfo, Validity)> {
         let user = certificate_user(connection.certificates.first()?).ok()?;
         let validity = Validity::of_signed(&connection.certificates, &self.authority.ca_pem());
@@ -106,8 +106,8 @@ impl JoinService {
     }
 
     /// Authenticates the caller, and returns the node name and the machine UID for its
-    /// certificates. `renewing` is the user in its current certificate, if it sent that instead of
-    /// a token.
+    /// certificates. `renewing` is the user in the caller's current certificate, if the caller sent
+    /// a certificate instead of a token.
     ///
     /// Revoking a machine stores a new UID for its node name, and certificates with any other UID
     /// are then refused.
@@ -122,8 +122,8 @@ impl JoinService {
             check_revocation(&self.store.snapshot(), &user).map_err(|revoked| {
                 Status::unauthenticated(format!("{revoked}: {}", Denial::Deleted.remedy()))
             })?;
-            // Keep the certificate's UID. Only a join token may obtain the stored UID, or a revoked
-            // machine could get it by renewing.
+            // Keep the certificate's UID. Only a join token may obtain the stored UID, because a
+            // revoked machine could otherwise get the new UID by renewing.
             let uid = user.uid;
             return Ok(Machine { node, uid });
         }
@@ -138,6 +138,8 @@ impl JoinService {
         Ok(Machine { node, uid })
     }
 
+    /// Checks that the `holder` of a certificate may renew it for the node `name`. A refusal is
+    /// also recorded as a warning.
     fn may_renew(&self, name: &str, holder: &Holder<'_>) -> Result<(), Status> {
         let node = self
             .store
@@ -145,8 +147,8 @@ impl JoinService {
             .get::<Node>(&ObjectName::cluster(name));
         let node = node.map_err(|error| Status::internal(error.to_string()))?;
         renewal::check(holder, node.as_deref()).map_err(|denial| {
-            // A deleted Node needs no warning while its certificate is valid, because the node then
-            // registers again by itself.
+            // A deleted Node needs no warning while the machine's certificate is valid, because the
+            // machine then registers the Node again by itself.
             if denial != Denial::Deleted || holder.expired.is_some() {
                 self.refusals
                     .record(name, &denial.to_string(), denial.remedy());
@@ -161,8 +163,8 @@ impl JoinService {
         })
     }
 
-    /// The names and addresses that a node's certificate must not cover. Of the other nodes, it includes only those
-    /// that can conflict with the claimed ones.
+    /// The names and addresses that a node's certificate must not cover. Other nodes are included
+    /// only if they can conflict with the requested names (`claimed`) or `addresses`.
     fn names_in_use(
         &self,
         from: Option<IpAddr>,
@@ -183,8 +185,8 @@ impl JoinService {
             names.push(member.name);
         }
         let aliases = Vec::from_iter(names.iter().filter_map(|name| name.parse::<IpAddr>().ok()));
-        // An IP among the TLS SANs may be a router's, so it is only an alias of a server. But if
-        // the request comes from such an IP and this machine has it, it is a server's own address.
+        // An IP among the TLS SANs may be a router's, so it is only an *alias* of a server. The IP
+        // counts as a server's own address if the request comes from it and it is on this machine.
         let from = from.map(|from| from.to_canonical());
         servers.extend(from.filter(|from| aliases.contains(from) && in_use::is_local(*from)));
         let networks = [&self.cluster.cluster_cidr, &self.cluster.service_cidr];
@@ -206,7 +208,8 @@ impl JoinService {
         others
     }
 
-    /// The settings that a joining server inherits, unless its own contradict them.
+    /// Returns the settings that a joining server inherits. Fails if that server's own settings
+    /// contradict the cluster's.
     async fn settings_for(&self, request: &SignServerRequest) -> Result<Option<Settings>, Status> {
         let snapshot = self.store.fresh_snapshot().await;
         let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -252,10 +255,12 @@ impl JoinService {
     ) -> Result<Option<Snapshot>, Status> {
         let now = time::now().as_second().unsigned_abs();
         let is_valid = |snapshot: &Snapshot| {
+            // A chosen secret is sent with a fixed token ID.
             if id == CHOSEN_ID {
                 let mut secrets = self.secrets.iter();
                 return secrets.any(|chosen| chosen.admits(snapshot, secret, scope));
             }
+            // A secret that was ever given to nodes must not let a server join.
             if scope == Scope::Server && is_known_to_nodes(snapshot, id, secret) {
                 return false;
             }
@@ -265,12 +270,12 @@ impl JoinService {
         // Check the local replica first, so that a wrong token causes no request to the leader.
         let local = self.store.snapshot();
         let check = || is_valid(&local).then_some(());
-        // Limit guesses only of a secret that a person picked. Among the stored tokens that is just
-        // `server-token`, the only one with `Scope::Any`. All others are random.
+        // Rate-limit guesses only for a secret that a person picked. The only stored token that a
+        // person picks is `server-token`, which alone has `Scope::Any`. All others are random.
         let is_chosen = id == CHOSEN_ID
             || stored_token(&local, id).is_some_and(|token| token.scope == Scope::Any);
-        // A long guess needs no limit, because it can match only a secret that is too long to
-        // guess.
+        // A secret is weak if it is short. A long attempt needs no limit, because it can match only
+        // a long secret, which cannot be guessed.
         let is_limited = is_chosen && is_weak(secret);
         if self.attempt(from, is_limited, check)?.is_none() {
             return Ok(None);
@@ -360,9 +365,11 @@ impl Join for JoinService {
         let from = source(&request);
         let name = &request.get_ref().node_name;
         let caller = caller.filter(|caller| is_node(caller, name));
-        let is_valid = caller.is_some();
+        // The API server has authenticated `caller` only if its certificate is valid now. Otherwise
+        // look for an expired certificate of this node on the connection.
+        let has_valid_certificate = caller.is_some();
         let (presented, expired) = connection
-            .filter(|_| !is_valid)
+            .filter(|_| !has_valid_certificate)
             .and_then(|connection| self.presented(connection, name))
             .unzip();
         let request = request.into_inner();
@@ -375,9 +382,9 @@ impl Join for JoinService {
                 "node name {node:?}: {fault}"
             )));
         }
-        if request.addresses.len() > ADDRESSES {
+        if request.addresses.len() > MAX_ADDRESSES {
             return Err(Status::invalid_argument(format!(
-                "more than {ADDRESSES} addresses"
+                "more than {MAX_ADDRESSES} addresses"
             )));
         }
         let addresses = request
@@ -399,12 +406,13 @@ impl Join for JoinService {
             };
             self.may_renew(node, &holder)?;
         }
+        // Check the requested name and addresses against those that the cluster already uses.
         let claim = Claim {
             node,
             addresses: &addresses,
             is_local: request.address_is_local,
             from,
-            known: renews && is_valid,
+            known: renews && has_valid_certificate,
         };
         let others = self.names_in_use(from, &[claim.node.to_owned()], &addresses);
         let addresses = claims::granted(&claim, &others).map_err(|refusal| {
@@ -475,6 +483,7 @@ impl Join for JoinService {
         let settings = self.settings_for(&request).await?;
         let peers = roster::living(&self.store.snapshot())
             .map_err(|error| Status::internal(error.to_string()))?;
+        // Reserve a member ID for the new server.
         let id = roster::invite(&self.store, &request.name)
             .await
             .map_err(|error| Status::unavailable(error.to_string()))?;
@@ -505,7 +514,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_renews_its_own_certificates() {
+    fn a_node_may_renew_only_its_own_certificates() {
         let caller = |name: &str, groups: &[&str]| UserInfo {
             name: name.into(),
             groups: groups.iter().map(|g| (*g).into()).collect(),

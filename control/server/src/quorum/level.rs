@@ -1,9 +1,10 @@
 //! Raises the cluster's feature *level*, the version of the Raft log's entry formats
 //! (`control/store/src/replication/level.rs`). The leader raises it once every member supports a higher one.
 //!
-//! The *roster*, the datastore's record of the servers, has the level that each supported at its
-//! last start. If all are higher than the cluster's, the leader still queries each member, because
-//! one may have been downgraded since. An unreachable member blocks the raise.
+//! The *roster*, the datastore's record of the servers, has the level that each server supported
+//! at its last start. Even if all those levels are higher than the cluster's, the leader queries
+//! each member, because a member may have been downgraded since. An unreachable member blocks the
+//! raise.
 //!
 //! ```text
 //! level 1, members support 2, 2, 1    stays at 1
@@ -36,8 +37,9 @@ pub(crate) async fn follow(membership: Membership) {
     }
 }
 
-/// A member that supports no more than `level`, according to the roster. Members that are not on it are ignored.
-fn held_back(level: Level, members: &[u64], known: &[Member]) -> Option<u64> {
+/// Returns a member that supports no more than `level`, according to the roster `known`. Members
+/// that are not on the roster are ignored.
+fn blocking_member(level: Level, members: &[u64], known: &[Member]) -> Option<u64> {
     let on_roster = |id: &&u64| known.iter().find(|member| member.id == **id);
     members
         .iter()
@@ -49,14 +51,16 @@ fn held_back(level: Level, members: &[u64], known: &[Member]) -> Option<u64> {
 async fn try_raise(membership: &Membership) -> Result<Option<RaiseError>, RosterError> {
     let store = membership.store();
     let level = store.level();
+    // The epoch is the leader's term, and is `None` unless this server is the leader.
     let epoch = *store.leadership().borrow();
     let Some(epoch) = epoch.filter(|_| store.supports() > level) else {
         return Ok(None);
     };
+    // The supervisor reports this loop as stalled if the guard lives too long.
     let _stall_guard = caravel_supervisor::busy();
     let members = store.members().list();
     let ids: Vec<u64> = members.iter().map(|member| member.id).collect();
-    if let Some(server) = held_back(level, &ids, &roster::all(&store.snapshot())?) {
+    if let Some(server) = blocking_member(level, &ids, &roster::all(&store.snapshot())?) {
         return Ok(Some(RaiseError::Unsupported { server, level }));
     }
     let mut reports = BTreeMap::from([(store.identity().node, store.supports())]);
@@ -69,6 +73,7 @@ async fn try_raise(membership: &Membership) -> Result<Option<RaiseError>, Roster
             address: member.address,
         };
         if let Ok(seen) = membership.transport().observe(&target).await {
+            // A release from before levels reports 0, which `told` maps to the first level.
             reports.insert(target.id, Level::told(seen.supports));
         }
     }
@@ -85,6 +90,7 @@ mod tests {
 
     #[test]
     fn the_roster_names_the_member_that_blocks_a_raise() {
+        // Each pair is a server's ID and the level that it supports.
         let known: Vec<Member> = [(1, 2), (2, 0), (3, 1), (4, 2)]
             .into_iter()
             .map(|(id, supports)| Member {
@@ -105,7 +111,11 @@ mod tests {
             ("a member is not on the roster yet", 1, &[1, 9], None),
             ("servers that are not members are ignored", 1, &[4], None),
         ] {
-            assert_eq!(held_back(Level(level), members, &known), expected, "{name}");
+            assert_eq!(
+                blocking_member(Level(level), members, &known),
+                expected,
+                "{name}"
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The cluster's servers as controllers see them: each member's API address, and the time since
-//! this replica last heard from it. The addresses come from the *roster*, the datastore's record of
-//! every server that has joined.
+//! Lists the cluster's servers for the controllers. Each server has its API address, and the time
+//! since it last responded to the Raft leader (`silent`), which only the leader knows. The
+//! addresses come from the *roster*, the datastore's record of every server that has joined.
 
 use caravel_controllers::Server;
 use caravel_peers::roster::{self, Member};
@@ -8,7 +8,8 @@ use caravel_store::Store;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// The servers that were admitted and not removed. If the roster cannot be read, this logs a warning and returns none.
+/// The servers that were admitted and not removed. If the roster cannot be read, this logs a
+/// warning and returns an empty list.
 pub(crate) fn servers(store: &Store) -> Vec<Server> {
     let on_roster = roster::living(&store.snapshot()).unwrap_or_else(|error| {
         tracing::warn!(%error, "read the member list");

@@ -1,5 +1,6 @@
-//! Registers a starting server with the quorum. It must be a Raft voter at its current address, and
-//! have an up-to-date entry on the *roster*, the datastore's record of every server.
+//! Registers a starting server with the cluster's other servers. Afterwards the server is a Raft
+//! voter at its current address, and has an up-to-date entry on the *roster*, the datastore's
+//! record of every server.
 
 use super::log_throttle::LogThrottle;
 use anyhow::{Context, Result, bail, ensure};
@@ -22,8 +23,8 @@ pub(super) struct Refused(String);
 /// Registers this server, and waits for as long as there is no quorum. Meanwhile it searches for
 /// members whose addresses have changed.
 ///
-/// `peers` are the servers that were members when this one joined, and `join` is the `--join`
-/// setting.
+/// `me` is this server's roster entry. `peers` are the IDs and addresses of the servers that were
+/// members when this server joined, and `join` is the `--join` setting.
 pub(super) async fn run(
     store: &Store,
     transport: &GrpcTransport,
@@ -66,6 +67,7 @@ async fn register(
                 tracing::warn!(%error, "this server cannot be registered yet");
                 sleep(RETRY).await;
             }
+            // This server was removed, or its ID is bound to another data directory.
             Err(error @ (RosterError::Removed(_) | RosterError::OtherDisk(_))) => {
                 bail!(Refused(error.to_string()))
             }
@@ -74,7 +76,8 @@ async fn register(
     }
 }
 
-/// Whether this server is a voter at its current address, by the latest membership, which may not be committed.
+/// Whether the latest Raft membership lists this server as a voter at its current address. That
+/// membership may not be committed yet.
 fn is_voter(store: &Store, me: &Member) -> bool {
     let members = store.members().list();
     members
@@ -96,7 +99,8 @@ async fn become_voter(
         }
         ensure!(store.status().healthy, "the store has stopped");
         if store.status().leads {
-            // The leader updates its own address. That can fail while other servers update theirs.
+            // This server is the leader, so it updates its own address. The update can fail while
+            // other servers update their addresses.
             if let Err(error) = store.members().add(me.id, &me.peer_address).await {
                 throttle.now_and_then(
                     || tracing::warn!(%error, "this server's new address is not stored yet"),
@@ -120,6 +124,7 @@ async fn become_voter(
                     tracing::info!("joined as a learner: catching up");
                     break;
                 }
+                // The other server rejects this server's certificate, cluster ID or membership.
                 Err(status) if caravel_peers::refuses(&status) => {
                     bail!(Refused(status.message().to_owned()))
                 }

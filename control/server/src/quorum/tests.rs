@@ -23,14 +23,15 @@ fn the_kind_of_start_follows_from_disk_and_enrollment() {
     assert_eq!(start_for(Disk::Empty, None, false), Some(Start::Create));
     assert_eq!(start_for(Disk::Empty, None, true), Some(Start::RequestId));
     // The server had received its ID, and was interrupted before it created its store.
-    let early = enrolled(false, false);
+    let not_admitted = enrolled(false, false);
     assert_eq!(
-        start_for(Disk::Empty, Some(early.clone()), true),
-        Some(Start::Join(early.clone()))
+        start_for(Disk::Empty, Some(not_admitted.clone()), true),
+        Some(Start::Join(not_admitted.clone()))
     );
-    // Its data was moved away since.
+    // The same server, but its store's directory has been moved away. (With `Disk::Empty`, that
+    // directory exists but holds no store.)
     assert_eq!(
-        start_for(Disk::Absent, Some(early), true),
+        start_for(Disk::Absent, Some(not_admitted), true),
         Some(Start::RequestId)
     );
     // A leftover `join` setting never makes a server abandon its store.
@@ -68,6 +69,9 @@ async fn a_founder_whose_newest_entries_are_lost_uses_its_saved_certificate() {
         founder: false,
         ..enrolled.clone()
     };
+    // The store is empty, as if its entries with the cluster's CA were lost. `credentials` returns
+    // the certificate for connections to other servers. It fails for a server that joined and has
+    // no saved certificate.
     let lost = credentials(etc.path(), &store, Some(&joined)).await;
     assert!(lost.is_err());
     let saved = PeerTls {
@@ -80,14 +84,14 @@ async fn a_founder_whose_newest_entries_are_lost_uses_its_saved_certificate() {
         .await
         .unwrap();
     assert_eq!(tls.certificate, saved.certificate);
-    // It must not create a new CA, because the other servers may still have the lost one.
+    // The founder must not create a new CA, because the other servers may still use the lost CA.
     assert!(authority::local(&store).unwrap().is_none());
 
     // A server that creates a cluster ignores the certificate that an older cluster left.
     let tls = credentials(etc.path(), &store, None).await.unwrap();
     assert_ne!(tls.certificate, saved.certificate);
 
-    // The lost entries include a CA rotation.
+    // If the lost entries include a CA rotation, the saved certificate from the newer CA is used.
     let stored = authority::local(&store).unwrap().unwrap();
     stored.replace(&stored.rotated().unwrap()).unwrap();
     let newer = authority::peer(&stored, 1).unwrap();
@@ -99,7 +103,7 @@ async fn a_founder_whose_newest_entries_are_lost_uses_its_saved_certificate() {
 }
 
 #[tokio::test]
-async fn the_end_of_the_peer_listener_is_noticed() {
+async fn until_listener_stops_returns_when_the_raft_thread_exits() {
     let dir = tempfile::tempdir().unwrap();
     let config = super::ServerConfig {
         data_dir: dir.path().join("data"),
@@ -112,6 +116,7 @@ async fn the_end_of_the_peer_listener_is_noticed() {
     quorum.store.shutdown().await;
     let stopped = quorum.until_listener_stops();
     let super::Quorum { _raft: thread, .. } = quorum;
+    // Dropping the thread that runs Raft also stops the listener for other servers.
     drop(thread);
     assert!(
         tokio::time::timeout(super::Duration::from_secs(60), stopped)

@@ -1,8 +1,9 @@
 //! Tests a new binary during an upgrade by making its server the leader, so that its controllers
 //! and scheduler have run before the old binary is replaced (ADR 76).
 //!
-//! During an upgrade, a server is *on trial* while it runs the new binary and can still go back to the old one. It
-//! passes once it has led for a few seconds, and both its controllers and its scheduler have run without a failure.
+//! During an upgrade, a server is *on trial* while it runs the new binary and can still go back to
+//! the old one. It passes once it has been the leader for a few seconds, and both its controllers
+//! and its scheduler have run without a failure.
 
 use caravel_controllers::engine::progress::Progress;
 use caravel_peers::membership::Membership;
@@ -13,7 +14,8 @@ use tokio::time::{Instant, sleep};
 
 /// How long the server must be the leader without an interruption.
 const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
-/// The interval between requests for the leadership, since each may pause the cluster's writes.
+/// The interval between requests for the leadership, since each transfer may pause the cluster's
+/// writes.
 const RETRY: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -81,10 +83,12 @@ pub(crate) async fn run(
             Step::Fail(error) => return Err(error),
             Step::Pass if !has_passed => {
                 tracing::info!("the new binary has passed its trial as the leader");
+                // Tell the upgrade that this server has passed.
                 caravel_upgrade::readiness::has_led();
                 has_passed = true;
             }
             Step::RequestLeadership if !has_passed && Instant::now() >= next_request => {
+                // `lead` transfers the leadership to the given member, here this server.
                 if let Err(error) = membership.lead(Some(store.identity().node)).await {
                     tracing::warn!(%error, "this server must become the leader to pass its trial");
                 }

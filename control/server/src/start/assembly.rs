@@ -1,6 +1,6 @@
-//! Builds a server's API server from an open store, together with the inputs of its *components*:
-//! the supervised loops, such as the controllers and the scheduler. The real server and the
-//! simulated one of the tests both use it.
+//! Builds the parts of a control-plane server from an open store: the API server, and the settings
+//! and metrics of the controllers and the scheduler. Both the real server and the simulation tests
+//! use this module.
 
 use crate::admin::cluster::ClusterService;
 use crate::authority;
@@ -35,6 +35,7 @@ const RETRY: Duration = Duration::from_millis(500);
 pub(crate) struct Assembly {
     pub config: ServerConfig,
     pub api: Arc<ApiServer>,
+    /// The cluster's CA and its keys for service account tokens.
     pub authority: Arc<Authority>,
     /// Collects metrics from the nodes, and serves the metrics API groups.
     pub gathering: Gathering,
@@ -42,13 +43,15 @@ pub(crate) struct Assembly {
     pub node_feed: Arc<NodeFeed>,
     /// The warnings about nodes whose certificate renewal was refused.
     pub refusals: Arc<Refusals>,
+    /// The server's Prometheus metrics.
     pub registry: Registry,
     pub controller_settings: Settings,
     pub scheduler_metrics: Arc<caravel_scheduler::Metrics>,
 }
 
 impl Assembly {
-    /// Without `cluster`, the API serves no gRPC.
+    /// `dialer` connects to nodes. `cluster` is the gRPC service for cluster administration. If it
+    /// is `None`, the API server serves no gRPC at all.
     pub fn new(
         config: ServerConfig,
         store: &Store,
@@ -60,7 +63,7 @@ impl Assembly {
         let gathering = Gathering::new(store.clone(), &config.metrics)?;
         let registry = Registry::new();
         let refusals = Arc::new(Refusals::default());
-        let join = || join(&config, store, &authority, &refusals);
+        let join_service = || join_service(&config, store, &authority, &refusals);
         warn_of_weak_ingress_selector(&config);
         let node_feed = Arc::new(NodeFeed::new(store.clone(), &registry)?);
         let api = ApiServer::new(Config {
@@ -79,10 +82,11 @@ impl Assembly {
             ],
             dialer,
             components: config.components.clone(),
-            grpc: cluster.map(|cluster| join().routes().add_service(cluster.into_server())),
+            grpc: cluster.map(|cluster| join_service().routes().add_service(cluster.into_server())),
             metrics: registry.clone(),
             advertise: SocketAddr::new(config.advertise, config.listen.port()).to_string(),
             audit: config.audit_log.clone(),
+            // The API groups that are computed on request and not stored: the metrics APIs.
             computed: gathering.apis(&config.cluster),
             admission: AdmissionSettings {
                 api_port: Some(config.listen.port()),
@@ -91,7 +95,7 @@ impl Assembly {
             authentication: config.authentication.clone(),
             ui: crate::admin::ui::new(&config, store.clone(), &gathering),
             leader: Leader {
-                who: leader(store.clone()),
+                who: leader_locator(store.clone()),
                 address: {
                     let store = store.clone();
                     Arc::new(move |id| crate::quorum::liveness::address(&store, id))
@@ -101,7 +105,7 @@ impl Assembly {
         })?;
         let mut settings = controller_settings(&config, store, &authority);
         settings.issuer = Some(Arc::new(ClusterIssuer {
-            join: join(),
+            join: join_service(),
             api: api.clone(),
         }));
         settings.busy_pods = gathering.signals().busy_pods.clone();
@@ -149,7 +153,8 @@ impl Assembly {
     }
 }
 
-/// Retries a step that creates built-in objects while its error is temporary, since a leader change must not fail the start.
+/// Runs `step`, which creates built-in objects, and retries it after every temporary error. A
+/// leader change must not make the server's start fail.
 pub(crate) async fn retry_temporary<F: Future<Output = Result<()>>>(
     step: impl Fn() -> F,
 ) -> Result<()> {
@@ -178,7 +183,8 @@ fn warn_of_weak_ingress_selector(config: &ServerConfig) {
     }
 }
 
-fn join(
+/// Builds the gRPC service through which nodes and servers join the cluster.
+fn join_service(
     config: &ServerConfig,
     store: &Store,
     authority: &Arc<Authority>,
@@ -214,8 +220,9 @@ fn join(
 }
 
 /// Returns a function that locates the current leader's API address among the cluster's members.
-fn leader(store: Store) -> Arc<dyn Fn() -> LeaderLocation + Send + Sync> {
+fn leader_locator(store: Store) -> Arc<dyn Fn() -> LeaderLocation + Send + Sync> {
     Arc::new(move || {
+        // `leadership` holds a value only while this server is the leader.
         if store.leadership().borrow().is_some() {
             return LeaderLocation::Here;
         }

@@ -1,8 +1,8 @@
 //! Creates the built-in objects: namespaces, default RBAC policy, the ServiceCIDR, the `kubernetes` and `kube-dns`
 //! Services, the StorageClass and PriorityClasses, and the CAs that extension API servers must trust.
 //!
-//! It runs at every start and creates what is missing. Of existing objects it updates only the default RBAC policy, as
-//! upstream does, and the ServiceCIDR.
+//! It runs at every start and creates what is missing. The only existing objects that it updates
+//! are the default RBAC policy, as upstream does, and the ServiceCIDR.
 
 mod disabled;
 
@@ -54,7 +54,7 @@ pub(crate) async fn bootstrap(
         let name = ObjectName::new("kube-system", "kube-dns");
         disabled::delete::<Service>(&client, api.store(), &name).await?;
     }
-    dns_settings_reader(&client).await?;
+    let_nodes_read_dns_settings(&client).await?;
     for (name, value) in caravel_registry::policy::priority_class::SYSTEM {
         let class = json!({ "metadata": { "name": name }, "value": value });
         ensure(&client, "scheduling.k8s.io", "priorityclasses", "", class).await?;
@@ -82,9 +82,10 @@ pub(crate) async fn bootstrap(
         let name = ObjectName::cluster(LOCAL_PATH_CLASS);
         disabled::delete::<StorageClass>(&client, api.store(), &name).await?;
     }
-    class_reader(&client).await
+    let_nodes_read_storage_classes(&client).await
 }
 
+/// The prefix of the ClusterTrustBundle's name. The first 24 digits of the CA's hash follow it.
 const TRUST_BUNDLE: &str = "kubernetes.io:kube-apiserver-serving:";
 
 fn trust_bundle(authority: &Authority) -> Value {
@@ -94,7 +95,8 @@ fn trust_bundle(authority: &Authority) -> Value {
     })
 }
 
-/// Updates the published CAs after a step of a rotation. Nodes renew their certificates when the trust bundle changes.
+/// Updates the published CAs after a step of a CA rotation. Nodes renew their certificates when the
+/// trust bundle changes.
 pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> Result<()> {
     let client = api.internal(UserInfo::apiserver(), None).manager(MANAGER);
     let snapshot = api.store().snapshot();
@@ -110,6 +112,7 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
     .await?;
 
     let mut wanted: ClusterTrustBundle = caravel_codec::from_value(&trust_bundle(authority))?;
+    // After a rotation of the service account signing key, the bundle also carries that key's ID.
     let tokens = authority.tokens();
     let annotate = |bundle: &mut ClusterTrustBundle| {
         if let Some(id) = tokens.rotated_key_id() {
@@ -126,6 +129,7 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
         *found != before
     })
     .await?;
+    // Delete the bundles of earlier CAs.
     for bundle in snapshot.all::<ClusterTrustBundle>(None) {
         let other = name(&*bundle?);
         let hash = other.name.strip_prefix(TRUST_BUNDLE).unwrap_or_default();
@@ -143,8 +147,9 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
     Ok(())
 }
 
-/// Reconciles the default ServiceCIDR. A second IP family may be added, but the first cannot change. Its annotations
-/// carry cluster-wide settings to the nodes, such as pod encryption.
+/// Reconciles the default ServiceCIDR. A second IP family may be added, but the first cannot
+/// change. The ServiceCIDR's annotations carry cluster-wide settings to the nodes, such as pod
+/// encryption.
 async fn service_cidr(client: &Internal, store: &Store, config: &ServerConfig) -> Result<()> {
     let wanted = Vec::from_iter(
         config
@@ -188,9 +193,9 @@ async fn service_cidr(client: &Internal, store: &Store, config: &ServerConfig) -
     set_encryption(&mut object);
     set_node_settings(&mut object, store);
     create_or_update(client, &object, stored.as_deref(), |found| {
-        let has_changed = set_embedded_registry(found, config.cluster.embedded_registry);
-        let is_switched = set_encryption(found);
-        let is_published = set_node_settings(found, store);
+        let registry_changed = set_embedded_registry(found, config.cluster.embedded_registry);
+        let encryption_changed = set_encryption(found);
+        let node_settings_changed = set_node_settings(found, store);
         let cidrs = found
             .spec
             .get_or_insert_default()
@@ -198,7 +203,7 @@ async fn service_cidr(client: &Internal, store: &Store, config: &ServerConfig) -
             .get_or_insert_default();
         let has_grown =
             wanted.starts_with(cidrs) && std::mem::replace(cidrs, wanted.clone()) != wanted;
-        has_grown || is_switched || has_changed || is_published
+        has_grown || encryption_changed || registry_changed || node_settings_changed
     })
     .await
 }
@@ -234,7 +239,8 @@ fn set_embedded_registry(object: &mut ServiceCIDR, is_on: bool) -> bool {
     annotations.is_some_and(|all| all.remove(key).is_some())
 }
 
-/// Creates the `local-path` StorageClass, as the default unless the cluster already has one.
+/// Creates the `local-path` StorageClass, as the default class unless the cluster already has a
+/// default.
 async fn local_path(client: &Internal, store: &Store) -> Result<()> {
     let mut default = true;
     for class in store.snapshot().all::<StorageClass>(None) {
@@ -253,7 +259,7 @@ async fn local_path(client: &Internal, store: &Store) -> Result<()> {
 }
 
 /// Lets nodes read the StorageClasses, to report the free space of each class's directory.
-async fn class_reader(client: &Internal) -> Result<()> {
+async fn let_nodes_read_storage_classes(client: &Internal) -> Result<()> {
     let (group, name) = ("rbac.authorization.k8s.io", "system:local-path-node");
     let rule = json!({"apiGroups": ["storage.k8s.io"], "resources": ["storageclasses"], "verbs": ["list", "watch"]});
     let role = json!({"metadata": {"name": name}, "rules": [rule]});
@@ -267,7 +273,7 @@ async fn class_reader(client: &Internal) -> Result<()> {
 }
 
 /// Lets nodes read the `kube-dns` ConfigMap, which has the stub zones and fixed hosts of cluster DNS.
-async fn dns_settings_reader(client: &Internal) -> Result<()> {
+async fn let_nodes_read_dns_settings(client: &Internal) -> Result<()> {
     let (group, name) = ("rbac.authorization.k8s.io", "caravel:node-dns");
     let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["kube-dns"], "verbs": ["get", "list", "watch"]});
     let role = json!({"metadata": {"name": name}, "rules": [rule]});

@@ -1,6 +1,6 @@
 //! Writes the admin kubeconfig and keeps it current. It is written atomically, by default with
-//! mode 0600. Besides its main server, it lists the URLs of the other servers for clients to fail
-//! over to.
+//! mode 0600. Besides its main server URL, the file lists fallback URLs in `others`, to which
+//! clients fail over.
 
 use crate::config::{FileAccess, ServerConfig};
 use anyhow::{Context, Result};
@@ -25,11 +25,11 @@ pub(crate) struct Written {
     access: FileAccess,
     kubeconfig: Kubeconfig,
     /// This server's own URL, if the file's main server is the API's virtual IP (`api-address`).
-    own: Option<String>,
+    own_url: Option<String>,
     issued_at: SystemTime,
 }
 
-/// Writes the administrator's kubeconfig, with a certificate of its own.
+/// Writes the administrator's kubeconfig, with a newly issued client certificate.
 pub(crate) fn write(
     authority: &Authority,
     config: &ServerConfig,
@@ -37,7 +37,7 @@ pub(crate) fn write(
 ) -> Result<Written> {
     let issued_at = signing_time::now();
     let issued = authority.issue_admin()?;
-    let own = config.cluster.api_address.map(|_| config.local_url());
+    let own_url = config.cluster.api_address.map(|_| config.local_url());
     let written = Written {
         path: config.kubeconfig_path(),
         access: config.kubeconfig_access,
@@ -45,7 +45,7 @@ pub(crate) fn write(
             cluster: "caravel".to_owned(),
             user: "kubernetes-admin".to_owned(),
             server: config.shared_url().unwrap_or_else(|| config.local_url()),
-            others: others(own.as_ref(), store),
+            others: fallback_urls(own_url.as_ref(), store),
             ca: authority.ca_pem(),
             credential: Credential::Certificate {
                 cert: issued.cert_pem,
@@ -53,7 +53,7 @@ pub(crate) fn write(
             },
             namespace: None,
         },
-        own,
+        own_url,
         issued_at,
     };
     let Written {
@@ -64,17 +64,17 @@ pub(crate) fn write(
     Ok(written)
 }
 
-/// The fallback URLs: `own`, and those of the other servers. The latter are left out if the list of
-/// members cannot be read.
-fn others(own: Option<&String>, store: &Store) -> Vec<String> {
+/// Returns `own_url`, followed by the URLs of the other servers. The other servers are left out if
+/// the list of members cannot be read.
+fn fallback_urls(own_url: Option<&String>, store: &Store) -> Vec<String> {
     let members = roster::living(&store.snapshot()).unwrap_or_default();
     let me = store.identity().node;
     let others = members.into_iter().filter(|member| member.id != me);
     let others = others.map(|member| member.api_url);
-    own.cloned().into_iter().chain(others).collect()
+    own_url.cloned().into_iter().chain(others).collect()
 }
 
-/// Keeps the kubeconfig's list of servers current, so that clients can fail over. It never returns. A file that
+/// Keeps the kubeconfig's fallback URLs, CA and certificate current, and never returns. A file that
 /// somebody else edited is left alone, until a renewal, a CA rotation or a restart replaces it.
 pub(crate) async fn follow(
     written: Arc<tokio::sync::Mutex<Written>>,
@@ -86,7 +86,7 @@ pub(crate) async fn follow(
     let mut warning = None;
     loop {
         let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
-        let others = others(written.own.as_ref(), &store);
+        let others = fallback_urls(written.own_url.as_ref(), &store);
         if written.kubeconfig.others == others && !written.is_due(&authority) {
             continue;
         }
@@ -108,6 +108,7 @@ pub(crate) async fn follow(
 }
 
 impl Written {
+    /// Whether the CA has changed, or the certificate is due for renewal.
     fn is_due(&self, authority: &Authority) -> bool {
         self.kubeconfig.ca != authority.ca_pem() || signing_time::is_due(self.issued_at)
     }
@@ -194,7 +195,7 @@ mod tests {
                 credential: Credential::Anonymous,
                 namespace: None,
             },
-            own: None,
+            own_url: None,
             issued_at: caravel_host::clock::machine(),
         };
         let path = written.path.clone();

@@ -1,7 +1,7 @@
-//! Checks whether a server would start, from the files that a start reads. It changes nothing, so it can run beside a
-//! running server.
+//! Checks whether a server would be able to start, by reading the same files that it reads at
+//! start-up. The checks change nothing, so they can run while the server is running.
 //!
-//! One of those files is the *enrollment*, which says which member of which cluster the server is.
+//! One of those files is the *enrollment*, which records the server's cluster and its member ID.
 
 use crate::config::ServerConfig;
 use crate::config::settings::Values;
@@ -36,6 +36,7 @@ pub(crate) struct Serving;
 
 impl Serving {
     pub fn begin(store: &Store, config: &ServerConfig) -> Self {
+        // `given` has this server's own configuration, and `running` the values that are in effect.
         let given = &config.settings.given;
         let mut overruled = config.settings.running.clone();
         overruled.retain(|name, value| given.get(name).is_some_and(|own| own != value));
@@ -55,22 +56,22 @@ impl Drop for Serving {
     }
 }
 
-/// Whether this process has completed a server's start.
+/// Whether this process runs a server that has finished starting.
 #[must_use]
 pub fn is_serving() -> bool {
     open_store().is_some()
 }
 
-/// The settings in which this server runs with the cluster's stored value, although its own
-/// configuration gives another.
+/// Returns the settings for which the cluster's stored value overrides a different value in this
+/// server's own configuration.
 #[must_use]
 pub fn overruled_settings() -> Values {
     let overruled = open_store().as_ref().map(|open| open.overruled.clone());
     overruled.unwrap_or_default()
 }
 
-/// Checks that the files and keys of the datastore that this process has open, if any, are still on
-/// disk. Only this process can check that, because it has the datastore locked.
+/// If this process has the datastore open, checks that the datastore's files and encryption keys
+/// are still on disk. Only this process can check that, because it has the datastore locked.
 ///
 /// # Errors
 /// A file or a key that is in use was removed or replaced.
@@ -78,6 +79,7 @@ pub fn check_open_store() -> Result<()> {
     let Some(open) = open_store().clone() else {
         return Ok(());
     };
+    // A datastore's directory must contain both of these.
     for file in ["guard", "sled"].map(|name| open.db.join(name)) {
         ensure!(
             file.exists(),
@@ -86,8 +88,9 @@ pub fn check_open_store() -> Result<()> {
         );
     }
     let (in_use, _) = open.store.keys();
-    KeyRing::open(&open.keys, false)?;
-    // Include the retired keys, because a rotation may have retired one since `in_use` was read.
+    let create_if_missing = false;
+    KeyRing::open(&open.keys, create_if_missing)?;
+    // Include the retired keys, because a rotation may have retired a key since `in_use` was read.
     let on_disk = caravel_store::keys::retired::all(&open.keys)?;
     for (id, key) in in_use {
         ensure!(
@@ -99,7 +102,8 @@ pub fn check_open_store() -> Result<()> {
     Ok(())
 }
 
-/// Whether a start would find a datastore, which may be that of an interrupted restore.
+/// Whether the server would find a datastore at start-up. One that an interrupted restore left in
+/// `db.committed` or `db/restore.committed` counts too.
 #[must_use]
 pub fn has_datastore(data_dir: &Path) -> bool {
     ["db", "db.committed", "db/restore.committed"]
@@ -107,7 +111,8 @@ pub fn has_datastore(data_dir: &Path) -> bool {
         .any(|name| caravel_store::is_begun(&data_dir.join(name)))
 }
 
-/// Whether the server with these directories has created or restored a cluster, instead of joining one.
+/// Whether the server with these directories has created or restored a cluster, as opposed to
+/// joining an existing cluster.
 #[must_use]
 pub fn is_founder(data_dir: &Path, etc_dir: &Path) -> bool {
     let enrollment = Enrollment::load(etc_dir).ok().flatten();
@@ -117,6 +122,7 @@ pub fn is_founder(data_dir: &Path, etc_dir: &Path) -> bool {
 /// Whether the server with this directory was first started by release 0.5.0 or an earlier one.
 #[must_use]
 pub fn is_from_early_release(etc_dir: &Path) -> bool {
+    // Those releases did not record their version in the enrollment.
     enrollment::creator(etc_dir).is_none()
 }
 
@@ -130,39 +136,46 @@ fn next_start(config: &ServerConfig) -> Result<Start> {
     quorum::decide(disk, enrollment, config.join.is_some())
 }
 
-/// Whether the next start presents the join token.
+/// Whether the server needs the join token at its next start, to request a member ID.
 #[must_use]
 pub fn needs_token(config: &ServerConfig) -> bool {
     matches!(next_start(config), Ok(Start::RequestId))
 }
 
+/// Checks whether a server with this configuration would start.
+///
 /// # Errors
-/// The reason for which a start would fail.
+/// The reason why the start would fail.
 pub fn check(config: &ServerConfig) -> Result<()> {
     config.metrics.check()?;
+    // Fail if an edit of the configuration contradicts the settings inherited from the cluster.
     config.check_edits()?;
     let address = config.listen.ip();
     std::net::UdpSocket::bind((address, 0))
         .with_context(|| format!("cannot listen on bind-address {address}"))?;
+    // Unless `server-token` is a bare secret, check its syntax, with a placeholder for the CA's
+    // hash.
     if let Some(token) = server_token::with_id(config) {
         server_token::parse(token, &"0".repeat(64))?;
     }
     if let Some(log) = &config.audit_log {
         let path = std::path::absolute(&log.path)?;
-        let is_created = |parent: &Path| {
+        // The server creates its own directories and their parents at start-up.
+        let will_be_created = |parent: &Path| {
             config.data_dir.starts_with(parent) || config.etc_dir.starts_with(parent)
         };
         ensure!(
             !path.is_dir()
                 && path
                     .parent()
-                    .is_some_and(|parent| parent.is_dir() || is_created(parent)),
+                    .is_some_and(|parent| parent.is_dir() || will_be_created(parent)),
             "audit-log-path {} is not a file in an existing directory",
             path.display()
         );
     }
     match next_start(config)? {
         Start::Create => {}
+        // The server would begin to join a cluster.
         Start::RequestId => {
             caravel_client::join::check_servers(config.join.as_deref().unwrap_or_default())?;
             let token = config.join_token.as_deref();
@@ -170,8 +183,16 @@ pub fn check(config: &ServerConfig) -> Result<()> {
                 .context("--join needs --token or CARAVEL_JOIN_TOKEN: `caravel member add` on a server prints one")?;
             JoinToken::from_setting(token).context("--token")?;
         }
+        // The server would continue an interrupted join.
         Start::Join(_) => drop(enrollment::load_tls(&config.etc_dir)?),
-        Start::Return(_) => drop(KeyRing::open(&config.etc_dir.join("keys"), false)?),
+        // The server would restart with its existing datastore.
+        Start::Return(_) => {
+            let create_if_missing = false;
+            drop(KeyRing::open(
+                &config.etc_dir.join("keys"),
+                create_if_missing,
+            )?);
+        }
     }
     Ok(())
 }

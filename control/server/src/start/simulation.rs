@@ -25,15 +25,18 @@ const RETRY: Duration = Duration::from_millis(500);
 /// A fixed quota, because the default depends on the machine's memory.
 const DATASTORE_QUOTA: u64 = 1 << 30;
 
+/// Wraps an `Assembly`: a server whose parts are built, but not started yet.
 pub struct Server(Box<Assembly>);
 
 impl Server {
-    /// Waits for a quorum, and creates the built-in objects. Every request to a node that has reported an address goes to `nodes`.
+    /// Waits for a quorum, and creates the built-in objects. The server's requests to the nodes'
+    /// APIs go to the fakes in `nodes`, provided that the node has reported an address.
     pub fn start(store: Store, nodes: Nodes) -> BoxFuture<'static, Result<Self>> {
         Box::pin(async move {
             while store.fresh_snapshot().await.is_err() {
                 sleep(RETRY).await;
             }
+            // Take the cluster's CAs from the local replica, if it already has them.
             let authority = Arc::new(match authority::local(&store)? {
                 Some(authority) => authority,
                 None => authority::load_or_create(&store).await?,
@@ -58,11 +61,13 @@ impl Server {
         self.0.config.components.clone()
     }
 
+    /// Returns the executor, which performs the controllers' writes on this server's API.
     pub fn executor(&self) -> Arc<impl Executor + Api + use<>> {
         Arc::new(ApiExecutor { api: self.api() })
     }
 
-    /// Runs the components, which write through `executor`. It may wrap [`Self::executor`].
+    /// Runs the components, which write through `executor`. The caller may pass a wrapper around
+    /// [`Self::executor`].
     ///
     /// # Errors
     /// The store has stopped.

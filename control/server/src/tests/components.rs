@@ -1,6 +1,6 @@
-//! Tests a server's *components*, its supervised loops. One that panics is restarted and reported,
-//! unless it is *essential*, which stops the server. Another test checks that the metrics API
-//! serves what was scraped from a node.
+//! Tests a server's *components*, its supervised loops. A component that panics is restarted and
+//! reported. If the component is *essential*, its panic stops the server instead. This file also
+//! tests that the metrics API serves what was scraped from a node.
 
 use crate::start::simulation::{Nodes, Server};
 use caravel_api::Kind as _;
@@ -41,6 +41,7 @@ async fn a_panic_fails_only_healthz_until_the_component_has_restarted() {
         assert!(statuses.inject_panic(name));
         sleep(Duration::from_millis(1)).await;
         let withheld = format!("[-]{name} failed: reason withheld\n");
+        // `PATH` is `/debug/components`, which lists the components' statuses.
         for (user, path, code, text) in [
             (&anonymous, "/healthz", 500, withheld.as_str()),
             (&anonymous, &format!("/healthz?exclude={name}"), 200, "ok"),
@@ -70,6 +71,7 @@ async fn a_panic_fails_only_healthz_until_the_component_has_restarted() {
     }
     let (_, metrics) = get(&api, &admin, "/metrics").await;
     assert!(metrics.contains(r#"caravel_component_restarts_total{component="scheduler"} 1"#));
+    // `raft` is essential.
     assert!(statuses.inject_panic("raft"));
     assert!(running.await.unwrap().is_err());
 }

@@ -16,13 +16,14 @@ use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use serde_json::json;
 
 #[tokio::test]
-async fn a_full_namespace_is_refused_and_can_still_delete() {
+async fn a_namespace_that_fills_the_quota_cannot_create_objects_but_can_delete_them() {
     let store = Store::memory().await.unwrap();
     let api = Server::start(store.clone(), Nodes::default())
         .await
         .unwrap()
         .api();
-    // Creating a monitor applies its quota. Its warning lasts until the monitor is dropped.
+    // Creating a monitor applies its quota. The monitor's warning lasts until the monitor is
+    // dropped.
     let monitor = |bytes| {
         let config = ServerConfig {
             datastore_quota: Some(bytes),
@@ -39,6 +40,7 @@ async fn a_full_namespace_is_refused_and_can_still_delete() {
             .boxed_local()
             .await
     };
+    // Fill the namespace with objects of 100 kB until a create is refused.
     monitor(2 << 20);
     let mut stored = 0;
     while create("default", stored).await.is_ok() {
@@ -51,6 +53,8 @@ async fn a_full_namespace_is_refused_and_can_still_delete() {
     assert_eq!(create("default", 0).await.unwrap_err().code, 409);
     create("kube-public", 0).await.unwrap();
 
+    // Lower the quota far below the usage. Deleting an object and removing its finalizer still
+    // work.
     let _far_exceeded = monitor(1 << 19);
     let names_the_namespace =
         |entry: &warnings::Entry| entry.message.contains("namespace default take the most");
@@ -81,7 +85,7 @@ async fn a_full_namespace_is_refused_and_can_still_delete() {
 }
 
 #[tokio::test]
-async fn a_stopped_server_loses_only_the_selected_service_and_its_allocations() {
+async fn an_offline_delete_removes_only_the_selected_service_and_its_allocations() {
     let store = Store::memory().await.unwrap();
     let api = Server::start(store.clone(), Nodes::default())
         .await
@@ -100,6 +104,7 @@ async fn a_stopped_server_loses_only_the_selected_service_and_its_allocations() 
     }
     let before = store.snapshot();
     store.shutdown().await;
+    // Copy the objects from the in-memory store to a datastore on disk.
     let dir = tempfile::tempdir().unwrap();
     let config = ServerConfig {
         data_dir: dir.path().join("data"),
@@ -112,7 +117,10 @@ async fn a_stopped_server_loses_only_the_selected_service_and_its_allocations() 
     let copies =
         entries().flat_map(|entry| Txn::create(entry.key.clone(), entry.encoded()).changes);
     store.commit(Txn::new().with_all(copies)).await.unwrap();
-    assert!(stored_objects::list(&config).is_err(), "it is running");
+    assert!(
+        stored_objects::list(&config).is_err(),
+        "a datastore that is in use cannot be read"
+    );
     store.shutdown().await;
 
     let delete = |resource: &str, namespace: Option<&str>, names: &[&str]| {
@@ -121,7 +129,8 @@ async fn a_stopped_server_loses_only_the_selected_service_and_its_allocations() 
             namespace: namespace.map(str::to_owned),
             names: names.iter().map(ToString::to_string).collect(),
         };
-        stored_objects::delete(&config, &selection, false)
+        let may_reset_cluster = false;
+        stored_objects::delete(&config, &selection, may_reset_cluster)
     };
     for (resource, namespace, names, reason) in [
         ("services", None, &[][..], "add --namespace"),
@@ -141,6 +150,7 @@ async fn a_stopped_server_loses_only_the_selected_service_and_its_allocations() 
             .is_none_or(|kept| kept.meta != entry.meta)
     });
     let lost = Vec::from_iter(lost.map(|entry| entry.key.object().name));
+    // The Service is deleted together with the records of its node port and its cluster IP.
     assert_eq!(lost, ["30001", "web", "10.43.1.1"]);
     store.shutdown().await;
 }

@@ -20,6 +20,7 @@ async fn a_single_server_commits_and_reads_while_all_workers_are_blocked() {
     };
     std::fs::create_dir_all(config.etc_dir.join("keys")).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // This opens the datastore and starts Raft, with this server as the only member.
     let quorum = Box::pin(quorum::open(&config, listener)).await.unwrap();
     let key = Key::from("/registry/core/configmaps/a/b");
     let txn = Txn::create(
@@ -31,14 +32,15 @@ async fn a_single_server_commits_and_reads_while_all_workers_are_blocked() {
     let store = quorum.store.clone();
     let (done, finished) = std::sync::mpsc::channel();
     let _writing = client.run(async move { done.send(store.commit(txn).await) });
-    // Blocks the only thread of this runtime.
+    // While the client's thread commits, this blocks the only worker thread of the test's runtime.
     finished
         .recv_timeout(Duration::from_secs(60))
         .unwrap()
         .unwrap();
 
+    // A linearizable read must complete on its first poll.
     let read = quorum.store.fresh_snapshot().now_or_never();
-    let read = read.expect("the read waits for nothing that could time out");
+    let read = read.expect("the read should complete without waiting");
     assert!(read.unwrap().entry(&key).is_some());
     quorum.end().await;
 }

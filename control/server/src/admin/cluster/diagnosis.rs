@@ -15,7 +15,8 @@ use tonic::Status;
 const TTL: Duration = Duration::from_secs(2);
 
 pub(super) struct Doctor {
-    /// The function that runs the checks. The program supplies it, and a test may not.
+    /// The function that runs the checks. The `caravel` binary supplies it, but a server in a test
+    /// might have none.
     check: Option<Check>,
     kubeconfig: PathBuf,
     last: Mutex<Option<(Instant, DiagnoseResponse)>>,

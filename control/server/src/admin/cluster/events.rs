@@ -1,6 +1,6 @@
 //! Derives the events that the CLI can watch, such as a leader change, from the difference between
-//! two [`View`]s. A view is the cluster's members, leader and alarms at one moment. The caller
-//! polls for the views.
+//! two [`View`]s. A view is the state of the Raft cluster at one moment. The caller polls for the
+//! views.
 
 use super::view::View;
 use caravel_rpc::cluster::v1::member::Role;
@@ -28,8 +28,8 @@ pub(crate) fn between(before: &View, now: &View) -> Vec<Event> {
     }
     for member in &now.members {
         let was = before.members.iter().find(|was| was.id == member.id);
-        // An invited server has reserved an ID, but is not a Raft member yet. An unknown one counts
-        // as invited too.
+        // An invited server has reserved an ID, but is not a Raft member yet. A server that is
+        // missing from `before` counts as invited too.
         let was = was.map_or(Role::Invited, |was| was.role());
         let changed = || MemberChanged {
             member: Some(member.clone()),

@@ -1,7 +1,7 @@
 //! The recent mean of a duration, computed from a cumulative count and sum.
 //!
-//! A *mark* is a copy of both counters. Two marks are kept, and the newer replaces the older once it is a minute old.
-//! The mean covers the time since the older mark.
+//! A *mark* is a copy of both counters. Two marks are kept, and once the newer mark is a minute
+//! old, it replaces the older one. The mean covers the time since the older mark.
 
 use caravel_store::latency::Counted;
 use parking_lot::Mutex;
@@ -25,9 +25,10 @@ struct Marks {
 }
 
 impl Recent {
-    /// The mean since the older mark, or `None` with too few samples.
-    pub fn mean(&self, now: &Counted) -> Option<Duration> {
-        let seen = (now.count, now.sum);
+    /// The mean since the older mark, or `None` with too few samples. `current` is the histogram
+    /// that holds the current count and sum.
+    pub fn mean(&self, current: &Counted) -> Option<Duration> {
+        let seen = (current.count, current.sum);
         let mut marks = self.0.lock();
         let marks = marks.get_or_insert(Marks {
             older: (0, Duration::ZERO),

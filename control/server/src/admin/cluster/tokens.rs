@@ -1,4 +1,5 @@
-//! Creates, lists and revokes join tokens for the CLI. Their Secrets are written through the API, as the caller.
+//! Creates, lists and revokes join tokens for the CLI. Each token is stored in a Secret, which is
+//! written through the API with the caller's identity.
 
 use caravel_api::{ApiError, KeyRange, Kind as _};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
@@ -17,6 +18,7 @@ const PREFIX: &str = "/registry/core/secrets/kube-system/";
 /// Access to the API under the identity of a gRPC request's caller.
 pub(super) struct Tokens {
     api: Arc<ApiServer>,
+    /// An in-process API client that acts as the caller.
     client: Internal,
 }
 
@@ -43,12 +45,14 @@ impl Tokens {
                 return Err(Status::invalid_argument("role: NODE or SERVER"));
             }
         };
+        // `DESCRIPTION` is the maximum length of a description, in bytes.
         if request.description.len() > DESCRIPTION {
             return Err(Status::invalid_argument(format!(
                 "description: more than {DESCRIPTION} bytes"
             )));
         }
-        let expires = Some(expires(super::now(), request.ttl_seconds));
+        let expires = Some(expiry_time(super::now(), request.ttl_seconds));
+        // `token` is given to the user. `stored` has only a salted hash of the token's secret.
         let (token, stored) =
             join::create(&self.api.ca_hash(), scope, expires, &request.description);
         let failed = |error: serde_json::Error| Status::internal(error.to_string());
@@ -56,7 +60,7 @@ impl Tokens {
         self.client
             .create(Secret::resource_type(), SECRET_NAMESPACE, secret)
             .await
-            .map_err(|error| status(&error))?;
+            .map_err(|error| grpc_status(&error))?;
         tracing::info!(id = %token.id, role = %scope, "created a join token");
         Ok(CreateJoinTokenResponse {
             id: token.id.clone(),
@@ -83,14 +87,15 @@ impl Tokens {
         self.client
             .delete(Secret::resource_type(), SECRET_NAMESPACE, &name, &options)
             .await
-            .map_err(|error| status(&error))?;
+            .map_err(|error| grpc_status(&error))?;
         tracing::info!(id, "revoked a join token");
         Ok(())
     }
 }
 
-/// A token's expiry. A TTL of zero means the default of a day, not unlimited.
-fn expires(now: u64, ttl_seconds: u64) -> u64 {
+/// Returns a token's expiry time in Unix seconds. A TTL of zero selects the default of one day, so
+/// every token expires.
+fn expiry_time(now: u64, ttl_seconds: u64) -> u64 {
     now.saturating_add(match ttl_seconds {
         0 => join::TTL_HOURS * 3600,
         chosen => chosen,
@@ -111,7 +116,7 @@ fn listed_token(stored: StoredToken) -> JoinToken {
     }
 }
 
-fn status(error: &ApiError) -> Status {
+fn grpc_status(error: &ApiError) -> Status {
     let code = match error.code {
         403 => Code::PermissionDenied,
         404 => Code::NotFound,
@@ -130,9 +135,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_expires() {
+    fn the_expiry_time_defaults_to_one_day_and_saturates() {
         for (ttl, expected) in [(0, 86_500), (5, 105), (u64::MAX, u64::MAX)] {
-            assert_eq!(expires(100, ttl), expected, "{ttl}");
+            assert_eq!(expiry_time(100, ttl), expected, "{ttl}");
         }
     }
 

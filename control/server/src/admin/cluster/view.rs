@@ -1,7 +1,8 @@
-//! The state of the cluster as one server sees it: members, leader and alarms. It does no I/O.
+//! The state of the cluster as one server sees it: members, leader and alarms. This module does no
+//! I/O.
 //!
 //! The members come from the *roster*, the datastore's record of every server that has ever joined.
-//! A server that has reserved an ID there, but is not a Raft member yet, is *invited*.
+//! A server that has reserved an ID in the roster, but is not a Raft member yet, is *invited*.
 
 use caravel_peers::Member as RosterEntry;
 use caravel_rpc::cluster::v1::alarm::Kind;
@@ -11,7 +12,7 @@ use caravel_store::Replica;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A server that lacks more entries than this is far behind.
+/// A server that lacks more Raft log entries than this is far behind.
 const MAX_LAG: u64 = 10_000;
 /// A server that has been silent this long is down.
 const SILENT: Duration = Duration::from_secs(3);
@@ -19,12 +20,13 @@ const SILENT: Duration = Duration::from_secs(3);
 const SLOW: Duration = Duration::from_millis(100);
 /// A disk that takes this long for one write is considered hung.
 const HUNG: Duration = Duration::from_secs(10);
-/// A file system is nearly full if it has fewer free bytes than this, or than its size divided by
-/// [`MIN_FREE_DIVISOR`].
+/// A file system is nearly full if its free space is below [`MIN_FREE_BYTES`], or below its size
+/// divided by [`MIN_FREE_DIVISOR`].
 const MIN_FREE_BYTES: u64 = 1 << 30;
 const MIN_FREE_DIVISOR: u64 = 50;
 
-/// The state that health requests and watches of events report, at one moment.
+/// The cluster's state at one moment. The admin API reports it in health responses and in its
+/// stream of events.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct View {
     /// The leader's ID, or 0 if none is known.
@@ -41,11 +43,13 @@ pub(crate) struct View {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LocalStatus {
     pub id: u64,
+    /// Whether this server's datastore has stopped.
     pub stopped: bool,
     /// Why writes are refused, if the disk is full.
     pub full: Option<String>,
+    /// The leader's ID, or 0 if none is known.
     pub leader: u64,
-    /// The mean of recent flushes, if there were enough of them.
+    /// The mean duration of recent disk flushes, if there were enough of them.
     pub flush: Option<Duration>,
     /// How long the current write to the disk has taken so far.
     pub disk_busy: Duration,
@@ -76,6 +80,8 @@ pub(crate) fn members(
             };
             Member {
                 id: known.id,
+                // The highest feature level (version of the log entry formats) that the server
+                // supports.
                 supports: known.supports().0,
                 name: known.name,
                 role: role.into(),
@@ -88,7 +94,8 @@ pub(crate) fn members(
         .collect()
 }
 
-/// The alarms about this server and the other members.
+/// The alarms about this server and the other members. An alarm about the whole cluster has the
+/// member ID 0.
 pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     let mut raise = |kind: Kind, member: u64, message: String| {

@@ -1,5 +1,5 @@
 //! Serves the report that predicts what would break if a machine failed. This file gathers the
-//! prediction's inputs. Only on the leader do they show which Raft voters are reachable.
+//! prediction's inputs. Only the leader knows which Raft voters are reachable.
 
 use super::problems::{MAX_DURATION, Problems};
 use caravel_api::ApiError;
@@ -17,10 +17,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long a report may spend simulating where the machine's pods would be rescheduled.
-const SIMULATION: Duration = Duration::from_secs(3);
+const SIMULATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// A voter that has not responded to the leader for this long counts as failed.
-const SILENT: Duration = Duration::from_secs(3);
+const MAX_SILENCE: Duration = Duration::from_secs(3);
 
+/// Builds the report. `may_list` tells which resources the requesting user may list.
 pub(super) async fn report(
     problems: &Problems,
     store: &Store,
@@ -29,6 +30,8 @@ pub(super) async fn report(
     may_list: MayList,
 ) -> Result<Value, ApiError> {
     let voters = voters(store);
+    // The prediction runs on a blocking thread, after any other diagnosis has finished. `None`
+    // means that it covers all namespaces.
     let report = problems.run_throttled(store, None, move |snapshot| {
         let started = Instant::now();
         let request = Request {
@@ -44,7 +47,7 @@ pub(super) async fn report(
             machine: machine.as_deref(),
             voters: &voters,
             scheduler: &scheduler,
-            deadline: Deadline(Some(started + SIMULATION)),
+            deadline: Deadline(Some(started + SIMULATION_TIMEOUT)),
         };
         serde_json::to_value(predict(&snapshot, &request, &question))
     });
@@ -66,7 +69,8 @@ fn voters(store: &Store) -> Vec<Voter> {
                 .address
                 .parse::<SocketAddr>()
                 .map_or(replica.address, |address| address.ip().to_string()),
-            is_reachable: replica.silent.is_some_and(|silent| silent < SILENT),
+            // `silent` is the time since the replica's last response to the leader.
+            is_reachable: replica.silent.is_some_and(|silent| silent < MAX_SILENCE),
         }
     });
     voters.collect()

@@ -1,6 +1,6 @@
-//! Serves the report of problems with the cluster's objects (ADR 88). A *diagnosis* is one scan of
-//! the objects for that report. Diagnoses run one at a time, and use at most a quarter of a CPU
-//! core.
+//! Serves the report that lists the problems with the cluster's objects (ADR 88). A *diagnosis* is
+//! one scan of the objects for that report. Diagnoses run one at a time, and use at most a quarter
+//! of a CPU core.
 
 use super::spawn;
 use crate::admin::tls_secrets;
@@ -25,6 +25,7 @@ const RATES_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) struct Problems {
     /// Admits one diagnosis at a time, round-robin between namespaces.
     permits: FairSemaphore<Option<String>>,
+    /// The earliest time at which the next diagnosis may start.
     next_start: Arc<Mutex<Instant>>,
     /// Which built-in add-ons, such as DNS and the Ingress proxy, are enabled.
     built_ins: BuiltIns,
@@ -39,6 +40,8 @@ impl Problems {
         }
     }
 
+    /// Builds the report. `may_list` tells which resources the user may list. `failing_services`
+    /// queries the Ingress proxy's error rates, and yields the Services whose requests all fail.
     pub async fn report(
         &self,
         store: &Store,

@@ -1,8 +1,11 @@
 //! Reports the rates of the requests that the Ingress proxy passes to a namespace's Services.
 //!
-//! The web UI cannot use the custom metrics API for this, for two reasons. The default roles may
-//! not read that API, because it also serves whatever metrics pods expose. And it has no rate for
-//! one route's requests to one Service.
+//! The web UI cannot use the custom metrics API for this, for two reasons. The default RBAC roles
+//! have no access to that API, because it also serves whatever metrics pods expose. And the API has
+//! no rate for one route's requests to one Service.
+//!
+//! The [`Adapter`] evaluates PromQL queries, either in a Prometheus server or on the metrics that
+//! it gathers from the nodes.
 
 use caravel_adapter::promql::Value;
 use caravel_adapter::{Adapter, QueryError};
@@ -16,8 +19,8 @@ const MAX_REPORTED: usize = 5000;
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Rate {
-    /// The labels `service` and `code`. If the route is in the same namespace, one of `ingress`,
-    /// `httproute` and `grpcroute` names it.
+    /// The labels `service` and `code`. If the route is in the Service's namespace, the label
+    /// `ingress`, `httproute` or `grpcroute` has the route's name.
     labels: BTreeMap<String, String>,
     per_second: f64,
 }
@@ -35,7 +38,7 @@ pub(super) async fn report(adapter: &Adapter, namespace: &str) -> Result<Vec<Rat
     Ok(rates)
 }
 
-/// The Services whose requests all got a 5xx response.
+/// Returns the Services whose requests all got a 5xx response. `None` means all namespaces.
 pub(super) async fn failing_services(
     adapter: &Adapter,
     permits: &FairSemaphore<String>,
@@ -63,6 +66,7 @@ async fn query(
     // As in the default rules of custom metrics, the window is two minutes with Prometheus as the
     // source, and one minute with the nodes.
     let window = adapter.nodes().map_or("2m", |_| "1m");
+    // Without a namespace, the matcher is `namespace!=""`, which selects all namespaces.
     let operator = namespace.map_or("!=", |_| "=");
     let namespace = namespace.unwrap_or_default();
     let query = format!(
@@ -74,7 +78,8 @@ async fn query(
         Err(error @ (QueryError::TooMany(_) | QueryError::TooLarge)) => {
             return Err(ApiError::too_many_requests(error.to_string(), 60));
         }
-        // The error's text is for the operator of that Prometheus, and not for tenants.
+        // Hide the error's text from tenants. It is meant for the operator of the Prometheus
+        // server.
         Err(QueryError::Prometheus(error)) => {
             tracing::debug!(%error, "the query of request rates failed");
             return Err(ApiError::unavailable("the query to Prometheus failed"));

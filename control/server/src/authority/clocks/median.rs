@@ -15,10 +15,12 @@ pub(super) struct Clock {
     pub latest: SystemTime,
 }
 
-/// Returns the median of the clocks that are set. With an even number of them, it takes whichever
-/// of the middle two is nearer to `in_use`, the time that this server has used until now. A jump of
-/// one clock then changes nothing. If no clock is set, it returns the latest time that any server
-/// has seen.
+/// Returns the median of the clocks that are set. If the median agrees with this server's own
+/// clock, the own clock's time is returned instead.
+///
+/// `in_use` is the time that this server has used until now. With an even number of clocks, the
+/// median is whichever of the middle two is nearer to `in_use`. A jump of one clock then changes
+/// nothing. If no clock is set, the result is the latest time that any server has seen.
 pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTime {
     let all = || peers.iter().chain([&own]);
     let mut set: Vec<SystemTime> = all().map(|clock| clock.machine).collect();
@@ -38,8 +40,8 @@ pub(super) fn time(own: Clock, peers: &[Clock], in_use: SystemTime) -> SystemTim
     }
 }
 
-/// Whether the peers that show `time`, and have seen no later one, are a majority of all `servers`.
-/// If so, this server may forget a later time that it has seen.
+/// Whether a majority of all `servers` confirms `time`. A peer confirms it if the peer's clock
+/// shows that time and has never shown a later time. This server may then lower its own `latest`.
 pub(super) fn is_confirmed(time: SystemTime, peers: &[Clock], servers: usize) -> bool {
     let confirms = |clock: &&Clock| agree(clock.machine, time) && agree(clock.latest, time);
     peers.iter().filter(confirms).count() > servers / 2
@@ -66,11 +68,12 @@ mod tests {
     #[test]
     fn one_wrong_clock_is_overruled_but_a_jump_of_the_majority_is_followed() {
         let (later, earlier) = (TODAY + 2000, TODAY - 3);
+        // `own` and `peers` are the wall clocks. Every server has used `TODAY` until now.
         for (name, own, peers, expected) in [
             ("alone", later, &[][..], later),
             ("alone and not set", 1, &[], TODAY),
-            ("jumped ahead", later, &[TODAY, TODAY], TODAY),
-            ("went back", earlier, &[TODAY, TODAY], TODAY),
+            ("own jumped ahead", later, &[TODAY, TODAY], TODAY),
+            ("own went back", earlier, &[TODAY, TODAY], TODAY),
             ("a peer jumped", TODAY, &[later, TODAY], TODAY),
             ("all jumped", later, &[later, later], later),
             ("the others jumped", TODAY, &[later, later], later),
@@ -88,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_without_a_date_agree_on_the_latest_that_one_has_seen() {
+    fn if_no_clock_is_set_the_latest_time_seen_by_any_server_is_used() {
         let peers = [(1, TODAY), (1, TODAY - 90)].map(clock);
         let own = clock((1, TODAY - 30));
         assert_eq!(time(own, &peers, own.latest), day(TODAY));

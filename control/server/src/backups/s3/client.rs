@@ -1,6 +1,7 @@
 //! The five S3 requests that backups need, with streamed bodies, time-outs and retries.
 //!
-//! URLs are presigned, so no error may show one.
+//! The URLs are presigned, so they grant access and must never appear in an error message. The
+//! *store* is the S3 server.
 
 use super::config::S3Config;
 use super::credentials::Credentials;
@@ -15,7 +16,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio_util::io::ReaderStream;
 use url::Url;
 
-/// How long a signature is valid, in addition to the request's timeout. It equals the clock skew
+/// How long a signature is valid, beyond the request's timeout. This margin equals the clock skew
 /// that S3 allows.
 const VALID_SECONDS: u64 = 900;
 const CHUNK: usize = 256 << 10;
@@ -51,7 +52,8 @@ impl Client {
         let builder = caravel_http::client(&tls)
             .context("read --s3-endpoint-ca")?
             .redirect(redirect::Policy::none())
-            // The response to an upload begins only when the upload is complete.
+            // The read timeout must be as long as the whole request's, because the response to an
+            // upload begins only when the upload is complete.
             .read_timeout(config.timeout)
             .timeout(config.timeout);
         Ok(Self {
@@ -63,7 +65,7 @@ impl Client {
         })
     }
 
-    /// Returns the number of bytes sent.
+    /// Uploads the file at `path`, and returns the number of bytes sent.
     pub(super) async fn put(&self, key: &str, path: &Path) -> Result<u64> {
         retry(|| async {
             let file = tokio::fs::File::open(path).await;

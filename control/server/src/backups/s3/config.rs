@@ -12,6 +12,7 @@ pub enum Lookup {
     Auto,
     /// In the host name (virtual-hosted style).
     Dns,
+    /// In the URL's path.
     Path,
 }
 
@@ -98,7 +99,8 @@ impl S3Config {
     }
 }
 
-/// Whether `path` needs no escaping or normalization, so that it means the same in a URL, a signature and every store.
+/// Whether `path` needs no escaping or normalization, so that it means the same in a URL, in a
+/// request's signature, and to every S3 implementation.
 pub(super) fn is_safe_path(path: &str) -> bool {
     let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.chars().all(is_safe);
     path.len() <= 512 && path.split('/').all(is_name)
@@ -114,6 +116,7 @@ mod tests {
 
     #[test]
     fn the_url_of_a_bucket() {
+        // `expected` is a part of the URL, or of the error message.
         for (endpoint, bucket, lookup, expected) in [
             (
                 "http://127.0.0.1:9",

@@ -1,6 +1,7 @@
-//! S3 credentials, from a file in AWS's format or from AWS's environment variables. No metadata service is ever asked.
+//! S3 credentials, from a file in AWS's format or from AWS's environment variables. A cloud's
+//! instance metadata service is never queried.
 //!
-//! An error never quotes the file.
+//! Error messages never quote the file's content.
 
 use anyhow::{Context as _, Result};
 use std::collections::BTreeMap;
@@ -35,7 +36,8 @@ impl Credentials {
         })
     }
 
-    /// Lines before the first profile count too, so that a file of environment variables works.
+    /// Reads the keys of the section `[profile]`. Lines before the first section count too, so that
+    /// a file of environment variables works.
     fn parse(text: &str, profile: &str) -> Option<Self> {
         let (mut values, mut wanted) = (BTreeMap::new(), true);
         for line in text.lines().map(str::trim) {
@@ -44,7 +46,7 @@ impl Credentials {
                 wanted = section.trim() == profile;
             } else if let Some((key, value)) = line.split_once('=').filter(|_| wanted) {
                 let key = key.trim_start_matches("export ").trim();
-                // As in AWS's own reader, a comment follows white space.
+                // As in AWS's own reader, `#` or `;` starts a comment only after white space.
                 let comment = [" #", " ;", "\t#", "\t;"]
                     .iter()
                     .filter_map(|mark| value.find(mark))

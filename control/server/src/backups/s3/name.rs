@@ -1,24 +1,24 @@
-//! Names the backups in an S3 bucket, and decides which of them retention deletes.
+//! Names the snapshots (backups) in an S3 bucket, and decides which of them have expired.
 //!
 //! A name is `scheduled-CLUSTER-SERVER-SECONDS-REVISION.snapshot` or
 //! `on-demand-CLUSTER-SECONDS-REVISION.snapshot`. A server tests each scheduled snapshot by a
 //! *trial restore* into a scratch directory. If that fails, the snapshot is *unproven*, and its
-//! name begins with `unproven-` instead.
+//! name begins with `unproven-` instead of `scheduled-`.
 
 use super::config::is_safe;
 use caravel_store::backup::BackupHead;
 use std::fmt;
 
-/// The parts of a backup's name. Names sort by age, the oldest first.
+/// The parts of a snapshot's name. Names sort by age, the oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
     /// Seconds since 1970.
     pub created: u64,
     pub revision: u64,
     pub cluster: String,
-    /// The server whose schedule saved it; `None` for `caravel snapshot save`.
+    /// The server whose schedule saved the snapshot, or `None` for `caravel snapshot save`.
     pub server: Option<String>,
-    /// Whether its server's trial restore failed.
+    /// Whether the snapshot's trial restore failed.
     pub is_unproven: bool,
 }
 
@@ -72,8 +72,8 @@ impl fmt::Display for Name {
 /// Returns the names to delete so that `keep` scheduled snapshots of `newest`'s cluster and server
 /// remain. `newest` is never deleted, even if the clock was set back.
 ///
-/// An unproven `newest` deletes only other unproven snapshots. A proven one also deletes all
-/// earlier unproven ones.
+/// Proven and unproven snapshots are counted separately. If `newest` is unproven, only unproven
+/// snapshots expire. If `newest` is proven, all earlier unproven snapshots expire too.
 ///
 /// The bucket may have a higher revision than `newest`, if a restarted server has lost its latest
 /// local file and uploads an older one. The snapshot with the highest revision is then kept too.
@@ -85,6 +85,8 @@ pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<N
         name.cluster == newest.cluster && name.server == newest.server && name != newest
     });
     names.sort_by_key(|name| (name.revision, name.created));
+    // `same` has the snapshots that are proven or unproven as `newest` is. It is then cut down to
+    // the oldest ones, which expire.
     let (mut same, others): (Vec<_>, Vec<_>) = names
         .into_iter()
         .partition(|name| name.is_unproven == newest.is_unproven);
@@ -105,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retention_deletes_only_its_own_schedule() {
+    fn only_the_scheduled_snapshots_of_the_same_cluster_and_server_expire() {
         // The first three are of cluster `c` and server `s-1`, and were created at 10, 9 and 30.
         // The last three are not valid names.
         let all = "scheduled-c-s-1-10-1 scheduled-c-s-1-9-1 scheduled-c-s-1-30-1 on-demand-c-1-1 scheduled-d-s-1-1-1 scheduled-c-s-1-1 \
@@ -138,7 +140,7 @@ mod tests {
         let unproven = Vec::from_iter(names.iter().map(|name| name.is_unproven));
         assert_eq!(unproven, [false, false, true, true, false]);
         // The bucket has the first `stored` of `names`. `newest` and `deleted` are indexes into
-        // them.
+        // `names`, which are in the order of their revisions.
         for (stored, newest, keep, deleted) in [
             (4, 3, 1, &[2][..]),
             (4, 3, 2, &[]),

@@ -1,4 +1,5 @@
-//! A server's copy of the cluster-wide settings, for those that it needs before it has a quorum.
+//! A server's local copy of the cluster-wide settings. The server needs some settings before it has
+//! a quorum, and so before it can read them from the datastore.
 //!
 //! The file is in the store's directory, so that it is restored, moved and deleted with the store.
 
@@ -21,21 +22,24 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// A missing or damaged copy is ignored. The running server writes it again.
+    /// Returns `None` if the file is missing or damaged. The running server then writes the file
+    /// again.
     pub fn load(data_dir: &Path) -> Option<Self> {
         serde_json::from_slice(&std::fs::read(data_dir.join("db").join(FILE)).ok()?).ok()
     }
 
-    /// The datastore key of the settings. A restore must keep a copy of its value, which
-    /// [`Cache::of_restored`] reads.
+    /// The datastore key of the settings. A restore must capture the value at this key, so that
+    /// [`Cache::of_restored`] can read it.
     pub fn source() -> Key {
         Key::from(record::KEY)
     }
 
+    /// Builds the copy from the settings in a backup that has just been restored.
     pub fn of_restored(restored: &Restored, config: &ServerConfig) -> Option<Self> {
         let record: Record =
             serde_json::from_slice(restored.captured.get(&Self::source())?).ok()?;
         Some(Self {
+            // What the backup recorded for the server with this name.
             given: record.before_restore(&config.name, &config.settings.given),
             values: record.values?,
         })
@@ -49,9 +53,10 @@ impl Cache {
         crate::quorum::enrollment::write(&store_dir.join(FILE), &serde_json::to_vec_pretty(self)?)
     }
 
-    /// Returns the cached values with this server's edits: the differences between `given`, its
-    /// current configuration, and the recorded one. An edit applies even before the cluster has
-    /// stored it, because a longer election timeout may be needed to reach a quorum at all.
+    /// Returns the cached values with this server's edits applied. An *edit* is a difference
+    /// between the server's current configuration, `given`, and its recorded configuration,
+    /// `self.given`. An edit applies even before the cluster has stored it, because the cluster may
+    /// need the edit to reach a quorum at all, as with a longer election timeout.
     pub fn edited(&self, given: &Values) -> Values {
         merge::edited(&self.values, &self.given, given)
     }

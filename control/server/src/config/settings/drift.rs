@@ -1,8 +1,13 @@
 //! Watches the stored cluster-wide settings while a server runs, and keeps the server's local copy
 //! of them (the *cache*) up to date.
 //!
-//! It also raises a warning wherever the stored value differs from the one that this server is
-//! *running* with, or from the one that it is *given* in its own configuration.
+//! It also raises a warning if a stored value differs from the value that this server is *running*
+//! with, or from the value that is *given* in the server's own configuration.
+//!
+//! The stored settings are a [`Record`]. It has the cluster's `values`, which servers *inherit*,
+//! and a *report* of the settings that each server was given. A setting's [`Kind`] says how it is
+//! shared: `Fixed` cannot change, `Annotation` can be changed with kubectl, `Node` is a default for
+//! nodes, and `Compared` is not inherited but should be equal on all servers.
 
 use super::cache::Cache;
 use super::joining::difference;
@@ -17,13 +22,14 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// The number of periods between two checks of all nodes.
+/// The number of periods between two checks of the nodes' pod ranges.
 const NODES_EVERY: u32 = 30;
 // The remedies for the warnings.
 const FIXED: &str = "the server uses the cluster's value, which cannot change while Services, nodes or pods depend on it. Remove the setting, and restart the server";
 const OUTDATED: &str = "the cluster's value applies. Remove the setting from this server or update it, and restart the server";
 const OWN_NODE: &str = "other machines inherit the cluster's value. To give them this one, restart this server without the setting, and then with it";
 
+/// Watches the stored settings. It runs on every server, and is unrelated to Raft's followers.
 pub(crate) struct Follower {
     store: Store,
     config: ServerConfig,
@@ -82,6 +88,7 @@ impl Follower {
         self.record = Some(record.clone());
         caravel_host::blocking(|| {
             let mut found = findings(&record, &self.config);
+            // Only the leader checks the nodes.
             if let Some(values) = &record.values
                 && self.store.leadership().borrow().is_some()
             {
@@ -92,6 +99,7 @@ impl Follower {
         })
     }
 
+    /// Raises a warning for each new entry in `found`, and clears the warnings that are not in it.
     fn raise(&mut self, found: Vec<Entry>) {
         self.warnings.retain(|(entry, _)| found.contains(entry));
         for entry in found {
@@ -182,7 +190,8 @@ fn from_oldest_server(record: &Record, given: &Values) -> Vec<Entry> {
     found.collect()
 }
 
-/// Reports nodes whose pod range is outside `cluster-cidr`, which servers with differing settings may have allocated.
+/// Reports nodes whose pod range is outside `cluster-cidr`. Servers with differing settings
+/// may have allocated such a range.
 pub(super) fn stray_nodes(values: &Values, usage: &Usage) -> Option<Entry> {
     let outside = usage.nodes_outside(values);
     let (name, range) = outside.first()?;

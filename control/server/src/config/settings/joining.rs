@@ -14,8 +14,9 @@ pub(crate) struct Contradiction {
     remedy: &'static str,
 }
 
-/// Fails if the joining server's `given` values differ from the cluster's. During an upgrade no values are stored or
-/// inherited yet, and the responding server's `running` values are compared instead.
+/// Runs on the server that receives a join request. Fails if the joining server's `given` values
+/// differ from the cluster's values in `record`. During an upgrade, `record` has no values yet, and
+/// none are inherited. `given` is then compared with this server's own `running` values.
 pub(crate) fn check(
     record: &Record,
     running: &Values,
@@ -23,6 +24,8 @@ pub(crate) fn check(
 ) -> Result<(), Contradiction> {
     let inherits = record.values.is_some();
     let cluster = record.values.as_ref().unwrap_or(running);
+    // Servers may differ in a setting of `Kind::Node`. If nothing is inherited, an omitted setting
+    // is compared by its default, unless the cluster keeps that setting in an annotation.
     let differences: Vec<String> = table::inherited()
         .filter(|setting| setting.kind != Kind::Node)
         .filter(|setting| {
@@ -62,7 +65,8 @@ pub(super) fn difference(name: &str, own: &str, stored: &str) -> String {
     )
 }
 
-/// Whether a start with `--join` would request an ID, and then end with [`super::RestartNeeded`].
+/// Whether a start with `--join` would request a new server ID from the cluster. Such a start ends
+/// with [`super::RestartNeeded`], so that the server restarts with the inherited settings.
 #[must_use]
 pub fn is_first_join(data_dir: &Path, etc_dir: &Path) -> bool {
     let disk = Disk::of(data_dir);

@@ -1,7 +1,8 @@
 //! Decides how a starting server changes the cluster-wide settings.
 //!
-//! Only an *edit* counts: a difference from what the same server was given at its last start. An outdated file thus
-//! changes nothing. With `election-timeout` at 1000 on both servers:
+//! A server is *given* settings by its flags and configuration file. Only an *edit* changes the
+//! cluster's value: a difference from what the same server was given at its last start. An outdated
+//! file thus changes nothing. With `election-timeout` at 1000 on both servers:
 //!
 //! ```text
 //! s1 restarts with 2000    an edit: the cluster's value becomes 2000
@@ -11,7 +12,8 @@
 //! The stored [`Record`] has the cluster's values, and for each server a [`Report`] of what it was
 //! given. Servers are identified by their *incarnation*, the random ID of their data directory. A
 //! *fixed* setting, such as the Service CIDR, may change only if the existing objects allow it,
-//! which [`Usage`] decides.
+//! which [`Usage`] decides. An *inherited* setting has one value for the cluster, which every
+//! server uses.
 
 use super::Values;
 use super::network::Usage;
@@ -33,6 +35,7 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
     record.servers.retain(|report| {
         report.incarnation != own.incarnation && members.contains(&report.incarnation)
     });
+    // `complete` adds the default of each setting that is missing.
     let mut running = table::complete(&own.given);
     let mut changes = Vec::new();
     if let Some(values) = &mut record.values {
@@ -42,9 +45,9 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
             None if members.len() == 1 => before.before_restore(&own.name, &own.given),
             None => own.given.clone(),
         };
-        // Earlier releases did not report the settings that nodes inherit. After an upgrade, they
-        // must not count as edits, or values that were meant for this server's own node would reach
-        // all nodes.
+        // Earlier releases left the settings that nodes inherit out of a server's report. At the
+        // first start after an upgrade, these settings must not count as edits. Otherwise, values
+        // that were meant for this server's own node would reach all nodes.
         let is_upgraded = |report: &Report| report.name == own.name && !report.has_node_settings;
         if before.servers.iter().any(is_upgraded) {
             for setting in table::of_kind(Kind::Node) {
@@ -59,6 +62,7 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
         }
         for setting in table::inherited() {
             let (name, old) = (setting.name, setting.value(values));
+            // This server has removed the setting, but another server may still be given a value.
             if !own.given.contains_key(name)
                 && setting.value(&running) != old
                 && let Some(remaining) = after_removal(&record.servers, name, &old)
@@ -75,8 +79,8 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
                 setting.set(values, new);
             }
         }
-        // An upgraded cluster may have no stored domain. If this server gives the default, the loop
-        // above has seen no change, so store it here.
+        // An upgraded cluster may have no stored `cluster-domain`. If this server is given the
+        // default domain, the loop above has seen no change, so store the domain now.
         if let Some(domain) = own.given.get(DOMAIN)
             && running.get(DOMAIN) == Some(domain)
         {
@@ -95,7 +99,7 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
         running = initial(&record.servers, usage);
         let mut values = running.clone();
         // Existing nodes may use a domain that no server is given any more. Store no domain then,
-        // so that they keep theirs.
+        // so that the nodes keep their own.
         let gives_domain = |report: &Report| report.given.contains_key(DOMAIN);
         if !usage.nodes.is_empty() && !record.servers.iter().any(gives_domain) {
             values.remove(DOMAIN);
@@ -109,20 +113,22 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
     }
 }
 
-/// Chooses the value after one server has removed the setting `name` from its configuration. It
-/// stays at `current` if another server gives that value. Otherwise it comes from the oldest server
-/// that gives any. `None` means that no server does.
+/// Chooses the value after one server has removed the setting `name` from its configuration. The
+/// value stays at `current` if another server is given `current`. Otherwise it comes from the
+/// oldest server that is given the setting. `None` means that no server is given it.
 fn after_removal<'a>(others: &'a [Report], name: &str, current: &str) -> Option<&'a String> {
     let given = others.iter().filter_map(|report| report.given.get(name));
     given.min_by_key(|value| *value != current)
 }
 
-/// `values` with the edits that lead from `previous` to `given`.
+/// Returns `values` with one server's edits applied: the differences between `previous` and
+/// `given`.
 pub(super) fn edited(values: &Values, previous: &Values, given: &Values) -> Values {
     let mut edited = table::complete(values);
     for setting in table::inherited() {
         match (previous.get(setting.name), given.get(setting.name)) {
             (old, Some(new)) if old != Some(new) => setting.set(&mut edited, new.clone()),
+            // The server has removed the setting. Some settings then return to their default.
             (Some(old), None) if setting.resets() && *old == setting.value(values) => {
                 setting.set(&mut edited, setting.default());
             }
@@ -132,8 +138,9 @@ pub(super) fn edited(values: &Values, previous: &Values, given: &Values) -> Valu
     edited
 }
 
-/// Undoes the edits of all fixed settings, since those must fit each other. They are also removed
-/// from the server's report, so that its next start sees them as edits and tries again.
+/// Undoes the edits of all fixed settings, since their values must be consistent with each other.
+/// The edited settings are also removed from the server's report, so that the server's next start
+/// sees them as edits and tries again.
 fn refuse_fixed(values: &Values, running: &mut Values, reported: &mut Values) {
     for setting in table::of_kind(Kind::Fixed) {
         if setting.value(running) != setting.value(values) {
@@ -145,6 +152,7 @@ fn refuse_fixed(values: &Values, running: &mut Values, reported: &mut Values) {
 
 /// Chooses the first values from servers that may disagree.
 fn initial(servers: &[Report], usage: &Usage) -> Values {
+    // Fixed settings come from the server whose values best fit the existing Services and nodes.
     let best_fit = servers
         .iter()
         .min_by_key(|report| usage.misfit(&report.given));
@@ -153,6 +161,8 @@ fn initial(servers: &[Report], usage: &Usage) -> Values {
         let oldest = || servers.iter().find_map(given);
         let chosen = match setting.kind {
             Kind::Fixed => best_fit.and_then(given),
+            // The only such setting is `pod-encryption`. Prefer the value that its annotation
+            // already has.
             Kind::Annotation if servers.len() > 1 => usage.encryption.clone().or_else(oldest),
             _ => oldest(),
         };

@@ -1,5 +1,8 @@
 //! Decides whether `cluster-cidr`, `service-cidr` and `cluster-domain` may change, given the
 //! existing nodes, Services and pods. It also computes the network settings that are sent to nodes.
+//!
+//! `Values` maps the names of cluster-wide settings to their values. `table::complete` adds the
+//! defaults of the missing ones.
 
 use super::Values;
 use super::table::{self, CLUSTER_CIDR, DOMAIN, Kind, SERVICE_CIDR};
@@ -41,15 +44,17 @@ impl Usage {
     /// The nodes with a pod range outside the `cluster-cidr` of `values`.
     pub fn nodes_outside(&self, values: &Values) -> Vec<&(String, Cidrs)> {
         let cluster = ranges(values, CLUSTER_CIDR);
-        let is_inside = |own: Cidrs| cluster.is_some_and(|cluster| covers(cluster, own));
+        let is_inside =
+            |node_ranges: Cidrs| cluster.is_some_and(|cluster| covers(cluster, node_ranges));
         self.nodes
             .iter()
-            .filter(|(_, own)| !is_inside(*own))
+            .filter(|(_, node_ranges)| !is_inside(*node_ranges))
             .collect()
     }
 
-    /// A sort key that is lowest for the `values` that fit the existing objects best: whether they
-    /// drop a Service range, and how many nodes are outside their `cluster-cidr`.
+    /// Measures how badly `values` fit the existing objects, as a sort key in which lower is
+    /// better. The first part is whether they drop a Service range. The second is the number of
+    /// nodes outside their `cluster-cidr`.
     pub fn misfit(&self, values: &Values) -> (bool, usize) {
         (
             !keeps_services(values, &self.services),
@@ -67,8 +72,8 @@ impl Usage {
     }
 
     /// The domain may change only while there are no pods. It may not change back to the default
-    /// while there are nodes. They ignore that value, because a server without a stored domain
-    /// sends it too.
+    /// while there are nodes. Nodes ignore the default domain, because a server that has no stored
+    /// domain also sends that value.
     fn allows_domain(&self, new: &Values) -> bool {
         let is_default = new.get(DOMAIN).is_some_and(|name| name == "cluster.local");
         !self.has_pods && (self.nodes.is_empty() || !is_default)
@@ -88,16 +93,21 @@ pub(super) fn for_node(
     )
 }
 
-/// Returns the settings for a node whose pod ranges are `own`, without any IP family in which it
-/// has no range. The node replaces its current settings only if the result is `authoritative`,
-/// which means that it fits the node's ranges and the existing Services.
+/// Returns the settings for a node whose pod ranges are `node_ranges`, limited to the IP families
+/// of those ranges. The node replaces its current settings only if the result is `authoritative`,
+/// which means that the result fits the node's ranges and the existing Services.
 pub(super) fn node_config(
     values: &Values,
-    own: Option<Cidrs>,
+    node_ranges: Option<Cidrs>,
     services: &[IpNet],
 ) -> Option<ClusterConfig> {
-    let is_used =
-        |range: &IpNet| own.is_none_or(|own| own.families().any(|family| family.has(range.addr())));
+    let is_used = |range: &IpNet| {
+        node_ranges.is_none_or(|node_ranges| {
+            node_ranges
+                .families()
+                .any(|family| family.has(range.addr()))
+        })
+    };
     let used = |name| {
         let used: Vec<IpNet> = ranges(values, name)?.iter().filter(is_used).collect();
         Cidrs::new(&used).ok()
@@ -111,13 +121,13 @@ pub(super) fn node_config(
         servers: Vec::new(),
         network: Some(inherited_by_nodes(values)),
         authoritative: keeps_services(values, services)
-            && own.is_none_or(|own| covers(cluster_cidr, own)),
+            && node_ranges.is_none_or(|node_ranges| covers(cluster_cidr, node_ranges)),
     })
 }
 
 /// The settings that nodes inherit, as `NAME=VALUE` with spaces between them. Any change of this
-/// text restarts every node's agent. It therefore omits defaults, and of `disable` it has only
-/// `dns`, the one item that concerns nodes.
+/// text restarts every node's agent. The text therefore omits defaults. From the list `disable` it
+/// includes only `dns`, the one item that concerns nodes.
 fn inherited_by_nodes(values: &Values) -> String {
     let changed = table::of_kind(Kind::Node).filter_map(|setting| {
         let value = setting.value(values);
@@ -141,7 +151,8 @@ pub(super) fn encryption(snapshot: &Snapshot) -> Option<String> {
         .cloned()
 }
 
-/// The write that changes an existing annotation of `pod-encryption` to `value`, if it differs.
+/// Returns the write that sets the `pod-encryption` annotation of the default ServiceCIDR to
+/// `value`. Returns `None` if the annotation is absent or already has that value.
 pub(super) fn switch_encryption(
     snapshot: &Snapshot,
     value: &str,
@@ -177,8 +188,9 @@ fn ranges(values: &Values, name: &str) -> Option<Cidrs> {
     table::complete(values).get(name)?.parse().ok()
 }
 
-fn covers(cluster: Cidrs, own: Cidrs) -> bool {
-    own.iter()
+fn covers(cluster: Cidrs, node_ranges: Cidrs) -> bool {
+    node_ranges
+        .iter()
         .all(|range| cluster.iter().any(|outer| outer.contains(&range)))
 }
 

@@ -1,4 +1,5 @@
-//! The stored record of the cluster-wide settings. Its key belongs to no API resource, so no API request can reach it.
+//! The stored record of the cluster-wide settings. Its key belongs to no API resource, so no API
+//! request can reach the record. A *member* is a server of the cluster.
 
 use super::table::POD_ENCRYPTION;
 use super::{Values, network};
@@ -12,8 +13,8 @@ pub(super) const KEY: &str = "/registry/caravel/settings/cluster";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// The cluster's values. They are absent until every member has stored a [`Report`], and until
-    /// then each server runs with its own configuration.
+    /// The cluster's values. They are absent until every member has stored a [`Report`]. Until
+    /// then, each server runs with its own configuration.
     pub values: Option<Values>,
     /// The report of each member, oldest member first.
     pub(super) servers: Vec<Report>,
@@ -23,8 +24,8 @@ pub(crate) struct Record {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Report {
     pub name: String,
-    /// The random ID of the server's data directory. The member ID would not do, because those are
-    /// reused after a restore.
+    /// The random ID of the server's data directory. The member ID would not identify the server,
+    /// because member IDs are reused after a restore.
     pub incarnation: u64,
     pub given: Values,
     /// Whether `given` includes the settings that nodes inherit. Up to release 0.5.0, it did not.
@@ -39,14 +40,16 @@ impl Record {
         };
         let mut record: Self =
             serde_json::from_slice(&entry.json).context("read the cluster-wide settings")?;
-        // An annotation has the real value of this setting, and users may change that with kubectl.
+        // The effective value of `pod-encryption` is in an annotation, which users may change with
+        // kubectl. That value replaces the one in the record.
         if let Some((values, live)) = record.values.as_mut().zip(network::encryption(snapshot)) {
             values.insert(POD_ENCRYPTION.to_owned(), live);
         }
         Ok(record)
     }
 
-    /// A transaction that conflicts if the record has changed since `snapshot`.
+    /// Returns a transaction that stores this record. It conflicts if the stored record has changed
+    /// since `snapshot`.
     pub(super) fn replacing(&self, snapshot: &Snapshot) -> anyhow::Result<Txn> {
         let key = Key::from(KEY);
         let stored = snapshot.entry(&key);
@@ -65,11 +68,13 @@ impl Record {
             .find(|report| report.incarnation == incarnation)
     }
 
-    /// Returns what the server `name` was given before it was restored. Differences between that
-    /// and `given` count as edits, which change the cluster's values.
+    /// Returns the settings that the server `name` had before the datastore was restored from a
+    /// backup. `given` has the server's settings now. Differences between the two count as edits,
+    /// which change the cluster's values.
     ///
-    /// Settings that `given` lacks are left out, so that they do not count as removed. The snapshot
-    /// may have been restored on a new machine without the old configuration file.
+    /// Settings that `given` lacks are left out, so that they do not count as removed. The reason
+    /// is that the backup may have been restored on a new machine, without the old configuration
+    /// file.
     pub(super) fn before_restore(&self, name: &str, given: &Values) -> Values {
         let namesake = self.servers.iter().find(|report| report.name == name);
         let mut before = namesake

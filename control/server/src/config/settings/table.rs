@@ -19,7 +19,7 @@ pub(super) struct Setting {
     pub name: &'static str,
     pub kind: Kind,
     default: String,
-    /// Returns the stored text of a flag's value.
+    /// Converts a flag's value to the canonical text in which it is stored and compared.
     pub canonical: Parser<String>,
 }
 
@@ -37,7 +37,7 @@ impl Setting {
         self.default.clone()
     }
 
-    /// Its entry in `values`, or its default.
+    /// Returns this setting's entry in `values`, or its default.
     pub fn value(&self, values: &Values) -> String {
         let value = values.get(self.name).cloned();
         value.unwrap_or_else(|| self.default())
@@ -48,12 +48,14 @@ impl Setting {
     }
 
     /// Whether the cluster's value returns to the default when the setting is removed from a
-    /// server's configuration.
+    /// server's configuration. `Early` settings are needed before the datastore opens, and `Node`
+    /// settings are defaults for the nodes.
     pub fn resets(&self) -> bool {
         matches!(self.kind, Kind::Changeable | Kind::Early | Kind::Node)
     }
 }
 
+/// The settings that `ClusterSettings` declares, followed by those in `COMPARED`.
 pub(super) static SETTINGS: LazyLock<Vec<Setting>> = LazyLock::new(|| {
     let declared = DECLARATIONS
         .iter()
@@ -64,7 +66,8 @@ pub(super) static SETTINGS: LazyLock<Vec<Setting>> = LazyLock::new(|| {
     declared.chain(compared).collect()
 });
 
-/// Flags of one server that must agree with the other servers'. Each needs an entry in `docs/operate/settings.md`.
+/// The settings that are only compared, each with the function that returns its canonical text.
+/// Each setting needs an entry in `docs/operate/settings.md`.
 const COMPARED: &[(&str, Parser<String>)] = &[
     ("scheduler-config", |path| Ok(digest(path))),
     ("metrics-rules", |path| Ok(digest(path))),
@@ -92,7 +95,7 @@ const COMPARED: &[(&str, Parser<String>)] = &[
     }),
 ];
 
-/// The stored texts of the shared settings among `flags`.
+/// Returns the canonical text of each of `flags` that is in [`SETTINGS`].
 pub(super) fn canonical(flags: &Values) -> Result<Values, InvalidValue> {
     let mut values = Values::new();
     for setting in SETTINGS.iter() {
@@ -119,13 +122,13 @@ pub(super) fn of_kind(kind: Kind) -> impl Iterator<Item = &'static Setting> {
     SETTINGS.iter().filter(move |setting| setting.kind == kind)
 }
 
-/// Every inherited setting, with its default where `values` lacks it.
+/// Returns the value of every inherited setting: its entry in `values`, or its default.
 pub(super) fn complete(values: &Values) -> Values {
     let entry = |setting: &Setting| (setting.name.to_owned(), setting.value(values));
     inherited().map(entry).collect()
 }
 
-/// A value as messages show it.
+/// Formats a value for a message.
 pub(super) fn shown(value: &str) -> &str {
     if value.is_empty() { "unset" } else { value }
 }
@@ -134,8 +137,8 @@ fn verbatim(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Returns `text`, or `default` if it is empty. `default` must equal the flag's own default. A
-/// server without OIDC or ACME reports an empty value, which must not count as a difference.
+/// Returns `text`, or `default` if `text` is empty. `default` must equal the flag's own default. A
+/// server without OIDC or ACME reports an empty value, which must compare equal to that default.
 fn or_default(text: &str, default: &str) -> String {
     if text.is_empty() { default } else { text }.to_owned()
 }

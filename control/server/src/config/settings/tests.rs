@@ -1,9 +1,11 @@
 //! Tests how server starts and joins change the cluster-wide settings.
 //!
-//! A server is *given* settings by its own configuration, and is *running* with those that it
-//! inherits from the *stored* ones. An *edit* is a difference from what it was given at its last
-//! start. A *fixed* setting may change only if the existing objects, which a `Usage` describes,
-//! allow it.
+//! The tests use three sets of values. *Given* values come from a server's own configuration file.
+//! *Stored* values are the cluster's, and are kept in a `Record`. *Running* values are those that a
+//! server ends up using. An *edit* is a change of a server's given values since its last start.
+//!
+//! A *fixed* setting, such as a CIDR, may change only if the existing objects allow the change. A
+//! `Usage` describes those objects.
 
 use super::network::{Usage, node_config};
 use super::*;
@@ -18,6 +20,7 @@ fn values(text: &str) -> Values {
         .collect()
 }
 
+/// Parses like [`values`], and adds the default of each missing setting.
 fn complete(text: &str) -> Values {
     table::complete(&values(text))
 }
@@ -32,8 +35,8 @@ fn usage() -> Usage {
 }
 
 /// What a server reports about its configuration. An incarnation is the ID of a data directory, and
-/// a restore creates a new one. Here, its last digit names the server, so 11 is server 1 after a
-/// restore.
+/// a restore creates a new one. In these tests, the incarnation's last digit names the server, so
+/// 11 is server 1 after a restore.
 fn report(incarnation: u64, given: &str) -> Report {
     Report {
         name: format!("server-{}", incarnation % 10),
@@ -44,6 +47,7 @@ fn report(incarnation: u64, given: &str) -> Report {
 }
 
 /// Starts the server with the incarnation `server`, and returns the values that it runs with.
+/// `members` has the incarnations of all servers.
 fn start(record: &mut Record, members: &[u64], server: u64, given: &str) -> Values {
     let merged = merge::merge(record, report(server, given), members, &usage());
     *record = merged.record;
@@ -76,18 +80,37 @@ fn config(given: &str, running: &str) -> ServerConfig {
 fn only_an_edit_changes_the_cluster() {
     let (old, new) = ("disable=ingress", "disable=load-balancer");
     let mut record = cluster(old);
+    // Each row starts one server, and continues from the previous row.
     for (why, server, given, running, stored) in [
         ("inherited", 2, "", old, old),
         ("a first start is not an edit", 3, new, old, old),
         ("edited", 2, new, new, new),
-        ("outdated file", 1, old, new, new),
-        ("outdated key removed", 1, "", new, new),
+        (
+            "an unchanged, outdated file is not an edit",
+            1,
+            old,
+            new,
+            new,
+        ),
+        (
+            "removing an outdated value changes nothing",
+            1,
+            "",
+            new,
+            new,
+        ),
         ("removed, but server 3 still gives it", 2, "", new, new),
         ("edited again", 2, old, old, old),
-        ("edit undone", 2, "", new, new),
-        ("last key removed", 3, "", "", ""),
+        (
+            "removed, so the value of server 3 applies again",
+            2,
+            "",
+            new,
+            new,
+        ),
+        ("removed from the last server that gave it", 3, "", "", ""),
         ("set again", 1, old, old, old),
-        ("default given", 2, "disable=", "", ""),
+        ("explicitly set to the default", 2, "disable=", "", ""),
     ] {
         assert_eq!(
             start(&mut record, &[1, 2, 3], server, given),
@@ -98,7 +121,8 @@ fn only_an_edit_changes_the_cluster() {
     }
 }
 
-const OWN_RANGE: &str = "cluster-cidr=10.52.0.0/16";
+/// A pod CIDR other than the default, 10.42.0.0/16.
+const CUSTOM_CIDR: &str = "cluster-cidr=10.52.0.0/16";
 const DUAL_STACK: &str =
     "cluster-cidr=10.52.0.0/16,fd00:42::/56 service-cidr=10.43.0.0/16,fd00:43::/112";
 
@@ -116,19 +140,20 @@ fn a_fixed_setting_changes_only_if_the_objects_allow_it() {
             false,
         ),
     ] {
-        let mut record = cluster(OWN_RANGE);
-        let expected = complete(if is_accepted { given } else { OWN_RANGE });
+        let mut record = cluster(CUSTOM_CIDR);
+        let expected = complete(if is_accepted { given } else { CUSTOM_CIDR });
         assert_eq!(start(&mut record, &[1], 1, given), expected, "{given}");
         assert_eq!(record.values, Some(expected), "{given}");
         // Without nodes, Services and pods, every change is accepted.
         let emptied = merge::merge(&record, report(1, given), &[1], &Usage::default());
-        assert_eq!(emptied.running, complete(&format!("{OWN_RANGE} {given}")));
+        assert_eq!(emptied.running, complete(&format!("{CUSTOM_CIDR} {given}")));
     }
 }
 
 #[test]
 fn upgraded_servers_keep_their_values_until_all_have_reported() {
-    let given = [(1, ""), (2, OWN_RANGE), (3, "disable=ingress")];
+    // A cluster from an earlier release starts with an empty record.
+    let given = [(1, ""), (2, CUSTOM_CIDR), (3, "disable=ingress")];
     for order in [[0, 1, 2], [2, 1, 0], [0, 2, 1]] {
         let mut record = Record::default();
         let [first, second, last] = order.map(|at| given[at]);
@@ -142,13 +167,13 @@ fn upgraded_servers_keep_their_values_until_all_have_reported() {
         start(&mut record, &[1, 2, 3], last.0, last.1);
         assert_eq!(
             record.values.as_ref().map(table::complete),
-            Some(complete(&format!("{OWN_RANGE} disable=ingress")))
+            Some(complete(&format!("{CUSTOM_CIDR} disable=ingress")))
         );
     }
 }
 
 #[test]
-fn the_first_domain_of_an_upgraded_cluster_must_not_break_pods() {
+fn an_upgraded_cluster_with_pods_cannot_change_to_a_non_default_domain() {
     for (given, has_pods, stored) in [
         ("", true, None),
         ("cluster-domain=home.test", true, None),
@@ -175,6 +200,7 @@ fn the_first_domain_of_an_upgraded_cluster_must_not_break_pods() {
 #[test]
 fn an_edit_is_checked_against_the_inherited_settings() {
     let directory = tempfile::tempdir().unwrap();
+    // A server caches the cluster's values in its data directory.
     let cache = Cache {
         values: complete("heartbeat-interval=500 election-timeout=5000"),
         given: Values::new(),
@@ -196,6 +222,8 @@ fn an_edit_is_checked_against_the_inherited_settings() {
 #[test]
 fn a_restored_server_inherits_unless_its_file_was_edited() {
     let (old, new) = ("disable=ingress", "disable=load-balancer");
+    // At the time of the snapshot, server 1 was given `old`, and server 2 had changed the cluster
+    // to `new`. Each row restores it on one server. For servers 2 and 3, `old` is an edit.
     for (server, given, expected) in [
         (12, "", new),
         (11, old, new),
@@ -214,19 +242,21 @@ fn a_restored_server_inherits_unless_its_file_was_edited() {
 }
 
 #[test]
-fn a_contradicting_join_is_refused_with_both_values() {
-    let (stored, upgrading) = (cluster(OWN_RANGE), Record::default());
+fn a_join_with_a_conflicting_setting_is_refused_and_the_error_names_both_values() {
+    let (stored, upgrading) = (cluster(CUSTOM_CIDR), Record::default());
     let both = "cluster-cidr is 10.42.0.0/16 in this server's configuration, but 10.52.0.0/16 in the cluster";
     for (record, given, expected) in [
         (&stored, "", None),
-        (&stored, OWN_RANGE, None),
+        (&stored, CUSTOM_CIDR, None),
         (&stored, "of-a-later-release=1", None),
+        // Servers may differ in a setting that only their nodes use.
         (&stored, "overlay=always", None),
         (&stored, "cluster-cidr=10.42.0.0/16", Some(both)),
-        (&upgrading, OWN_RANGE, None),
+        // Without stored values nothing is inherited, so an omitted setting counts as its default.
+        (&upgrading, CUSTOM_CIDR, None),
         (&upgrading, "", Some(both)),
     ] {
-        let refusal = joining::check(record, &complete(OWN_RANGE), &values(given)).err();
+        let refusal = joining::check(record, &complete(CUSTOM_CIDR), &values(given)).err();
         let message = refusal.map(|refusal| refusal.to_string());
         assert_eq!(
             message.as_ref().and_then(|text| text.split(':').next()),
@@ -260,8 +290,9 @@ fn differences_are_reported() {
         let messages: String = found.into_iter().map(|entry| entry.message).collect();
         assert_eq!(messages, expected);
     }
+    // A stray node has a pod range outside `cluster-cidr`.
     assert!(drift::stray_nodes(&complete(""), &usage()).is_some());
-    assert!(drift::stray_nodes(&complete(OWN_RANGE), &usage()).is_none());
+    assert!(drift::stray_nodes(&complete(CUSTOM_CIDR), &usage()).is_none());
 }
 
 #[test]
@@ -283,10 +314,12 @@ fn a_default_or_another_order_is_not_a_difference() {
 }
 
 #[test]
-fn a_node_is_moved_only_to_values_that_work_for_it() {
+fn a_node_is_told_to_switch_only_to_cidrs_that_fit_its_range_and_the_services() {
+    // `own` is the node's pod range. `expected` is the cluster CIDR that the node must switch to,
+    // which it does only if the settings that it is sent are `authoritative`.
     for (stored, own, expected) in [
-        (OWN_RANGE, "10.52.1.0/24", Some("10.52.0.0/16")),
-        (OWN_RANGE, "10.42.1.0/24", None),
+        (CUSTOM_CIDR, "10.52.1.0/24", Some("10.52.0.0/16")),
+        (CUSTOM_CIDR, "10.42.1.0/24", None),
         ("service-cidr=10.53.0.0/16", "10.42.1.0/24", None),
         (DUAL_STACK, "10.52.1.0/24", Some("10.52.0.0/16")),
         (DUAL_STACK, "", Some("10.52.0.0/16,fd00:42::/56")),
@@ -297,9 +330,10 @@ fn a_node_is_moved_only_to_values_that_work_for_it() {
 }
 
 #[test]
-fn nodes_inherit_an_edit_of_the_network_but_not_an_upgrade() {
+fn nodes_inherit_edited_network_settings_but_not_those_given_before_an_upgrade() {
     let (cni, more) = ("pod-network=cni", "pod-network=cni disable-kube-proxy=true");
     let mut record = cluster("");
+    // Simulate the report of an earlier release, which omitted the settings that nodes inherit.
     record.servers[0].has_node_settings = false;
     for (why, given, inherited) in [
         ("upgraded", cni, ""),
@@ -317,6 +351,7 @@ fn nodes_inherit_an_edit_of_the_network_but_not_an_upgrade() {
 
 #[test]
 fn a_server_with_a_bind_address_does_not_inherit_the_api_address() {
+    // `runnable` applies the cluster's values to a server's configuration, and validates it.
     let address = "api-address=192.0.2.9";
     let bound = |given| ServerConfig {
         listen: ([192, 0, 2, 1], 6443).into(),
@@ -346,7 +381,7 @@ fn the_stored_formats_are_read_without_loss() {
 }
 
 #[test]
-fn the_manual_lists_the_settings_that_need_care() {
+fn the_manual_lists_every_setting_that_is_not_freely_changeable() {
     let page = include_str!("../../../../../docs/operate/settings.md");
     for setting in SETTINGS.iter().filter(|row| row.kind != Kind::Changeable) {
         let family = ["oidc-", "acme-"]
@@ -373,8 +408,8 @@ async fn an_edit_of_pod_encryption_survives_an_interrupted_start() {
         object: Encoded::new(object.to_string()).unwrap(),
     };
     store.commit(Txn::new().with(create)).await.unwrap();
-    // Each start stops after `reconcile`, before it would update the built-in objects. The
-    // annotation must change nevertheless.
+    // Each start is interrupted after `reconcile`, which merges the settings, and before the server
+    // would update the built-in objects. The ServiceCIDR's annotation must change nevertheless.
     for (given, expected) in [("none", "none"), ("wireguard", "wireguard")] {
         let config = config(&format!("pod-encryption={given}"), "");
         reconcile(&store, &config).await.unwrap();
@@ -383,7 +418,7 @@ async fn an_edit_of_pod_encryption_survives_an_interrupted_start() {
 }
 
 #[test]
-fn an_invalid_issuer_is_refused() {
+fn an_invalid_service_account_issuer_is_refused() {
     let provider = caravel_auth::oidc::OidcFlags {
         issuer_url: "https://idp".into(),
         client_id: "k".into(),
@@ -401,6 +436,7 @@ fn an_invalid_issuer_is_refused() {
         ("issuer", "a, b", false),
         ("issuer", "a,a", false),
         ("issuer", "https://", false),
+        // This is already the OIDC provider's issuer.
         ("issuer", "https://idp", false),
         ("jwks-uri", "https://a/keys", true),
         ("jwks-uri", "http://a/keys", false),

@@ -32,6 +32,7 @@ impl Listener for LoadChanges {
         PATH
     }
 
+    /// The size limit of a response, and the timeout of a poll.
     fn limits(&self) -> (usize, Duration) {
         (MAX_BYTES, LONGEST_POLL + SLACK)
     }
@@ -57,10 +58,13 @@ impl Listener for LoadChanges {
         poll.to_bytes()
     }
 
+    /// Handles a node's response. Returning a callback (`AfterRound`) requests an extra scrape of
+    /// all nodes. The callback runs when that scrape has finished.
     fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, Unreadable> {
         let changes = Changes::parse(response).map_err(|error| Unreadable(error.to_string()))?;
         let snapshot = self.store.snapshot();
-        // These Services can scale to zero, and have just had a request.
+        // These Services can scale to zero, and have just had a request. `is_waiting` means that
+        // requests are waiting for a pod.
         for service in changes.in_use {
             let name = ObjectName::new(service.namespace, service.name);
             self.signals.in_use(&snapshot, &name, service.is_waiting);
@@ -71,6 +75,8 @@ impl Listener for LoadChanges {
             .iter()
             .filter_map(|address| address.parse().ok());
         self.signals.busy_pods.report(node, busy.collect());
+        // `changes.pods` are the pods whose CPU usage has risen. Store their new usage, and
+        // evaluate their autoscalers.
         self.usages.rose(node, &changes.pods);
         for rise in &changes.pods {
             let pod = snapshot.entry(&Pod::resource_type().key(&rise.namespace, &rise.name));
@@ -79,8 +85,9 @@ impl Listener for LoadChanges {
                     .evaluate(self.signals.autoscalers_of(&pod.meta));
             }
         }
-        // The traffic of these Services and routes has risen. Their autoscalers need new samples,
-        // so return a callback: that requests an extra scrape, and the callback runs after it.
+        // The traffic of these Services and routes has risen. Find the autoscalers that read a
+        // metric of one of them. They need new samples, so they are evaluated after an extra
+        // scrape.
         let objects = std::collections::BTreeSet::from_iter(changes.objects);
         let autoscalers = Vec::from_iter(objects.into_iter().flat_map(|object| {
             let name = ObjectName::new(object.namespace, object.name);

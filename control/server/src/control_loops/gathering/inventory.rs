@@ -1,5 +1,5 @@
 //! Looks up pods, Services and Ingresses in the store for the custom metrics adapter. The adapter
-//! does not trust a node, and uses these lookups to check the metrics that it reports.
+//! does not trust nodes, and uses these lookups to check the metrics that a node reports.
 
 use caravel_adapter::Inventory;
 use caravel_api::{Kind, Meta, ObjectName};
@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long the list of Ingress namespaces is cached, since a scrape of all nodes needs the same
-/// list for each of them.
-const FRESH: Duration = Duration::from_secs(1);
+/// list for every node.
+const CACHE_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The Ingresses that the built-in proxy serves, all under the empty index key.
-static BUILT_IN: Index<Ingress> =
+/// An index of the Ingresses that the built-in proxy serves. It lists all of them under one key,
+/// the empty string.
+static SERVED_INGRESSES: Index<Ingress> =
     Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
 
 /// The store, and the cached result of `ingress_namespaces` with the time when it was computed.
@@ -36,12 +37,12 @@ impl Inventory for Stored {
             .1
             .lock()
             .as_ref()
-            .filter(|cached| cached.0.elapsed() < FRESH)
+            .filter(|cached| cached.0.elapsed() < CACHE_LIFETIME)
         {
             return known.clone();
         }
         let snapshot = self.0.snapshot();
-        let ours = snapshot.lookup(&BUILT_IN, None, "");
+        let ours = snapshot.lookup(&SERVED_INGRESSES, None, "");
         let mut namespaces = Vec::from_iter(ours.map(|entry| entry.meta.namespace.clone()));
         namespaces.extend(caravel_controllers::autoscaling::gateway_namespaces(
             &snapshot,

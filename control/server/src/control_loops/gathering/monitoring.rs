@@ -1,6 +1,6 @@
 //! Finds the pod endpoints that ServiceMonitors and PodMonitors select, and passes them to the
-//! custom metrics adapter, which has the nodes scrape them. Problems with a monitor are reported as
-//! Events.
+//! custom metrics adapter, which tells the nodes to scrape them. Problems with a monitor are
+//! reported as Events.
 
 use caravel_adapter::Adapter;
 use caravel_controllers::EventRecord;
@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::spawn;
 
 const PERIOD: Duration = Duration::from_secs(5);
-/// Events expire after an hour, so a problem that lasts is reported again.
+/// The interval at which a lasting problem is reported again, because Events expire after an hour.
 const REPEAT: Duration = Duration::from_secs(1800);
 const IDENTITY: &str = "system:apiserver";
 
@@ -48,28 +48,34 @@ impl Monitoring {
 
     pub async fn refresh(&mut self) {
         let _stall_guard = caravel_supervisor::busy();
-        // If an external Prometheus is the source, it handles the monitors itself.
+        // The adapter uses no nodes if it reads its metrics from an external Prometheus, which
+        // handles the monitors itself.
         let Some(nodes) = self.adapter.nodes() else {
             return;
         };
+        // Match the monitors with pods on a blocking thread, which hands `monitors` back.
         let selected = spawn::select(std::mem::take(&mut self.monitors), self.store.snapshot());
         let (monitors, selection) = match selected.await {
             Ok(selected) => selected,
             Err(error) => return tracing::error!(%error, "monitors were not matched with pods"),
         };
         self.monitors = monitors;
+        // `pages` holds the scrape targets of each node.
         caravel_host::blocking(|| nodes.monitor(selection.pages));
-        let before = std::mem::take(&mut self.reported);
+        let reported_before = std::mem::take(&mut self.reported);
         // A finding is either an ignored field or, if `skipped`, an endpoint that is not scraped.
-        // If the cluster has a Prometheus, the monitors were probably written for that. Ignored
-        // fields are then expected, and a skipped endpoint is no warning.
+        // If the cluster has a Prometheus, the monitors were probably written for it. Ignored
+        // fields are then not reported, and a skipped endpoint gets a Normal Event instead of a
+        // Warning.
         for (monitor_ref, finding) in selection.findings {
             if selection.has_prometheus && !finding.skipped {
                 continue;
             }
             let key = (monitor_ref.uid.clone(), finding.message.clone());
-            let recent = before.get(&key).filter(|at| at.elapsed() < REPEAT);
-            let at = recent.copied().or_else(|| {
+            let recent = reported_before
+                .get(&key)
+                .filter(|reported_at| reported_at.elapsed() < REPEAT);
+            let reported_at = recent.copied().or_else(|| {
                 let record = if selection.has_prometheus {
                     let message =
                         format!("by the built-in custom metrics only: {}", finding.message);
@@ -81,7 +87,8 @@ impl Monitoring {
                 };
                 self.events.try_send(record).is_ok().then(Instant::now)
             });
-            self.reported.extend(at.map(|at| (key, at)));
+            self.reported
+                .extend(reported_at.map(|reported_at| (key, reported_at)));
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Applies the objects of one file in a server's `manifests` directory, and later deletes those
-//! that were removed from it.
+//! Applies the objects of one file in a server's `manifests` directory, and later deletes the
+//! objects that were removed from the file.
 //!
-//! Each server has its own copy of the file. The file's *inventory* in the datastore lists its
-//! objects, and has the checksum of the copy that is *in force*, normally the one that was edited
-//! last. A server whose copy is not in force is *superseded*, and changes nothing.
+//! Each server has its own copy of the file. The file's *inventory* in the datastore lists the
+//! file's objects, and has the checksum of the copy that is *in force*. That is normally the copy
+//! that was edited last. A server whose copy is not in force is *superseded*, and changes nothing.
 
 use super::inventory::{self, Inventory};
 use super::parse::{self, Object, Reference};
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// An attempt with failures stops after this long, so that other files get applied. Otherwise each
-/// of its objects could wait for a webhook's timeout.
+/// object in the file could wait for a webhook's timeout.
 const TIME_SLICE: Duration = Duration::from_secs(10);
 
 /// Why a file is not applied. The reasons are those of k3s's events.
@@ -25,7 +25,8 @@ const TIME_SLICE: Duration = Duration::from_secs(10);
 pub(super) struct Failure {
     pub reason: &'static str,
     pub why: String,
-    /// The failure may resolve within seconds: another file's namespace or CRD is missing, or there is no leader.
+    /// The failure may resolve within seconds: a namespace or CRD that another file creates does
+    /// not exist yet, or there is no leader.
     pub transient: bool,
 }
 
@@ -48,7 +49,7 @@ impl Failure {
         Self::new("ManifestSuperseded", why)
     }
 
-    /// Whether the file's objects are unknown.
+    /// Whether the file could not be read or parsed, so that its objects are unknown.
     pub(super) fn hides_objects(&self) -> bool {
         matches!(self.reason, "ReadManifestFailed" | "ParseManifestFailed")
     }
@@ -82,7 +83,7 @@ pub(super) enum Outcome {
 /// What earlier attempts at one version of a file achieved.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// Positions of the applied objects: a retry writes only the rest.
+    /// The positions in the file of the objects that are applied. A retry writes only the others.
     applied: BTreeSet<usize>,
     /// Where the next attempt starts, so that a slow object does not starve those after it.
     next: usize,
@@ -106,6 +107,8 @@ pub(super) struct Deploy<'a> {
 }
 
 impl Deploy<'_> {
+    /// Applies the file's objects. `stamp` is the file's size, inode and ctime when the directory
+    /// was scanned. A file that has changed since then is `Incomplete`.
     pub(super) async fn apply(
         &self,
         path: &Path,
@@ -124,9 +127,11 @@ impl Deploy<'_> {
         // Update the inventory before applying, so that a crash never leaves an object that no
         // inventory lists.
         let offer = |record: &mut Inventory| {
+            // Forget the copies of servers that have left the cluster, but never this server's.
             let own = record.servers.remove_entry(self.server);
             record.keep_members(&members);
             record.servers.extend(own);
+            // Put this server's copy in force, unless another server has a newer copy.
             record.offer(self.server, &checksum, &references);
         };
         if inventory::update(store, self.name, offer).await?.checksum != checksum {
@@ -161,8 +166,8 @@ impl Deploy<'_> {
 
     /// Deletes the objects that were removed from the file, unless another file lists them.
     ///
-    /// `broken` names a file that cannot be read or parsed. If there is one, nothing is deleted,
-    /// because the objects may have moved there.
+    /// `broken` names a file that cannot be read or parsed. If there is such a file, nothing is
+    /// deleted, because the removed objects may have moved into it.
     pub(super) async fn prune(
         &self,
         checksum: &str,
@@ -170,6 +175,7 @@ impl Deploy<'_> {
         progress: &mut Progress,
     ) -> Result<(), Failure> {
         let store = self.api.store();
+        // The empty update only reads the inventory.
         let own = inventory::update(store, self.name, |_| ()).await?;
         if own.checksum != checksum || own.removed.is_empty() {
             return Ok(());
@@ -224,8 +230,8 @@ impl Deploy<'_> {
 
 fn load(path: &Path, stamp: scan::Stamp) -> Result<Option<(String, Vec<Object>)>, Failure> {
     let bytes = scan::read(path, stamp).map_err(Failure::unreadable)?;
-    // Ignore an empty file. A failed `command > file` leaves one, and must not delete all its
-    // objects.
+    // Ignore an empty file. A failed `command > file` leaves the file empty, and that must not
+    // delete all of the file's objects.
     let Some(bytes) = bytes.filter(|bytes| !bytes.trim_ascii().is_empty()) else {
         return Ok(None);
     };

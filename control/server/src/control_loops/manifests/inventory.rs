@@ -1,7 +1,8 @@
-//! The *inventory* of a manifest file: the datastore's record of its objects, and of which copy is *in force* (ADR 30).
+//! The *inventory* of a manifest file is a record in the datastore. It lists the file's objects,
+//! and says which version of the file is *in force*, that is, applied to the cluster (ADR 30).
 //!
-//! Each server has its own copy of the file in its `manifests` directory, and applies it only while
-//! its checksum is the one in force:
+//! Each server has its own copy of the file in its `manifests` directory, and applies that copy
+//! only while it is the version in force. For example, with the servers s1 and s2:
 //!
 //! ```text
 //! s1 and s2 have version A    A is in force
@@ -21,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// This prefix belongs to no API resource, so no API request can read the inventories.
 const PREFIX: &str = "/registry/caravel/manifests/";
-/// How often an update is tried. Servers that start together conflict on the same records.
+/// How many times an update is tried. Servers that start together conflict on the same records.
 const ATTEMPTS: usize = 8;
 const MAX_SUPERSEDED: usize = 32;
 
@@ -41,8 +42,11 @@ pub(super) struct Inventory {
 }
 
 impl Inventory {
-    /// Puts a server's copy in force if it was edited, if it is new to the cluster, or if no server has the copy in force. A
-    /// restart, a retry or a new server with an old copy therefore never undoes a newer one. Only an edit leads to deletions.
+    /// Records a server's copy of the file. The copy is put in force if it was edited, if it is new
+    /// to the cluster, or if no server has the version that is in force now. So a restart, a retry
+    /// or a new server with an old copy never undoes a newer version.
+    ///
+    /// Objects that the copy no longer contains are deleted only if it was edited.
     pub(super) fn offer(&mut self, server: &str, checksum: &str, objects: &BTreeSet<Reference>) {
         let previous = self.servers.insert(server.into(), checksum.into());
         let edited = previous.as_ref().is_some_and(|known| known != checksum);
@@ -70,7 +74,8 @@ impl Inventory {
     }
 }
 
-/// For each file that shares an object with another: one such object, and the other file.
+/// Finds the files that define the same object as another file. Maps the path of each to one such
+/// object and the path of the other file.
 pub(super) fn shared(all: &[Inventory]) -> BTreeMap<&str, (&Reference, &str)> {
     let (mut first, mut shared) = (BTreeMap::new(), BTreeMap::new());
     for inventory in all {
@@ -121,7 +126,7 @@ pub(super) async fn is_in_force(store: &Store, path: &str, checksum: &str) -> Re
     Ok(serde_json::from_slice::<Head>(&entry.json)?.checksum == checksum)
 }
 
-/// Edits a file's inventory atomically. One that names no server is deleted.
+/// Edits a file's inventory atomically. The inventory is deleted if no server has a copy any more.
 pub(super) async fn update(
     store: &Store,
     path: &str,
@@ -136,6 +141,7 @@ pub(super) async fn update(
         let mut after = before.clone().unwrap_or_default();
         path.clone_into(&mut after.path);
         edit(&mut after);
+        // Skip the write if the record is unchanged, or if it is absent and would be deleted.
         if before.as_ref() == Some(&after).filter(|record| !record.servers.is_empty()) {
             return Ok(after);
         }
@@ -202,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stored_inventory_opens() {
+    fn an_inventory_in_the_stored_format_is_decoded() {
         let stored = include_bytes!("../../../../../tests/upgrade/manifests/inventory.json");
         let inventory = decode(stored).unwrap();
         assert_eq!(inventory.servers["server-1"], inventory.checksum);

@@ -1,6 +1,6 @@
-//! Applies and deletes the objects of the files in a server's `manifests` directory. It sends
-//! ordinary HTTP requests to the in-process API server, so that admission, auditing and aggregated
-//! API servers take part.
+//! Applies and deletes the objects that the files in a server's `manifests` directory define. This
+//! module sends ordinary HTTP requests to the in-process API server, so that admission, auditing
+//! and aggregated API servers take part.
 
 use super::parse::{Object, Reference};
 use caravel_api::ApiError;
@@ -12,7 +12,8 @@ use http_body_util::{BodyExt as _, Limited};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Names the file that applied an object last. An object without it is never deleted.
+/// The annotation that names the file from which an object was last applied. This module never
+/// deletes an object that lacks the annotation.
 const ANNOTATION: &str = "caravel.io/manifest";
 const MANAGER: &str = "caravel-manifests";
 const USER: &str = "system:caravel:manifests";
@@ -80,7 +81,7 @@ async fn discover(
     base: &str,
     kind: &str,
 ) -> Result<Option<(String, bool)>, ApiError> {
-    let list = unless_absent(send(api, Method::GET, base, None).await)?;
+    let list = null_if_not_found(send(api, Method::GET, base, None).await)?;
     let mut resources = list["resources"].as_array().into_iter().flatten();
     Ok(resources.find_map(|resource| {
         let name = resource["name"].as_str()?;
@@ -89,7 +90,8 @@ async fn discover(
     }))
 }
 
-/// Server-side apply, which takes over fields from other managers.
+/// Applies an object of `file` with a forced server-side apply, which takes over fields from other
+/// field managers.
 pub(super) async fn apply(
     api: &Arc<ApiServer>,
     file: &str,
@@ -129,9 +131,9 @@ fn not_served(object: &Reference) -> ApiError {
     ApiError::new(404, "NotFound", message)
 }
 
-/// Deletes the object if a manifest applied it, and returns whether it did.
+/// Deletes the object if a manifest applied it, and returns whether the object was deleted.
 pub(super) async fn delete(api: &Arc<ApiServer>, at: &Location) -> Result<bool, ApiError> {
-    let live = unless_absent(send(api, Method::GET, &at.url, None).await)?;
+    let live = null_if_not_found(send(api, Method::GET, &at.url, None).await)?;
     let metadata = &live["metadata"];
     if metadata["annotations"][ANNOTATION].is_null() {
         return Ok(false);
@@ -140,10 +142,11 @@ pub(super) async fn delete(api: &Arc<ApiServer>, at: &Location) -> Result<bool, 
         "apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background",
         "preconditions": {"uid": metadata["uid"]},
     });
-    unless_absent(send(api, Method::DELETE, &at.url, Some(options)).await).map(|_| true)
+    null_if_not_found(send(api, Method::DELETE, &at.url, Some(options)).await).map(|_| true)
 }
 
-fn unless_absent(response: Result<Value, ApiError>) -> Result<Value, ApiError> {
+/// Turns a 404 into a successful `null`.
+fn null_if_not_found(response: Result<Value, ApiError>) -> Result<Value, ApiError> {
     match response {
         Err(error) if error.code == 404 => Ok(Value::Null),
         other => other,
@@ -208,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_reads_back_as_it_was() {
+    fn a_body_parses_as_yaml_to_the_same_value() {
         let value = json!({"a": "no", "b": "ü😀 \u{7f} \u{85} \u{2028} \u{feff} \t\n"});
         let json = caravel_yaml::to_json(to_yaml(&value).as_bytes(), &|_| false).unwrap();
         assert_eq!(serde_json::from_slice::<Value>(&json).unwrap(), value);

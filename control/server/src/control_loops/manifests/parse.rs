@@ -5,7 +5,8 @@ use serde_json::Value;
 
 const MAX_OBJECTS: usize = 2000;
 const MAX_NAME: usize = 253;
-/// `kubectl get --output yaml` prints these, and an apply would fail on them.
+/// The metadata fields that the API server sets. `kubectl get --output yaml` prints them, and they
+/// are removed because an apply would fail on them.
 const SERVER_SET: [&str; 4] = [
     "resourceVersion",
     "uid",
@@ -13,7 +14,8 @@ const SERVER_SET: [&str; 4] = [
     "creationTimestamp",
 ];
 
-/// Names an object. The namespace is `default` if the file has none, even for a cluster-scoped kind.
+/// Identifies an object. The namespace is `default` if the file has none, even for a cluster-scoped
+/// kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Reference {
@@ -29,13 +31,14 @@ impl Reference {
         parts.map_or("", |(group, _)| group)
     }
 
-    /// Whether both name one object, in whichever version.
+    /// Whether both references identify the same object, ignoring the API version.
     pub(super) fn is(&self, other: &Reference, namespaced: bool) -> bool {
         (&self.name, &self.kind, self.group()) == (&other.name, &other.kind, other.group())
             && (!namespaced || self.namespace == other.namespace)
     }
 
-    /// The order of applying: what other objects depend on comes first, and admission configuration comes last.
+    /// Objects are applied in the order of their rank. Kinds that other objects depend on come
+    /// first, and admission configuration comes last.
     fn rank(&self) -> u8 {
         match (self.group(), self.kind.as_str()) {
             ("apiextensions.k8s.io", _) | ("", "Namespace") => 0,
@@ -53,7 +56,7 @@ pub(super) struct Object {
     pub value: Value,
 }
 
-/// All objects, or the first error with its line.
+/// Returns all objects, or the first error with its line number.
 pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Object>, String> {
     let text = caravel_yaml::decode(bytes).map_err(|error| error.to_string())?;
     let documents = match json_documents(&text) {
@@ -68,8 +71,9 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Object>, String> {
     Ok(objects)
 }
 
-/// Parses `text` as JSON documents, each with its line. Returns `None` if it is not JSON. The YAML
-/// parser cannot do this, because it refuses surrogate pairs and several objects in a row.
+/// Parses `text` as JSON documents, each with its line. Returns `None` if the text is not JSON. The
+/// YAML parser cannot be used for JSON, because it refuses escaped surrogate pairs, and several
+/// objects without a `---` between them.
 fn json_documents(text: &str) -> Option<Vec<(usize, Value)>> {
     if !text.trim_start().starts_with('{') {
         return None;
@@ -89,6 +93,7 @@ fn json_documents(text: &str) -> Option<Vec<(usize, Value)>> {
 }
 
 fn yaml_documents(text: &str) -> Result<Vec<(usize, Value)>, String> {
+    // The closure says whether a field expects a string. No schema is known here.
     let documents = caravel_yaml::documents_to_json(text.as_bytes(), &|_| false);
     let documents = documents.map_err(|error| error.to_string())?;
     if documents.len() > MAX_OBJECTS {
@@ -97,7 +102,8 @@ fn yaml_documents(text: &str) -> Result<Vec<(usize, Value)>, String> {
     let starts = starts(text);
     let ends = starts.iter().skip(1).map(|(_, at)| *at).chain([text.len()]);
     for (&(line, start), end) in starts.iter().zip(ends) {
-        // After a forgotten `---`, the second object would silently replace the first.
+        // After a forgotten `---`, the second object would silently replace the first, so duplicate
+        // keys are an error.
         if !caravel_yaml::duplicate_keys(&text.as_bytes()[start..end]).is_empty() {
             // Pad the document with empty lines, so that the error has the file's line numbers.
             let numbered = "\n".repeat(line - 1) + &text[start..end];
@@ -116,15 +122,15 @@ fn yaml_documents(text: &str) -> Result<Vec<(usize, Value)>, String> {
 
 /// The line and the byte offset of the first content of each document.
 fn starts(text: &str) -> Vec<(usize, usize)> {
-    let (mut starts, mut offset, mut inside) = (Vec::new(), 0, false);
+    let (mut starts, mut offset, mut in_document) = (Vec::new(), 0, false);
     for (index, line) in text.split_inclusive('\n').enumerate() {
         let marker = line.strip_prefix("---").or(line.strip_prefix("..."));
         let after = marker.filter(|rest| rest.chars().next().is_none_or(char::is_whitespace));
-        inside &= after.is_none();
+        in_document &= after.is_none();
         let content = after.unwrap_or(line).trim();
-        if !inside && !content.is_empty() && !content.starts_with(['#', '%']) {
+        if !in_document && !content.is_empty() && !content.starts_with(['#', '%']) {
             starts.push((index + 1, offset));
-            inside = true;
+            in_document = true;
         }
         offset += line.len();
     }
@@ -135,6 +141,7 @@ fn too_many() -> String {
     format!("more than {MAX_OBJECTS} objects: split the file")
 }
 
+/// Adds the document's object to `objects`, or each of its items if it is a list.
 fn flatten(mut value: Value, line: usize, objects: &mut Vec<Object>) -> Result<(), String> {
     if value.is_null() {
         return Ok(());

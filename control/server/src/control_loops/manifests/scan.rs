@@ -11,23 +11,24 @@ const MAX_ENTRIES: usize = 10_000;
 const MAX_DEPTH: usize = 8;
 const MAX_MIB: u64 = 16;
 
-/// A file's device, inode, size and ctime, which change whenever its content may have. The mtime is
-/// not used, because immutable operating systems give all files the same fixed mtime.
+/// A file's device, inode, size and ctime (seconds and nanoseconds). A different stamp means that
+/// the content may have changed. The mtime is not used, because immutable operating systems give
+/// all files the same fixed mtime.
 pub(super) type Stamp = (u64, u64, u64, i64, i64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Scanned {
     File(PathBuf, Stamp),
-    /// There is a `.skip` file beside it.
+    /// A manifest `NAME` that is disabled by a file `NAME.skip` in the same directory.
     Skipped,
     /// A file or directory that cannot be used, and why.
     Unreadable(String),
 }
 
-/// What the directory holds, by relative path. The directory itself is `.`.
+/// The results of a scan, by relative path. The scanned directory itself is `.`.
 pub(super) type Listing = BTreeMap<String, Scanned>;
 
-/// `None` if the directory does not exist.
+/// Lists the manifests below `root`. Returns `None` if `root` does not exist.
 pub(super) fn scan(root: &Path) -> Option<Listing> {
     let mut walk = Walk::default();
     match fs::metadata(root) {
@@ -41,7 +42,8 @@ pub(super) fn scan(root: &Path) -> Option<Listing> {
 #[derive(Default)]
 struct Walk {
     listing: Listing,
-    /// The device and inode of each visited directory, since symbolic links may reach one twice or form a loop.
+    /// The device and inode of each visited directory, because symbolic links may lead to the same
+    /// directory twice or form a loop.
     visited: BTreeSet<(u64, u64)>,
     entries: usize,
 }
@@ -116,7 +118,8 @@ fn stamp(meta: &Metadata) -> Stamp {
     (meta.dev(), meta.ino(), meta.len(), seconds, nanoseconds)
 }
 
-/// The content; `None` if the file is no longer the one that was found.
+/// Returns the file's content, or `None` if the file has changed since the scan that returned the
+/// stamp `found`.
 pub(super) fn read(path: &Path, found: Stamp) -> io::Result<Option<Vec<u8>>> {
     let mut options = fs::OpenOptions::new();
     // Do not block if a FIFO has replaced the file.
@@ -136,7 +139,7 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     #[test]
-    fn editor_files_links_and_special_files_are_handled() {
+    fn only_regular_manifest_files_and_links_to_them_are_read() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
         assert_eq!(scan(&at("absent")), None);

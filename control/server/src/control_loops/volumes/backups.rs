@@ -1,11 +1,14 @@
-//! Backs up a local volume, verifies one of its backups, or lists them. The volume's node does the
-//! work with restic, as a *job* that the leader sends to it. The backups are in a restic
-//! *repository*.
+//! Backs up a local volume, verifies one of its backups, or lists its backups. The leader sends a
+//! *job* to the volume's node, which runs restic. The backups are stored in a restic repository,
+//! which is configured by the volume's StorageClass (`class`).
 //!
-//! Two annotations on the PersistentVolume hold the results. The [`Record`] has the progress of
-//! this one operation. The [`Status`] has what is known about the backups: *damage* means that they
-//! cannot be restored, and *in doubt* means that something has failed since the last backup was
-//! *checked*, that is, since a node found all the data that it needs.
+//! Two annotations on the PersistentVolume hold the results. The [`Record`] has the progress of one
+//! operation, and `Record::write` updates it together with the volume. The [`Status`] describes the
+//! backups, and `Status::record` stores it on the volume:
+//!
+//! - A backup is *checked* once a node has confirmed that all its data is in the repository.
+//! - The last backup is *in doubt* if an operation has failed since that check.
+//! - *Damage* is a reason why the backups cannot be restored.
 
 use caravel_api::{ObjectMetaExt as _, time};
 use caravel_backup::job::{Backup, MAX_LISTED, Outcome, Work};
@@ -24,7 +27,7 @@ use super::{repository, rotation};
 
 /// The maximum bytes of a backup's ID and its volume's name together. A node supplies both, and
 /// they are stored in annotations, so they must be limited.
-const MAX_NAMES: usize = 64;
+const MAX_NAME_BYTES: usize = 64;
 
 pub(super) async fn back_up(
     record: &Record,
@@ -33,8 +36,8 @@ pub(super) async fn back_up(
     node: &str,
 ) -> Result<(), StepError> {
     // A backup pauses the volume's pods, so it waits for its turn among the workload's replicas.
-    // Fail on a wrong setting before that wait, and read the settings again after it, since they
-    // may change.
+    // The first `repository::of` only validates the settings before that wait. The second reads
+    // them again, since they may have changed meanwhile.
     repository::of(&record.cluster(), volume)?;
     let claim = claim_name(volume).unwrap_or_default();
     let turn = turns.wait(record, &claim, node).await;
@@ -59,17 +62,21 @@ pub(super) async fn back_up(
                 warning,
                 checked: true,
             } => (backup, true, true, warning),
+            // A node of release 0.5.0 does not check backups. Its only warning is the reason why
+            // old backups were not removed.
             Outcome::Saved {
                 backup, warning, ..
             } => {
                 let warning = warning.map(|why| format!("Old backups were not removed: {why}"));
                 (backup, true, false, warning)
             }
+            // In both of these cases the volume is unchanged since `backup`. `Current` means that
+            // the node has also checked that backup.
             Outcome::Current { backup, warning } => (backup, false, true, warning),
             Outcome::Unchanged(backup) => (backup, false, false, None),
             _ => return Err(StepError::Protocol),
         };
-    if backup.id.len() > MAX_NAMES {
+    if backup.id.len() > MAX_NAME_BYTES {
         return Err(StepError::Protocol);
     }
     let (result, pause) = if is_new {
@@ -130,7 +137,7 @@ pub(super) async fn verify(
         Outcome::Verified {
             backup,
             was_compared,
-        } if backup.id.len() <= MAX_NAMES => (backup, was_compared),
+        } if backup.id.len() <= MAX_NAME_BYTES => (backup, was_compared),
         _ => return Err(StepError::Protocol),
     };
     let comparison = if was_compared {
@@ -143,10 +150,10 @@ pub(super) async fn verify(
         backup.id,
         mib(backup.bytes)
     );
-    // Decide whether the verified backup counts as the volume's last one, and with which time. It
-    // does if the status already names it. The repository's newest backup also does, because the
-    // one in the status may have been lost, or release 0.5.0 may have recorded none. An older
-    // backup does not.
+    // `time` is set if the verified backup should be recorded as the volume's last backup. That is
+    // the case if the status already names this backup. It is also the case for the repository's
+    // newest backup, if that was made from this volume: the backup in the status may have been
+    // lost, or release 0.5.0 may have recorded none.
     let time = match Status::of(volume).last {
         Some(last) if last.id == backup.id => Some(last.time),
         _ if !is_newest || backup.volume != volume.metadata.name() => None,
@@ -176,6 +183,7 @@ pub(super) async fn verify(
 /// caller must store.
 fn set_last_backup(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
     let mut status = Status::of(volume);
+    // The old status does not apply if it describes another repository.
     if status.other_repository(&last.repository).is_some() {
         status = Status::default();
     }
@@ -196,6 +204,7 @@ pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, e
             .as_ref()
             .is_some_and(|last| id.starts_with(&last.id))
     };
+    // `StepError::Job` means that the job reached the node and failed there.
     let casts_doubt = match request {
         Request::Backup | Request::Verify { backup: None } => true,
         Request::Restore { backup } => is_last(backup) && matches!(error, StepError::Job(..)),
@@ -236,7 +245,8 @@ pub(super) async fn list(
         backup.class = None;
         backup.access_modes.clear();
     }
-    // The last backup is lost if a complete listing has neither it nor a newer one of this volume.
+    // The last backup is lost if a complete listing has neither that backup nor a newer backup of
+    // this volume.
     let lost = Status::of(volume).last.filter(|last| {
         let is_same_or_newer = |backup: &Backup| {
             backup.id == last.id || (backup.volume == record.volume && backup.time >= last.time)
@@ -249,7 +259,8 @@ pub(super) async fn list(
         .write("", |volume, operation| {
             operation.phase = Phase::Succeeded;
             operation.backups.clone_from(&backups);
-            // A concurrent backup may have removed the recorded one, and saved a newer one.
+            // Report no loss while another operation runs. A concurrent backup may have saved a
+            // newer backup, and removed the backup that the status names.
             let is_idle = Operation::of(volume, OPERATION).is_none_or(|other| !other.is_active());
             let mut status = Status::of(volume);
             if let Some(last) = lost.as_ref().filter(|_| is_idle && status.last == lost) {
@@ -268,7 +279,7 @@ fn fits_in_record(backups: &[Backup]) -> bool {
     backups.len() <= MAX_LISTED
         && backups
             .iter()
-            .all(|backup| backup.id.len() + backup.volume.len() <= MAX_NAMES)
+            .all(|backup| backup.id.len() + backup.volume.len() <= MAX_NAME_BYTES)
 }
 
 #[cfg(test)]

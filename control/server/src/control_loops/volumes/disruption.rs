@@ -1,4 +1,5 @@
-//! Finds the pods that a volume's backup would pause, their workloads, and whether their PodDisruptionBudgets allow it.
+//! Finds the pods that a volume's backup would pause, and their workloads. It also checks whether
+//! the pods' PodDisruptionBudgets (*budgets*) allow the pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +10,8 @@ use caravel_controllers::query::selectors::selecting;
 use caravel_controllers::storage::indexes::pods_of;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-/// The most pods of a claim, and budgets of a pod, that are considered. Tenants control both numbers.
+/// The limits on the pods per claim and the budgets per pod that are considered. Without them, a
+/// tenant could create any number of both.
 const MAX_PODS: usize = 32;
 const MAX_BUDGETS: usize = 8;
 
@@ -26,7 +28,7 @@ pub(super) struct Disruption {
 #[derive(Clone)]
 pub(super) struct Shortfall {
     pub budget: String,
-    /// It would not allow the pause even if all its pods were ready.
+    /// Whether the budget would not allow the pause even if all its pods were ready.
     pub is_permanent: bool,
 }
 
@@ -42,6 +44,7 @@ impl Disruption {
             .filter_map(|pod| Some((&pod.meta, PodSummary::of(pod)?)))
             .filter(|(_, summary)| !summary.is_terminal);
         let mut replicas = 0;
+        // For each budget, the number of its healthy pods that would be paused.
         let mut healthy = BTreeMap::<ObjectName, i32>::new();
         for (pod, summary) in pods.take(MAX_PODS) {
             disruption.pods.insert(pod.name.clone());
@@ -87,8 +90,9 @@ fn workload(pod: &Meta) -> Option<String> {
 }
 
 /// The `spec.replicas` of the pod's controller. For a budget with an integer `minAvailable`,
-/// `expectedPods` counts only the pods that exist. While a pod is being replaced, that is too low,
-/// and would make a temporary shortfall look permanent.
+/// `expectedPods` counts only the pods that exist. While a pod is being replaced, that count is too
+/// low, and would make a temporary shortfall look permanent. So `shortfall` uses the larger of the
+/// two numbers.
 fn wanted_replicas(cluster: &Cluster, pod: &Meta) -> Option<i32> {
     let owner = cluster.by_uid(&pod.controller()?.uid)?;
     serde_json::from_slice(caravel_codec::splice::find(

@@ -1,10 +1,12 @@
 //! Performs the steps of one *operation* on a local volume: a backup, verification, listing,
-//! restore or move. It runs on the leader, which sends the work on the data to nodes as *jobs*.
+//! restore or move. This code runs on the leader. All work on the volume's data is sent to nodes as
+//! *jobs*.
 //!
 //! The operation's [`Record`] is an annotation on the PersistentVolume. Each step ends by writing
-//! the next phase to it, and is safe to repeat. A restore or a move writes a *copy* into a new
-//! directory, stops the pods, and then *switches* the volume from the old directory, the *source*,
-//! to the copy.
+//! the next phase to the record, and is safe to repeat. A restore or a move writes a *copy* into a
+//! new directory, stops the pods, and then *switches* the volume from the old directory, the
+//! *source*, to the copy. `observed.node` is the node that the volume is on now, and
+//! `operation.node` is the *target*, the node that gets the copy.
 
 use std::time::Duration;
 
@@ -31,7 +33,8 @@ const RETRY: Duration = Duration::from_secs(3);
 const DELETE_ATTEMPTS: usize = 20;
 const POD_POLL: Duration = Duration::from_millis(250);
 
-/// Runs the operation's steps, and returns when it is no longer active.
+/// Runs the operation's steps, and returns when the operation is no longer active. `turns` is the
+/// queue in which backups wait for their turn.
 pub(super) async fn run((record, turns): (Record, Turns)) {
     while let Ok((volume, operation)) = record.read() {
         let Err(error) = Box::pin(step(&record, &turns, &volume, &operation)).await else {
@@ -72,6 +75,7 @@ async fn step(
             let outcome = jobs
                 .run(target, Work::Restore { repository, backup })
                 .await?;
+            // `jobs.copy` validates and returns the copy that the job reports.
             (Phase::Stopping, Some(jobs.copy(outcome)?))
         }
         Step::CheckMove => {
@@ -122,6 +126,7 @@ async fn delete_pods(record: &Record, pods: &[Outline<Pod>]) -> Result<(), StepE
             continue;
         }
         let message = "its volume is being moved or restored";
+        // Add the condition `DisruptionTarget` before the pod is deleted.
         let status = caravel_codec::to_value(&disrupted(
             &pod.whole(),
             "DeletionByVolumeOperation",
@@ -153,8 +158,8 @@ async fn delete_pods(record: &Record, pods: &[Outline<Pod>]) -> Result<(), StepE
     Ok(())
 }
 
-/// Points the volume to the copy. The same write ends the phases in which pods cannot use the
-/// volume.
+/// Points the volume to the copy. The same write sets the phase `Cleaning`, in which pods can use
+/// the volume again.
 async fn switch(
     record: &Record,
     operation: &Operation,
@@ -165,11 +170,13 @@ async fn switch(
         .copy
         .as_ref()
         .ok_or(StepError::Refused("no verified copy is recorded"))?;
+    // Keep the old node and path as the source, and point the jobs to the copy's path.
     let source = (
         source,
         std::mem::replace(&mut jobs.volume.path, copy.path.clone()),
     );
-    // Check that the copy still exists, because the node may have failed since it verified it.
+    // Check that the copy still exists, because the node may have failed after it verified the
+    // copy.
     jobs.run(&operation.node, Work::Find).await?;
     let node = record
         .cluster()
@@ -207,9 +214,10 @@ async fn finish(
         .source
         .as_ref()
         .ok_or(StepError::Refused("no source is recorded"))?;
+    // After the switch, the volume's current node is the target.
     let target = &observed.node;
-    // Delete any pod on another node. The scheduler may have bound one to the old node just before
-    // the operation began to keep pods away from the volume.
+    // Delete any pod on another node. The scheduler may have bound a pod to the old node just
+    // before the operation began to keep pods away from the volume.
     let mut strays = observed.pods;
     strays.retain(|pod| node_of(pod) != target);
     delete_pods(record, &strays).await?;
@@ -245,8 +253,8 @@ async fn finish(
         .await
 }
 
-/// Deletes the old directory if it is empty, as it is for a claim that was created for a restore. A
-/// node that runs release 0.5.0 refuses the job, and keeps the directory.
+/// Deletes the old directory if it is empty, which is the case if the claim was created only to
+/// restore into. A node that runs release 0.5.0 refuses the job, and keeps the directory.
 async fn delete_if_empty(
     record: &Record,
     volume: &PersistentVolume,
@@ -261,8 +269,8 @@ async fn delete_if_empty(
     Box::pin(jobs.run(node, Work::RemoveEmpty)).await.is_ok()
 }
 
-/// Deletes the old directory, but only while the target has its copy. It eventually gives up, because an active
-/// operation blocks the volume's backups.
+/// Deletes the old directory, but only if the copy still exists on the target. Gives up after
+/// `DELETE_ATTEMPTS` attempts, because an active operation blocks the volume's backups.
 async fn delete_source(
     record: &Record,
     volume: &PersistentVolume,

@@ -7,6 +7,7 @@ use caravel_store::Undecodable;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum StepError {
+    /// The named node cannot be reached, for the given reason.
     #[error("waiting for node {0}: {1}")]
     Unreachable(String, String),
     #[error("retrying: {0}")]
@@ -15,18 +16,20 @@ pub(super) enum StepError {
     Replaced,
     #[error(transparent)]
     Undecodable(#[from] Undecodable),
+    /// The backup settings in the StorageClass's annotations are invalid.
     #[error(transparent)]
     Policy(#[from] PolicyError),
     #[error("the StorageClass {0:?} has no annotation {REPOSITORY}")]
     NoPolicy(String),
     #[error("the Secret kube-system/{0} must exist and have the key {1}")]
     Secret(String, String),
-    /// The work that was sent to a node has failed there.
+    /// The job that was sent to the named node has failed, with the given message.
     #[error("node {0}: {1}")]
     Job(String, String),
-    /// A failure which shows that existing backups cannot be restored.
+    /// Like `Job`, but the failure shows that existing backups cannot be restored.
     #[error("node {0}: {1}")]
     Damaged(String, String),
+    /// The operation cannot be carried out, for the given reason.
     #[error("{0}")]
     Refused(&'static str),
     #[error("the node sent an invalid result")]
@@ -40,6 +43,7 @@ impl From<ApiError> for StepError {
 }
 
 impl StepError {
+    /// Whether the step is retried after this error.
     pub fn is_transient(&self) -> bool {
         matches!(self, Self::Unreachable(..) | Self::Api(_))
     }

@@ -1,6 +1,6 @@
 //! Runs *jobs* on nodes. A job is one piece of work on a local volume's data, such as saving a
-//! backup or exporting the volume. It is one HTTP request, and the node responds with a JSON line
-//! for each progress report and a last one for the outcome.
+//! backup or exporting the volume. Each job is one HTTP request. The node responds with a JSON line
+//! for each progress report, and a final line for the outcome.
 //!
 //! Progress is copied to the [`Record`], the annotation on the PersistentVolume that shows the
 //! state of the whole backup, restore or move.
@@ -25,8 +25,8 @@ use super::record::Record;
 
 /// A job counts as interrupted after this long without a report. A node reports every second.
 const SILENCE: Duration = Duration::from_secs(30);
-/// The same limit for the archive that a node exports. It is longer, because the node sends nothing
-/// while it lists a huge directory.
+/// The longest pause in the archive that a node exports. It is longer than [`SILENCE`], because the
+/// node sends nothing while it lists a huge directory.
 const EXPORT_SILENCE: Duration = Duration::from_secs(120);
 const DEADLINE: Duration = Duration::from_secs(24 * 3600);
 
@@ -46,6 +46,8 @@ impl<'a> Jobs<'a> {
             path: local.map(|local| local.path.clone()).unwrap_or_default(),
             node_path: annotation(&volume.metadata, NODE_PATH).map(str::to_owned),
             capacity: volume_bytes(volume),
+            // The name of the directory that a restore or an import creates. It has at most 255
+            // bytes.
             copy: format!("{:.246}_{:08x}", claim.unwrap_or_default(), record.id),
             class: Some(volume_class(volume).to_owned()).filter(|class| !class.is_empty()),
             access_modes: volume
@@ -62,7 +64,8 @@ impl<'a> Jobs<'a> {
             .await
     }
 
-    /// Streams the volume through this server, which reaches both nodes even if they cannot reach each other.
+    /// Copies the volume from the node `source` to the node `target`. The data is streamed through
+    /// this server, which reaches both nodes even if they cannot reach each other.
     pub async fn transfer(&self, source: &str, target: &str) -> Result<Outcome, StepError> {
         let Outcome::Checksum { checksum, bytes } = self.run(source, Work::Checksum).await? else {
             return Err(StepError::Protocol);
@@ -84,8 +87,9 @@ impl<'a> Jobs<'a> {
         .await
     }
 
-    /// Validates the path of the copy that a node reports. The node may choose only the prefix,
-    /// which is its data directory.
+    /// Returns the copy of the volume that a node reports after a restore or an import, if its path
+    /// is the expected one. The node may choose only the path's prefix, which is the node's data
+    /// directory.
     pub fn copy(&self, outcome: Outcome) -> Result<VerifiedCopy, StepError> {
         let suffix = format!(
             "{}/volumes/{}",
@@ -100,6 +104,7 @@ impl<'a> Jobs<'a> {
         }
     }
 
+    /// Sends a job to a node, followed by `archive`. Returns the body of the response.
     async fn start(&self, node: &str, work: Work, archive: Body) -> Result<Body, StepError> {
         let job = Job {
             node: node.to_owned(),
@@ -132,6 +137,7 @@ impl<'a> Jobs<'a> {
         }
     }
 
+    /// Reads a job's reports until its outcome.
     async fn follow(&self, node: &str, response: Body) -> Result<Outcome, StepError> {
         let reader = StreamReader::new(
             response
@@ -146,6 +152,8 @@ impl<'a> Jobs<'a> {
         while let Ok(Some(Ok(line))) = timeout(SILENCE, lines.next()).await {
             match serde_json::from_str(&line).or(Err(StepError::Protocol))? {
                 Report::Done(outcome) => return Ok(outcome),
+                // A node sends `Damaged` once before a `Failed` whose cause is that the existing
+                // backups cannot be restored.
                 Report::Damaged if is_damaged => return Err(StepError::Protocol),
                 Report::Damaged => is_damaged = true,
                 Report::Failed(why) if is_damaged => {
@@ -155,8 +163,8 @@ impl<'a> Jobs<'a> {
                 Report::Progress(_) if started.elapsed() > DEADLINE => {
                     return Err(StepError::Refused("it took more than 24 hours"));
                 }
-                // Each report is a write to the store, so the longer a job runs, the fewer of its
-                // reports are recorded.
+                // Recording a report is a write to the store, so the longer a job runs, the fewer
+                // of its reports are recorded.
                 Report::Progress(progress) if Instant::now() >= next_write => {
                     next_write = Instant::now()
                         + (started.elapsed() / 20).clamp(Duration::from_millis(900), SILENCE);
@@ -173,8 +181,8 @@ impl<'a> Jobs<'a> {
 }
 
 /// Whether the node does not know this kind of job, so that a retry is futile. Release 0.5.0
-/// responds with the same status to every job that it cannot start, so only serde's message shows
-/// this.
+/// responds with the same status to every job that it cannot start, so the case is recognized by
+/// serde's error message in the body.
 async fn is_unknown_work(mut response: Body) -> bool {
     let Ok(Some(Ok(frame))) = timeout(SILENCE, response.frame()).await else {
         return false;

@@ -2,7 +2,7 @@
 //! restore or move) from its phase and the cluster's state.
 //!
 //! A restore or a move writes a copy of the data on the node `operation.node`, and then switches
-//! the volume to that copy. The phases and their steps are:
+//! the volume to that copy. The table shows the step of each phase:
 //!
 //! ```text
 //!           Running    Stopping  Copying   Switching  Cleaning
@@ -28,12 +28,15 @@ pub(super) struct Observed {
     /// The node that has the volume now.
     pub node: String,
     pub is_node_ready: bool,
-    /// Why the operation cannot go on.
+    /// The reason to refuse the operation, if there is one.
     pub refusal: Option<&'static str>,
-    /// The claim's pods that have a node and have not finished.
+    /// The claim's pods that have a node and have not finished. An `Outline` is an object without
+    /// its large fields.
     pub pods: Vec<Outline<Pod>>,
 }
 
+/// The next step. The strings of `Verify` and `Restore` name a backup, and that of `WaitForPod`
+/// names a pod.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
     Backup,
@@ -50,6 +53,8 @@ pub(super) enum Step {
 }
 
 pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
+    // `observed.node` has the volume now, and `operation.node` is the destination. In a move, the
+    // two are equal only once the volume has switched to the copy.
     let is_move = operation.request == Request::Move;
     if operation.phase == Phase::Cleaning {
         return Step::Finish {
@@ -62,12 +67,12 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     // Wait only for terminating pods. Any other pod was created after the `Stopping` phase, and
     // cannot mount the volume. A restore does not read the old data, so it does not wait for the
     // pods of a node that is not ready.
-    let stopping = observed
+    let terminating_pod = observed
         .pods
         .iter()
         .find(|pod| pod.metadata.deletion_timestamp.is_some() && node_of(pod) == observed.node);
-    let stopping = stopping.filter(|_| is_move || observed.is_node_ready);
-    match (operation.phase, &operation.request, stopping) {
+    let terminating_pod = terminating_pod.filter(|_| is_move || observed.is_node_ready);
+    match (operation.phase, &operation.request, terminating_pod) {
         (_, Request::Backup, _) => Step::Backup,
         (_, Request::List, _) => Step::List,
         (_, Request::Verify { backup }, _) => Step::Verify(backup.clone()),
@@ -126,10 +131,10 @@ fn check(
     }
     let target = cluster.get::<Node>(&ObjectName::cluster(operation.node.as_str()));
     let target = target.ok().flatten().ok_or("the node does not exist")?;
-    let is_placing = operation.phase == Phase::Running
+    let is_choosing_new_node = operation.phase == Phase::Running
         && !matches!(operation.request, Request::List | Request::Verify { .. })
         && operation.node != source;
-    if is_placing
+    if is_choosing_new_node
         && let Ok(Some(class)) =
             cluster.get::<StorageClass>(&ObjectName::cluster(volume_class(volume)))
     {
@@ -187,9 +192,9 @@ mod tests {
         let restore = &Request::Restore { backup: "1".into() };
         let moving = &Request::Move;
         let pod = serde_json::json!({"metadata": {"name": "p", "deletionTimestamp": "2027-01-01T00:00:00Z"}, "spec": {"nodeName": "a", "containers": []}});
-        // The volume is on node a, and the target is b. The words of `facts` change that state:
-        // "dead" makes its node not ready, "switched" puts the volume on b, "unbound" removes its
-        // claim, and "terminating" adds a terminating pod.
+        // The volume is on node a, and the destination is node b. The words of `facts` change that
+        // state: "dead" makes the volume's node not ready, "switched" puts the volume on b,
+        // "unbound" removes its claim, and "terminating" adds a terminating pod.
         for (request, phase, facts, expected) in [
             (moving, Running, "", "CheckMove"),
             (moving, Running, "dead", "Refuse"),

@@ -23,11 +23,12 @@ const MAX_CONFLICTS: usize = 8;
 #[derive(Clone)]
 pub(super) struct Record {
     pub store: Store,
+    /// An in-process client of this server's API.
     pub client: Internal,
     /// The PersistentVolume's name.
     pub volume: String,
-    /// The annotation's key. A listing of backups has its own, and all other operations use
-    /// `OPERATION`.
+    /// The annotation's key. It is `OPERATION`, except for the operation that lists a volume's
+    /// backups, which has a key of its own.
     pub annotation: &'static str,
     /// The operation's random ID, which tells it apart from a later one in the same annotation.
     pub id: u32,
@@ -51,7 +52,7 @@ impl Record {
         ))
     }
 
-    /// Records a progress message. A failure to write it is ignored.
+    /// Records a progress message. If the write fails, the error is ignored.
     pub async fn report(&self, message: &str) {
         if let Ok((_, operation)) = self.read()
             && operation.message != shortened(message)
@@ -71,6 +72,7 @@ impl Record {
             edit(&mut volume, &mut operation);
             operation.message = shortened(message).to_owned();
             operation.updated = Some(time::now());
+            // Store the operation in the volume's annotation.
             operation.record(&mut volume);
             // Create the Event before the write, because this task is aborted as soon as the record
             // says that the operation has finished. The Event's name is fixed, so a retry adds no
@@ -88,7 +90,7 @@ impl Record {
     }
 
     /// Creates the Events about a finished operation. Tenants can read them, so the details of a
-    /// failure, such as the backup repository's address, stay in the record.
+    /// failure, such as the backup repository's address, appear only in the record.
     async fn emit(&self, volume: &PersistentVolume, operation: &Operation) {
         let (level, message) = match operation.phase {
             Phase::Failed => {

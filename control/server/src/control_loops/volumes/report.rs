@@ -1,5 +1,5 @@
-//! Reports the state of the backups of local volumes, for the metrics. It is derived from stored
-//! objects, so every server reports the same.
+//! Reports the state of the backups of local volumes, for the metrics. The state is derived from
+//! stored objects, so every server reports the same.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ pub(crate) struct ClaimReport {
     pub claim: ObjectName,
     /// The time of the last backup.
     pub saved: Option<Timestamp>,
-    /// When a node last found all the data that this backup needs.
+    /// When a node last verified that the repository has all the data of the last backup.
     pub checked: Option<Timestamp>,
     /// When a node last read back a part of the backup repository.
     pub read: Option<Timestamp>,
@@ -32,12 +32,13 @@ pub(crate) struct ClaimReport {
 /// Reports on the bound PersistentVolumeClaims of the StorageClasses that have backups configured.
 pub(crate) fn claims(cluster: &Cluster, now: Timestamp) -> Vec<ClaimReport> {
     let mut reports = Vec::new();
-    // `small` lists all objects of a kind whose objects are small.
+    // `small` lists and decodes all objects of a kind. It is only for kinds with small objects.
     for class in cluster.small::<StorageClass>(None) {
         let Ok(Some(policy)) = Policy::of(&class) else {
             continue;
         };
         let secret = cluster.get::<Secret>(&ObjectName::new("kube-system", policy.secret.as_str()));
+        // The destination is the backup repository and its password.
         let destination = Destination::new(policy, secret.ok().flatten().as_deref());
         reports.extend(schedule::of_class(cluster, &class).filter_map(|volume| {
             let name = claim_name(&volume)?;
@@ -60,8 +61,9 @@ pub(crate) fn claims(cluster: &Cluster, now: Timestamp) -> Vec<ClaimReport> {
     most_urgent(reports)
 }
 
-/// Selects up to [`MAX_REPORTED`] claims, those with faults first. They are taken round-robin from
-/// the namespaces, so that one with many cannot crowd out the others.
+/// Selects up to [`MAX_REPORTED`] claims, those with faults first. A mere warning does not count as
+/// a fault. Claims are taken round-robin from the namespaces, so that a namespace with many claims
+/// cannot crowd out the others.
 fn most_urgent(mut reports: Vec<ClaimReport>) -> Vec<ClaimReport> {
     // Two volumes may name one claim, and a metric's series must be unique.
     reports.sort_by(|a, b| a.claim.cmp(&b.claim));
@@ -69,15 +71,15 @@ fn most_urgent(mut reports: Vec<ClaimReport>) -> Vec<ClaimReport> {
     let mut turns = BTreeMap::<_, usize>::new();
     let mut ranked = Vec::new();
     for report in reports {
-        let has_only_warnings = report
+        let is_low_priority = report
             .faults
             .iter()
             .all(|reason| *reason == Reason::BackupWarning);
         let turn = turns
-            .entry((has_only_warnings, report.claim.namespace.clone()))
+            .entry((is_low_priority, report.claim.namespace.clone()))
             .or_default();
         *turn += 1;
-        ranked.push(((has_only_warnings, *turn), report));
+        ranked.push(((is_low_priority, *turn), report));
     }
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked
@@ -113,10 +115,10 @@ mod tests {
         };
         let failed = Some(Reason::BackupFailed);
         let many = (0..2 * MAX_REPORTED).map(|index| report("many", index, failed));
-        let others = [report("calm", 0, None), report("quiet", 0, failed)];
+        let others = [report("healthy", 0, None), report("few", 0, failed)];
         let reported = most_urgent(many.chain(others).collect());
         assert_eq!(reported.len(), MAX_REPORTED);
-        assert_eq!(reported[1].claim.namespace, "quiet");
+        assert_eq!(reported[1].claim.namespace, "few");
         assert!(reported.iter().all(|report| !report.faults.is_empty()));
     }
 }

@@ -1,8 +1,9 @@
-//! Derives the restic repository in which a PersistentVolumeClaim is backed up, from the settings
-//! of its StorageClass and the Secret that those name.
+//! Derives the restic repository in which a PersistentVolumeClaim is backed up, from the backup
+//! settings of its StorageClass (the [`Policy`]) and the Secret that these settings name.
 //!
-//! Each claim has its own repository. Its password is an HMAC of the claim's name, keyed with the
-//! Secret's password. A node is sent only that, so it cannot read the backups of other claims.
+//! Each claim has its own repository. The repository's password is an HMAC of the claim's name,
+//! keyed with the Secret's password. A node is sent only this derived password, so the node cannot
+//! read the backups of other claims.
 
 use caravel_api::ObjectName;
 use caravel_api::storage::volume_class;
@@ -65,20 +66,24 @@ fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Reposi
     };
     if policy.repository.starts_with("s3:") {
         let [id, key, token, region] = S3_VARIABLES;
-        let own = |name: &str| format!("{}.{name}", claim.namespace);
+        let override_key = |name: &str| format!("{}.{name}", claim.namespace);
         // The Secret may override a variable for one namespace, with the key `NAMESPACE.VARIABLE`.
         // The access key ID, the secret key and the session token are valid only together, so a
         // namespace that overrides one of them inherits none of the three.
-        let has_own = [id, key, token]
+        let overrides_credentials = [id, key, token]
             .into_iter()
-            .any(|name| value(&own(name)).is_some());
+            .any(|name| value(&override_key(name)).is_some());
         for name in S3_VARIABLES {
-            let is_own = if name == region {
-                value(&own(name)).is_some()
+            let is_overridden = if name == region {
+                value(&override_key(name)).is_some()
             } else {
-                has_own
+                overrides_credentials
             };
-            let source = if is_own { own(name) } else { name.to_owned() };
+            let source = if is_overridden {
+                override_key(name)
+            } else {
+                name.to_owned()
+            };
             match value(&source) {
                 Some(value) => drop(repository.variables.insert(name.to_owned(), value)),
                 // Without an access key, restic would use the machine's cloud credentials.
@@ -90,7 +95,8 @@ fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Reposi
     Ok(repository)
 }
 
-/// The repository that a node would get for this claim, for a command that reads it without a cluster.
+/// Returns the repository that a node would get for this claim. This is for commands that read the
+/// repository without a running cluster.
 ///
 /// # Errors
 /// The Secret lacks a key.
@@ -135,7 +141,7 @@ mod tests {
     #[test]
     fn a_node_gets_only_the_password_of_one_claim() {
         let own = derived("/mnt", "a", &[("AWS_ACCESS_KEY_ID", "id")]).unwrap();
-        // printf a/data | openssl dgst -sha256 -hmac word
+        // The expected value is the output of: printf a/data | openssl dgst -sha256 -hmac word
         assert_eq!(
             own.password,
             "8e795e18551ca7bd27cad1f01d3dabf938522a5bdc299d0020846b9a25e9e5de"
@@ -145,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_chosen_as_a_set() {
+    fn a_namespace_overrides_all_s3_credentials_or_none() {
         let data = [
             ("AWS_ACCESS_KEY_ID", "id"),
             ("AWS_SECRET_ACCESS_KEY", "key"),
@@ -158,6 +164,7 @@ mod tests {
             ("c.AWS_SESSION_TOKEN", "c-token"),
             ("d.AWS_DEFAULT_REGION", "d-region"),
         ];
+        // Columns: the claim's namespace, and the variables' values or the end of the error.
         for (namespace, expected) in [
             ("a", "a-id region a-key"),
             ("b", "have the key b.AWS_SECRET_ACCESS_KEY"),

@@ -1,8 +1,9 @@
-//! Decides which part of a restic repository a volume's backup also reads back, to detect damage.
-//! The parts rotate, so that all data is read once in the `read_period` of the volume's
-//! StorageClass.
+//! To detect damage, each backup of a volume also reads back a part of the restic repository. This
+//! module chooses that part. The parts rotate, so that all data is read once in the `read_period`
+//! of the volume's StorageClass.
 //!
-//! With daily backups and a period of a week, they read the parts 1/7, 2/7 and so on to 7/7, and then start again.
+//! With daily backups and a period of a week, the backups read the parts 1/7, 2/7 and so on to 7/7,
+//! and then start again. Part 2/7 is `Subset { index: 2, of: 7 }`.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use caravel_backup::status::Status;
 use k8s_openapi::jiff::Timestamp;
 
 /// The most parts that a repository is divided into. Each read also loads restic's whole index, so
-/// many tiny reads would be wasteful. If there are more backups in a period, some read nothing.
+/// many tiny reads would be wasteful. If a period has more backups than this, some of them read
+/// nothing.
 const MAX_PARTS: u64 = 30;
 /// The assumed interval of backups that are made only on request.
 const DAY: Duration = Duration::from_secs(86_400);
@@ -36,6 +38,8 @@ pub(super) fn next(status: &Status, policy: &Policy, now: Timestamp) -> Option<S
     let backups = policy.read_period.as_secs() / interval;
     let parts = backups.clamp(1, MAX_PARTS);
     let of = parts as u32;
+    // `read` is the last read. Start at the first part if there was none, or if the repository has
+    // changed.
     let Some(read) = status
         .read
         .filter(|_| status.other_repository(&policy.repository).is_none())
@@ -45,14 +49,15 @@ pub(super) fn next(status: &Status, policy: &Policy, now: Timestamp) -> Option<S
     // The wait between reads is a whole number of backup intervals. Otherwise a read could become
     // due just after a scheduled backup, and be delayed by almost an interval.
     let due = time::after(read.time, (backups / parts * interval).cast_signed());
-    // `of` is the number of parts. restic assigns each pack file to a part by its ID modulo that
-    // number, so if the number has changed, the parts have too, and the rotation starts again.
+    // restic assigns each pack file to a part by its ID modulo the number of parts. If that number
+    // has changed, so have the parts, and the rotation starts again.
     let index = if read.subset.of == of {
         read.subset.index % of + 1
     } else {
         1
     };
-    // A last read that is far in the future comes from a wrong clock, and must not delay this one.
+    // If the last read is dated far in the future, a clock was wrong. That must not delay the next
+    // read.
     (due <= now || read.time > time::after(now, 3600)).then_some(Subset { index, of })
 }
 
@@ -99,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_depends_on_the_last_one() {
+    fn the_next_part_follows_from_the_last_read() {
         // All times are in hours, and now is hour 100. The inner tuple is the last read, and
         // `expected` is the next part as `(index, of)`.
         for (interval, period, (read_at, index, of), is_damaged, expected) in [

@@ -1,8 +1,9 @@
 //! Finds the local volumes whose scheduled backup is due, and the operations that are active.
 //!
-//! An *operation* is a backup, verification, listing, restore or move of one volume, and is stored
-//! as an annotation on its PersistentVolume. The volume's StorageClass sets the backup interval and
-//! the restic *repository* that receives the backups.
+//! An *operation* is work on one volume: a backup, a restore, a move to another node, or a
+//! verification or listing of its backups. An operation is stored as an annotation on the
+//! PersistentVolume. The volume's StorageClass sets the backup interval and the restic *repository*
+//! that receives the backups.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,20 +25,24 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::plan;
 
-/// No backup is started while its node runs this many operations for the same repository. Each
-/// repository is counted separately, so that one that hangs does not stop the backups to another.
+/// No backup is started while the volume's node runs this many operations for the same repository.
+/// Each repository is counted separately, so that a repository that hangs does not stop the backups
+/// to the others.
 const MAX_PER_NODE: usize = 2;
 /// The most backups that one call of [`begin_due`] starts.
 const MAX_PER_ROUND: usize = 32;
-/// The wait after a first failed backup. It doubles with each failure, up to the backup interval,
-/// because each attempt may pause the volume's pods.
+/// The wait after a first failed backup. The wait doubles with each failure, up to the backup
+/// interval. Retries are rare because each attempt may pause the volume's pods.
 const RETRY: Duration = Duration::from_secs(3600);
 
+/// Indexes the volumes that have an active operation, all under the one key `active`.
 static ACTIVE: Index<PersistentVolume> =
     Index::new(|volume| Vec::from_iter(operations(volume).next().map(|_| "active".to_owned())));
 static BY_CLASS: Index<PersistentVolume> =
     Index::new(|volume| vec![volume_class(volume).to_owned()]);
 
+/// Returns the volume's active operations. A listing has its own annotation, because it may run at
+/// the same time as another operation.
 fn operations(volume: &PersistentVolume) -> impl Iterator<Item = Operation> {
     [OPERATION, LISTING]
         .into_iter()
@@ -67,15 +72,16 @@ pub(super) fn of_class<'a>(
 #[derive(Default)]
 struct Load {
     running: usize,
-    /// The namespaces that have an operation. No second one is started for any of them.
+    /// The namespaces that have an operation. No further backup is started for these namespaces.
     namespaces: BTreeSet<String>,
 }
 
-/// The volumes to update, each with a new backup operation. The most overdue come first.
+/// Returns the volumes whose backups should start now, the most overdue first. Each has a new
+/// backup operation in its annotations, and the caller must write it to the API.
 ///
 /// `waiting` names the volumes whose backups are active, but wait for another replica's backup or
-/// for a PodDisruptionBudget. A tenant can prolong that wait, so these do not count towards
-/// [`MAX_PER_NODE`], and delay only the backups of their own namespace.
+/// for a PodDisruptionBudget. A tenant can prolong that wait, so such backups do not count towards
+/// [`MAX_PER_NODE`]. They delay only the backups of their own namespace.
 pub(super) fn begin_due(
     cluster: &Cluster,
     active: &[(String, Operation)],
@@ -121,6 +127,7 @@ pub(super) fn begin_due(
         let load = loads.entry((node, repository_of(volume))).or_default();
         let is_busy =
             load.running >= MAX_PER_NODE || load.namespaces.contains(&claim.meta.namespace);
+        // A generic ephemeral volume is backed up only on request.
         if is_ephemeral(&claim.meta) || is_busy || !plan::is_ready(cluster, node) {
             return None;
         }
@@ -133,8 +140,9 @@ pub(super) fn begin_due(
     begun.take(MAX_PER_ROUND).collect()
 }
 
-/// Since when the volume's backup is due, or `None` if it is not. A recorded time far in the future comes from a wrong
-/// clock, and postpones nothing.
+/// Returns the time at which the volume's backup became due, or `None` if no backup is due. A
+/// recorded time that is over an hour in the future comes from a wrong clock, and does not postpone
+/// the backup.
 fn overdue_since(
     volume: &PersistentVolume,
     interval: Duration,
@@ -156,26 +164,30 @@ fn overdue_since(
     let status = Status::of(volume);
     let has_repository_changed =
         repository.is_some_and(|repository| status.other_repository(repository).is_some());
-    // A volume without a usable backup does not wait for the interval. That is so if its class now
-    // names another repository, or if the repository is damaged and no backup has succeeded since,
-    // which `is_in_doubt` says.
-    let regular = if has_repository_changed || (status.damage.is_some() && status.is_in_doubt) {
+    // A volume without a usable backup does not wait for the interval. The last backup is unusable
+    // if the class now names another repository, or if the repository is damaged and no backup has
+    // succeeded since (`is_in_doubt`).
+    let due_since = if has_repository_changed || (status.damage.is_some() && status.is_in_doubt) {
         status.failure.map_or(last, |failure| failure.since)
     } else {
         due(last, interval)?
     };
     let Some(operation) = Operation::of(volume, OPERATION) else {
-        return Some(regular);
+        return Some(due_since);
     };
     let finished = operation.updated.unwrap_or(last);
     match (operation.phase, operation.request) {
         (Phase::Failed, Request::Backup) => {
-            let overdue = Duration::try_from(finished.duration_since(regular)).unwrap_or_default();
+            // Wait as long as the backup was overdue when it failed, which doubles the wait with
+            // each failure.
+            let overdue =
+                Duration::try_from(finished.duration_since(due_since)).unwrap_or_default();
             due(finished, overdue.max(RETRY).min(interval))
         }
-        // Give a waiting CLI command time to read the result before the record is replaced.
+        // Give a waiting CLI command time to read the result before a new backup replaces the
+        // operation's annotation.
         (Phase::Succeeded | Phase::Failed, _) => {
-            due(finished, Duration::from_secs(5)).and(Some(regular))
+            due(finished, Duration::from_secs(5)).and(Some(due_since))
         }
         _ => None,
     }
@@ -193,9 +205,9 @@ mod tests {
     #[test]
     fn a_backup_is_due_an_interval_after_the_last() {
         let hour = |hour: i64| Timestamp::from_second(hour * 3600).unwrap();
-        // All times are hours since the volume was created, and now is hour 100. The columns: the
-        // interval, the last backup, the latest operation's phase and update, and since when a
-        // backup is due.
+        // All times are hours since the volume was created, and now is hour 100. Each case has the
+        // interval, the time of the last backup, the latest operation's phase and time of update,
+        // and the time at which a backup became due.
         for (interval, last, operation, expected) in [
             (24, None, None, Some(24)),
             (0, None, None, None),
@@ -238,12 +250,15 @@ mod tests {
     #[test]
     fn a_volume_without_a_usable_backup_is_due_at_once() {
         let time: Timestamp = "2027-01-01T00:00:00Z".parse().unwrap();
+        // The last backup was stored in the repository `/a`. `expected` says whether a backup is
+        // due.
         for (repository, damage, is_in_doubt, expected) in [
             ("/a", None, true, false),
             ("/b", None, false, true),
             ("/a", Some("lost"), true, true),
-            // A backup has succeeded since the damage, but did not repair it, because the node runs
-            // release 0.5.0. Another one would not help either, so it waits for the interval.
+            // A backup has succeeded since the damage, but did not repair the repository, because
+            // the node runs release 0.5.0. Another backup would not help either, so the volume
+            // waits for the interval.
             ("/a", Some("lost"), false, false),
         ] {
             let last = json!({"id": "1", "time": time, "repository": "/a", "passwordDigest": ""});
@@ -268,7 +283,8 @@ mod tests {
             json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PATH, "metadata": {"name": class,
                 "annotations": {"caravel.io/backup-repository": format!("/{class}"), "caravel.io/backup-secret": "backups"}}})
         }));
-        // A name consists of the namespace, the class, and the day of creation.
+        // The three characters of a volume's name are its namespace, its class and its day of
+        // creation.
         for name in ["ax1", "ax2", "bx3", "cx4", "ay5"] {
             let claim = json!({"namespace": name[..1], "name": name, "uid": name});
             let created = format!("2027-01-0{}T00:00:00Z", &name[2..]);
@@ -286,6 +302,8 @@ mod tests {
         }
         let cluster = Cluster::from(store.snapshot());
         let now: Timestamp = "2027-02-01T00:00:00Z".parse().unwrap();
+        // Each case names the volumes with an active backup, those among them that are waiting, and
+        // the volumes whose backups start.
         for (active, waiting, expected) in [
             ("", "", "ax1 bx3 ay5"),
             ("ax2", "", "bx3 ay5"),

@@ -2,7 +2,7 @@
 //!
 //! The leader carries out an *operation*, such as a backup, by sending a *job* to the node, which
 //! responds with JSON lines. A backup pauses the volume's pods, so the replicas of a workload take
-//! *turns*. A backup is *checked* if the node has found all the data that it needs.
+//! *turns*. A backup is *checked* if the node has confirmed that all its data is in the repository.
 
 use std::io;
 
@@ -29,8 +29,8 @@ const JOB_DURATION: Duration = Duration::from_secs(10);
 /// The responses of the fake node, and what it has observed.
 #[derive(Default)]
 struct Script {
-    /// The lines of each response. Without any, the node responds as release 0.5.0 does to a job
-    /// that it does not know.
+    /// The JSON lines of each response. If this is empty, the node rejects the job as unknown, as a
+    /// node of release 0.5.0 does.
     reports: Vec<Value>,
     jobs: Vec<Job>,
     running: usize,
@@ -39,6 +39,7 @@ struct Script {
 
 struct Fixture {
     server: Server,
+    /// Writes objects directly to the store.
     executor: FakeExecutor,
     script: Arc<Mutex<Script>>,
     turns: Turns,
@@ -70,6 +71,7 @@ fn backup(id: &str) -> Value {
     json!({"id": id, "volume": "a", "time": "2020-01-01T00:00:00Z", "bytes": 0, "pauseMs": 5})
 }
 
+/// The node's response after it has saved the backup `1`.
 fn saved(checked: bool, warning: Option<&str>) -> Vec<Value> {
     vec![
         json!({"Done": {"Saved": {"backup": backup("1"), "checked": checked, "warning": warning}}}),
@@ -95,7 +97,7 @@ impl Fixture {
             turns: Turns::default(),
         };
         fixture.script.lock().reports = saved(true, None);
-        fixture.point_to("/first").await;
+        fixture.set_repository("/first").await;
         let mut objects = vec![
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}, "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
             json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "kube-system", "name": "s"}, "data": {"password": "d29yZA=="}}),
@@ -119,7 +121,7 @@ impl Fixture {
     }
 
     /// Sets the backup repository of the volumes' StorageClass.
-    async fn point_to(&self, repository: &str) {
+    async fn set_repository(&self, repository: &str) {
         let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PATH, "metadata": {"name": "local",
             "annotations": {"caravel.io/backup-repository": repository, "caravel.io/backup-secret": "s"}}});
         self.executor.put(&class).await.unwrap();
@@ -145,7 +147,7 @@ impl Fixture {
         self.executor.put(&budget).await.unwrap();
     }
 
-    /// Runs an operation on the volume `name`, and returns it when it has finished.
+    /// Runs an operation on the volume `name`, and returns the finished operation.
     async fn perform(&self, name: &str, request: Request) -> Operation {
         let read = || {
             self.cluster()
@@ -185,13 +187,14 @@ impl Fixture {
 
 #[tokio::test(start_paused = true)]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-async fn a_backup_counts_while_it_is_known_to_be_restorable() {
+async fn a_claim_has_backup_faults_unless_its_last_backup_is_known_to_be_restorable() {
     let fixture = Fixture::start().boxed_local().await;
     let verify = |id: Option<&str>| Request::Verify {
         backup: id.map(str::to_owned),
     };
     let verified =
         |id| vec![json!({"Done": {"Verified": {"backup": backup(id), "was_compared": true}}})];
+    // The volume is unchanged since the backup `1`, which the node has checked.
     let current = || vec![json!({"Done": {"Current": {"backup": backup("1"), "warning": null}}})];
     let listed = |id| vec![json!({"Done": {"Listed": [backup(id)]}})];
     let failed = || vec![json!({"Failed": "refused"})];
@@ -199,9 +202,9 @@ async fn a_backup_counts_while_it_is_known_to_be_restorable() {
     // The steps run in order on one volume. The columns: the class's repository, the request, the
     // node's response, the backup job that the leader must send, and the claim's faults afterwards.
     //
-    // A backup job is written as whether the volume has earlier backups, then the part of the
-    // repository to read back (if any), then "all" if every file must be saved again. Other jobs
-    // are "".
+    // A backup job is written as in "true 1/30 all". `true` means that the volume has earlier
+    // backups. `1/30` is the part of the repository to read back, if any. `all` means that every
+    // file must be saved again. Any other job is written as "".
     let steps = [
         (
             "/first",
@@ -271,7 +274,7 @@ async fn a_backup_counts_while_it_is_known_to_be_restorable() {
         ("/second", verify(None), vec![], "", "Unverified"),
     ];
     for (step, (repository, request, reports, sent, faults)) in steps.into_iter().enumerate() {
-        fixture.point_to(repository).await;
+        fixture.set_repository(repository).await;
         fixture.script.lock().reports = reports;
         let operation = fixture.perform("a", request).boxed_local().await;
         let work = match fixture.script.lock().jobs.pop().unwrap().work {
@@ -340,7 +343,8 @@ async fn the_metrics_name_the_claim_and_its_fault() {
             format!("timestamp_seconds{{{claim}}}")
         ]
     );
-    fixture.point_to("relative").await;
+    // A relative path is not a valid repository.
+    fixture.set_repository("relative").await;
     assert_eq!(
         series(),
         [r#"setting_fault{reason="InvalidBackupPolicy",storageclass="local"}"#]
@@ -349,6 +353,8 @@ async fn the_metrics_name_the_claim_and_its_fault() {
 
 #[tokio::test(start_paused = true)]
 async fn replicas_pause_in_turn() {
+    // The columns: the StatefulSets of the two pods, whether a PodDisruptionBudget selects both
+    // pods, and how many of the three backups run at once.
     for (owners, has_budget, most_running) in [
         (["db", "db"], false, 2),
         (["db", "web"], true, 2),
@@ -378,7 +384,7 @@ async fn replicas_pause_in_turn() {
 async fn a_budget_delays_a_backup_for_a_limited_time() {
     // The columns: the StatefulSet's replicas, the budget's `expectedPods`, whether the backup
     // waits, whether the budget allows a disruption a minute later, and whether the backup finally
-    // violates it.
+    // violates the budget.
     for (replicas, expected_pods, waits, recovers, is_exceeded) in [
         (3, 3, true, true, false),
         (3, 3, true, false, true),

@@ -1,5 +1,6 @@
-//! Makes the backups of a workload's replicas take turns, within its PodDisruptionBudget. A backup pauses the pods that
-//! use the volume, and a *turn* is its permission to do so. For example, the backup of `data-db-1` waits while that of
+//! Makes the backups of a workload's replicas take turns, and respect the workload's
+//! PodDisruptionBudget (*budget* below). A backup pauses the pods that use the volume, and a *turn*
+//! is the backup's permission to do so. For example, the backup of `data-db-1` waits while that of
 //! `data-db-0` runs.
 //!
 //! The volume's node decides by itself when to pause the pods, so a turn lasts for the whole
@@ -31,18 +32,18 @@ pub(super) struct Turns(Arc<Mutex<Vec<QueueEntry>>>);
 struct QueueEntry {
     /// The volume's name and the operation's ID.
     key: (String, u32),
-    /// What the backup would pause. It is empty while the backup waits for a budget, so that it
-    /// does not block later backups.
+    /// The pods that the backup would pause, with their workloads and budgets. This is left empty
+    /// while the backup waits for a budget, so that the entry does not block later backups.
     disruption: Disruption,
     is_running: bool,
 }
 
-/// Dropping it lets the next backup start.
+/// A backup's turn. Dropping it lets the next backup start.
 pub(super) struct Turn {
     turns: Turns,
     key: (String, u32),
     /// The name of a PodDisruptionBudget that does not allow this backup's pause, if the turn was
-    /// granted in spite of one.
+    /// granted in spite of such a budget.
     pub exceeded_budget: Option<String>,
 }
 
@@ -61,8 +62,8 @@ impl Turns {
     }
 
     /// Waits for a backup's turn. Meanwhile it writes progress messages to `record`, the backup's
-    /// annotation on the volume. They count minutes, because a backup whose message never changes
-    /// is reported as stuck.
+    /// annotation on the volume. The messages include a number of minutes, because a backup whose
+    /// message never changes is reported as stuck.
     pub async fn wait(&self, record: &Record, claim: &ObjectName, node: &str) -> Turn {
         let mut turn = Turn {
             turns: self.clone(),
@@ -75,10 +76,11 @@ impl Turns {
             let disruption =
                 caravel_host::blocking(|| Disruption::of(&record.cluster(), claim, node));
             let message = match disruption.shortfall.clone() {
-                // A budget does not allow the pause now. Wait, unless it would not allow it even
-                // with all pods ready (`is_permanent`). That counts only before the wait has begun,
-                // because a temporary shortfall can look permanent for a moment while a pod is
-                // replaced.
+                // A *shortfall* means that a budget does not allow the pause now, so the backup
+                // waits. The backup does not wait if the shortfall is permanent, meaning that the
+                // budget would forbid the pause even with all pods ready. That exception applies
+                // only before the wait has begun, because a temporary shortfall can look permanent
+                // for a moment while a pod is replaced.
                 Some(shortfall)
                     if waited_for_budget < BUDGET_PATIENCE
                         && !(shortfall.is_permanent && waited_for_budget.is_zero()) =>
@@ -110,11 +112,13 @@ impl Turns {
         }
     }
 
+    /// Keeps the backup's place in the queue, but stops it from blocking other backups.
     fn step_aside(&self, key: &(String, u32)) {
         put(&mut self.0.lock(), key, Disruption::default());
     }
 
-    /// Starts the turn if possible. The error names a conflicting claim whose backup runs, or has waited longer.
+    /// Starts the turn if possible. The error names a conflicting claim whose backup is running or
+    /// is ahead in the queue.
     fn take(&self, key: &(String, u32), disruption: Disruption) -> Result<(), String> {
         let mut queue = self.0.lock();
         let own = put(&mut queue, key, disruption);

@@ -1,9 +1,9 @@
-//! Rate-limits wrong guesses of a join secret that the administrator picked, for each source
-//! address and for the whole server.
+//! Rate-limits wrong guesses of a join secret that the administrator picked. There is one limit for
+//! each source address, and a total limit for the whole server.
 //!
 //! Only failures count, so any number of machines can join at once. An attacker can exhaust the
-//! total limit and so delay legitimate joins. A secret that is too long to guess is therefore not
-//! limited at all.
+//! total limit and so delay legitimate joins. The limits are therefore not applied if the secret is
+//! too long to guess.
 //!
 //! Each limit is a leaky bucket, stored as its *expiry*: the time at which it will be empty again.
 //! Every failure moves the expiry one interval later.
@@ -18,7 +18,8 @@ use tokio::time::Instant;
 /// characters.
 const LONG: usize = 32;
 
-/// Whether guesses of this secret must be limited. The ID in `ID:SECRET` does not count, since logs show it.
+/// Whether guesses of this secret must be limited. In a secret of the form `ID:SECRET`, the ID does
+/// not count toward the length, because logs show the ID.
 pub(crate) fn is_weak(secret: &str) -> bool {
     secret.rsplit(':').next().unwrap_or_default().len() < LONG
 }
@@ -61,8 +62,8 @@ struct Expiries {
 pub(crate) struct Attempts(Mutex<Expiries>);
 
 impl Attempts {
-    /// Runs `attempt` unless a limit is reached, and counts it if it returns `None`. Attempts run one at a time, so that
-    /// concurrent ones cannot exceed a limit.
+    /// Runs `attempt` unless a limit is reached, and counts a result of `None` as a failure.
+    /// Attempts run one at a time, so that concurrent attempts cannot exceed a limit.
     pub fn run<T>(
         &self,
         from: Option<IpAddr>,
@@ -104,20 +105,21 @@ mod tests {
     }
 
     #[test]
+    #[rustfmt::skip] // a table
     fn wrong_secrets_are_limited_by_address_and_in_total() {
         let attempts = Attempts::default();
         let start = Instant::now();
         // Each row makes 200 attempts from each of its hosts, `seconds` after the start. `checked`
         // is the number of attempts that the limits let through.
         for (name, hosts, seconds, is_right, checked) in [
-            ("successes are free", 1..2_u8, 0, true, 200),
-            ("one address", 1..2, 0, false, 10),
-            ("its right secret is not checked", 1..2, 0, true, 0),
-            ("another address", 2..3, 0, true, 200),
-            ("a minute later", 1..2, 60, false, 1),
-            ("many addresses", 10..50, 3600, false, 100),
-            ("a new address", 50..51, 3600, true, 0),
-            ("six seconds later", 50..60, 3606, false, 1),
+            ("successes are not limited", 1..2_u8, 0, true, 200),
+            ("failures from one address", 1..2, 0, false, 10),
+            ("the right secret from that address is not checked", 1..2, 0, true, 0),
+            ("another address is not affected", 2..3, 0, true, 200),
+            ("the first address gets one more attempt per minute", 1..2, 60, false, 1),
+            ("failures from many addresses reach the total limit", 10..50, 3600, false, 100),
+            ("the total limit also blocks a new address", 50..51, 3600, true, 0),
+            ("the total limit allows one more attempt after six seconds", 50..60, 3606, false, 1),
         ] {
             let now = start + Duration::from_secs(seconds);
             let addresses = hosts.flat_map(|host| [IpAddr::from([192, 0, 2, host]); 200]);

@@ -2,15 +2,16 @@
 //! and the addresses that the node requests.
 //!
 //! A client trusts any certificate that matches the name or address it connects to, so a node's
-//! must not match a server, a Service or another node. A name or address of a server or of a Ready
-//! node is signed only if the request comes from that machine. Behind NAT, several machines can
-//! legitimately have the same private address. The certificate then gets a *placeholder* instead:
-//! an address in the unroutable `100::/64` that encodes the claimed one (ADR 64). For example, the
-//! Ready node n1 has 192.168.1.5, and n2 claims it too:
+//! certificate must not match a server, a Service or another node. A name or address that belongs
+//! to a server or to a Ready node is signed only if the request comes from the machine that it
+//! belongs to. Behind NAT, several machines can legitimately have the same private address. The
+//! certificate then gets a *placeholder* instead: an address in the unroutable `100::/64` that
+//! encodes the claimed address (ADR 64). For example, the Ready node n1 has 192.168.1.5, and n2
+//! claims it too:
 //!
 //! ```text
-//! from 192.168.1.6    refused: the address is n1's
-//! from 203.0.113.7    signed with a placeholder, if n2 has the address on an interface
+//! request from 192.168.1.6    refused, because the address belongs to n1
+//! request from 203.0.113.7    signed with a placeholder, if n2 has the address on an interface
 //! ```
 //!
 //! A node's external IP or a server's extra TLS SAN may belong to a router in front of several
@@ -88,19 +89,20 @@ impl Refusal {
 /// Names under which every server is reached.
 const RESERVED: &[&str] = &["localhost", "kubernetes", "kubernetes.default"];
 
-/// The addresses that are signed with the node's name.
+/// Returns the addresses to put into the node's certificate, or the reason why the claim is
+/// refused.
 pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, Refusal> {
     let name = claim.node;
     let from = claim.from.map(|from| from.to_canonical());
     let is_servers_name = others.names.iter().any(|other| other == name);
     // A caller on a server's machine is trusted, because it already has more access than any
-    // certificate gives. So is the node on that machine when it renews a valid certificate, even if
-    // its request arrives through the server's router.
+    // certificate gives. The node on a server's machine is also trusted when it renews a valid
+    // certificate, even if its request arrives from the address of that server's router.
     let at_server = from.is_some_and(|from| {
         let is_servers_node = claim.known && is_servers_name && others.aliases.contains(&from);
         from.is_loopback() || others.servers.contains(&from) || is_servers_node
     });
-    let below = |domain: &str| {
+    let name_is_in = |domain: &str| {
         let rest = name.strip_suffix(domain);
         rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     };
@@ -108,7 +110,7 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
         format!("svc.{}", others.domain),
         format!("pod.{}", others.domain),
     );
-    if RESERVED.contains(&name) || ["svc", &svc, &pod, PEER_DOMAIN].into_iter().any(below) {
+    if RESERVED.contains(&name) || ["svc", &svc, &pod, PEER_DOMAIN].into_iter().any(name_is_in) {
         return Err(Refusal::Reserved(name.to_owned()));
     }
     if !at_server && is_servers_name {
@@ -116,14 +118,14 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
     }
     let is_caller_at =
         |addresses: &[IpAddr]| at_server || from.is_some_and(|from| addresses.contains(&from));
-    let same = others.nodes.iter().find(|(other, _)| other == name);
-    if !claim.known && same.is_some_and(|(_, addresses)| !is_caller_at(addresses)) {
+    let same_name = others.nodes.iter().find(|(other, _)| other == name);
+    if !claim.known && same_name.is_some_and(|(_, addresses)| !is_caller_at(addresses)) {
         return Err(Refusal::Up(name.to_owned()));
     }
     let mut granted = Vec::new();
     for (index, address) in claim.addresses.iter().map(IpAddr::to_canonical).enumerate() {
-        // Skip loopback addresses, which every machine has. Nodes of Caravel's first release
-        // request one, so it is not an error.
+        // Skip loopback addresses, which every machine has. Claiming a loopback address is not an
+        // error, because nodes of Caravel's first release do so.
         if address.is_loopback() {
             continue;
         }
@@ -138,12 +140,14 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
             return Err(Refusal::Overlap(address, *range));
         }
         let is_external = index > 0;
-        let is_servers = others.servers.contains(&address) || others.aliases.contains(&address);
-        let conflict = if !at_server && is_servers {
+        let is_servers_address =
+            others.servers.contains(&address) || others.aliases.contains(&address);
+        let conflict = if !at_server && is_servers_address {
             Some(Refusal::ServersAddress(address))
         } else {
-            // Other nodes' external IPs conflict only with a claimed external IP. A node can list
-            // any external IP, and that must not block the machine that really has the address.
+            // Another node's external IP conflicts only with a claimed external IP, and not with
+            // the claimant's own address. Any node can list any external IP, which must not block
+            // the machine that really has that address.
             let external = others.external.iter().filter(|_| is_external);
             let mut nodes = others
                 .nodes
@@ -154,22 +158,22 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
             taken.map(|(other, _)| Refusal::Taken(address, other.clone()))
         };
         // A server's SAN may be the address of another machine, such as a load balancer. A node on
-        // that machine may renew its certificate. It gets a placeholder, and servers then reach it
-        // through a tunnel that the node opens.
+        // that machine may still renew its certificate. The certificate gets a placeholder, and
+        // servers then reach the node through a tunnel that the node opens.
         let is_at_alias = claim.known && from == Some(address) && others.aliases.contains(&address);
-        let is_translated = from.is_some_and(|from| is_behind_nat(address, from));
-        let may_repeat = is_external || claim.is_local && (is_translated || is_at_alias);
+        let is_nat = from.is_some_and(|from| is_behind_nat(address, from));
+        let may_be_duplicate = is_external || claim.is_local && (is_nat || is_at_alias);
         match conflict {
             None => granted.push(address),
-            Some(_) if may_repeat => granted.push(caravel_tunnel::placeholder(address)),
+            Some(_) if may_be_duplicate => granted.push(caravel_tunnel::placeholder(address)),
             Some(refusal) => return Err(refusal),
         }
     }
     Ok(granted)
 }
 
-/// Whether `address` is private and the request came from another subnet. From the same subnet, a differing address is
-/// a mistake in `node-ip`.
+/// Whether `address` is private and the request came from another subnet. If the request came from
+/// another address in the same subnet, there is no NAT, and `node-ip` is simply wrong.
 fn is_behind_nat(address: IpAddr, from: IpAddr) -> bool {
     let (is_private, prefix) = match address {
         IpAddr::V4(address) => {
@@ -192,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_repeats_behind_nat_is_not_signed() {
+    fn a_duplicate_address_behind_nat_is_replaced_by_a_placeholder() {
         let others = InUse {
             servers: vec![ip("10.0.0.1")],
             aliases: vec![ip("192.0.2.1")],
@@ -243,7 +247,7 @@ mod tests {
 
     #[test]
     #[expect(clippy::too_many_lines, reason = "a table of cases")]
-    fn a_node_gets_what_is_its_own() {
+    fn a_node_is_granted_only_its_own_name_and_address() {
         let others = InUse {
             names: vec!["s1".into(), "api.example.com".into()],
             servers: vec![ip("192.0.2.1")],
@@ -337,7 +341,7 @@ mod tests {
                 "0.0.0.0",
                 refused(Refusal::NoMachine(ip("0.0.0.0"))),
             ),
-            // A node beside a server has the machine's name and address.
+            // A node on a server's machine may have that server's name and address.
             ("s1", "127.0.0.1", false, "192.0.2.1", Ok(true)),
             ("s1", "192.0.2.1", false, "192.0.2.1", Ok(true)),
             (

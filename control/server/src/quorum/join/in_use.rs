@@ -1,8 +1,9 @@
-//! Collects the names and addresses of existing nodes, so that a joining node's *claim* (the name
-//! and addresses that it wants in its certificate) can be checked against them.
+//! Collects the names and addresses of existing nodes in an `InUse`, against which a joining node's
+//! *claim* is checked. A claim is the name and the addresses that the joining node wants in its
+//! certificate.
 //!
-//! An internal IP identifies a machine. An external IP may be a router's, so those are kept apart.
-//! The external IPs of a server's Node are called its *aliases*.
+//! An internal IP identifies a machine. An external IP may belong to a NAT router, so external IPs
+//! are listed separately. The external IPs of a server's Node are called the server's *aliases*.
 
 use super::claims::InUse;
 use caravel_store::{Index, Snapshot};
@@ -27,8 +28,8 @@ static BY_CLAIM: Index<Node> = Index::new(|node| {
     terms
 });
 
-/// Returns the nodes that a claim can conflict with: those that have one of the names or addresses,
-/// and all servers with aliases.
+/// Returns the Nodes that a claim can conflict with: the Ready Nodes that have one of `names` or
+/// `addresses`, and all servers with aliases.
 pub(super) fn rivals(
     snapshot: &Snapshot,
     names: &[String],
@@ -48,6 +49,8 @@ pub(super) fn rivals(
     Vec::from_iter(found.into_values().flat_map(|entry| entry.decode::<Node>()))
 }
 
+/// Adds the name and the addresses of `node` to `others`, if the node is Ready. A server's aliases
+/// are added in any case.
 pub(super) fn add_node(others: &mut InUse, node: &Node) {
     let addresses = |kind: &str| -> Vec<IpAddr> {
         let all = node
@@ -72,7 +75,7 @@ pub(super) fn add_node(others: &mut InUse, node: &Node) {
 }
 
 /// Whether this machine has the address. Connecting a UDP socket sends nothing, but makes the
-/// kernel choose a source address, and that equals the destination only if the destination is
+/// kernel choose a source address. The source equals the destination only if the destination is
 /// local.
 pub(super) fn is_local(address: IpAddr) -> bool {
     let any = caravel_net::Family::of(address).unspecified();
@@ -115,9 +118,13 @@ mod tests {
         others
     }
 
-    /// Decides a claim that is written as `NAME ADDRESS SOURCE [local] [known]`. `local` means that
-    /// the node has the address on an interface, and `known` that it has a valid certificate. In
-    /// the result, an address in `100::/64` is a placeholder for one that another machine has too.
+    /// Decides a claim that is written as `NAME ADDRESS SOURCE [local] [known]`. `SOURCE` is the
+    /// address that the request came from. `local` means that the node has `ADDRESS` on an
+    /// interface, and `known` means that the node has a valid certificate.
+    ///
+    /// In the result, an address in `100::/64` is a placeholder, which is granted if another
+    /// machine has the requested address too. `Up` means that a Ready node has the requested name,
+    /// and `Taken` means that a Ready node has the requested address.
     fn outcome(claim: &str) -> String {
         let words = Vec::from_iter(claim.split(' '));
         let claim = Claim {
@@ -159,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_call_from_a_router_identifies_no_machine() {
+    fn a_routers_source_address_does_not_prove_a_nodes_identity() {
         for (claim, expected) in [
             ("n1 10.0.9.2 192.0.2.9 local", "Err(Up"),
             ("n1 10.0.9.1 192.0.2.9 local", "Err(Up"),
@@ -172,7 +179,8 @@ mod tests {
             ("n2 192.0.2.1 192.0.2.1 local", "Err(ServersAddress"),
             ("n2 192.0.2.1 192.0.2.1 local known", "Ok([100::c000:201"),
             ("n2 192.0.2.2 192.0.2.2 local", "Err(ServersAddress"),
-            // n1 lists this as its external IP, which does not block another node from using it.
+            // n1 lists 192.0.2.9 as its external IP, which does not block another node from using
+            // that address.
             ("n2 192.0.2.9 198.51.100.1", "Ok([192.0.2.9"),
         ] {
             let found = outcome(claim);
@@ -181,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_address_on_the_nodes_own_interface_may_repeat() {
+    fn a_duplicate_address_is_accepted_only_if_it_is_on_the_nodes_interface() {
         for (claim, expected) in [
             ("n2 10.0.9.1 10.0.8.1 local", "Ok([100::a00:901"),
             ("n2 10.0.9.1 10.0.8.1", "Err(Taken"),

@@ -1,8 +1,9 @@
 //! Signs CertificateSigningRequests with the cluster CA.
 //!
-//! Clients trust this CA for the API, so a kubelet serving certificate gets only names and
-//! addresses that a joining node would get: never a server's, a Service's or another node's. Each
-//! requested name or address is checked as a [`Claim`], the request that a joining node makes.
+//! Clients also trust this CA when they connect to the API server. A kubelet serving certificate
+//! must therefore never have the name or address of a server, a Service or another node. The same
+//! rule applies when a node joins, so this module reuses that check: it builds a [`Claim`], a
+//! joining node's request for a name and addresses, and calls `claims::granted`.
 
 use super::JoinService;
 use super::claims::{self, Claim, InUse};
@@ -55,6 +56,7 @@ impl Issuer for ClusterIssuer {
         signed.map_err(|error| error.to_string())
     }
 
+    /// Whether the authorizer allows a request with these attributes.
     fn allows(&self, attributes: &Attributes<'_>) -> bool {
         self.api.allows(attributes)
     }
@@ -73,6 +75,7 @@ impl Issuer for ClusterIssuer {
     }
 }
 
+/// Checks that each DNS name and IP of a serving certificate may be used by the requesting node.
 fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
     let node = signers::node_name(request).unwrap_or_default();
     let granted = |name, addresses| {
@@ -81,6 +84,7 @@ fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
             addresses,
             is_local: false,
             from: None,
+            // A "known" node has proved that the name is its own.
             known: name == node,
         };
         claims::granted(&claim, in_use).ok()
@@ -96,10 +100,11 @@ fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
         }
     }
     for ip in &request.ips {
-        let is_external = (in_use.external.iter())
+        let is_other_nodes_external_ip = (in_use.external.iter())
             .any(|(other, all)| other != node && all.contains(&ip.to_canonical()));
-        // An empty result means a loopback address, which a join skips. Here it is refused.
-        if is_external
+        // `granted` returns an empty list for a loopback address. A join ignores such an address,
+        // but a signing request with one is refused.
+        if is_other_nodes_external_ip
             || granted(node, std::slice::from_ref(ip)).is_none_or(|granted| granted.is_empty())
         {
             return Err(refused(ip));
@@ -113,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_serving_certificate_fits_only_its_node() {
+    fn a_serving_certificate_may_have_only_its_own_nodes_names_and_addresses() {
         let ip = |text: &str| text.parse().unwrap();
         let in_use = InUse {
             names: vec!["api.example.com".into()],

@@ -1,21 +1,23 @@
 //! Warnings about nodes whose certificate renewal this server refuses. Such a node may be unable to
-//! authenticate, and so to report the problem itself.
+//! authenticate, so it cannot be relied on to report the problem itself.
 
 use caravel_exporter::warnings::Warning;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// The most nodes with a warning. Further ones are only logged.
+/// The maximum number of nodes with a warning. For further nodes, the refusal is only logged.
 const MAX_NODES: usize = 20;
-/// How long a warning stays. It is longer than a node waits between attempts.
+/// How long a warning stays. This is longer than a node's interval between renewal attempts.
 const LISTED_FOR: Duration = Duration::from_secs(90);
 
+/// The warning for each node, with the time of the last refusal. A warning is exported for as long
+/// as its value exists.
 #[derive(Default)]
 pub(crate) struct Refusals(Mutex<BTreeMap<String, (Instant, Warning)>>);
 
 impl Refusals {
-    /// Raises a warning. Call it only for a caller that has presented a certificate of this node.
+    /// Raises a warning. Call this only for a request that has presented a certificate of `node`.
     pub(super) fn record(&self, node: &str, cause: &str, remedy: &str) {
         let message = format!("the certificates of node {node} are not renewed: {cause}");
         let mut listed = self.0.lock();

@@ -2,7 +2,7 @@
 //! (docs/adr/048).
 //!
 //! This is the only place that accepts an expired certificate, so that a node can return after it
-//! was off for a long time. It must be the latest certificate that the Node has used.
+//! was off for a long time. The expired certificate must be the latest one that the Node has used.
 
 use caravel_auth::certificate::CERTIFICATE_EXPIRY;
 use caravel_auth::validity::Validity;
@@ -16,7 +16,8 @@ const REGISTRATION: Duration = Duration::from_secs(86_400);
 
 /// The caller that presented a node's certificate.
 pub(super) struct Holder<'a> {
-    /// The validity of the caller's certificate, if that is not valid now.
+    /// The validity period of the caller's certificate. It is `None` if the certificate is valid
+    /// now.
     pub expired: Option<Validity>,
     pub addresses: &'a [IpAddr],
     /// The boot ID of the caller's machine. Nodes of earlier releases send an empty one.
@@ -54,7 +55,8 @@ pub(super) fn check(holder: &Holder<'_>, node: Option<&Node>) -> Result<(), Deni
     if let Some(certificate) = &holder.expired {
         check_is_last(certificate, node)?;
     }
-    // If the Node is alive with other addresses and another boot ID, the caller is a clone of it.
+    // If the Node sends heartbeats (`is_alive`), and has other addresses and another boot ID than
+    // the caller, the caller is a clone of that Node's machine.
     match other_machine(node, holder.addresses, holder.boot_id) {
         Some(address) if is_alive(node) && !holder.boot_id.is_empty() => {
             Err(Denial::Cloned(address))
@@ -63,6 +65,8 @@ pub(super) fn check(holder: &Holder<'_>, node: Option<&Node>) -> Result<(), Deni
     }
 }
 
+/// Checks that an expired certificate is the latest one that the Node has used. A Node reports its
+/// certificate's expiry in the annotation `CERTIFICATE_EXPIRY`.
 fn check_is_last(certificate: &Validity, node: &Node) -> Result<(), Denial> {
     let annotations = node.metadata.annotations.as_ref();
     let reported = annotations
@@ -73,8 +77,8 @@ fn check_is_last(certificate: &Validity, node: &Node) -> Result<(), Denial> {
         // Nodes of earlier releases do not set the annotation. If such a Node sends heartbeats, it
         // has a valid certificate, so the expired one is not its latest.
         (None, _) if is_alive(node) => Err(Denial::InUse),
-        // Accept only a Node that is as old as the certificate. One that was created much later
-        // belongs to another machine that took the name.
+        // Accept only a Node that is about as old as the certificate. A Node that was created much
+        // later belongs to another machine that took the name.
         (None, Some(created))
             if SystemTime::from(created.0) <= certificate.issued() + REGISTRATION =>
         {
@@ -143,6 +147,8 @@ mod tests {
 
     #[test]
     fn a_clone_is_refused_and_a_machine_that_moved_is_not() {
+        // The Node has the address `OWN` and the boot ID `first`. `ready` is the status of its
+        // Ready condition, and `address` and `boot_id` are the caller's.
         for (ready, address, boot_id, allowed) in [
             ("True", OWN, "second", true),
             ("True", "192.0.2.2", "first", true),

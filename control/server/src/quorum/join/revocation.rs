@@ -1,9 +1,10 @@
-//! Revokes a machine: one transaction stores the revocation, and deletes its Node, every join token and
-//! bootstrap token, and every chosen secret (ADR 74).
+//! Revokes a machine's access to the cluster (ADR 74). This stores a revocation record, and deletes
+//! the machine's Node, every join token and bootstrap token, and every chosen secret.
 //!
-//! A *chosen secret* is a join password that the administrator picked. The machine may know any of
-//! these credentials, and could use them to join again. The revocation also stores a new UID for
-//! the node name, after which certificates without that UID are refused.
+//! A *chosen secret* is a join password that the administrator picked. All these credentials are
+//! deleted because the machine may know any of them, and could use it to join again. The record
+//! holds a new UID for the node name, and that node's certificates are refused unless they have
+//! this UID.
 //!
 //! The deletions bypass finalizers and webhooks, since the machine may control both.
 
@@ -24,9 +25,9 @@ use tonic::Status;
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
-    /// The hashes of the revoked `server-token` settings and chosen secrets. They stay in the
-    /// servers' configuration files, so without this list a server would store them again at its
-    /// next start.
+    /// The hashes of the revoked `server-token` settings and chosen secrets. The secrets stay in
+    /// the servers' configuration files, so without this list a server would accept them again at
+    /// its next start.
     static_tokens: Vec<StoredToken>,
 }
 
@@ -39,6 +40,7 @@ fn static_tokens(entry: &Entry) -> Vec<StoredToken> {
 pub(crate) fn covers(snapshot: &Snapshot, token: &JoinToken) -> bool {
     let records = snapshot.list(&KeyRange::prefix(PREFIX));
     let mut revoked = records.flat_map(|entry| static_tokens(entry));
+    // Compare with the hash. The current time is given as 0, so that expiry is ignored.
     revoked.any(|stored| stored.admits(&token.secret, 0))
 }
 
@@ -87,6 +89,8 @@ async fn check_servers(membership: &Membership) -> Result<Vec<String>, Status> {
     Ok(warnings)
 }
 
+/// Returns the transactions that revoke the machine, in the order in which to commit them, and the
+/// response.
 fn plan(
     snapshot: &Snapshot,
     request: &RevokeNodeRequest,
@@ -100,8 +104,8 @@ fn plan(
     }
     let was_server = was_server(snapshot, name)?;
     let node = Node::resource_type().key("", name);
-    let earlier = snapshot.entry(&key(name));
-    let is_known = was_server || earlier.is_some() || snapshot.entry(&node).is_some();
+    let earlier_record = snapshot.entry(&key(name));
+    let is_known = was_server || earlier_record.is_some() || snapshot.entry(&node).is_some();
     if !is_known && !request.force {
         return Err(Status::not_found(format!(
             "there is no node {name:?}: check the name, and add --force if its Node was deleted"
@@ -110,6 +114,9 @@ fn plan(
 
     let secrets = snapshot.all::<Secret>(Some(SECRET_NAMESPACE)).flatten();
     let mut tokens = Vec::from_iter(secrets.filter_map(|secret| StoredToken::from_secret(&secret)));
+    // `join_tokens` gets the IDs of all tokens, which are deleted. `tokens` then keeps only those
+    // that the record must remember. These come from a `server-token` setting, the only source of
+    // `Scope::Any`.
     tokens.sort_by_key(|token| token.scope == Scope::Any);
     let mut join_tokens = Vec::from_iter(tokens.iter().map(|token| token.id.clone()));
     tokens.retain(|token| token.scope == Scope::Any);
@@ -132,12 +139,12 @@ fn plan(
         ));
     }
 
-    tokens.extend(earlier.iter().flat_map(|entry| static_tokens(entry)));
+    tokens.extend(earlier_record.iter().flat_map(|entry| static_tokens(entry)));
     let record =
         json!({"metadata": {"name": name, "uid": generate::uuid()}, "staticTokens": tokens});
     let record = Change::Put {
         key: key(name),
-        expect: earlier.map_or(Expect::Absent, |entry| Expect::At(entry.revision)),
+        expect: earlier_record.map_or(Expect::Absent, |entry| Expect::At(entry.revision)),
         object: Encoded::new(record.to_string())
             .map_err(|error| Status::internal(error.to_string()))?,
     };
@@ -155,7 +162,8 @@ fn plan(
     };
     // If the changes need several transactions, the revocation record is in the last. Otherwise the
     // machine could use a remaining token to get a certificate with the new UID. The chosen secrets
-    // are deleted in that last transaction too, because the record takes over their hashes.
+    // are deleted in that last transaction too, so that their hashes move into the record
+    // atomically.
     let deletions = deleted.chain(chosen_keys).map(delete);
     let changes = Vec::from_iter(deletions.chain([record]));
     let batches = changes.rchunks(MAX_CHANGES).rev();
@@ -174,6 +182,7 @@ fn plan(
 fn was_server(snapshot: &Snapshot, name: &str) -> Result<bool, Status> {
     let mut servers = roster::all(snapshot).map_err(|error| Status::internal(error.to_string()))?;
     servers.retain(|server| server.name == name);
+    // A server's `incarnation` is 0 until it has a data directory.
     if servers
         .iter()
         .any(|server| !server.removed && server.incarnation != 0)
@@ -207,7 +216,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_typo_and_a_member_of_the_quorum_are_refused() {
+    async fn an_unknown_node_or_a_current_server_cannot_be_revoked() {
         let store = Store::memory().await.unwrap();
         for (id, name, removed) in [(1, "member", false), (2, "removed", true)] {
             let member = Member {
@@ -219,6 +228,7 @@ mod tests {
             };
             roster::write(&store, &member).await.unwrap();
         }
+        // The last column is the expected number of warnings, or the error code.
         for (name, force, warnings) in [
             ("typo", false, Err(Code::NotFound)),
             ("deleted", true, Ok(0)),
@@ -257,7 +267,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_revocation_takes_over_the_chosen_secrets() {
+    async fn a_revocation_deletes_the_chosen_secrets_and_remembers_their_hashes() {
         let store = Store::memory().await.unwrap();
         let chosen = JoinToken::from_setting("for nodes").unwrap();
         let stored = join::store(&chosen, Scope::Node, None, "");

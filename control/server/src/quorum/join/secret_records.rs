@@ -8,7 +8,8 @@ use caravel_store::{CommitError, NoQuorum, Snapshot, Store, Txn};
 use serde::Deserialize;
 use serde_json::json;
 
-/// This prefix belongs to no API resource, so no API request can read a hash and guess its secret offline.
+/// This prefix belongs to no API resource, so nobody can read a hash through the API and then guess
+/// the secret offline.
 const PREFIX: &str = "/registry/caravel/join-secrets/";
 
 #[derive(Deserialize)]
@@ -26,7 +27,8 @@ pub(super) fn all(snapshot: &Snapshot) -> Vec<(Key, StoredToken)> {
         .collect()
 }
 
-/// Fails with [`NoQuorum`] if a retry may succeed. A duplicate record is harmless.
+/// Stores a secret. Fails with [`NoQuorum`] if a retry may succeed. A retry may store a second
+/// record of the same secret, which is harmless.
 pub(super) async fn add(store: &Store, secret: &StoredToken) -> Result<()> {
     let name = generate::uuid();
     let key = Key::from(format!("{PREFIX}{name}"));
@@ -53,6 +55,7 @@ mod tests {
         let snapshot = Snapshot::detached([(key, Encoded::new(stored.trim().to_owned()).unwrap())]);
         let (_, secret) = all(&snapshot).pop().unwrap();
         assert_eq!((secret.id.as_str(), secret.scope), (CHOSEN_ID, Scope::Node));
+        // The stored password is "for nodes". The second argument is the current time.
         assert!(secret.admits("for nodes", 0));
     }
 }

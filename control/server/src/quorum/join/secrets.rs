@@ -2,16 +2,19 @@
 //! is a password that the administrator put in the configuration, instead of a generated join
 //! token.
 //!
-//! A secret is accepted only if this server's configuration has it and the datastore has a
-//! *record*, a salted hash, of it. There are three settings:
+//! A secret is accepted only if this server's configuration has it, and the datastore has a
+//! *record* of it. A record is a salted hash with a [`Scope`], the roles that the secret admits.
+//! Three settings can hold a secret:
 //!
-//! - `agent-token` admits only nodes, and is recorded at any start.
-//! - `server-token` admits nodes and servers, and is recorded at any start.
-//! - `token` admits nodes and servers, but is recorded only when the cluster is created. Later it
-//!   may be a leftover, or belong to a node that shares the configuration file.
+//! - `agent-token` admits only nodes, and is recorded whenever the server starts.
+//! - `server-token` admits nodes and servers, and is recorded whenever the server starts.
+//! - `token` admits nodes and servers, but is recorded only when the cluster is created. At a later
+//!   start it may be left over from joining, or belong to a node that shares the configuration
+//!   file.
 //!
-//! A full join token is `K10<CA hash>::ID:SECRET`, and its *short form* is `ID:SECRET`. In the
-//! calls `admits(secret, 0)`, the time 0 skips the check of the expiry.
+//! A full join token is `K10<CA hash>::ID:SECRET`, and its *short form* is `ID:SECRET`. The call
+//! `admits(secret, 0)` compares a secret with a stored hash. Passing 0 as the current time skips
+//! the expiry check.
 
 use super::{revocation, secret_records, server_token};
 use crate::config::ServerConfig;
@@ -24,11 +27,13 @@ use caravel_exporter::warnings::Warning;
 use caravel_store::{Snapshot, Store};
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 
+/// The name of the setting `token`.
 const TOKEN: &str = "token";
 
 pub(crate) struct ChosenSecret {
     setting: &'static str,
-    /// Its ID is [`CHOSEN_ID`], unless the secret is a `server-token` of the form `ID:SECRET`.
+    /// The secret as a join token. The token's ID is the placeholder [`CHOSEN_ID`], unless
+    /// the secret is a `server-token` of the form `ID:SECRET`.
     token: JoinToken,
     scope: Scope,
 }
@@ -44,7 +49,8 @@ impl ChosenSecret {
         self.scope != Scope::Node && is_for_nodes(snapshot, self.text())
     }
 
-    /// The records that put this secret into effect.
+    /// Returns the datastore's records of this secret. The secret admits no machine if the result
+    /// is empty.
     fn records(&self, snapshot: &Snapshot) -> Vec<StoredToken> {
         if self.is_also_for_nodes(snapshot) {
             return Vec::new();
@@ -55,12 +61,12 @@ impl ChosenSecret {
     /// Whether this secret is in effect, equals `secret`, and is meant for the role `wanted`.
     pub fn admits(&self, snapshot: &Snapshot, secret: &str, wanted: Scope) -> bool {
         self.records(snapshot).iter().any(|record| {
-            // A token's short form is valid only while the stored token exists with the same
-            // secret.
+            // A secret of the form `ID:SECRET` is valid only while the join token `ID` exists, and
+            // still has that `SECRET`.
             let is_current = record.id == CHOSEN_ID
                 || stored_token(snapshot, &record.id)
                     .zip(self.text().split_once(':'))
-                    .is_some_and(|(token, (_, own))| token.admits(own, 0));
+                    .is_some_and(|(token, (_, token_secret))| token.admits(token_secret, 0));
             is_current && record.scope.covers(wanted) && record.admits(secret, 0)
         })
     }
@@ -78,7 +84,7 @@ fn is_for_nodes(snapshot: &Snapshot, secret: &str) -> bool {
     !records_of(snapshot, secret, Scope::Node).is_empty()
 }
 
-/// Whether nodes may know this join token, because its secret or its short form has been an
+/// Whether nodes may know this join token, because the token's secret or short form has been an
 /// `agent-token`.
 pub(super) fn is_known_to_nodes(snapshot: &Snapshot, id: &str, secret: &str) -> bool {
     is_for_nodes(snapshot, secret) || is_for_nodes(snapshot, &format!("{id}:{secret}"))
@@ -103,6 +109,8 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
         })
     };
     let for_nodes = chosen("agent-token", &config.agent_token, Scope::Node);
+    // `config.token` is the setting `server-token`, and `config.join_token` is the setting `token`.
+    // The first arm is for a `server-token` that has an ID, whose short form becomes the secret.
     let for_all = match server_token::configured(config) {
         Some(token) => Some(ChosenSecret {
             setting: "server-token",
@@ -118,8 +126,8 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
     for_nodes.into_iter().chain(for_all).collect()
 }
 
-/// Records this server's secrets, and warns of those that admit no machine. It must run before the built-in objects are
-/// created, because their absence marks a new cluster.
+/// Records this server's secrets, and warns of those that admit no machine. This must run before
+/// the namespace `kube-system` is created, because its absence identifies a new cluster.
 pub(crate) async fn record(store: &Store, config: &ServerConfig) -> Result<()> {
     let is_full_token = |text: &String| text.trim().starts_with("K10");
     if config.agent_token.as_ref().is_some_and(is_full_token) {
@@ -148,6 +156,7 @@ pub(crate) async fn record(store: &Store, config: &ServerConfig) -> Result<()> {
 /// Why a secret cannot be recorded, and the remedy.
 fn obstacle(snapshot: &Snapshot, secret: &ChosenSecret) -> Option<(&'static str, &'static str)> {
     let system = Namespace::resource_type().key("", SECRET_NAMESPACE);
+    // `covers` is true if the secret was in use when a machine was revoked.
     if revocation::covers(snapshot, &secret.token) {
         Some((
             "admits no machine, since a revoked one may know it",
@@ -227,7 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nodes_know_a_token_that_is_made_of_their_secret() {
+    async fn a_token_is_known_to_nodes_if_its_secret_or_short_form_was_an_agent_token() {
         for (settings, is_known) in [
             ("agent-token=id:s", true),
             ("agent-token=s", true),
@@ -241,7 +250,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_short_form_of_a_token_needs_that_token() {
+    async fn a_short_form_is_admitted_only_while_the_matching_token_is_stored() {
         for (current, is_admitted) in [("id:s", true), ("id:new", false), ("other:s", false)] {
             let store = Store::memory().await.unwrap();
             let own = config("server-token=id:s");

@@ -1,5 +1,6 @@
-//! Parses the setting `server-token` if it is a join token: `K10<CA hash>::ID:SECRET`, or the short
-//! form `ID:SECRET`. The setting can also be a bare secret, which this module ignores.
+//! Parses the setting `server-token` if it is a join token: `K10<CA hash>::ID:SECRET`, where `K10`
+//! is a fixed prefix, or the short form `ID:SECRET`. The setting can also be a bare secret without
+//! an ID, which this module ignores.
 
 use crate::config::ServerConfig;
 use anyhow::{Context as _, Result};
@@ -24,7 +25,8 @@ pub(crate) fn parse(given: &str, ca_hash: &str) -> Result<JoinToken> {
         .context("--server-token: expected ID:SECRET")
 }
 
-/// The ID and the secret of `server-token`, with a placeholder for a missing CA hash.
+/// Parses `server-token` for callers that need only its ID and secret. A token in the short form
+/// gets a placeholder as its CA hash.
 pub(crate) fn configured(config: &ServerConfig) -> Option<JoinToken> {
     parse(config.token.as_ref()?, &"0".repeat(64)).ok()
 }
@@ -34,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_administrator_may_leave_out_the_clusters_hash() {
+    fn the_ca_hash_is_optional() {
         let hash = "ab".repeat(32);
         let full_token = format!("K10{hash}::id:secret");
         for given in ["id:secret", full_token.as_str()] {

@@ -1,4 +1,5 @@
-//! Deletes the objects of a built-in component that is disabled, so that an add-on's chart can create its own.
+//! Deletes the objects of a built-in component that is disabled, so that an add-on's Helm chart can
+//! create objects with the same names.
 
 use super::MANAGER;
 use anyhow::{Context as _, Result};
@@ -7,7 +8,8 @@ use caravel_apiserver::{DeleteOptions, Internal};
 use caravel_store::Store;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
-/// Deletes the object, unless somebody else has created or changed it.
+/// Deletes the object, unless a field manager other than the server itself (`MANAGER`) has created
+/// or changed it.
 pub(super) async fn delete<K: Kind>(
     client: &Internal,
     store: &Store,
