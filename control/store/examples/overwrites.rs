@@ -1,5 +1,7 @@
-//! Measures the datastore's disk usage while objects are overwritten. Usage: `overwrites [count]
-//! [keys]`. By default it writes a million times to ten thousand 1 KB objects.
+//! Measures the datastore's disk usage while objects are overwritten.
+//!
+//! Usage: `overwrites [count] [keys]`. By default, the program writes a million times to ten
+//! thousand 1 KB objects.
 //!
 //! After each tenth of the writes, it prints the size on disk and the size of the objects and the
 //! log. The size on disk should level off. The program asserts nothing.
@@ -64,6 +66,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
                         next.fetch_sub(1, Ordering::Relaxed);
                         return;
                     }
+                    // Multiplying by a prime scatters consecutive writes over the keys.
                     store
                         .commit(txn(n * 7919 % keys))
                         .await

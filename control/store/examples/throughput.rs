@@ -4,8 +4,8 @@
 //!
 //! Each writer puts 1 KB objects under 10,000 keys and waits for the acknowledgement. The program
 //! then measures linearizable reads, the resident memory, and a restart. It asserts nothing. The
-//! figures depend on the machine, so compare them only with another datastore that was measured in
-//! the same run.
+//! figures depend on the machine, so compare them only with figures for another datastore that were
+//! taken on the same machine at the same time.
 
 use std::time::{Duration, Instant};
 
@@ -62,6 +62,7 @@ async fn load(store: &Store, writers: u64, time: Duration) {
         let store = store.clone();
         tasks.spawn(async move {
             let mut latencies = Vec::new();
+            // A linear congruential generator picks the keys. Each writer has its own seed.
             let mut n = writer.wrapping_mul(7919);
             while start.elapsed() < time {
                 n = n
@@ -126,6 +127,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     let begun = Instant::now();
     for _ in 0..2000 {
+        // This is a linearizable read, which the output calls a read barrier.
         store.fresh_snapshot().await?;
     }
     println!(

@@ -5,7 +5,7 @@
 //! ```
 //!
 //! The checksum covers everything before it, so damage is detected without an encryption key. The
-//! objects cannot be read or forged without one.
+//! objects cannot be read or forged without the key.
 //!
 //! A restored datastore is a new cluster of one server. It gets a new cluster ID, so that it rejects the servers of the
 //! old cluster. Its revisions continue far above the backup's, so that every client lists again.
@@ -40,14 +40,16 @@ pub use salvage::{Loss, Salvage};
 pub use survivor::Survivor;
 
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";
-/// The name that is authenticated with each encrypted chunk, so that no other record of the store
-/// can pass for a chunk.
+/// The associated data that is authenticated with each encrypted chunk, so that no other encrypted
+/// record of the store can pass for a chunk.
 const TREE: &str = "backup";
-/// The maximum length of a chunk: one snapshot frame plus the overhead of encryption.
+/// The maximum length of a chunk. A chunk is one frame of a Raft snapshot (an `Image`) plus the
+/// overhead of encryption.
 const MAX_CHUNK: u32 = 5 << 20;
 /// Objects in memory are handed to a restore in batches of about this many bytes.
 const BATCH: usize = 512 << 10;
-/// How far a restored store's revisions lie above the backup's, unless the caller chooses them.
+/// The distance between the backup's revision and the restored store's first revision, unless the
+/// caller sets `Backup::first_revision`.
 pub const REVISIONS_APART: u64 = 1_000_000_000;
 
 /// The unencrypted header of a backup file.
@@ -61,7 +63,7 @@ pub struct BackupHead {
     /// When the backup was made, in seconds since 1970.
     pub created: u64,
     /// The ID of the server that saved this backup on its schedule, if any. Only that server
-    /// deletes it when it removes old backups.
+    /// deletes this backup when its retention limit is reached.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduled_by: Option<u64>,
 }
@@ -108,6 +110,7 @@ pub(crate) fn pieces(
     head: &BackupHead,
     keys: &Path,
 ) -> Result<impl Iterator<Item = Bytes> + Send + use<>, KeyError> {
+    // `false` means that a missing key ring is not created.
     let encryptor = Encryptor::new(KeyRing::open(keys, false)?);
     let text = serde_json::to_vec(head).expect("a head is numbers and text");
     let mut first = BytesMut::new();
@@ -156,19 +159,21 @@ pub fn head(mut from: impl Read) -> Result<BackupHead, BackupError> {
 pub struct Backup<'a> {
     pub head: BackupHead,
     /// The lowest generation that the restored cluster may get. A cluster's *generation* is a
-    /// number that rises with each restore, so the new one is always above the backup's.
+    /// number that rises with each restore. The new generation is always above the backup's,
+    /// whatever this value is.
     pub min_generation: u64,
     /// The revision at which the restored cluster starts. It must be above the backup's.
     pub first_revision: Option<u64>,
-    /// The keys whose objects a restore returns in [`Restored`].
+    /// The object keys whose objects a restore returns in [`Restored`].
     pub capture: Vec<Key>,
+    /// The version of the log entry formats that the backup's cluster had reached.
     level: Level,
     source: Source<'a>,
 }
 
 enum Source<'a> {
     File(Box<Reader<'a>>),
-    /// A state, and the last key that was read from it.
+    /// Objects in memory, and the key of the last object that was read.
     Memory(Image, Option<Key>),
     Finished,
 }
@@ -261,7 +266,7 @@ mod tests {
     use caravel_api::KeyRange;
 
     #[tokio::test]
-    async fn another_clusters_objects_become_a_datastore() {
+    async fn imported_objects_are_restored_with_new_revisions() {
         let dir = tempfile::tempdir().unwrap();
         let config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
         let key = Key::from("/registry/core/secrets/a/b");
@@ -349,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn damage_and_a_foreign_key_are_found() {
+    async fn damage_and_a_wrong_encryption_key_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_with_objects(dir.path()).await;
         let bytes: Vec<u8> = store.backup(7, None).await.unwrap().1.flatten().collect();
@@ -383,12 +388,14 @@ mod tests {
         let truncated = read(&bytes[..bytes.len() - 1], &config.keys_dir).unwrap();
         let error = restore(&config, truncated, &[], &mut |_| ()).unwrap_err();
         assert!(matches!(error, BackupError::Damaged(_)), "{error}");
+        // `is_begun` is true if the directory has any part of a datastore.
         assert!(!is_begun(&config.dir));
     }
 
-    /// The file is intact, but no server would load an object that is newer than its datastore.
+    /// The file is intact, but one object's revision is above the backup's revision, so no server
+    /// would open the restored datastore.
     #[tokio::test]
-    async fn a_backup_that_reads_but_does_not_open_is_refused() {
+    async fn a_backup_whose_restored_datastore_cannot_be_opened_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let store = store_with_objects(dir.path()).await;
         let mut state = store.snapshot().state().clone();
@@ -412,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn the_recorded_header_names_its_schedule() {
+    fn scheduled_by_is_read_from_a_stored_header() {
         let recorded = include_str!("../../../tests/upgrade/formats/snapshot-header.json");
         let head: BackupHead = serde_json::from_str(recorded).unwrap();
         assert_eq!(head.scheduled_by, Some(2));

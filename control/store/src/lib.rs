@@ -2,16 +2,16 @@
 //! Raft and persisted in sled.
 //!
 //! [`Store`] is the whole interface. Data is encrypted at rest and flushed before a write is
-//! acknowledged. Corrupt data is refused at open. The store knows nothing of a kind's semantics;
-//! `docs/adr` explains its design.
+//! acknowledged. A store with corrupt data does not open. The store knows nothing of the semantics
+//! of any Kubernetes kind. `docs/adr` explains its design.
 //!
 //! Terms that are used throughout this crate:
 //!
 //! - A *replica* is one server's store.
 //! - The *state* is all objects at one *revision*, which clients see as the `resourceVersion`.
-//! - An [`Entry`] is one stored object. A *log entry* is Raft's, and carries a batch of
-//!   transactions.
-//! - An [`Epoch`] is one leader's term. A write can be *fenced* by it, and is then refused once
+//! - An [`Entry`] is one stored object. A *log entry* is an entry in the Raft log, and carries a
+//!   batch of transactions.
+//! - An [`Epoch`] is one leader's term. A write that is *fenced* by an epoch is refused once
 //!   another leader's term has begun.
 //! - A [`Level`] is a version of the replicated formats that every member supports.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]

@@ -41,7 +41,7 @@ pub(crate) type LogEntry = openraft::alias::EntryOf<TypeConfig>;
 /// The term and the leader or candidate that a replica has voted for.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 
-/// This replica's vote, role and membership.
+/// A channel that publishes this replica's vote, role and membership.
 pub(crate) type Roles =
     tokio::sync::watch::Receiver<openraft::metrics::RaftServerMetrics<TypeConfig>>;
 
@@ -94,9 +94,9 @@ impl fmt::Display for Command {
 /// Why a proposal changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The key was at this revision, which the transaction did not expect.
+    /// The key was at this revision, and the transaction expected another.
     Conflict(Key, Revision),
-    /// The proposal's epoch was over.
+    /// The proposal's epoch had ended, so the leader that made it has been deposed.
     Deposed,
 }
 
@@ -109,9 +109,9 @@ pub(crate) fn raft_config(config: &StoreConfig) -> Result<Config, openraft::Conf
     Config {
         cluster_name: "caravel".into(),
         heartbeat_interval: millis(config.timing.heartbeat),
-        // openraft's timers are fixed, so they are set for the most distant peer that is supported.
-        // The store's own failure detector (`detector`) normally starts an election before they
-        // expire (ADR 72).
+        // openraft cannot change its election timeouts at run time, so they are long enough for the
+        // slowest supported link. The store's own failure detector (`detector`) adapts to each link,
+        // and normally starts an election before openraft does (ADR 72).
         election_timeout_min: millis(config.timing.election_min + config.timing.election_max),
         election_timeout_max: millis(config.timing.deadline()),
         install_snapshot_timeout: millis(config.timing.snapshot),
@@ -119,9 +119,11 @@ pub(crate) fn raft_config(config: &StoreConfig) -> Result<Config, openraft::Conf
         snapshot_policy: SnapshotPolicy::Never,
         max_in_snapshot_log_to_keep: u64::MAX,
         enable_pre_vote: Some(true),
-        // A restarted leader would campaign without a pre-vote, and could depose its successor.
+        // Otherwise a restarted leader would campaign without a pre-vote, and could depose its
+        // successor.
         enable_leader_restore: Some(false),
-        // A follower whose disk was rolled back gets its entries again. `RollbackGuard` restricts its vote until then.
+        // If a follower's disk was rolled back, the leader resends the lost entries. Until the
+        // follower has them again, `RollbackGuard` restricts how it votes.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

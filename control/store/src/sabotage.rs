@@ -1,8 +1,8 @@
 //! Deliberate bugs, which prove that the tests and simulations detect each class of failure.
 //!
-//! They need the Cargo feature `sabotage`, which no release enables, and `CARAVEL_SABOTAGE` selects one of them.
-//! Without the feature each hook is `false` at compile time, so neither the bugs nor the variable's name are in the
-//! binary.
+//! The bugs need the Cargo feature `sabotage`, which no release enables. The environment variable
+//! `CARAVEL_SABOTAGE` selects one bug. Without the feature, [`on`] is `false` at compile time, so
+//! neither the bugs nor the variable's name are in the binary.
 
 /// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,12 +15,14 @@ pub(crate) enum Sabotage {
     StaleRead,
     /// One watch event in fifty is dropped.
     DropEvent,
-    /// A controller's write is forwarded to the next leader after its own leader was deposed.
+    /// A controller's write is forwarded to the next leader, although the leader that ran the
+    /// controller was deposed.
     ForwardLoop,
-    /// A replica votes by its own log alone, although its disk may have been rolled back.
+    /// A replica decides its vote from its own log alone, although its disk may have been rolled
+    /// back to an older state.
     TrustDisk,
-    /// The leader does not purge log entries that a follower's stream needs, however far that
-    /// follower falls behind.
+    /// The leader does not purge log entries that a follower still needs, however far that follower
+    /// falls behind.
     PinLog,
     /// A leader keeps no extra log for a follower that is catching up.
     TrimUnderSnapshot,

@@ -1,8 +1,8 @@
 //! Runs a replica on a simulated disk, for simulations on a paused clock. The disk is in memory,
 //! has a configurable latency, and can lose power at any moment. A server never uses this.
 //!
-//! Like a log-structured database, the disk keeps what was flushed and some prefix of the later writes. The rest of
-//! the replica is the production code.
+//! After a power failure, the disk has everything that was flushed and some prefix of the later
+//! writes, as a log-structured database would. The rest of the replica is the production code.
 
 mod disk;
 pub(crate) mod links;
@@ -36,12 +36,14 @@ pub struct LogPosition {
     pub applied: Option<LogId>,
 }
 
-/// Writes the data of a stopped replica to the empty disk `new`, as a cluster of one.
+/// Copies the data of a stopped replica from `old` to the empty disk `new`, as the only member of a
+/// new cluster.
 ///
 /// # Errors
 /// The errors are those of [`Survivor::read`] and [`backup::restore`].
 pub fn reset(config: &StoreConfig, old: &Disk, new: &Disk) -> Result<(), BackupError> {
     let open = |disk: &Disk| open_disk(config, Box::new(disk.powered()), KeyRing::fixed());
+    // Read the old disk into a backup, and restore that backup.
     let mut backup = Survivor::of(open(old)?, config)?.backup;
     backup::write(open(new)?, config, &mut backup, &[], &mut |_| true).map(drop)
 }
@@ -57,8 +59,8 @@ impl Store {
         disk: &Disk,
         latency: Latency,
     ) -> Result<Store, OpenError> {
-        let found = open_disk(&config, Box::new(disk.powered()), KeyRing::fixed())?;
-        Store::start(config, found, transport, Owner::Task(latency)).await
+        let recovered = open_disk(&config, Box::new(disk.powered()), KeyRing::fixed())?;
+        Store::start(config, recovered, transport, Owner::Task(latency)).await
     }
 
     /// Returns this replica's vote and its positions in the log.
@@ -74,7 +76,8 @@ impl Store {
         }
     }
 
-    /// The bytes of the log's entries up to `index`, and the bytes of the objects.
+    /// Returns the total size of the log's entries up to `index`, and the total size of the
+    /// objects.
     #[must_use]
     pub fn log_and_object_bytes(&self, index: u64) -> (u64, u64) {
         let objects = self.served().state.read().stored_bytes();
@@ -83,7 +86,7 @@ impl Store {
         (sizes.sum(), objects)
     }
 
-    /// The entries from `from` on that this replica has in memory, in order.
+    /// The log entries that this replica has in memory, in order, starting at the index `from`.
     #[must_use]
     pub fn entries(&self, from: u64) -> Vec<(LogId, Payload)> {
         let tail = self.log().tail.lock();

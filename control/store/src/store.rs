@@ -90,30 +90,40 @@ struct Inner {
     transport: Arc<dyn Transport>,
     /// Batches the linearizable reads.
     rounds: read::Rounds,
+    /// The current epoch, while this replica is the leader.
     leadership: watch::Sender<Option<Epoch>>,
+    /// The failure detector for the other replicas.
     detector: Arc<Detector>,
+    /// See [`Store::contact`].
     contact: watch::Sender<bool>,
     /// The number of leaders that this replica has seen since it started.
     leaders: Arc<AtomicU64>,
     /// When this replica became the leader.
     led: Arc<Mutex<Option<Instant>>>,
+    /// Histograms of how long disk flushes, log appends and commits take.
     flushes: Arc<Durations>,
     appends: Arc<Durations>,
     commits: Durations,
+    /// The queue of transactions that wait to be proposed to Raft.
     proposer: mpsc::Sender<Waiting>,
     /// Permits for the number and the bytes of transactions in flight.
     count: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
+    /// The background tasks, which stop when this field is dropped.
     tasks: Owned,
+    /// Resolves when the disk thread has exited.
     disk_ended: Mutex<Option<oneshot::Receiver<()>>>,
-    /// Reports a full disk. An in-memory store has none.
+    /// Reports a full disk. An in-memory store has no alarm.
     alarm: Option<Alarm>,
+    /// Signals that this replica has stopped itself after a fatal error.
     halt: Halt,
     /// Restricts this replica's votes in case its disk was rolled back.
     guard: Arc<RollbackGuard>,
+    /// The snapshot installation that is in progress, if any.
     installation: Installation,
-    /// Serializes raising the feature level (the version of the log formats) and adding a member,
-    /// since each depends on what the other changes.
+    /// Held while the feature level (the version of the log formats) is raised, and while a member
+    /// is added. The two must not overlap, because the possible level depends on the members, and a
+    /// new member must support the level.
     level_gate: tokio::sync::Mutex<()>,
 }
 
@@ -144,7 +154,7 @@ impl Store {
         config: StoreConfig,
         transport: Arc<dyn Transport>,
     ) -> Result<Store, OpenError> {
-        let found = match config.backend {
+        let opened = match config.backend {
             BackendKind::Memory => open(&config)?,
             BackendKind::Sled => background::open_blocking(config.clone()).await?,
         };
@@ -152,21 +162,22 @@ impl Store {
             BackendKind::Memory => Owner::Sender,
             BackendKind::Sled => Owner::Thread,
         };
-        Store::start(config, found, transport, owner).await
+        Store::start(config, opened, transport, owner).await
     }
 
-    /// Opens a replica whose objects are unreadable (`OpenError::Lost`), and replaces them with another replica's.
+    /// Opens a replica whose objects are unreadable (`OpenError::Lost`), and replaces them with the
+    /// objects that were `received` from another replica.
     pub async fn open_mended(
         config: StoreConfig,
         transport: Arc<dyn Transport>,
         received: Received,
     ) -> Result<Store, OpenError> {
-        let found = background::mend_blocking(config.clone(), received).await?;
-        Store::start(config, found, transport, Owner::Thread).await
+        let opened = background::mend_blocking(config.clone(), received).await?;
+        Store::start(config, opened, transport, Owner::Thread).await
     }
 
-    /// Initializes a new cluster of these voters, given by ID and address. Call it only on explicit request, and on one
-    /// of them.
+    /// Initializes a new cluster of these voters, given by ID and address. Call it only on explicit
+    /// request, and on only one of the voters.
     pub async fn form(&self, members: BTreeMap<u64, String>) -> Result<(), OpenError> {
         self.inner
             .raft
@@ -210,13 +221,17 @@ impl Store {
             raft,
             ..
         } = &*self.inner;
-        // On a follower, the leader decides whether a full disk refuses the write.
+        // Only the leader refuses a write because of a full disk. A follower leaves that decision
+        // to the leader.
         if let Some(why) = alarm.as_ref().and_then(|alarm| alarm.refusal(raft))
             && raft.metrics().borrow_watched().state == ServerState::Leader
         {
             return Err(CommitError::Full(why));
         }
+        // Encode updates as deltas, if the cluster's feature level allows that.
         let txn = self.compacted(txn);
+        // The hints are data that the writer has already parsed. The guard frees them on return,
+        // even if the entry is never applied.
         let _hints = txn.hints.guard();
         let cost = txn.cost() + 64;
         let byte_permits = u32::try_from(cost).map_err(|_| Excess::Transaction)?;
@@ -252,13 +267,15 @@ impl Store {
         }
     }
 
-    /// Watches this replica's epoch. It is `Some` while the replica is the leader and has applied its own first entry.
+    /// Watches this replica's epoch. It is `Some` while the replica is the leader and has applied
+    /// the first log entry of its term.
     pub fn leadership(&self) -> watch::Receiver<Option<Epoch>> {
         self.inner.leadership.subscribe()
     }
 
-    /// Watches whether this replica is, or hears from, a leader with a quorum. After `Timing::contact` without one it
-    /// serves nothing, because its state may be far out of date.
+    /// Watches whether this replica is in *contact*: it is a leader with a quorum, or it hears from
+    /// such a leader. After `Timing::contact` without contact, the replica serves nothing, because
+    /// its state may be far out of date.
     pub fn contact(&self) -> watch::Receiver<bool> {
         self.inner.contact.subscribe()
     }
@@ -270,13 +287,15 @@ impl Store {
         *self.inner.contact.borrow() && full.is_none()
     }
 
-    /// Watches the changes in `range` after the revision `after`. Each is delivered once and in order, or the watch
-    /// ends with `Gone`. It waits up to `Timing::catch_up` for a revision that this replica has not reached.
+    /// Watches the changes in `range` after the revision `after`. Each change is delivered once and
+    /// in order, or the watch ends with `Gone`. This call waits up to `Timing::catch_up` for a
+    /// revision that this replica has not reached.
     pub async fn watch(&self, range: KeyRange, after: Revision) -> Result<Watch, WatchError> {
         self.watch_where(range, WatchFilter::default(), after).await
     }
 
-    /// As [`Store::watch`], but events that do not pass `filter` neither wake the watch nor make it expire.
+    /// As [`Store::watch`], but events that do not pass `filter` do not wake the watch, and their
+    /// eviction does not end it with `Gone`.
     pub async fn watch_where(
         &self,
         range: KeyRange,
@@ -344,7 +363,8 @@ impl Store {
     }
 
     /// Returns the header and the chunks of a backup, which includes every write that was acknowledged before the call.
-    /// `created` is in seconds since 1970.
+    /// `created` is in seconds since 1970. For a scheduled backup, `scheduled_by` is the ID of the
+    /// server that makes it.
     pub async fn backup(
         &self,
         created: u64,

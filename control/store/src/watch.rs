@@ -9,10 +9,11 @@
 //! ```
 //!
 //! A watch delivers every change of its range after its revision, once and in order, or ends with
-//! `Gone`. It never drops an event silently, and a slow one costs no memory: what a cursor has not
-//! read is only in the ring. An event is visible only once a snapshot of its revision is. A watch
-//! of one namespace, name, node, label or field is woken only by the events that concern it
-//! ([`router`]). During a *burst* of changes, a ring may exceed its byte limit for a while.
+//! `Gone`. It never drops an event silently. A slow watch costs no memory, because its unread
+//! events are stored only in the ring. An event becomes visible only after a snapshot of its
+//! revision can be read. A watch of one namespace, name, node, label or field is woken only by the
+//! events that concern it ([`router`]). During a *burst* of changes, a ring may exceed its byte
+//! limit for a while.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,17 +44,20 @@ use demand::{Demand, Round, WideCursors};
 pub use filter::WatchFilter;
 use ring::{Ring, RingState};
 
-/// Watchers spread their delays over this many histograms, so that cores do not contend for one.
+/// The delays of watchers are recorded in this many histograms, so that cores do not contend for a
+/// single histogram.
 const DELAY_SHARDS: usize = 16;
-/// The total of all rings is enforced after this many bytes of events, since that visits every ring.
+/// The limit on the total size of all rings is enforced only once for this many bytes of new
+/// events, because enforcing it visits every ring.
 const TRIM_EVERY: usize = 1 << 20;
-/// [`Hub::much_replaced`] is notified each time that objects of this many bytes have been replaced.
+/// [`Hub::much_replaced`] is notified each time that writes have replaced this many bytes of
+/// objects.
 const MUCH_REPLACED: usize = 16 << 20;
-/// The most bytes of all rings together, however much memory the server has. It also bounds the changes that a list at
-/// an old revision undoes.
+/// The most bytes of all rings together, however much memory the server has. A list at an old
+/// revision undoes the later events, so this limit also bounds the work of such a list.
 const MAX_TOTAL: usize = 1 << 30;
-/// Watchers may not have had the time to read events younger than this. To keep those, a kind may
-/// use up to twice its share of the total.
+/// Watchers may not have had the time to read events younger than this. To keep such events, a ring
+/// may use up to twice its share of the total limit.
 const MIN_AGE: Duration = Duration::from_secs(2);
 
 /// The changes after the given revision are no longer kept: list again.
@@ -115,7 +119,8 @@ pub(crate) struct Hub {
     untrimmed: AtomicUsize,
     /// Bytes of replaced objects since the last notification of `much_replaced`.
     replaced: AtomicUsize,
-    /// Wakes the task that updates indexes, which keep replaced objects alive while they lag.
+    /// Wakes the task that updates the indexes. An index that is out of date keeps replaced objects
+    /// in memory.
     pub much_replaced: Notify,
     watchers: AtomicU64,
     /// The positions of the watches that span several kinds.
@@ -128,7 +133,8 @@ struct Rings {
     by_kind: BTreeMap<Arc<str>, Arc<Ring>>,
     /// No ring has an event at or below this revision.
     floor: Revision,
-    /// While the log is replayed at a start, each kind that has changed counts as used: its clients are about to resume.
+    /// Whether the log is being replayed at start-up. Each kind that changes during the replay
+    /// counts as used by clients, because they are about to resume their watches.
     is_replaying: bool,
 }
 
@@ -170,7 +176,8 @@ impl Hub {
         self.ring(prefix).record_use();
     }
 
-    /// Returns the inputs that decide which events a round of evictions spares.
+    /// Returns the inputs that decide, for one round of evictions, which events are kept beyond a
+    /// ring's limit.
     fn round(&self, now: Instant) -> Round {
         Round {
             now,
@@ -202,7 +209,7 @@ impl Hub {
     }
 
     /// Adds `events` (in revision order) to their rings, runs `expose_state` to make the new state
-    /// readable, then wakes the watchers that they concern.
+    /// readable, then wakes the watchers that the events concern.
     pub fn publish(
         &self,
         events: Vec<Arc<Event>>,
@@ -220,6 +227,7 @@ impl Hub {
         let mut touched: Vec<Arc<Ring>> = Vec::new();
         let round = self.round(Instant::now());
         for event in events {
+            // A deliberate bug, which only test builds can enable, to prove that tests detect it.
             if sabotage::on(Sabotage::DropEvent) && event.revision.0 % 50 == 7 {
                 continue;
             }
@@ -245,7 +253,8 @@ impl Hub {
         }
     }
 
-    /// Evicts events until all rings fit into `total` bytes. A ring that is within an equal share loses nothing.
+    /// Evicts events until all rings fit into `total` bytes. Each ring gets an equal share of the
+    /// bytes that the smaller rings have left over, and a ring within its share loses nothing.
     fn trim(&self, total: usize) {
         self.untrimmed.store(0, Ordering::Relaxed);
         let mut rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
@@ -258,16 +267,21 @@ impl Hub {
             if bytes > share {
                 let history = &mut ring.state.write().history;
                 let newest = history.newest();
-                let with_young = self.limits.bytes.clamp(share, 2 * share);
-                history.trim(with_young, usize::MAX, |event| event.revision == newest);
+                let limit_for_young = self.limits.bytes.clamp(share, 2 * share);
+                // Each `trim` evicts the oldest events down to the given size, and stops early at
+                // an event for which the closure is true. So young events stay only within
+                // `limit_for_young`, and the newest event always stays.
+                history.trim(limit_for_young, usize::MAX, |event| {
+                    event.revision == newest
+                });
                 history.trim(share, usize::MAX, |event| now - event.seen < MIN_AGE);
             }
             left -= bytes.min(share);
         }
     }
 
-    /// Discards all events, because a snapshot at `revision` has replaced the state. Every watch that is behind it ends
-    /// with `Gone`.
+    /// Discards all events, because a snapshot at `revision` has replaced the state. Every watch
+    /// that is behind that revision ends with `Gone`.
     pub fn reset(&self, revision: Revision, expose_state: impl FnOnce()) {
         let mut rings = self.rings.write();
         rings.floor = revision;
@@ -302,7 +316,8 @@ impl Hub {
         }
     }
 
-    /// Evicts the events of past bursts, and frees the frames that were sent. Call it each second.
+    /// Evicts the events that were kept beyond a ring's limit during a past burst, and frees the
+    /// cached encodings of events that are no longer new. Call it each second.
     pub fn shrink(&self, now: Instant) {
         let round = self.round(now);
         let rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
@@ -334,7 +349,8 @@ impl Hub {
         each.map(|ring| ring.state.read().history.bytes).sum()
     }
 
-    /// The exact bytes of past objects in all rings, whereas [`Hub::bytes`] is an estimate that includes current ones.
+    /// The exact size of the old object versions in all rings. In contrast, [`Hub::bytes`] is an
+    /// estimate that also includes current versions.
     pub fn retained(&self) -> usize {
         let rings = self.rings.read();
         let each = rings.by_kind.values();
@@ -363,19 +379,20 @@ impl Hub {
         if position < rings.floor {
             return Err(Gone);
         }
-        let meets = |prefix: &str| {
+        let overlaps = |prefix: &str| {
             let kind = KeyRange::prefix(prefix);
             kind.start < range.end && range.start < kind.end
         };
         Ok(rings
             .by_kind
             .iter()
-            .filter(|(prefix, _)| meets(prefix))
+            .filter(|(prefix, _)| overlaps(prefix))
             .map(|(_, ring)| ring.clone())
             .collect())
     }
 
-    /// A cursor over `range` that begins after `after`, which this replica must have reached.
+    /// A cursor over `range` that begins after the revision `after`. This replica must have reached
+    /// that revision.
     pub fn watch(
         self: &Arc<Self>,
         range: KeyRange,

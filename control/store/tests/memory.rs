@@ -1,4 +1,5 @@
-//! Measures the heap that a datastore needs. It is a program of its own, because it counts every thread's allocations.
+//! Measures the heap that a datastore needs. It is a program of its own, because it counts every
+//! thread's allocations.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::fs::File;
@@ -39,6 +40,7 @@ async fn reading_or_restoring_a_datastore_keeps_no_copy_of_its_objects() {
     let _exclusive = ONE_AT_A_TIME.lock().await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
+    // Keep the page cache and the in-memory part of the log small.
     config.limits.cache_bytes = 1 << 20;
     config.limits.tail_bytes = 1 << 20;
     let store = Store::open(config.clone()).await.unwrap();
@@ -53,18 +55,22 @@ async fn reading_or_restoring_a_datastore_keeps_no_copy_of_its_objects() {
     }
     let file = dir.path().join("snapshot");
     let mut out = File::create(&file).unwrap();
-    for piece in store.backup(0, None).await.unwrap().1 {
-        out.write_all(&piece).unwrap();
+    let (created, scheduled_by) = (0, None);
+    // The backup is a header and a sequence of chunks.
+    for chunk in store.backup(created, scheduled_by).await.unwrap().1 {
+        out.write_all(&chunk).unwrap();
     }
     store.shutdown().await;
-    // On a slow disk, a shutdown returns before the last objects are written.
+    // On a slow disk, a shutdown returns before the last objects are written. Wait up to two
+    // minutes for the datastore to close.
     for _ in (0..2400).take_while(|_| caravel_store::is_open(&config.dir)) {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 
     let before = ALLOCATED.load(Relaxed);
     PEAK.store(before, Relaxed);
-    // This reads the stopped datastore, and returns only the key and the size of each object.
+    // `read_without` reads the stopped datastore, but leaves out the objects in the given ranges.
+    // It returns the key and the size of each object that it left out.
     let (_, objects) = Survivor::read_without(&config, vec![KeyRange::all()]).unwrap();
     let peak_mib = (PEAK.load(Relaxed) - before) >> 20;
     assert_eq!(objects.len(), STORED_MIB);
@@ -98,9 +104,10 @@ fn pod(number: usize) -> (Key, Encoded) {
 }
 
 #[tokio::test]
-async fn a_pod_takes_little_more_than_its_json() {
+async fn a_pod_needs_little_more_memory_than_its_json() {
     const PODS: usize = 3000;
     let _exclusive = ONE_AT_A_TIME.lock().await;
+    // A detached snapshot belongs to no store, so dropping it frees the pods.
     let snapshot = Snapshot::detached((0..PODS).map(pod));
     let pods = KeyRange::prefix("/registry/core/pods/");
     let selector = Selector::parse("app=web7").unwrap();

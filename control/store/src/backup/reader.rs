@@ -1,4 +1,5 @@
-//! Reads a backup's file one chunk at a time, and checks each chunk, the count of objects and the final checksum.
+//! Reads a backup's file one chunk at a time, and checks each chunk, the count of objects and the
+//! final checksum.
 
 use std::io::{self, Read};
 use std::mem::take;
@@ -16,6 +17,7 @@ use crate::replication::transfer::Assembly;
 
 pub(super) struct Reader<'a> {
     from: Box<dyn Read + Send + 'a>,
+    /// The checksum of all bytes read so far.
     sum: Sha256,
     encryptor: Encryptor,
     /// Decodes the decrypted chunks into objects.
@@ -31,7 +33,8 @@ impl<'a> Reader<'a> {
         mut from: Box<dyn Read + Send + 'a>,
         keys: &Path,
     ) -> Result<(BackupHead, Self), BackupError> {
-        let ring = KeyRing::open(keys, false)?;
+        let create_if_missing = false;
+        let ring = KeyRing::open(keys, create_if_missing)?;
         let mut sum = Sha256::new();
         let head = read_head(&mut from, &mut sum)?;
         let first = chunk(&mut from, &mut sum)?.ok_or(BackupError::Damaged("it has no chunks"))?;
@@ -65,6 +68,8 @@ impl<'a> Reader<'a> {
         Ok(Some(objects))
     }
 
+    /// Decrypts a chunk and passes it to `assembly`. The label `TREE` and the chunk's number are
+    /// authenticated with the chunk. `Foreign` means that the file is not in a known backup format.
     fn push(&mut self, encrypted: Vec<u8>) -> Result<(), BackupError> {
         let frame = self
             .encryptor
@@ -80,6 +85,7 @@ impl<'a> Reader<'a> {
         Ok(self.assembly.push(&frame)?)
     }
 
+    /// Checks the checksum at the end of the file, and that the objects match the header.
     fn finish(&mut self, head: &BackupHead) -> Result<(), BackupError> {
         let mut found = [0; 32];
         read_and_hash(&mut self.from, &mut found, &mut Sha256::new())?;
@@ -137,8 +143,9 @@ fn read_and_hash(
     Ok(())
 }
 
-/// Returns an encryptor for the key whose ID `chunk` names, if the directory `keys` has one.
-/// Several keys may have that ID, so one that decrypts the chunk is preferred.
+/// Returns an encryptor for the key with which the first `chunk` was encrypted, if the directory
+/// `keys` has a key with that ID, whether active or retired. Several keys may have the ID, so a key
+/// that decrypts the chunk is preferred.
 fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError> {
     let decrypts = |encryptor: &Encryptor| {
         encryptor

@@ -2,6 +2,9 @@
 //!
 //! The objects are never all in memory at once. They are written as they are read, and opening the
 //! result loads only *stubs*: placeholders with an object's key and revision.
+//!
+//! A datastore's directory has the database (`DATABASE`), and a *guard* file (`GUARD`) that records
+//! the end of the log. Its *feature level* is the version of the formats that it uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -35,7 +38,7 @@ const REHEARSAL_CACHE: u64 = 1 << 20;
 pub struct Restored {
     /// The new cluster's ID: 32 hexadecimal digits.
     pub cluster: String,
-    /// The JSON of the objects that [`Backup::capture`] names.
+    /// The JSON of the objects that the caller asked for in [`Backup::capture`].
     pub captured: BTreeMap<Key, Bytes>,
 }
 
@@ -43,8 +46,8 @@ pub struct Restored {
 /// the result has been opened. `progress` gets the number of objects that were read.
 ///
 /// # Errors
-/// See [`BackupError`]. A directory that already holds a datastore is not changed. Any other holds no datastore after
-/// an error.
+/// See [`BackupError`]. If the directory already holds a datastore, it is not changed. Otherwise,
+/// whatever was written is removed after an error.
 pub fn restore(
     config: &StoreConfig,
     mut backup: Backup<'_>,
@@ -58,8 +61,8 @@ pub fn restore(
 }
 
 /// Tests a backup by restoring it, as [`restore`] does, into the scratch directory `dir`. The
-/// datastore is encrypted with a key that is never stored, so nobody can read what a crash leaves
-/// of it. The restore stops if `progress` returns false.
+/// datastore is encrypted with a key that is never stored, so nobody can read any files that a
+/// crash leaves behind. The restore stops if `progress` returns false.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -89,9 +92,11 @@ fn write_and_open(
     leave_out: &[KeyRange],
     progress: &mut dyn FnMut(u64) -> bool,
 ) -> Result<Restored, BackupError> {
+    // Refuse a directory that holds a datastore, or a part of one.
     if is_begun(&config.dir) {
         return Err(BackupError::Begun(config.dir.clone()));
     }
+    // Refuse a backup whose feature level this release does not support.
     level::holdable(backup.level, config.supports)?;
     let attempt = || {
         let empty = open_directory(config, key)?;
@@ -106,7 +111,7 @@ fn write_and_open(
         )))
     });
     if result.is_err() {
-        // A server would take a partial datastore for an empty one.
+        // Remove the partial datastore, because a server would mistake it for an empty one.
         _ = fs::remove_dir_all(config.dir.join(DATABASE));
         _ = fs::remove_file(config.dir.join(GUARD));
     }
@@ -114,7 +119,7 @@ fn write_and_open(
 }
 
 fn open_result(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<String, BackupError> {
-    // Opening would create what is missing.
+    // Check for a datastore first, because opening the directory would create an empty one.
     if !config.dir.join(GUARD).exists() {
         return Err(BackupError::Empty(config.dir.clone()));
     }
@@ -150,7 +155,7 @@ pub(crate) fn write(
     let mut writer = found.writer;
     let mut captured = BTreeMap::new();
     // The cluster's *generation*, a number that rises with each restore, is stored as an object.
-    // That object is set aside in this state, and is written last with a higher number.
+    // That object is set aside in `generation_state`, and is written last with a higher number.
     let mut generation_state = State::default();
     let (mut read, mut written) = (0, 0);
     while let Some(mut objects) = backup.next_objects()? {
@@ -200,6 +205,7 @@ pub(crate) fn write(
     let members =
         openraft::Membership::new(vec![BTreeSet::from([me])], BTreeMap::from([(me, node)]))
             .expect("one voter that is a node is a membership");
+    // By default, skip far ahead, past the revisions that the old cluster used after the backup.
     let default_revision = backup.head.revision + REVISIONS_APART;
     let applied = Applied {
         log_id: Some(log_id),
@@ -212,7 +218,7 @@ pub(crate) fn write(
     Ok(Restored { cluster, captured })
 }
 
-/// Writes the records that make the store the leader of its cluster, and closes it.
+/// Writes the records that make the store the leader of its cluster, and closes the store.
 fn finish(mut writer: Writer, applied: &Applied, log_id: LogId) -> io::Result<()> {
     writer.restore_applied(applied)?;
     let vote = Vote {
@@ -222,6 +228,7 @@ fn finish(mut writer: Writer, applied: &Applied, log_id: LogId) -> io::Result<()
     let (voted, has_voted) = oneshot::channel();
     let (purged, has_purged) = oneshot::channel();
     let (closed, has_closed) = oneshot::channel();
+    // `turn` hands jobs to the disk writer, and each `step` does a part of the remaining work.
     writer.turn(vec![
         Job::Vote(vote, voted),
         Job::Purge {

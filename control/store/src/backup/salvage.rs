@@ -1,13 +1,14 @@
-//! Reads a replica whose log is damaged as a backup, and lists what is lost (ADR 95).
+//! Turns a replica with a damaged log into a backup, and lists the writes that are lost (ADR 95).
 //!
-//! A stopped replica's state consists of its objects on disk and the log entries that they do not
-//! reflect yet. The *applied record* names the last entry that they do reflect. The later entries
-//! are replayed up to the first unreadable one, the *gap*. Entries after the gap are only reported,
-//! because their conflicts and revisions depend on the missing entry.
+//! A stopped replica's state consists of its objects on disk and the log entries that are not
+//! applied to those objects yet. The *applied record* names the last entry that is applied. The
+//! later entries are replayed up to the first unreadable one, the *gap*. Entries after the gap are
+//! not replayed, only reported, because their conflicts and revisions depend on the missing entry.
 //!
-//! Objects are written to disk in batches that cover many entries. If a crash interrupted such a
-//! batch, and the gap is among its entries, some objects already have changes from beyond the gap.
-//! Their earlier versions were overwritten, so the newer ones are kept, and are reported too.
+//! Objects are written to disk in batches that cover many entries, and the *redo record* describes
+//! the batch in progress. If a crash interrupted a batch, and the gap is among its entries, some
+//! objects already have changes from beyond the gap. The earlier versions of these objects were
+//! overwritten, so the newer versions are kept and reported.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -41,7 +42,7 @@ mod tests;
 
 /// The readable part of a damaged replica.
 pub struct Salvage {
-    /// The reason for which a server refuses the datastore.
+    /// The damage that makes a server refuse to open the datastore.
     pub damage: String,
     /// The salvaged objects as a backup, and the IDs of the other members.
     pub survivor: Survivor,
@@ -60,8 +61,8 @@ pub struct Loss {
     /// Whether the guard file, which records the log's end outside the database, was readable. If
     /// not, more entries may be lost.
     pub is_exact: bool,
-    /// The keys that the readable entries among them would have written or deleted, unless they
-    /// conflicted.
+    /// The keys that the lost but readable entries would have written or deleted. A write may be
+    /// listed although it would have failed with a conflict.
     pub keys: BTreeSet<Key>,
     /// Whether some changes of the lost entries may have reached the objects.
     pub is_partial: bool,
@@ -75,9 +76,12 @@ impl Salvage {
     /// # Errors
     /// The datastore is absent, its keys are missing, or its objects are damaged too.
     pub fn read(config: &StoreConfig) -> Result<Option<Self>, BackupError> {
+        // Fail if the directory has no datastore, not even a partial one.
         if !is_begun(&config.dir) {
             return Err(BackupError::Empty(config.dir.clone()));
         }
+        // Open the store as a server would, but without keeping the objects in memory. `lost` is
+        // set if the objects are unreadable.
         let damage = match open(&without_objects(config)).map(|found| found.lost) {
             Ok(None) => return Ok(None),
             Ok(Some(lost)) => lost.what,
@@ -131,8 +135,10 @@ fn read(
     let redo = parse(meta(names::REDO)?, record::read_redo)?
         .filter(|redo| redo.generation == generation && redo.until.log_id > applied.log_id);
     let newest = redo.as_ref().map_or(&applied, |redo| &redo.until);
+    // Fail if this release does not support the state's feature level.
     level::holdable(newest.level, config.supports)?;
 
+    // The log is known to have reached this index (exclusive), even if its end is unreadable now.
     let known_end = [committed, newest.log_id].into_iter().flatten();
     let known_end = known_end.map(|id| id.index + 1).max().unwrap_or(0);
     let known_end = known_end.max(guard.map_or(0, |guard| guard.flushed));
@@ -150,6 +156,7 @@ fn read(
         &applied,
         redo.is_some(),
     )?;
+    // Restore the feature level.
     state.raise(newest.level);
     let mut members = newest.membership.membership().clone();
     let mut note_members = |entry: &LogEntry| {
@@ -226,6 +233,7 @@ fn redo_entry(state: &mut State, entry: &LogEntry, redo: &Redo) -> io::Result<()
         return Ok(());
     };
     for (proposal, number) in batch.0.iter().zip(0..) {
+        // The redo record lists the changes that had no effect. `None` means the whole proposal.
         let is_skipped = |change| {
             redo.skipped.contains(&Skipped {
                 index: entry.log_id.index,

@@ -1,6 +1,6 @@
 //! Reads a stopped replica's disk as a backup, for a cluster that has lost its quorum (ADR 50).
 //!
-//! The whole log is applied, also beyond the commit index. A follower stores an entry before it
+//! The whole log is applied, even beyond the commit index. A follower stores an entry before it
 //! learns that the entry is committed, so entries beyond its commit index may have been
 //! acknowledged to clients.
 
@@ -28,20 +28,21 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Blocks while it reads. The store must not be open.
+    /// Reads the disk, and blocks meanwhile. The store must not be open.
     ///
     /// # Errors
     /// The store is absent, empty or damaged.
     pub fn read(config: &StoreConfig) -> Result<Self, BackupError> {
+        // `is_begun` checks that the directory holds at least a part of a datastore.
         if !is_begun(&config.dir) {
             return Err(BackupError::Empty(config.dir.clone()));
         }
         Self::of(open(config)?, config)
     }
 
-    /// As [`Survivor::read`], but the objects in `ranges` are left out, and never held in memory
-    /// together. Also returns the key of each such object, with the bytes that it counts towards
-    /// the datastore's quota.
+    /// As [`Survivor::read`], but the objects in `ranges` are left out, and are never all in
+    /// memory at once. Also returns the key of each such object, with the size that the datastore's
+    /// quota charges for the object.
     ///
     /// # Errors
     /// As [`Survivor::read`].
@@ -49,7 +50,8 @@ impl Survivor {
         config: &StoreConfig,
         ranges: Vec<KeyRange>,
     ) -> Result<(Self, Vec<(Key, u64)>), BackupError> {
-        // A stub is a placeholder that has only an object's key, revision and size.
+        // The objects in `ranges` are loaded as stubs: placeholders that have only an object's key,
+        // revision and size.
         let stubs = Arc::new(Stubs::new(ranges));
         let mut survivor = Self::read(&StoreConfig {
             stubs: Some(stubs.clone()),
@@ -59,6 +61,7 @@ impl Survivor {
         if let Source::Memory(image, _) = &mut survivor.backup.source {
             let state = Arc::make_mut(&mut image.0);
             state.set_stubs(None);
+            // `after(None)` iterates over all entries.
             let covered = state.after(None).filter(|entry| stubs.covers(&entry.key));
             left_out.extend(covered.map(|stub| (stub.key.clone(), Stubs::footprint(stub))));
         }
@@ -75,21 +78,25 @@ impl Survivor {
         }
     }
 
-    pub(crate) fn of(found: Recovered, config: &StoreConfig) -> Result<Self, BackupError> {
-        if let Some(lost) = found.lost {
+    pub(crate) fn of(recovered: Recovered, config: &StoreConfig) -> Result<Self, BackupError> {
+        // `lost` is set if the stored objects are unreadable.
+        if let Some(lost) = recovered.lost {
             return Err(OpenError::Lost(Box::new(lost)).into());
         }
-        let mut state = found.state;
-        let mut members = found.membership.membership().clone();
-        let (mut backend, encryptor) = found.writer.into_parts();
+        let mut state = recovered.state;
+        let mut members = recovered.membership.membership().clone();
+        let (mut backend, encryptor) = recovered.writer.into_parts();
         backend.scan_log(&mut |index, encrypted| {
-            if found.applied.is_some_and(|applied| index <= applied.index) {
+            if recovered
+                .applied
+                .is_some_and(|applied| index <= applied.index)
+            {
                 return Ok(());
             }
             let entry = open_log_entry(&encryptor, index, encrypted)?;
-            // This entry is a deposed leader's, and was left behind by an interrupted snapshot
-            // installation.
-            if Some(entry.log_id) < found.applied {
+            // Skip an entry that has a higher index than the applied entry, but an older term. It
+            // is a deposed leader's, and an interrupted snapshot installation left it behind.
+            if Some(entry.log_id) < recovered.applied {
                 return Ok(());
             }
             if let EntryPayload::Membership(newer) = &entry.payload {
@@ -98,7 +105,7 @@ impl Survivor {
             replay(&mut state, &entry, config.supports)
         })?;
         let members = members.nodes().map(|(id, _)| *id).collect();
-        Self::new(state, found.identity, members, config)
+        Self::new(state, recovered.identity, members, config)
     }
 
     pub(super) fn new(

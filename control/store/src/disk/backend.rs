@@ -1,10 +1,11 @@
 //! The storage backend trait: the log, the objects and Raft's metadata, as opaque encrypted records.
 //!
-//! A backend is synchronous, is owned by one thread, and does not interpret records. `SledBackend` is the real one;
-//! `MemoryDisk` is its fake, which can lose unflushed writes. One test suite runs on both.
+//! A backend is synchronous, is owned by one thread, and does not interpret records. `SledBackend`
+//! is the real backend. `MemoryDisk` is a fake for tests, which can lose unflushed writes. One test
+//! suite runs on both.
 //!
-//! A *generation* is one full set of objects; each installed snapshot gets a new one. Its *applied record* names the
-//! log entry up to which those objects are complete.
+//! A *generation* is one full set of objects; each installed snapshot starts a new generation. A
+//! generation's *applied record* names the log entry up to which those objects are complete.
 
 pub(crate) mod memory;
 pub(crate) mod sled;
@@ -44,8 +45,8 @@ pub(crate) trait Backend: Send + 'static {
         ops: Vec<StateOp>,
         applied: Option<&[u8]>,
     ) -> io::Result<()>;
-    /// Returns the bytes that overwriting or removing a large object must erase, which takes as long as writing them.
-    /// Returns 0 for a small object.
+    /// Returns how many bytes must be erased if this object is overwritten or removed. Erasing
+    /// takes as long as writing. Only large objects count, so the result is 0 for a small object.
     fn erased_bytes(&self, _generation: u64, _key: &Key) -> usize {
         0
     }
@@ -54,8 +55,8 @@ pub(crate) trait Backend: Send + 'static {
     /// Calls `each` with every object of a generation, in an order that depends only on the keys.
     ///
     /// A generation that was found on the disk must be scanned before any other use of its objects:
-    /// sled splits a large object into pieces, which the scan counts. It also migrates objects that
-    /// have an earlier release's layout.
+    /// the sled backend splits a large object into pieces, and learns their number from the scan.
+    /// The scan also migrates objects that have an earlier release's layout.
     fn scan_state(
         &mut self,
         generation: u64,
@@ -86,11 +87,11 @@ pub(crate) trait Backend: Send + 'static {
 
     /// Makes every earlier write durable.
     fn flush(&mut self) -> io::Result<()>;
-    /// Makes every appended log record durable, which is cheaper than `flush`. Of the other writes, any prefix may be
-    /// durable.
+    /// Makes every appended log record durable, which is cheaper than `flush`. The other writes
+    /// become durable in their order, but only some of them may be durable afterwards.
     fn flush_log(&mut self) -> io::Result<()>;
-    /// Whether the work that `flush_log` defers is due. For sled, that is copying log records into
-    /// the database from the journal files, to which they are first written.
+    /// Whether the work that `flush_log` defers is due. The sled backend first writes log records
+    /// to journal files, and its deferred work is to copy them into the database.
     fn has_deferred(&self) -> bool {
         false
     }
@@ -99,7 +100,8 @@ pub(crate) trait Backend: Send + 'static {
         Ok(())
     }
 
-    /// Starts to return disk space if more than `min_waste` bytes of it are unused. Called periodically.
+    /// Starts to return disk space to the file system, if more than `min_waste` bytes are unused.
+    /// Called periodically.
     fn reclaim(&mut self, _in_use: InUse, _min_waste: u64) -> DiskUsage {
         DiskUsage::default()
     }
@@ -111,8 +113,8 @@ pub(crate) trait Backend: Send + 'static {
         Ok(())
     }
 
-    /// Reports whether the disk has space for more writes, and refills the reserve of preallocated
-    /// blocks. It is cheap enough to call before every write.
+    /// Reports whether the disk has space for more writes, and refills the backend's reserve of
+    /// preallocated disk blocks. This method is cheap enough to call before every write.
     fn room(&mut self) -> DiskSpace {
         DiskSpace::Enough
     }

@@ -1,13 +1,13 @@
 //! Detects a disk that is filling up before a write fails.
 //!
-//! sled cannot continue after ENOSPC, so the disk thread keeps a reserve of preallocated blocks
-//! beyond the ends of the database's files (see `Backend::room`). While the reserve cannot be
-//! refilled, a leader refuses new writes and says why, and writes in flight use what is left. Once
-//! the reserve is almost used up, nothing is written, and writers wait. Reads need no disk. Writes
-//! resume when space is freed.
+//! sled cannot continue after ENOSPC, so the thread that writes to the disk keeps a *reserve* of
+//! preallocated blocks beyond the ends of the database's files (see `Backend::room`). While the
+//! reserve cannot be refilled, a leader refuses new writes and says why, and writes in flight use
+//! the rest of the reserve. Once the reserve is almost used up, nothing is written, and writers
+//! wait. Reads need no disk. Writes resume when space is freed.
 //!
-//! A follower reports a full disk in its responses. If the servers with space are not a quorum, the leader refuses writes too: nobody
-//! would acknowledge them.
+//! A follower reports a full disk in its responses. If the servers with free space are not a
+//! quorum, the leader refuses writes too, because they could not be committed.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -24,12 +24,13 @@ use crate::raft::transport::Transport;
 
 /// The size of the preallocated reserve beyond the end of each file.
 pub(crate) const RESERVE: u64 = 32 << 20;
-/// The reserve is refilled completely once less than this is left, so a full disk is detected while most of it remains.
+/// The reserve is refilled completely once less than this is left, so a full disk is detected while
+/// most of the reserve remains.
 const REFILL_BELOW: u64 = RESERVE / 8 * 7;
 /// A file system with fewer free bytes than this counts as full, even if the reserve is intact.
 pub(crate) const SPARE: u64 = 8 << 20;
-/// Nothing is written once less than this is left of the reserve. It must hold one batch of the disk thread's jobs,
-/// with sled's overhead.
+/// Nothing is written once less than this is left of the reserve. This amount must hold one batch
+/// of writes, with sled's overhead.
 const MIN_RESERVE: u64 = 8 << 20;
 
 /// Whether a disk has space for more writes.
@@ -38,6 +39,7 @@ pub(crate) enum DiskSpace {
     Enough,
     /// Writes in flight fit, but new ones should be refused.
     Little,
+    /// Nothing may be written.
     None,
 }
 
@@ -53,19 +55,21 @@ pub(crate) struct InUse {
 pub struct DiskUsage {
     /// The bytes allocated to the store's files, including their reserves.
     pub allocated: u64,
-    /// Estimated bytes of its objects and its log.
+    /// Estimated bytes of the store's objects and log.
     pub in_use: u64,
     /// The number of defragmentations since the process started.
     pub defragmentations: u64,
 }
 
-/// Classifies a disk with `left` bytes of reserve. `more` says whether the file system has free space beyond the
-/// reserve.
-pub(crate) fn room(left: u64, more: bool) -> DiskSpace {
-    match more {
-        _ if left < MIN_RESERVE => DiskSpace::None,
-        true => DiskSpace::Enough,
-        false => DiskSpace::Little,
+/// Classifies a disk with `left` bytes of reserve. `has_free_space` says whether the file system
+/// has free space beyond the reserve.
+pub(crate) fn room(left: u64, has_free_space: bool) -> DiskSpace {
+    if left < MIN_RESERVE {
+        DiskSpace::None
+    } else if has_free_space {
+        DiskSpace::Enough
+    } else {
+        DiskSpace::Little
     }
 }
 
@@ -75,6 +79,7 @@ pub(crate) fn is_short(left: u64) -> bool {
 }
 
 /// Returns the error message for clients if the voters with free disk space are not a quorum.
+/// `full` has the IDs of the replicas whose disks are full.
 fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> Option<String> {
     let (short, with_space): (BTreeSet<u64>, BTreeSet<u64>) =
         voters.partition(|id| full.contains(id));
@@ -122,8 +127,8 @@ impl Alarm {
     }
 
     /// Returns why a leader must refuse new writes: its own disk is full, or the voters with free
-    /// space are not a quorum. A peer's report from before this replica became the leader counts
-    /// until the next heartbeat replaces it.
+    /// space are not a quorum. A peer may have reported a full disk before this replica became the
+    /// leader. That report counts until the next heartbeat replaces it.
     pub fn refusal(
         &self,
         raft: &Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
@@ -188,7 +193,7 @@ mod tests {
             (0, false, DiskSpace::None),
         ] {
             assert_eq!(
-                room(left, has_free_space),
+                classify(left, has_free_space),
                 expected,
                 "{left} {has_free_space}"
             );

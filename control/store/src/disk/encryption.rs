@@ -1,9 +1,10 @@
 //! Encryption at rest: the envelope around every durable record.
 //!
-//! A record names its encryption key. Its location (a tree of the database, and a row in it) is
-//! authenticated with it, so that no record can be put in another's place. The cipher is
-//! XChaCha20-Poly1305, whose nonces are long enough to be chosen at random. The key for new records
-//! may change at any time, and any key of the key ring decrypts.
+//! Each record carries the ID of its encryption key. The record's location (a tree of the database,
+//! and a row in that tree) is authenticated as associated data, so that no record can be put in
+//! another's place. The cipher is XChaCha20-Poly1305, whose nonces are long enough to be chosen at
+//! random. The key for new records may change at any time, and every key in the key ring can still
+//! decrypt its records.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -57,8 +58,9 @@ pub(crate) struct Encryptor {
     /// A nonce is this random prefix and a counter, so it is unique without new randomness for each record.
     prefix: [u8; 16],
     counter: AtomicU64,
-    /// The disk thread sets this field and the next, which [`EncryptionStatus`] describes.
+    /// See [`EncryptionStatus::old_log_below`]. The thread that writes to disk sets it.
     pub old_log_below: AtomicU64,
+    /// See [`EncryptionStatus::old_state`]. The thread that writes to disk sets it.
     pub old_state: std::sync::atomic::AtomicBool,
 }
 
@@ -101,6 +103,7 @@ impl Encryptor {
         self.ring.write().choose(id)
     }
 
+    /// Takes a key that no record needs out of the ring.
     pub fn retire(&self, id: u32) -> Result<(), KeyError> {
         self.ring.write().retire(id)
     }
@@ -115,8 +118,8 @@ impl Encryptor {
         key_of(encrypted).is_some_and(|id| id != self.ring.read().current())
     }
 
-    /// Encrypts `plain`, and binds it to its location: the row `key` of `tree`.
-    pub fn encrypt(&self, tree: &str, key: &[u8], plain: &[u8]) -> Vec<u8> {
+    /// Encrypts `plain`, and binds it to its location: `row` in `tree`.
+    pub fn encrypt(&self, tree: &str, row: &[u8], plain: &[u8]) -> Vec<u8> {
         let ring = self.ring.read();
         let mut nonce = [0; NONCE];
         nonce[..16].copy_from_slice(&self.prefix);
@@ -131,18 +134,18 @@ impl Encryptor {
             .expect("a ring always holds its current key");
         let tag = cipher.encrypt(
             &nonce,
-            &associated_data(tree, key),
+            &associated_data(tree, row),
             &mut encrypted[HEADER..],
         );
         encrypted.extend_from_slice(&tag);
         encrypted
     }
 
-    /// Decrypts a record that was encrypted for the row `key` of `tree`.
+    /// Decrypts a record that was encrypted for `row` in `tree`.
     pub fn open(
         &self,
         tree: &str,
-        key: &[u8],
+        row: &[u8],
         mut encrypted: Vec<u8>,
     ) -> Result<Vec<u8>, EncryptionError> {
         match encrypted.first() {
@@ -156,7 +159,7 @@ impl Encryptor {
             .cipher(id)
             .ok_or(EncryptionError::NoKey(id))?
             .decrypt(
-                &associated_data(tree, key),
+                &associated_data(tree, row),
                 &mut encrypted[HEADER - NONCE..],
             )
             .ok_or(EncryptionError::Broken)?;
@@ -171,8 +174,8 @@ pub(crate) fn key_of(encrypted: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(*encrypted.get(1..)?.first_chunk()?))
 }
 
-fn associated_data(tree: &str, key: &[u8]) -> Vec<u8> {
-    [tree.as_bytes(), b"\0", key].concat()
+fn associated_data(tree: &str, row: &[u8]) -> Vec<u8> {
+    [tree.as_bytes(), b"\0", row].concat()
 }
 
 #[cfg(test)]

@@ -1,14 +1,17 @@
 //! The guard file: an independent record of what the database must contain.
 //!
 //! sled's recovery stops silently at the first bad record, so a torn or corrupt log looks like a
-//! shorter one. This file holds the replica's identity, its vote and the last flushed log index.
-//! Opening fails if the database has less. The file has two checksummed slots, and all writes
-//! between two syncs go to the same one: a power failure may tear that slot, but leaves the other.
+//! shorter one. The guard file holds the replica's identity, its Raft vote and the last flushed log
+//! index. The store refuses to open a database that contains less than the guard records.
 //!
-//! The guard never claims more than is flushed: it is written after a flush, and is lowered and
-//! synced before a truncation. A vote is synced at once. An index is written at once, so it
-//! survives a killed process, and is synced within [`SYNC_EVERY`]. A power failure may leave it
-//! that far behind, which weakens the check but never makes it wrong.
+//! The file has two checksummed slots, and all writes between two syncs go to the same slot. A
+//! power failure may tear that slot, but leaves the other intact.
+//!
+//! The guard never claims more than the database has flushed. It is written after each flush, and
+//! its index is lowered and synced before the log is truncated. A new vote is synced at once. A new
+//! index is written at once, so that it survives a killed process, but may stay unsynced for
+//! [`SYNC_EVERY`]. After a power failure, the index may be that far behind. The check may then miss
+//! a loss, but it never reports a false one.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -38,20 +41,20 @@ pub(crate) struct Guard {
     file: File,
     /// The number of the last write. Of two intact slots, the one with the higher number is newer.
     sequence: u64,
-    /// The slot for the next write. The other slot is synced.
+    /// The slot for the next write. The other slot has already been synced.
     slot: u64,
-    now: GuardRecord,
+    current: GuardRecord,
     dirty: bool,
     synced: Instant,
 }
 
 impl Guard {
-    /// Creates the guard file of a new data directory. The file gets its name only once it is complete; the
-    /// caller syncs the directory.
+    /// Creates the guard file of a new data directory. The file gets its name only once it is
+    /// complete; the caller syncs the directory.
     pub fn create(path: &Path, identity: Identity) -> io::Result<Self> {
         let new = caravel_host::files::Replacement::new(path, 0o600)?;
         let file = new.file().try_clone()?;
-        let now = GuardRecord {
+        let current = GuardRecord {
             identity,
             vote: None,
             flushed: 0,
@@ -60,7 +63,7 @@ impl Guard {
             file,
             sequence: 0,
             slot: 0,
-            now,
+            current,
             dirty: false,
             synced: Instant::now(),
         };
@@ -79,41 +82,43 @@ impl Guard {
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots =
-            [0, 1].map(|slot| read(&file, slot).map(|(sequence, now)| (sequence, slot, now)));
+            [0, 1].map(|slot| read(&file, slot).map(|(sequence, record)| (sequence, slot, record)));
         let newest = slots
             .into_iter()
             .flatten()
             .max_by_key(|(sequence, ..)| *sequence);
-        let (sequence, slot, now) = newest.ok_or_else(|| {
+        let (sequence, slot, current) = newest.ok_or_else(|| {
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 "neither of its two records is intact",
             )
         })?;
-        // A killed process may have left this slot unsynced, and the other one is overwritten next.
+        // A killed process may have left the newest slot unsynced. Sync it now, because the next
+        // write overwrites the other slot.
         file.sync_data()?;
         Ok(Guard {
             file,
             sequence,
             slot: 1 - slot,
-            now,
+            current,
             dirty: false,
             synced: Instant::now(),
         })
     }
 
     pub fn contents(&self) -> &GuardRecord {
-        &self.now
+        &self.current
     }
 
-    /// Records that the log entries below `flushed`, and `vote`, are durable. Call it after a flush.
+    /// Records that the log entries below `flushed`, and `vote`, are durable. Call it after a
+    /// flush.
     pub fn advance(&mut self, flushed: u64, vote: Option<Vote>) -> io::Result<()> {
-        let new_vote = vote != self.now.vote;
-        if !new_vote && flushed == self.now.flushed {
+        let new_vote = vote != self.current.vote;
+        if !new_vote && flushed == self.current.flushed {
             return Ok(());
         }
-        self.now.flushed = flushed;
-        self.now.vote = vote;
+        self.current.flushed = flushed;
+        self.current.vote = vote;
         self.write()?;
         if new_vote || self.synced.elapsed() >= SYNC_EVERY {
             self.sync()
@@ -124,10 +129,10 @@ impl Guard {
 
     /// Durably lowers the recorded end of the log to `flushed`. Call it before a truncation.
     pub fn lower(&mut self, flushed: u64) -> io::Result<()> {
-        if flushed >= self.now.flushed {
+        if flushed >= self.current.flushed {
             return Ok(());
         }
-        self.now.flushed = flushed;
+        self.current.flushed = flushed;
         self.write()?;
         self.sync()
     }
@@ -155,7 +160,7 @@ impl Guard {
     fn write(&mut self) -> io::Result<()> {
         self.sequence += 1;
         self.dirty = true;
-        let slot = encode(self.sequence, &self.now);
+        let slot = encode(self.sequence, &self.current);
         self.file.write_all_at(&slot, self.slot * SLOT as u64)
     }
 }
@@ -235,7 +240,8 @@ mod tests {
             }
         );
 
-        // The vote was synced before the index was written; damage to either slot leaves the other.
+        // The new vote forced a sync, so the indexes 10 and 11 are in different slots. If either
+        // slot is damaged, the other one is read.
         let mut seen = Vec::new();
         for slot in [0, 1] {
             let mut torn = intact.clone();
@@ -250,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_power_cut_finds_one_slot_untouched_since_it_was_synced() {
+    fn one_slot_is_always_unchanged_since_the_last_sync() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("guard");
         let mut guard = Guard::create(&path, IDENTITY).unwrap();
@@ -263,15 +269,15 @@ mod tests {
                 30 => guard.lower(index - 5).unwrap(),
                 _ => guard.advance(index, None).unwrap(),
             }
-            let now = fs::read(&path).unwrap();
+            let bytes_now = fs::read(&path).unwrap();
             let same = |slot: usize| {
                 let bytes = slot * SLOT..(slot + 1) * SLOT;
-                now[bytes.clone()] == synced[bytes]
+                bytes_now[bytes.clone()] == synced[bytes]
             };
             assert!(same(0) || same(1), "both are written at {index}");
             assert!(read(&guard.file, 1 - guard.slot).is_some());
             if guard.due_in().is_none() {
-                synced = now;
+                synced = bytes_now;
             }
         }
     }

@@ -1,9 +1,10 @@
-//! The disk's only writer, with group commit.
+//! The only writer of a replica's Raft log and objects. It runs on its own thread, with group
+//! commit.
 //!
-//! It alternates between turns and steps. A *turn* writes all waiting jobs in order, flushes once,
-//! and only then acknowledges them. A *step* does a little of the long-running work: *write-behind*
-//! (writing objects whose changes are already in the log), purging the log, installing a snapshot,
-//! re-encrypting, or reclaiming space.
+//! The writer alternates between turns and steps. A *turn* writes all waiting jobs in order,
+//! flushes once, and only then acknowledges them. A *step* does a little of the long-running work:
+//! *write-behind* (writing objects whose changes are already in the log), purging the log,
+//! installing a snapshot, re-encrypting, or reclaiming space.
 //!
 //! ```text
 //! turn: append 7, append 8, flush, acknowledge both
@@ -118,10 +119,12 @@ pub(crate) struct Writer {
     vote: Option<Vote>,
     /// Encrypted log records that were not passed to the backend yet.
     records: Vec<(u64, Vec<u8>)>,
+    /// The pending write-behind: changed objects, and the commit index.
     behind: Behind,
     /// Set while steps are removing the log records below this index.
     purge_below: Option<u64>,
-    /// Whether the log's new start was written but not flushed. If a crash lost it, the next entry could follow a gap.
+    /// Whether a purge has written the log's new first index, but not flushed it. Appends must then
+    /// flush everything: if a crash lost that index, the log could have a gap.
     purge_unflushed: bool,
     /// One past the last index that was purged, or is being purged.
     purged_below: u64,
@@ -134,7 +137,8 @@ pub(crate) struct Writer {
     appends: Arc<Durations>,
     alarm: Option<Alarm>,
     reclaim_at: Instant,
-    /// The peak bytes of objects. sled may still hold that many, since deletions are written late.
+    /// The largest total size of the objects. sled may still use that much, since deletions are
+    /// written late.
     peak_objects: u64,
 }
 
@@ -213,11 +217,11 @@ impl Writer {
         if self.failed.is_some() {
             return true;
         }
-        let room = self.backend.room();
+        let space = self.backend.room();
         if let Some(alarm) = &self.alarm {
-            alarm.set(room);
+            alarm.set(space);
         }
-        room != DiskSpace::None || jobs.iter().any(|job| matches!(job, Job::Shutdown { .. }))
+        space != DiskSpace::None || jobs.iter().any(|job| matches!(job, Job::Shutdown { .. }))
     }
 
     pub fn wait(&self) -> Wait {
@@ -237,8 +241,8 @@ impl Writer {
         let guard = self.guard.as_ref().and_then(Guard::due_in);
         let due = [self.behind.wait(), guard, self.reclaim_in()];
         match due.into_iter().flatten().min() {
-            // A job with a new commit index does not wake the thread, and the deadline for writing
-            // it starts only once the job is taken. So the thread must not sleep long.
+            // `Job::Committed` does not wake this thread, yet its commit index must be written
+            // within `COMMITTED_AFTER`. So sleep no longer than that.
             Some(time) => Wait::AtMost(time.min(COMMITTED_AFTER)),
             None => Wait::ForJob,
         }
@@ -290,7 +294,7 @@ impl Writer {
         let mut flush = None;
         for job in jobs {
             if outcome.is_ok() {
-                outcome = self.take(job, done, &mut flush);
+                outcome = self.run_job(job, done, &mut flush);
             } else {
                 refuse(job, done);
             }
@@ -304,7 +308,8 @@ impl Writer {
         }
     }
 
-    fn take(
+    /// Runs one job. Adds its acknowledgement to `done`, and raises `flush` to what the job needs.
+    fn run_job(
         &mut self,
         job: Job,
         done: &mut Vec<Done>,
@@ -329,9 +334,9 @@ impl Writer {
                 done.push(Done::Reply(reply));
                 *flush = Some(Flush::All);
                 self.write_log()?;
-                // A flush syncs the vote before the log. If a crash in between left a new cluster's
-                // first server with a vote but no entry, it could never become the leader. So the
-                // first entry is flushed first.
+                // A flush syncs the vote before the log. A crash in between could leave a new
+                // cluster's first server with a vote but no entry, and that server could never
+                // become the leader. So flush the first entry before writing the vote.
                 if self.flushed == 0 && self.log_end > 0 {
                     self.flush()?;
                 }
@@ -349,6 +354,7 @@ impl Writer {
                 self.backend.truncate(from)?;
                 self.log_end = self.log_end.min(from);
                 self.flushed = self.flushed.min(from);
+                // Only log records below `log_below` may have an older encryption key.
                 self.old.log_below = self.old.log_below.min(from);
                 self.publish_old_records();
             }
@@ -441,6 +447,7 @@ impl Writer {
 
     fn try_step(&mut self) -> io::Result<bool> {
         self.step_behind()?;
+        // The backend's deferred work is to copy log records from its journal to the database.
         if self.backend.has_deferred() {
             self.backend.step_deferred()?;
         }
@@ -459,7 +466,7 @@ impl Writer {
             self.stale.pop();
         }
         self.step_reclaim()?;
-        // During a burst of writes the guard syncs itself. This syncs the last write of a burst.
+        // During a burst of writes, `Guard::advance` syncs periodically. This syncs the last write.
         if let Some(guard) = self.guard.as_mut().filter(|guard| guard.is_due()) {
             guard.sync()?;
         }
@@ -581,7 +588,7 @@ fn refuse(job: Job, done: &mut Vec<Done>) {
         | Job::Purge { reply, .. }
         | Job::Install { reply, .. }
         | Job::Shutdown { reply } => done.push(Done::Reply(reply)),
-        // The receiver sees the dropped reply.
+        // These jobs have no reply, or their caller notices that the reply channel was dropped.
         Job::ReadLog { .. }
         | Job::ChooseKey { .. }
         | Job::Committed(_)

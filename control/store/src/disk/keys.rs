@@ -1,5 +1,5 @@
-//! The key ring for encryption at rest. It has a directory of its own, and is never part of the data directory or of a
-//! backup.
+//! The key ring for encryption at rest. It has a directory of its own, and is never part of the
+//! data directory or of a backup. A *record* is anything that the store encrypts on disk.
 //!
 //! ```text
 //! store-2.key            one file per key, readable only by its owner
@@ -62,7 +62,8 @@ impl LoadedKey {
     }
 }
 
-/// A server's encryption keys by ID. The current one encrypts new records, and any of them decrypts.
+/// A server's encryption keys by ID. New records are encrypted with the current key. Older
+/// records may need any of the keys.
 pub struct KeyRing {
     keys: BTreeMap<u32, LoadedKey>,
     current: u32,
@@ -89,7 +90,7 @@ impl KeyRing {
         }
     }
 
-    /// Loads the keys in `dir`. If there is none and `create` is set, generates the first one.
+    /// Loads the keys in `dir`. If there are none and `create` is set, generates the first key.
     pub fn open(dir: &Path, create: bool) -> Result<Self, KeyError> {
         let mut keys = read_all(dir)?;
         if keys.is_empty() {
@@ -135,7 +136,8 @@ impl KeyRing {
             };
         }
         if let Some(dir) = &self.dir {
-            // Without this file a restart would take the new key for the current one.
+            // Write the file `current` first. If it were missing, a restart would make the key with
+            // the highest ID current, which may be the new key.
             write_current(dir, self.current)?;
             write_key(dir, id, &key)?;
         }
@@ -204,8 +206,8 @@ pub fn fingerprint(key: &[u8; KEY]) -> String {
     digest[..16].iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Stores the cluster's keys on a joining server, with the ID of the current one. An existing key is kept, and must be
-/// identical.
+/// Stores the cluster's keys on a joining server, with the ID of the current key. If a key's file
+/// already exists, it is kept, and must hold the same key.
 ///
 /// # Errors
 /// The directory cannot be written, or it has a different key with the same ID.
@@ -270,8 +272,8 @@ fn key_path(dir: &Path, id: u32) -> PathBuf {
     dir.join(format!("store-{id}.key"))
 }
 
-/// Returns the path for a retired key, which is never another key's file. The name includes the fingerprint only if
-/// another key has the same ID.
+/// Returns the path in `retired/` for a key. If a different key has the same ID, the name includes
+/// the fingerprint, so that no key is ever overwritten.
 fn retired_path(dir: &Path, id: u32, key: &[u8; KEY]) -> PathBuf {
     let plain = key_path(&dir.join(RETIRED), id);
     let is_other = |path: &Path| path.exists() && key_bytes(path).ok().as_ref() != Some(key);
@@ -358,7 +360,7 @@ mod tests {
     fn a_new_key_is_added_and_made_current_and_the_old_one_is_retired() {
         let dir = tempfile::tempdir().unwrap();
         let keys = dir.path().join("keys");
-        let again = || KeyRing::open(&keys, false).unwrap();
+        let reopen = || KeyRing::open(&keys, false).unwrap();
         let mut ring = KeyRing::open(&keys, true).unwrap();
         let old = ring.bytes()[&1];
         let id = ring.unused().unwrap();
@@ -366,14 +368,15 @@ mod tests {
         ring.hold(id, key).unwrap();
         ring.hold(id, key).unwrap();
         assert!(matches!(ring.hold(id, random()), Err(KeyError::Other(2))));
-        assert_eq!((again().current(), again().bytes().len()), (1, 2));
+        assert_eq!((reopen().current(), reopen().bytes().len()), (1, 2));
         assert!(ring.choose(3).is_err());
         ring.choose(id).unwrap();
-        assert_eq!(again().current(), 2);
+        assert_eq!(reopen().current(), 2);
         assert!(ring.retire(2).is_err());
         ring.retire(1).unwrap();
-        assert_eq!(again().bytes(), BTreeMap::from([(2, key)]));
+        assert_eq!(reopen().bytes(), BTreeMap::from([(2, key)]));
         assert_eq!(ring.unused().unwrap(), 3);
+        // `retired::all` returns the keys in use as well as the retired keys.
         assert_eq!(retired::all(&keys).unwrap(), [(1, old), (2, key)].into());
     }
 
@@ -388,9 +391,14 @@ mod tests {
         assert!(take_over(dir.path(), &other, 2).is_err());
         // A release without key rotation sends 0 as the current key, and the highest ID is then
         // used.
-        let early = tempfile::tempdir().unwrap();
-        take_over(early.path(), &received, 0).unwrap();
-        assert_eq!(KeyRing::open(early.path(), false).unwrap().current(), 2);
+        let old_release_dir = tempfile::tempdir().unwrap();
+        take_over(old_release_dir.path(), &received, 0).unwrap();
+        assert_eq!(
+            KeyRing::open(old_release_dir.path(), false)
+                .unwrap()
+                .current(),
+            2
+        );
         fs::remove_file(dir.path().join("store-1.key")).unwrap();
         assert!(KeyRing::open(dir.path(), false).is_err());
     }

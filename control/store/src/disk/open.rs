@@ -2,13 +2,14 @@
 //! faulty file and the remedy.
 //!
 //! The *guard file* is stored beside the database, and records the replica's identity, its vote and
-//! the end of its log. It reveals data that the database has silently lost. The first start creates
-//! the keys, then the database with its identity, then the guard file. If that is interrupted,
-//! nothing has been acknowledged, and it starts over. From then on the guard must exist and agree
-//! with the database.
+//! the end of its log. Comparing the two shows whether the database has silently lost data.
 //!
-//! The database holds the log, Raft's metadata, and numbered sets of objects, the *generations*, of
-//! which one is current.
+//! The first start creates the keys, then the database with its identity, then the guard file. If
+//! the first start is interrupted, no write has been acknowledged yet, so the next start can repeat
+//! it. Once the database is in use, the guard file must exist and agree with it.
+//!
+//! The database holds the Raft log, Raft's metadata, and the API objects. The objects are in
+//! numbered sets, the *generations*, of which one is current.
 
 use std::fs;
 use std::io;
@@ -128,8 +129,10 @@ pub(crate) fn open_with_received(
 ) -> Result<Recovered, OpenError> {
     let found = open(config)?;
     match found.lost {
+        // The received objects are too old for the local log to continue from them.
         Some(lost) if !received.serves(&lost) => Err(OpenError::Lost(Box::new(lost))),
         Some(lost) => {
+            // Check that this release supports the format version (level) of the received objects.
             level::holdable(received.image.0.level(), config.supports)
                 .map_err(|error| from_disk(&lost.file, error.into()))?;
             rewrite_database(config, found.writer, Some(received))?;
@@ -216,7 +219,8 @@ fn open_unrepaired(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recov
     Ok(found)
 }
 
-/// Opens a store on disk. `key` replaces the keys directory, for a store that only this process may ever read.
+/// Opens a store on disk. If `key` is set, it is used instead of the keys in the keys directory.
+/// That is for a store that only this process may ever read.
 pub(crate) fn open_directory(
     config: &StoreConfig,
     key: Option<[u8; KEY]>,
@@ -270,6 +274,7 @@ fn open_backend(
 ) -> Result<Recovered, OpenError> {
     let file = config.dir.join(DATABASE);
     let encryptor = Arc::new(Encryptor::new(keys));
+    // The loading functions note in `old` which records are still encrypted with an older key.
     let mut old = OldRecords::default();
     let meta = Meta::load(&mut *backend, &encryptor, config, &mut old)?;
     let tail = load_log(&mut *backend, &encryptor, config, &meta, &mut old)
@@ -301,6 +306,8 @@ fn open_backend(
         .into_iter()
         .filter(|other| *other != meta.generation)
         .collect();
+    // `Resume` is where the writer continues. `stale` lists the generations that are not current,
+    // and `behind` is the state of the write-behind of objects.
     let resume = Resume {
         generation: meta.generation,
         log_end,
@@ -400,8 +407,9 @@ fn check_or_create_guard(
 struct Objects {
     state: State,
     applied: record::Applied,
-    /// The log entry that the applied record on the disk names.
+    /// The last log entry that is applied to the objects on disk.
     written: Option<LogId>,
+    /// The changes that recovery replayed from the log, and that must still be written to disk.
     redone: Redone,
     /// If this is set, the objects are unreadable and `state` is empty.
     lost: Option<Lost>,
@@ -435,22 +443,22 @@ fn load_objects(
     let mut lost = None;
     let mut redone = Redone::default();
     let (state, applied) = match (loaded, applied) {
-        (Ok((state, lacking)), Ok(applied)) => {
-            redone = lacking;
+        (Ok((state, replayed)), Ok(applied)) => {
+            redone = replayed;
             (state, redone.applied.clone().unwrap_or(applied))
         }
         (Err(cause), applied) if cause.kind() == io::ErrorKind::InvalidData => {
-            let known = applied.as_ref().map(|applied| {
+            let other_replicas = applied.as_ref().map(|applied| {
                 repair::others(applied.membership.membership().nodes(), identity.node)
             });
             lost = Some(Lost {
                 file: file.clone(),
                 what: cause.to_string(),
                 identity,
-                members: known.unwrap_or_default(),
-                // Replacement objects must be at least as new as this entry. That is usually the
-                // start of the log, but after a snapshot was installed, the objects may have been
-                // ahead of its end.
+                members: other_replicas.unwrap_or_default(),
+                // Replacement objects must be at least as new as this entry. It is usually the
+                // last purged entry. After a snapshot was installed, however, the lost objects may
+                // have been ahead of the log's last entry.
                 since: match &applied {
                     Ok(applied) if applied.log_id > tail.last => applied.log_id,
                     _ => purged,
@@ -517,6 +525,7 @@ fn load_log(
             old.log_below = index + 1;
         }
         let entry = open_log_entry(encryptor, index, encrypted)?;
+        // Fails if the entry has a format that is newer than this release supports.
         required_level::readable(&entry, config.supports)?;
         tail.push(entry);
         Ok(())

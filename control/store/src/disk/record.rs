@@ -1,8 +1,9 @@
 //! The binary formats of all persisted records. Every record begins with its version.
 //!
-//! Fields are big-endian; strings and bodies are length-prefixed. A format never changes: a new one
-//! gets a new version byte. Tests pin each format, because later releases must read or refuse what
-//! is written today.
+//! Fields are big-endian; strings and bodies are length-prefixed. `Out` writes a record and `In`
+//! reads one, each starting with the version byte. A format never changes: a new one gets a new
+//! version byte. Tests pin each format, because later releases must read or refuse what is written
+//! today.
 
 use caravel_api::{Encoded, Key, Revision};
 use openraft::EntryPayload;
@@ -55,15 +56,15 @@ impl RecordError {
     }
 }
 
-/// The applied record: the log position up to which the objects on disk are complete. It is written with or after the
-/// last of them.
+/// The *applied record* names the last log entry whose changes are all in the objects on disk. It
+/// is written together with those objects, or after them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Applied {
     pub log_id: Option<LogId>,
     pub membership: Membership,
     pub revision: Revision,
     pub level: Level,
-    /// The number of objects. Loading another number means that the database is corrupt.
+    /// The number of objects. If a different number is loaded, the database is corrupt.
     pub count: u64,
 }
 
@@ -105,7 +106,7 @@ pub(crate) fn read_log_entry(record: &[u8]) -> Result<LogEntry, RecordError> {
     Ok(LogEntry { log_id, payload })
 }
 
-/// The version of a record that needs this level to be read.
+/// The version byte for a record that only releases with the feature level `needs` can read.
 pub(crate) fn version(needs: Level) -> u8 {
     match needs > Level::FIRST {
         true => VERSION_2,
@@ -223,13 +224,13 @@ pub(crate) fn read_applied(record: &[u8]) -> Result<Applied, RecordError> {
     })
 }
 
-/// The redo record, which is written before each checkpoint (a batch of changed objects). If the
-/// checkpoint is interrupted, objects may be newer than the applied record, up to `until`. Recovery
-/// replays the log over them, except for the changes in `skipped`.
+/// The *redo record* is written before each checkpoint, which is a batch of changed objects. If the
+/// checkpoint is interrupted, objects on disk may be newer than the applied record, up to `until`.
+/// Recovery replays the log over them, except for the changes in `skipped`, which had no effect
+/// originally.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Redo {
-    /// The number of the set of objects that is being written. Each installed snapshot gets a new
-    /// set.
+    /// Identifies the set of objects that is being written. Each installed snapshot gets a new set.
     pub generation: u64,
     pub until: Applied,
     pub skipped: Vec<Skipped>,
@@ -311,7 +312,7 @@ pub(crate) fn read_number(record: &[u8]) -> Result<u64, RecordError> {
     Ok(value)
 }
 
-/// Names in the `meta` tree.
+/// The keys of the records in the database's metadata table, `meta`.
 pub(crate) mod names {
     pub const IDENTITY: &str = "identity";
     pub const VOTE: &str = "vote";
@@ -321,7 +322,7 @@ pub(crate) mod names {
     pub const REDO: &str = "redo";
 }
 
-/// The decrypted records of the `meta` tree, by name.
+/// The decrypted records of the metadata table, by name.
 pub(crate) type MetaRecords = BTreeMap<String, Vec<u8>>;
 
 impl Serialize for Command {

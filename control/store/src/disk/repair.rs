@@ -1,10 +1,12 @@
 //! Repairs a replica whose objects are unreadable while its log, vote and identity are intact.
 //!
-//! Raft requires only that a replica keeps its log and its vote. This one therefore keeps its ID,
-//! and rebuilds its objects from its whole log or from another replica. Damaged objects are dropped
-//! only once intact ones are available, so that nothing is lost if all replicas find theirs
-//! unreadable at once, as after a downgrade. The database is rewritten instead of being repaired in
-//! place, because sled keeps failing on an unreadable page.
+//! Raft requires only that a replica keeps its log and its vote. The damaged replica therefore
+//! keeps its ID. It rebuilds its objects from its log, if the log is complete, and otherwise copies
+//! them from another replica.
+//!
+//! The damaged objects are dropped only once intact ones are available. So nothing is lost if the
+//! objects of all replicas become unreadable at once, as after a downgrade. The database is
+//! rewritten, not repaired in place, because sled keeps failing on an unreadable page.
 
 use std::fs::{self, File};
 use std::io;
@@ -33,7 +35,7 @@ pub struct Lost {
     /// The description of the damage.
     pub what: String,
     pub identity: Identity,
-    /// The other replicas, as this one last knew them.
+    /// The other replicas, as the damaged replica last knew them.
     pub members: Vec<Target>,
     /// The replacement objects must be at least as new as this entry, because the local log continues from it.
     pub(crate) since: Option<LogId>,
@@ -43,6 +45,7 @@ pub struct Lost {
 #[derive(Clone)]
 pub struct Received {
     pub meta: SnapshotMetaOf<TypeConfig>,
+    /// The objects.
     pub image: Image,
 }
 
@@ -53,6 +56,7 @@ impl Received {
     }
 }
 
+/// Returns all members except `me`.
 pub(crate) fn others<'a>(
     nodes: impl Iterator<Item = (&'a u64, &'a BasicNode)>,
     me: u64,
@@ -66,8 +70,9 @@ pub(crate) fn others<'a>(
         .collect()
 }
 
-/// Copies the log and the metadata to a new database, with the `received` objects or with none, and atomically
-/// exchanges it with the damaged one.
+/// Copies the log and the metadata to a new database, and atomically exchanges the new database
+/// with the damaged one. The new database gets the `received` objects. If there are none, its
+/// objects are rebuilt from the log afterwards.
 pub(crate) fn write_anew(
     database: &Path,
     writer: Writer,
@@ -122,6 +127,7 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
     };
     let objects = applied.count;
     let (reply, mut installed) = oneshot::channel();
+    // `turn` hands the job to the disk writer, and each `step` does a part of it.
     writer.turn(vec![Job::Install {
         state,
         applied,
@@ -201,6 +207,7 @@ mod tests {
             bootstrap: true,
             ..config(dir.path(), 1)
         };
+        // Write each object to the database at once, not only to the log.
         config.limits.behind = WriteBehind::eager();
         let store = Store::open(config.clone()).await.unwrap();
         for n in 0..20 {
@@ -231,6 +238,7 @@ mod tests {
             ..config(dir.path(), id)
         };
         // All replicas share one keys directory, which the first one creates.
+        // `links` is the in-memory network between them.
         let links = Links::default();
         let mut stores = BTreeMap::new();
         for id in 1..=3 {
@@ -285,6 +293,7 @@ mod tests {
             },
             ..received.clone()
         };
+        // `open_mended` repairs with the given state, and refuses a state that is too old.
         let refused = Store::open_mended(config_of(3), links.transport(3), old).await;
         assert!(matches!(refused, Err(OpenError::Lost(_))));
         let third = Store::open_mended(config_of(3), links.transport(3), received)

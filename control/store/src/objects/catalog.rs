@@ -1,4 +1,5 @@
-//! Caches the catalog of served kinds. It is derived from a state's CRDs, and rebuilt only when one of them changes.
+//! Caches the catalog of served kinds. The catalog is derived from the CRDs of a state, and is
+//! rebuilt only when a CRD changes.
 //!
 //! A *state* is all objects of the cluster at one revision.
 
@@ -8,8 +9,8 @@ use parking_lot::Mutex;
 
 use crate::objects::entry::Objects;
 
-/// The most recent catalog, and the CRDs that it was built from. It is shared by all states of one
-/// store.
+/// The most recent catalog, and the CRDs that it was built from. This cache is shared by all states
+/// of one store.
 #[derive(Default)]
 pub(crate) struct Catalogs(Mutex<Option<(Objects, Catalog)>>);
 

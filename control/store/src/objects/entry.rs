@@ -23,7 +23,7 @@ const MAX_EXPANSION: usize = 256;
 
 /// The bytes of all objects in memory, current or superseded, and of the watch frames that were
 /// encoded from them. A simulation runs several hosts in one process, each with its own counter.
-/// Each allocation therefore remembers its counter, since it may be dropped on another host.
+/// An allocation may be dropped on another host, so it keeps a reference to the counter it raised.
 static HELD: PerHost<AtomicU64> = PerHost::new(AtomicU64::default);
 
 pub(crate) fn held() -> u64 {
@@ -72,25 +72,27 @@ pub struct Undecodable {
     pub cause: Arc<serde_json::Error>,
 }
 
-/// The ID of a field that field selectors use, and the hash of its value, which is `None` if the
-/// object cannot be decoded.
+/// The ID of a field that field selectors use, and the hash of the field's value. The hash is
+/// `None` if the object cannot be decoded.
 pub(crate) type CachedField = (u64, Option<u64>);
 
 /// One object at one revision.
 pub struct Entry {
+    /// The value that [`Entry::summary`] has computed.
     summary: std::sync::OnceLock<Box<dyn Any + Send + Sync>>,
     pub key: Key,
     pub revision: Revision,
     pub meta: Arc<Meta>,
-    /// The object at its storage version, `metadata.resourceVersion` filled in.
+    /// The object at its storage version, with `metadata.resourceVersion` filled in.
     pub json: Bytes,
     /// The start and the end of the `resourceVersion`'s value in `json`.
     slot: (u32, u32),
     /// The selectable fields that have been computed, newest first.
     pub(crate) fields: Mutex<Box<[CachedField]>>,
+    /// The `HELD` counter to which the size of `meta` was added.
     counter: &'static AtomicU64,
-    /// Whether the typed object was ever cached. Decoding it again shows that the cache is too
-    /// small.
+    /// Whether the typed object was ever cached. If such an object has to be decoded again, the
+    /// cache is too small.
     was_decoded: AtomicBool,
     /// The estimated bytes of the decoded object, or 0 before the first estimate.
     decoded_size: AtomicU32,
@@ -98,7 +100,8 @@ pub struct Entry {
     forms: Mutex<Vec<cache::Cached>>,
 }
 
-/// Compares addresses: an entry is immutable, and states share the entries that did not change.
+/// Compares addresses: an entry is immutable, and successive states of the store share the entries
+/// that did not change.
 impl PartialEq for Entry {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -193,9 +196,9 @@ impl Entry {
         self.json.len() >= LARGE / MAX_EXPANSION && self.decoded_size() >= LARGE
     }
 
-    /// Returns the typed object, without `managedFields`. A caller can still write it back, because
-    /// an update that omits them keeps the stored ones. The result is shared while the cache has
-    /// room for it, or while anybody holds it.
+    /// Returns the typed object, without `managedFields`. A caller can still write the object back,
+    /// because an update without `managedFields` keeps the stored ones. Callers share one decoded
+    /// object while the cache has room for it, or while anybody holds it.
     pub fn decode<K: Kind>(self: &Arc<Self>) -> Result<Arc<K>, Undecodable> {
         if let Some(typed) = self.decoded()
             && let Ok(typed) = typed.downcast::<K>()

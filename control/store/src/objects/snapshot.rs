@@ -1,8 +1,11 @@
-//! An immutable view of the whole state at one revision. Taking one is O(1), and holding one keeps its
-//! objects in memory.
+//! An immutable view of the whole state at one revision. Taking a snapshot is O(1), and holding it
+//! keeps its objects in memory.
 //!
 //! The controllers, the scheduler and the API server all read these snapshots, and have no informer
 //! caches of their own.
+//!
+//! Each read calls `visits::count`, which counts the accessed objects, so that tests can limit the
+//! work of a query.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -26,8 +29,8 @@ mod indexed;
 pub struct Snapshot {
     state: Arc<State>,
     /// Caches the indexes and other derived values that were read from this snapshot. The store
-    /// keeps only their newest version, from which a long-lived reader would otherwise have to
-    /// derive its own again at each read.
+    /// itself keeps only the newest version of each value. Without this cache, the reader of an old
+    /// snapshot would have to derive the old version again at each read.
     views: Mutex<BTreeMap<view::Name, view::Value>>,
 }
 
@@ -104,13 +107,15 @@ impl Snapshot {
         );
         // A range whose start is after its end is empty, and must not panic.
         let empty = range.start >= range.end;
-        let one = single_kind(range).map(|prefix| self.state.kind(prefix).into_iter());
-        let several = one
+        // Read either the one kind that contains the range, or else all kinds.
+        let one_kind = single_kind(range).map(|prefix| self.state.kind(prefix).into_iter());
+        let all_kinds = one_kind
             .is_none()
             .then(|| self.state.kinds().map(|(_, objects)| objects));
-        one.into_iter()
+        one_kind
+            .into_iter()
             .flatten()
-            .chain(several.into_iter().flatten())
+            .chain(all_kinds.into_iter().flatten())
             .filter(move |_| !empty)
             .flat_map(move |objects| {
                 objects
@@ -120,7 +125,8 @@ impl Snapshot {
             .inspect(|_| visits::count())
     }
 
-    /// How many objects there are of each resource, as `pods` or `deployments.apps`.
+    /// How many objects there are of each resource. Resources are named like `pods` or
+    /// `deployments.apps`.
     pub fn counts(&self) -> Vec<(String, usize)> {
         let named = |prefix: &str| {
             let mut parts = prefix.trim_matches('/').split('/').skip(1);

@@ -1,11 +1,12 @@
 //! The replicated state: an ordered, persistent map from key to entry, and the indexes derived from it.
 //!
-//! `apply` is a pure function of the state and the transaction. It uses no clock and no randomness, so every replica
-//! gets the same result. A clone is O(1), which is what makes snapshots free. Indexes are rebuilt at load and never
-//! stored.
+//! `apply` is a pure function of the state and the transaction. It uses no clock and no randomness,
+//! so every replica gets the same result. Cloning the state takes constant time, so snapshots are
+//! cheap. Indexes are rebuilt when the state is loaded, and are never stored.
 //!
 //! An *entry* is one stored object. A *splice* is an update that is encoded as a delta. A *stub* is
-//! a placeholder with an object's key and revision, which tools load in its place to save memory.
+//! a placeholder with an object's key and revision. Tools that do not need an object's content load
+//! a stub instead, to save memory.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Bound;
@@ -53,7 +54,9 @@ pub struct State {
     /// The bytes that count towards the datastore's quota.
     usage: Usage,
     stubs: Option<Arc<Stubs>>,
+    /// The cached catalog of resource types, which is built from the CRDs.
     pub(crate) catalogs: Arc<Catalogs>,
+    /// The cached aggregates over the objects of a kind.
     pub(crate) views: Arc<Views>,
 }
 
@@ -110,7 +113,8 @@ impl State {
         self.bytes
     }
 
-    /// About the bytes of all objects on disk or in a snapshot, with their keys and the headers of their records.
+    /// The approximate size of all objects on disk or in a snapshot, including their keys and the
+    /// headers of their records.
     pub(crate) fn stored_bytes(&self) -> u64 {
         self.bytes + self.count as u64 * RECORD_OVERHEAD
     }
@@ -136,7 +140,8 @@ impl State {
         self.kinds.get(prefix)
     }
 
-    /// Every entry after a key, in the order of kinds and then keys (not of keys alone).
+    /// Every entry after `key`, or all entries if `key` is `None`. They are ordered by kind and
+    /// then by key, which differs from the order of the keys alone.
     pub(crate) fn after(&self, key: Option<&Key>) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         let first: Option<Arc<str>> = key.map(|key| Arc::from(key.kind_prefix()));
         let within = first
@@ -201,8 +206,8 @@ impl State {
         txn: &Txn,
         changed: &mut Vec<Changed>,
     ) -> Result<Committed, NotDone> {
-        // The hints are results that the transaction's author has already computed. Only its own
-        // replica has them.
+        // The hints are results that were computed when the transaction was built. Only the replica
+        // in the process that built it has them.
         let hints = txn.hints.take();
         self.check(txn)?;
         let (revision_before, changed_before) = (self.revision.0, changed.len());
@@ -238,6 +243,8 @@ impl State {
                 },
             });
         }
+        // Cache the typed objects from the hints. Each entry in `changed` took one revision, so a
+        // change's revision gives its position there.
         for (number, make) in hints.decoded {
             if let Some(Change::Put { .. } | Change::Splice { .. }) = txn.changes.get(number) {
                 let earlier = (revisions[number].0 - revision_before - 1) as usize;
@@ -279,7 +286,7 @@ impl State {
         self.revision
     }
 
-    /// Makes `entry` share equal metadata with its neighbours, to save memory.
+    /// Makes `entry` share equal metadata with the entries next to it in key order, to save memory.
     fn share(&self, entry: &mut Entry) {
         // Nothing is shared while there are stubs, because a stub is recognized by the address of
         // its metadata.
@@ -288,8 +295,9 @@ impl State {
         }
     }
 
-    /// Returns the new object of each splice in `txn`, in order. `known` has those that the author already computed.
-    /// The caller has checked the expectations.
+    /// Returns the new object of each splice in `txn`, in order. `known` has the objects from the
+    /// transaction's hints, each with the index of its change. The caller has checked the
+    /// expectations.
     fn spliced(&self, txn: &Txn, known: Vec<(usize, Encoded)>) -> Result<Vec<Encoded>, NotDone> {
         let mut known = known.into_iter().peekable();
         let mut objects = Vec::new();
@@ -307,6 +315,7 @@ impl State {
 
     fn apply_splice(&self, old: &Entry, splice: &Splice) -> Option<Encoded> {
         match &self.stubs {
+            // A stub has no content to apply the splice to.
             Some(stubs) if stubs.covers(&old.key) => Some(old.encoded()),
             _ => reparse::updated(old, splice.onto(&old.json)?).ok(),
         }
@@ -364,6 +373,7 @@ impl State {
         self.insert(entry);
     }
 
+    /// Removes the matching objects without raising the revision or recording a change.
     pub(crate) fn forget_where(&mut self, matches: impl Fn(&Entry) -> bool) {
         let keys: Vec<Key> = self
             .after(None)
@@ -423,7 +433,8 @@ impl State {
         Some(previous)
     }
 
-    /// Updates the indexes whose value differs between `old` and `new`. Most writes change none.
+    /// Updates the indexes whose value differs between `old` and `new`. Most writes change no
+    /// index. In the arrays below, element 0 is the old value and element 1 is the new value.
     fn reindex(&mut self, key: &Key, old: Option<&Meta>, new: Option<&Meta>) {
         let uids = [old, new].map(|meta| Some(&meta?.uid).filter(|uid| !uid.is_empty()));
         let owners = [old, new].map(|meta| meta.map(|meta| &meta.owners));
@@ -458,6 +469,7 @@ impl State {
 /// Returns the key prefix of the one kind that contains `range`, or `None` if it spans several.
 pub(crate) fn single_kind(range: &KeyRange) -> Option<&str> {
     let prefix = range.start.kind_prefix();
+    // A kind's prefix is `/registry/GROUP/RESOURCE/`.
     let is_full_prefix = prefix.bytes().filter(|byte| *byte == b'/').count() == 4;
     // A kind's range ends at its prefix with the last `/` replaced by the next byte, which is `0`.
     let stem = prefix.strip_suffix('/')?;

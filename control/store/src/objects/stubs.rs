@@ -1,7 +1,8 @@
-//! Replaces objects with *stubs*, small placeholders, while a stopped server's data or a restored
-//! datastore is read. The objects themselves may not fit into the free memory.
+//! Replaces objects with *stubs*, which are small placeholders. Stubs are used to read the data of
+//! a stopped server or a restored datastore, whose objects may not all fit into memory.
 //!
-//! A stub has its object's key and revision, so the log replays with the same conflicts. Stubs are never served or written.
+//! A stub has its object's key and revision, so the preconditions of transactions have the same
+//! results when the log is replayed. Stubs are never served or written.
 
 use std::sync::Arc;
 
@@ -10,11 +11,11 @@ use caravel_api::{Encoded, Key, KeyRange, Meta};
 
 use crate::objects::entry::Entry;
 
-/// The keys whose objects are not loaded.
+/// The key ranges whose objects are replaced with stubs.
 #[derive(Debug)]
 pub struct Stubs {
     ranges: Vec<KeyRange>,
-    /// The metadata that all stubs share. Its address distinguishes them from real objects.
+    /// The metadata that all stubs share. A stub is recognized by this pointer.
     meta: Arc<Meta>,
 }
 
@@ -30,14 +31,16 @@ impl Stubs {
         self.ranges.iter().any(|range| range.contains(key))
     }
 
-    /// Returns a stub for a covered object. In place of JSON, it holds the object's *footprint*:
-    /// the bytes that the object counts towards the datastore's quota.
+    /// Returns a stub if `entry` is in one of the ranges, and otherwise `entry` itself. In place of
+    /// JSON, the stub holds the object's *footprint*: the bytes that the object counts towards the
+    /// datastore's quota.
     pub(crate) fn replace(&self, entry: Arc<Entry>) -> Arc<Entry> {
         if !self.covers(&entry.key) || Arc::ptr_eq(&entry.meta, &self.meta) {
             return entry;
         }
         let json = Bytes::copy_from_slice(&entry.footprint().to_be_bytes());
         let stub = Encoded {
+            // `slot` is the position of the `resourceVersion` in the JSON. A stub has none.
             slot: json.len()..json.len(),
             json,
             meta: self.meta.clone(),
@@ -92,6 +95,7 @@ mod tests {
                     },
                 }
             });
+            // Turn updates into deltas (`Change::Splice`) where those are much smaller.
             let txn = full.splice(Txn::new().with_all(changes));
             splices += usize::from(matches!(txn.changes[0], Change::Splice { .. }));
             assert_eq!(

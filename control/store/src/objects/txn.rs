@@ -1,7 +1,8 @@
 //! Transactions: changes that are committed atomically, each with an expectation about its key's revision.
 //!
-//! A `Txn` carries everything its decision depended on: keys it read but did not change are `Check`s. This module knows
-//! nothing of replication. It follows etcd's compare-then-put, but each changed object gets a revision of its own.
+//! A `Txn` names every key that its author's decision depended on. A key that the author read but
+//! did not change gets a `Check`. This follows etcd's compare-then-put, but each changed object
+//! gets a revision of its own. The module knows nothing of replication.
 
 use caravel_api::{Encoded, Key, Revision};
 use serde::{Deserialize, Serialize};
@@ -19,7 +20,8 @@ pub use limits::{Excess, MAX_CHANGES, MAX_KEY, MAX_OBJECT, MAX_TRANSACTION};
 #[derive(Clone, Debug, Default)]
 pub struct Txn {
     pub changes: Vec<Change>,
-    /// Results that the author has already computed, so that its replica need not parse them again.
+    /// Data that the transaction's author already has, such as decoded objects. The local replica
+    /// then need not parse the JSON again.
     pub(crate) hints: SharedHints,
 }
 
@@ -40,8 +42,8 @@ pub enum Change {
         key: Key,
         expect: Expect,
     },
-    /// A `Put` over revision `at`, encoded as a delta. The store itself converts updates to this
-    /// once all members support it (feature level 2).
+    /// A `Put` over revision `at`, encoded as a delta. The store itself converts updates to
+    /// splices once all cluster members support them (feature level 2).
     Splice {
         key: Key,
         at: Revision,
@@ -101,9 +103,9 @@ impl Txn {
         self
     }
 
-    /// Supplies the typed form of the first change's object. If this replica is the leader, it is
-    /// cached before any watcher sees the change, which saves decoding it. `make` runs while Raft
-    /// applies the entry, so it should only set the resource version.
+    /// Supplies the typed form of the first change's object. If this replica is the leader, the
+    /// object is cached before any watcher sees the change, and need not be decoded. `make` runs
+    /// while Raft applies the entry, so it should only set the resource version.
     #[must_use]
     pub fn with_decoded(mut self, make: impl FnOnce(Revision) -> Decoded + Send + 'static) -> Self {
         self.hints = SharedHints::new(Hints {
@@ -128,7 +130,7 @@ impl Txn {
     pub(crate) fn cost(&self) -> usize {
         self.changes
             .iter()
-            .map(|change| change.key().len() + change.carries() + 32)
+            .map(|change| change.key().len() + change.payload_bytes() + 32)
             .sum()
     }
 }
@@ -153,7 +155,7 @@ impl Change {
     }
 
     /// The bytes of object data in this change.
-    fn carries(&self) -> usize {
+    fn payload_bytes(&self) -> usize {
         match self {
             Change::Put { object, .. } => object.json.len(),
             Change::Splice { splice, .. } => splice.middle.len(),
@@ -204,7 +206,7 @@ pub enum CommitError {
     /// Too many writes are in flight. Nothing was changed; try again later.
     #[error("too many writes are in flight")]
     Busy,
-    /// The leader's disk is full; the text names it. Nothing was changed.
+    /// The leader's disk is full, and the text says which disk. Nothing was changed.
     #[error("{0}")]
     Full(String),
     /// The transaction exceeds a limit of the store. Nothing was changed, and trying again does not help.

@@ -2,7 +2,7 @@
 //! (ADR 73).
 //!
 //! The estimate is derived from the objects, and is not stored. Applying a log entry never depends
-//! on it, so releases may estimate differently.
+//! on the estimate, so servers of different releases may estimate differently.
 
 use std::sync::Arc;
 
@@ -16,18 +16,20 @@ mod copies;
 /// The fixed bytes of each object: its struct, its parsed metadata, and its nodes in the maps and
 /// indexes.
 const OVERHEAD: usize = 1024;
-/// The overhead includes a UID of this length.
+/// `OVERHEAD` already includes a UID of this length.
 const UUID: usize = 36;
-/// The bytes of a `deletionTimestamp` and its related fields. The quota never refuses setting them,
-/// so they are charged in advance.
+/// The bytes of a `deletionTimestamp` and its related fields. The quota never refuses a write that
+/// sets these fields, so they are charged in advance.
 const DELETION_MARK: usize = 256;
 /// A Lease is charged at least this much JSON, so that neither a renewal nor a new holder increases
-/// its charge, which a full quota would refuse.
+/// its charge. A full quota would refuse such an increase.
 const MIN_LEASE: usize = 2048;
 /// The prefix of the keys of Leases.
 pub const LEASES: &str = "/registry/coordination.k8s.io/leases/";
 
-/// Returns the object's *footprint*: the estimated bytes that it is charged when it is stored at `key`.
+/// Returns the object's *footprint*: the estimated bytes that it is charged when it is stored at
+/// `key`. `slot` is the position of the resource version in the JSON. `copies::size` adds the
+/// fields that other components, such as the scheduler, keep copies of.
 pub fn footprint(key: &Key, object: &Encoded) -> u64 {
     estimate(key, object.json.len() - object.slot.len(), &object.meta)
         + copies::size(key, &object.meta, &object.json)
@@ -41,8 +43,8 @@ impl Entry {
     }
 }
 
-/// Estimates an object's footprint. `json` is the length of its JSON without the resource version, which a writer does
-/// not choose.
+/// Estimates an object's footprint. `json` is the length of its JSON without the resource version,
+/// whose length the writer cannot control.
 fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
     let min_json = if key.starts_with(LEASES) {
         MIN_LEASE
@@ -58,14 +60,16 @@ fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
     (json.max(min_json) + OVERHEAD + mark + meta_size(meta) + text) as u64
 }
 
-/// The bytes of the key, and of the parsed name, namespace and UID. An index may hold another copy
-/// of the key. The larger of that copy and the two names is counted.
+/// The bytes of the key, and of the parsed name, namespace and UID. An index may hold a second copy
+/// of the key. Either that copy, or the name and namespace together, is counted, whichever is
+/// larger.
 fn identity_text(key: &Key, meta: &Meta) -> usize {
     let names = meta.name.len() + meta.namespace.len();
     key.len() + names.max(key.len()) + meta.uid.len().saturating_sub(UUID)
 }
 
-/// The strings of the parsed metadata. An index has another copy of the labels and of the node's name.
+/// The bytes of the other strings in the parsed metadata. The labels and the node's name count
+/// twice, because an index has another copy of them.
 fn copied_text(meta: &Meta) -> usize {
     let labels = meta
         .labels

@@ -1,7 +1,7 @@
 //! The failure detector: whether a follower hears its leader, and whether a leader hears a quorum (ADR 72).
 //!
 //! A peer may be silent for the configured timeout plus a multiple of its measured round trip. The
-//! detector's results only delay messages and votes, so a wrong result cannot make Raft unsafe.
+//! detector's results can only delay messages and votes, so a wrong result cannot make Raft unsafe.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::OnceLock;
@@ -16,20 +16,23 @@ use tokio::time::Instant;
 use super::{TypeConfig, Vote};
 use crate::store::config::Timing;
 
-/// A peer's round trip is the median of this many samples, so that an outage does not count as distance.
+/// A peer's round trip is the median of this many samples, so that an outage does not make the peer
+/// look far away.
 const SAMPLES: usize = 5;
 /// A peer's timeout is extended by this many round trips, enough for a heartbeat that TCP retransmits twice.
 const ROUND_TRIPS: u32 = 6;
-/// A peer is distant if its last 20 round trips each took at least 50 ms. A nearby peer that is
-/// merely busy does not count, because some of its responses are quick.
-const DISTANT: (u32, Duration) = (20, Duration::from_millis(50));
+/// A peer is *distant* if this many of its round trips in a row each took at least
+/// [`DISTANT_ROUND_TRIP`]. A nearby peer that is merely busy does not count, because some of its
+/// responses are quick.
+const DISTANT_SAMPLES: u32 = 20;
+const DISTANT_ROUND_TRIP: Duration = Duration::from_millis(50);
 
 #[derive(Default)]
 struct PeerState {
     round_trips: VecDeque<Duration>,
     slow_in_a_row: u32,
     responded: Option<Instant>,
-    /// When the peer's last heartbeat arrived, if it is or was the leader.
+    /// When the peer's last heartbeat arrived, if the peer is or was the leader.
     heartbeat: Option<Instant>,
 }
 
@@ -38,7 +41,7 @@ impl PeerState {
         let round_trip = round_trip.min(Timing::MAX_ALLOWANCE);
         self.round_trips.truncate(SAMPLES - 1);
         self.round_trips.push_front(round_trip);
-        self.slow_in_a_row = if round_trip < DISTANT.1 {
+        self.slow_in_a_row = if round_trip < DISTANT_ROUND_TRIP {
             0
         } else {
             self.slow_in_a_row.saturating_add(1)
@@ -57,13 +60,14 @@ struct State {
     peers: BTreeMap<u64, PeerState>,
     leader_heard: Option<Instant>,
     leader_exited: bool,
-    /// The last flushed index while later entries are waiting, and when it was first observed.
+    /// While log entries wait to be flushed: the index of the last flushed entry, and when that
+    /// index was first observed.
     flushed: Option<(u64, Instant)>,
 }
 
 pub(crate) struct Detector {
     pub timing: Timing,
-    /// Holds the current membership. Set once Raft has started.
+    /// Raft's metrics, which include the current membership. They are set once Raft has started.
     pub metrics: OnceLock<WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>>,
     pub me: u64,
     state: Mutex<State>,
@@ -90,8 +94,8 @@ impl Detector {
         }
     }
 
-    /// Estimates the round trip from the arrival of a heartbeat. A leader has one heartbeat in flight for each
-    /// follower, so those of a distant leader arrive a round trip apart.
+    /// Estimates the round trip from the arrival of a heartbeat. A leader has one heartbeat in
+    /// flight for each follower, so the heartbeats of a distant leader arrive a round trip apart.
     pub fn record_heartbeat(&self, leader: u64) {
         let mut state = self.state.lock();
         let peer = state.peers.entry(leader).or_default();
@@ -106,7 +110,8 @@ impl Detector {
         (state.leader_heard, state.leader_exited) = (Some(Instant::now()), false);
     }
 
-    /// Records that the leader's process has exited. It counts as failed until its next request.
+    /// Records that the leader's process has exited. The leader counts as failed until the next
+    /// request from a leader arrives.
     pub fn record_leader_exit(&self) {
         self.state.lock().leader_exited = true;
     }
@@ -136,12 +141,13 @@ impl Detector {
             .unwrap_or_default()
     }
 
+    /// The round trip of each distant peer.
     pub fn distant(&self) -> BTreeMap<u64, Duration> {
         let state = self.state.lock();
         let distant = state
             .peers
             .iter()
-            .filter(|(_, peer)| peer.slow_in_a_row >= DISTANT.0);
+            .filter(|(_, peer)| peer.slow_in_a_row >= DISTANT_SAMPLES);
         distant.map(|(id, peer)| (*id, peer.round_trip())).collect()
     }
 
@@ -151,7 +157,7 @@ impl Detector {
         Timing::MAX_ALLOWANCE.min(farthest * ROUND_TRIPS)
     }
 
-    /// How long `peer` may be silent.
+    /// How long `peer` may be silent. `election_max` is the configured timeout.
     pub fn timeout(&self, peer: u64) -> Duration {
         self.timing.election_max + Timing::MAX_ALLOWANCE.min(self.round_trip(peer) * ROUND_TRIPS)
     }
@@ -174,8 +180,8 @@ impl Detector {
         responded.is_some_and(|at| at.elapsed() < self.timing.deadline())
     }
 
-    /// Whether this replica's `vote` names a live leader: itself with a quorum, or another replica that it has heard
-    /// recently.
+    /// Whether this replica's `vote` names a live leader: either this replica, while it has a
+    /// quorum, or another replica that was heard from recently.
     pub fn has_leader(&self, vote: Vote) -> bool {
         let leader = vote.leader_id.node_id;
         if leader == self.me {
@@ -218,7 +224,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn distance_lengthens_the_timeout_and_an_outage_does_not() {
         // Each case has the intervals between heartbeats, and the resulting timeout, in
-        // milliseconds.
+        // milliseconds. By default, heartbeats are 65 ms apart and the timeout is 495 ms. Distance
+        // adds at most three seconds.
         for (gaps, timeout) in [
             (&[][..], 495),
             (&[65, 65, 65], 495),

@@ -1,4 +1,6 @@
-//! openraft's network, on top of a `Transport`: one link to each other replica.
+//! Implements openraft's network on top of a `Transport`, with one `Link` to each other replica.
+//! The failure `Detector` tracks which replicas respond, and `Followers` tracks how much log they
+//! need.
 //!
 //! The *rollback guard* withholds this replica's votes while its disk may have lost entries, as
 //! after a restore of its virtual machine. A *probe* is a pre-vote for term 0, which changes
@@ -33,8 +35,9 @@ type Appends = BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 
 type Responses<'a> = BoxStream<'a, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// Returns `Ok` if the stream is a single heartbeat: a request without entries, which needs no stream and should not
-/// wait behind one. Otherwise returns the first log index that the requests need, and all of the requests.
+/// Returns `Ok` if `requests` is a single heartbeat, a request without entries. A heartbeat is sent
+/// on its own, so that it does not wait behind a stream of appends. Otherwise returns `Err` with
+/// the first log index that the requests need, and all of the requests.
 async fn heartbeat(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 ) -> Result<AppendEntriesRequest<TypeConfig>, (u64, Appends)> {
@@ -52,7 +55,7 @@ async fn heartbeat(
     }
 }
 
-/// Fails the stream once `log_start`, the first index that the leader keeps, has passed the next
+/// Fails the stream once `log_start`, the first index that the leader keeps, is beyond the next
 /// entry that the follower needs. openraft then purges the log, and sends a snapshot.
 fn until_trimmed(
     responses: Responses<'_>,
@@ -113,8 +116,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Fails if the rollback guard would refuse this candidate. A candidate votes for itself, so the guard applies to
-    /// it too.
+    /// Fails if the rollback guard forbids this replica to vote for itself. A candidate does vote
+    /// for itself, so the replica must then not campaign.
     fn check_may_campaign(
         &self,
         request: &VoteRequest<TypeConfig>,
@@ -126,8 +129,8 @@ impl Link {
         Err(Unreachable::new(&AnyError::error(why)))
     }
 
-    /// Fails while this leader has no quorum. It then sends only probes, because followers that still heard it would
-    /// never elect another leader.
+    /// Fails while this leader has no quorum. It then sends only probes, because followers that
+    /// still received its heartbeats would never elect another leader.
     fn check_quorum(&self) -> Result<(), Unreachable<TypeConfig>> {
         if self.detector.has_quorum() {
             return Ok(());
@@ -137,8 +140,8 @@ impl Link {
         )))
     }
 
-    /// Like `check_quorum`, but waits for a quorum first. openraft would retry and log an immediate
-    /// failure several times a second.
+    /// Like `check_quorum`, but first waits a while for a quorum. If this failed at once, openraft
+    /// would retry and log the failure several times a second.
     async fn wait_for_quorum(&self) -> Result<(), Unreachable<TypeConfig>> {
         let deadline = Instant::now() + self.detector.timing.deadline();
         while !self.detector.has_quorum() && Instant::now() < deadline {
@@ -155,7 +158,8 @@ impl Link {
         let responses = responses.then(move |response| async move {
             let mut response = response?;
             self.detector.record_response(self.to.id, None);
-            // Without a hint, openraft bisects the log, and sends entries that the follower has.
+            // Without a hint, openraft bisects the log to find the match, and resends entries that
+            // the follower already has.
             if let Err(AppendError::Conflict { hint, .. }) = &mut response {
                 let last = self.probe().await?.last_log_id;
                 *hint = Some(ConflictHint::new(Vec::from_iter(last)));
@@ -172,8 +176,8 @@ impl Link {
             .await
     }
 
-    /// The deadline of a request. openraft suggests its sending interval, which is too short for a
-    /// distant peer.
+    /// The deadline of a request. openraft suggests its own sending interval as the deadline, which
+    /// is too short for a distant peer.
     fn deadline(&self) -> RPCOption {
         RPCOption::new(self.detector.timing.deadline())
     }
@@ -208,8 +212,8 @@ impl RaftNetworkV2<TypeConfig> for Link {
         rpc: AppendEntriesRequest<TypeConfig>,
         _: RPCOption,
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
-        // A leader without a quorum sends no heartbeats. The exception is a follower with a newer
-        // vote, whose response makes this leader step down.
+        // A leader without a quorum sends no heartbeats. The exception is a heartbeat to a follower
+        // with a newer vote, because the response makes this leader step down.
         if !self.detector.has_quorum() && self.probe().await?.vote <= rpc.vote {
             self.check_quorum()?;
         }
@@ -323,7 +327,7 @@ mod tests {
         };
         // Each case has the number of entries in each request, whether the stream stays open
         // afterwards, and the expected result.
-        for (sent, more, is_heartbeat) in [
+        for (sent, stays_open, is_heartbeat) in [
             (&[0][..], false, true),
             (&[1], false, false),
             (&[0, 0], false, false),
@@ -333,7 +337,7 @@ mod tests {
         ] {
             let requests = stream::iter(sent.iter().copied().map(request));
             // This stream panics if it is polled after its end, as openraft's does.
-            let rest = stream::unfold(more, async |more| match more {
+            let rest = stream::unfold(stays_open, async |stays_open| match stays_open {
                 true => std::future::pending().await,
                 false => None,
             });

@@ -1,7 +1,9 @@
-//! openraft's log storage. The newest entries are in memory, and older ones are read through the disk thread.
+//! openraft's log storage. The newest entries are in memory, and older ones are read through the
+//! *disk thread*, which performs all of the store's disk I/O. `io.send` queues a job for that
+//! thread, and `io.ask` also waits for the job's result.
 //!
-//! An appended entry can be read at once, and the disk thread reports it as durable after its flush. Only votes,
-//! truncations, purges and reads of old entries wait for the disk.
+//! An appended entry can be read at once, and the disk thread reports the entry as durable once it
+//! is flushed. Only votes, truncations, purges and reads of old entries wait for the disk.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -22,7 +24,7 @@ use crate::sabotage::{self, Sabotage};
 
 /// The most bytes of entries that one read for replication returns. It always returns at least one entry.
 const READ_BYTES: usize = 1 << 20;
-/// Bytes of entries that stay in memory however old they are.
+/// [`Tail::release`] keeps about this many bytes of entries in memory, however old they are.
 const IDLE_TAIL: usize = 256 << 10;
 
 /// The in-memory part of the log: its newest entries, and its metadata.
@@ -32,14 +34,15 @@ pub(crate) struct Tail {
     pub purged: Option<LogId>,
     pub last: Option<LogId>,
     /// The last index that was sent to the disk since `vote` was saved. A stalled disk is detected
-    /// by comparing this with the index that openraft reports as flushed. `last` would not do:
-    /// openraft reports only flushes under the current vote, so it may never report `last`.
+    /// by comparing this with the index that openraft reports as flushed. `last` cannot be used for
+    /// this: openraft reports only flushes under the current vote, so it may never report `last`.
     pub appended: Option<u64>,
     /// The newest entries with their sizes, consecutive up to `last`.
     pub entries: BTreeMap<u64, (LogEntry, usize)>,
     /// The sum of the sizes in `entries`.
     pub bytes: usize,
-    /// Sizes of all entries after `purged`, for bounding the log in bytes.
+    /// The sizes of all entries after `purged`, including those that are only on disk. They are
+    /// used to limit the log's size in bytes.
     pub sizes: BTreeMap<u64, u32>,
     /// The sum of `sizes`.
     pub total: u64,
@@ -102,7 +105,8 @@ impl Tail {
         self.last = self.last.max(Some(up_to));
     }
 
-    /// The first index from which the log has at most `bytes`.
+    /// Returns the lowest index such that the entries from there to the end of the log total at
+    /// most `bytes`.
     pub fn start_within(&self, bytes: u64) -> u64 {
         let mut left = self.total;
         let mut sizes = self.sizes.iter();
@@ -115,6 +119,7 @@ impl Tail {
     }
 }
 
+/// Estimates an entry's size in bytes.
 fn cost(entry: &LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(Command::Batch(batch)) => {
@@ -130,7 +135,7 @@ fn cost(entry: &LogEntry) -> usize {
     }
 }
 
-/// Whether the entries have the indexes from `first` on, without a gap.
+/// Whether the entries' indexes are `first`, `first + 1` and so on, without a gap.
 pub(crate) fn is_consecutive(entries: &[LogEntry], first: u64) -> bool {
     let mut indexes = entries.iter().zip(first..=u64::MAX);
     indexes.all(|(entry, index)| entry.log_id.index == index)
@@ -142,7 +147,7 @@ pub(crate) struct LogStore {
     pub tail: Arc<Mutex<Tail>>,
     io: IoHandle,
     /// The highest feature level (version of the entry formats) that this release supports. An
-    /// entry above it is never appended.
+    /// entry that needs a higher level is never appended.
     supports: Level,
 }
 
@@ -155,8 +160,9 @@ impl LogStore {
         }
     }
 
+    /// Reads the entries `from..to`, the older ones from disk and the newer ones from memory.
     async fn read(&self, from: u64, to: u64) -> io::Result<Vec<LogEntry>> {
-        let (mut old, new) = {
+        let (mut on_disk, in_memory) = {
             let tail = self.tail.lock();
             let from = from.max(
                 tail.sizes
@@ -167,28 +173,29 @@ impl LogStore {
             if from >= to {
                 return Ok(Vec::new());
             }
-            let memory = tail
+            let first_in_memory = tail
                 .entries
                 .first_key_value()
                 .map_or(to, |(index, _)| *index);
-            let new: Vec<_> = tail
+            let in_memory: Vec<_> = tail
                 .entries
                 .range(from..to)
                 .map(|(_, (entry, _))| entry.clone())
                 .collect();
-            (from..to.min(memory), new)
+            (from..to.min(first_in_memory), in_memory)
         };
-        if old.start >= old.end {
-            return Ok(new);
+        if on_disk.start >= on_disk.end {
+            return Ok(in_memory);
         }
-        let wanted = (old.end - old.start) as usize;
+        let wanted = (on_disk.end - on_disk.start) as usize;
         let mut entries = self
             .io
             .ask(|reply| Job::ReadLog {
-                range: std::mem::take(&mut old),
+                range: std::mem::take(&mut on_disk),
                 reply,
             })
             .await?;
+        // Missing entries are an error, unless they were purged during the read.
         if entries.len() != wanted
             && self
                 .tail
@@ -204,7 +211,7 @@ impl LogStore {
                 ),
             ));
         }
-        entries.extend(new);
+        entries.extend(in_memory);
         Ok(entries)
     }
 }
@@ -277,7 +284,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
         self.tail.lock().appended = None;
-        // This deliberate bug exists only in test builds.
+        // Test builds can enable a deliberate bug, which acknowledges the vote before it is on
+        // disk.
         if sabotage::on(Sabotage::EarlyVote) {
             self.tail.lock().vote = Some(vote);
             return self.io.send(Job::Vote(vote, oneshot::channel().0));

@@ -1,12 +1,14 @@
-//! Raft's state machine: applies entries to a clone of the state, then publishes it to readers.
+//! Raft's state machine: applies log entries to a clone of the state, and then publishes the clone
+//! to readers.
 //!
 //! Apply is deterministic and never waits for the disk: it updates memory, responds, and passes the
 //! changes to the disk thread. A snapshot is an O(1) handle on the state, and is serialized only
 //! for a transfer.
 //!
 //! An *epoch* is one leader's term. A write that is *fenced* by an epoch is refused if its log
-//! entry belongs to another. A *splice* is an update that is encoded as a delta. The *level* is the
-//! version of the log entry formats that all members support.
+//! entry belongs to another epoch. An entry usually holds a *batch* of *proposals*, each of which
+//! is one transaction. The cluster's *level* is the version of the log entry formats that all
+//! members support, and a `Raise` entry increases it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -38,12 +40,12 @@ use crate::watch::Hub;
 use crate::watch::event::{Event, EventKind};
 
 /// The most entries that are applied before the result is published to readers.
-const BATCH_ENTRIES: usize = 64;
+const PUBLISH_AFTER_ENTRIES: usize = 64;
 /// The result is published earlier once the changed objects have this many bytes. The number of
-/// entries is no bound on memory: a small splice of a large object produces a thousand times its
-/// own size.
-const BATCH_BYTES: usize = 2 << 20;
-/// The fewest bytes that a transaction counts as. A deletion or a splice carries only a few bytes,
+/// entries is no bound on memory: an update can be encoded as a delta, and a small delta of a large
+/// object produces a thousand times its own size.
+const PUBLISH_AFTER_BYTES: usize = 2 << 20;
+/// The fewest bytes that a transaction counts as. A deletion or a delta carries only a few bytes,
 /// but applying it handles a whole object.
 const MIN_COST: usize = 512;
 
@@ -58,7 +60,7 @@ pub(crate) struct SharedState {
     pub applied: watch::Sender<Option<LogId>>,
     /// The writes that this replica has forwarded to the leader. Applying the log reveals their outcomes.
     pub forwarded: Forwarded,
-    /// The serial numbers of the batches in flight that contain a write fenced by an epoch.
+    /// The serial numbers of the batches that contain a fenced write and have no outcome yet.
     pub undecided: watch::Sender<BTreeSet<u64>>,
 }
 
@@ -96,8 +98,11 @@ pub(crate) struct Machine {
     served: Arc<SharedState>,
     applied: Option<LogId>,
     membership: Membership,
+    /// The channel to the disk thread.
     io: IoHandle,
+    /// The highest level that this replica supports.
     supports: Level,
+    /// Records a digest of the state after each entry, for tests that compare replicas.
     digests: Option<Digests>,
 }
 
@@ -140,11 +145,12 @@ impl Machine {
         let mut skipped = Vec::new();
         let mut responses = Vec::with_capacity(chunk.len());
         let mut bytes = 0;
-        while bytes < BATCH_BYTES
+        while bytes < PUBLISH_AFTER_BYTES
             && let Some((entry, responder)) = chunk.next()
         {
-            let known = changed.len();
+            let changed_before = changed.len();
             let entry_epoch = epoch(&entry.log_id);
+            // Fail if the entry needs a higher level than this replica or the cluster has.
             required_level::applicable(&entry, state.level(), self.supports)?;
             let outcomes = match &entry.payload {
                 EntryPayload::Blank => Outcomes::default(),
@@ -172,7 +178,7 @@ impl Machine {
                     Outcomes::default()
                 }
             };
-            bytes += changed[known..]
+            bytes += changed[changed_before..]
                 .iter()
                 .map(|change| change.entry.json.len())
                 .sum::<usize>();
@@ -225,7 +231,7 @@ impl Machine {
     }
 }
 
-/// Applies an entry to a state that no replica serves.
+/// Applies an entry to a state outside a running replica, without publishing or storing anything.
 pub(crate) fn replay(
     state: &mut State,
     entry: &super::LogEntry,
@@ -251,7 +257,7 @@ pub(crate) fn replay(
     Ok(())
 }
 
-/// About how many bytes applying the entry handles.
+/// Estimates the work of applying the entry, in bytes.
 fn cost(entry: &super::LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(Command::Batch(batch)) => {
@@ -286,8 +292,8 @@ fn apply_proposal(
 }
 
 /// Lists the entry's refused proposals and its deletions of absent keys. Crash recovery needs this
-/// list, because it replays entries over objects that may be newer, and so cannot check their
-/// expectations.
+/// list. It replays entries over objects that may be newer than the entries, so it cannot check the
+/// proposals' preconditions again.
 fn without_effect<'a>(
     index: u64,
     batch: &'a Batch,
@@ -337,16 +343,17 @@ impl RaftStateMachine<TypeConfig> for Machine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(BATCH_ENTRIES);
-        // The sum covers all chunks so far, because a replica that catches up gets thousands of small entries in one
-        // poll.
+        let mut chunks = entries.ready_chunks(PUBLISH_AFTER_ENTRIES);
+        // `bytes` is summed over all chunks, because a replica that catches up gets thousands of
+        // small entries in one poll.
         let mut bytes = 0;
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?;
             bytes += chunk.iter().map(|(entry, _)| cost(entry)).sum::<usize>();
             let mut rest = chunk.into_iter();
             while rest.len() > 0 {
-                // Large batches must not block this worker, which also handles heartbeats.
+                // A large amount of work must not block this Tokio worker, which also handles
+                // heartbeats.
                 bytes += blocking_if_large(bytes, || self.apply_some(&mut rest))?;
             }
             // At a start, openraft applies the log in many small calls within one poll. Yielding
@@ -368,6 +375,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         snapshot: Image,
     ) -> Result<(), io::Error> {
         let Image(state) = snapshot;
+        // Fail if the snapshot has a higher level than this replica supports.
         level::holdable(state.level(), self.supports)?;
         let revision = state.revision();
         let applied = Applied {
@@ -386,6 +394,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             .await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
+        // The snapshot skips entries, so the outcomes of pending forwarded writes become unknown.
         self.served.forwarded.record_snapshot();
         // This is blocking work, because it frees the whole previous state.
         blocking(|| {

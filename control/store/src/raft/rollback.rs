@@ -1,10 +1,10 @@
 //! Keeps a replica whose disk was rolled back from electing a leader that lacks acknowledged writes (ADR 51).
 //!
 //! A disk is rolled back when, for example, a virtual machine is restored from a snapshot. The
-//! replica cannot tell that from a restart. So at each start it asks the other voters where their
-//! logs end, which is the *survey*. It then supports a candidate, itself included, only if the
-//! candidate has the entries that other replicas have reported. The guard only withholds votes, so
-//! it cannot make Raft unsafe.
+//! replica cannot distinguish a rollback from a restart. So at each start it asks the other voters
+//! where their logs end, which is the *survey*. The replica then votes for a candidate, even for
+//! itself, only if the candidate has the entries that other replicas have reported. The
+//! [`RollbackGuard`] only withholds votes, so it cannot make Raft unsafe.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ pub(crate) struct RollbackGuard {
     committed: Mutex<Option<LogId>>,
     /// The newest entry that another voter had at the start.
     surveyed: Mutex<Option<LogId>>,
-    /// When `surveyed` stops counting. That entry may be uncommitted, and the only replica that has
-    /// it may never return, which would block all elections.
+    /// The time from which `surveyed` is ignored. That entry may be uncommitted, and the only
+    /// replica that has it may never return. Without an expiry, no candidate could then be elected.
     pub survey_expires: Instant,
 }
 
@@ -41,8 +41,8 @@ impl RollbackGuard {
         self.is_open.send_replace(true);
     }
 
-    /// Waits until the guard opens. Until then this replica must accept no entries: it may have
-    /// forgotten a vote, and would follow a leader that this vote has deposed.
+    /// Waits until the guard opens. Until then this replica must accept no entries. It may have
+    /// forgotten that it voted for a newer leader, and would then follow the old, deposed leader.
     pub async fn opened(&self) {
         // `self` holds the sender, so this cannot fail.
         let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;
@@ -60,6 +60,7 @@ impl RollbackGuard {
 
     /// Whether this replica may support a candidate whose log ends at `last`.
     pub fn allows(&self, last: Option<LogId>) -> bool {
+        // Tests can turn on this deliberate bug, to check that they detect it.
         if sabotage::on(Sabotage::TrustDisk) {
             return true;
         }
@@ -94,7 +95,7 @@ mod tests {
         assert_eq!(
             allowed(),
             [false, false, true, true, true],
-            "a commit does not expire"
+            "the surveyed entry expires, but the committed entry does not"
         );
     }
 }

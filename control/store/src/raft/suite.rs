@@ -19,7 +19,12 @@ use crate::watch::Hub;
 
 type Parts = (LogStore, Machine);
 
-fn parts(found: Recovered, disk: impl FnOnce(crate::disk::io::Writer) -> IoHandle) -> Parts {
+/// Builds the log store and the state machine from an opened store. `start_io` returns the handle
+/// through which both write to the disk.
+fn parts(
+    recovered: Recovered,
+    start_io: impl FnOnce(crate::disk::io::Writer) -> IoHandle,
+) -> Parts {
     let Recovered {
         writer,
         tail,
@@ -27,14 +32,14 @@ fn parts(found: Recovered, disk: impl FnOnce(crate::disk::io::Writer) -> IoHandl
         applied,
         membership,
         ..
-    } = found;
-    let io = disk(writer);
+    } = recovered;
+    let io = start_io(writer);
     let config = StoreConfig::memory();
     let hub = Hub::new(Default::default(), state.revision());
-    let served = Arc::new(SharedState::new(state, hub, applied));
+    let shared_state = Arc::new(SharedState::new(state, hub, applied));
     (
         LogStore::new(tail, io.clone(), config.supports),
-        Machine::new(served, applied, membership, io, &config),
+        Machine::new(shared_state, applied, membership, io, &config),
     )
 }
 
@@ -55,13 +60,13 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, (tempfile::TempDir, oneshot::Re
     > {
         let dir = tempfile::tempdir().unwrap();
         let config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
-        let mut ended = None;
+        let mut disk_thread_exit = None;
         let (log, machine) = parts(open(&config).unwrap(), |writer| {
-            let (io, end) = background::start_disk(writer).unwrap();
-            ended = Some(end);
+            let (io, exit) = background::start_disk(writer).unwrap();
+            disk_thread_exit = Some(exit);
             io
         });
-        Ok(((dir, ended.unwrap()), log, machine))
+        Ok(((dir, disk_thread_exit.unwrap()), log, machine))
     }
 }
 
@@ -69,13 +74,13 @@ struct InMemory;
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for InMemory {
     async fn build(&self) -> Result<((), LogStore, Machine), StorageError<TypeConfig>> {
-        let found = open_memory(
+        let recovered = open_memory(
             &StoreConfig::memory(),
             MemoryDisk::default(),
             KeyRing::ephemeral(),
         )
         .unwrap();
-        let (log, machine) = parts(found, |writer| {
+        let (log, machine) = parts(recovered, |writer| {
             IoHandle::Inline(Arc::new(parking_lot::Mutex::new(writer)))
         });
         Ok(((), log, machine))
@@ -93,7 +98,7 @@ async fn the_disk_passes_the_openraft_suite() {
 }
 
 #[tokio::test]
-async fn replication_reads_nothing_where_the_first_entries_are_purged() {
+async fn a_read_that_starts_at_a_purged_entry_returns_no_entries() {
     use openraft::RaftLogReader as _;
     use openraft::entry::RaftEntry;
     use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};

@@ -1,8 +1,9 @@
 //! The `Transport` trait, through which a replica sends RPCs to the others. It is implemented over gRPC, and
 //! in-process for tests.
 //!
-//! The receiving side is `Peer` (see `Store::peer`). A transport must really send pre-votes: openraft's default
-//! implementation grants them without asking. A follower's writes and read-index requests use the transport too.
+//! The receiving side is `Peer` (see `Store::peer`). A transport must send pre-votes to the
+//! other replicas, unlike openraft's default implementation, which treats them as granted.
+//! A follower's writes and read-index requests use the transport too.
 
 use std::collections::BTreeSet;
 
@@ -41,7 +42,7 @@ pub struct Target {
     pub address: String,
 }
 
-/// The response to a single append, in the form that all releases send.
+/// The response to an append that is not part of a stream. Every release uses this format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendResponse {
     Success,
@@ -52,7 +53,8 @@ pub enum AppendResponse {
 }
 
 impl AppendResponse {
-    /// The result of a request for the entries after `previous`, up to `last`.
+    /// Converts the response to openraft's result. The request had the entries after `previous`,
+    /// up to `last`.
     pub fn into_result(
         self,
         previous: Option<LogId>,
@@ -69,8 +71,8 @@ impl AppendResponse {
     }
 }
 
-/// Builds a pre-vote for term 0. It changes nothing, and every release responds to it with its vote
-/// and the end of its log.
+/// Builds a pre-vote for term 0. It changes nothing. A replica of any release responds with its own
+/// vote and the end of its log.
 pub(crate) fn probe(from: u64) -> VoteRequest<TypeConfig> {
     VoteRequest::new(Vote::new(0, from), None)
 }
@@ -89,8 +91,8 @@ pub trait Transport: Send + Sync + 'static {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResponse, RPCError<TypeConfig>>;
-    /// Whether this transport pipelines appends, without waiting for each response. If not, they are sent one by
-    /// one.
+    /// Whether this transport pipelines appends, without waiting for each response. If not, the
+    /// appends are sent one by one.
     fn streams(&self) -> bool {
         false
     }

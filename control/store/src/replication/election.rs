@@ -1,5 +1,5 @@
-//! The election timer. It replaces openraft's fixed timeout with that of the failure detector,
-//! which allows for each peer's round-trip time (ADR 72).
+//! The election timer. It replaces openraft's fixed timeout with the timeout of the failure
+//! detector, which allows for each peer's round-trip time (ADR 72).
 
 use std::sync::Arc;
 
@@ -15,16 +15,19 @@ use crate::raft::{NOBODY, Roles, TypeConfig, Vote};
 /// Campaigns whenever this replica has been without a leader for an election timeout. Returns when Raft stops.
 pub(crate) async fn run(raft: Raft, mut metrics: Roles, detector: Arc<Detector>) {
     loop {
+        // A change of this replica's vote, role or membership restarts the timer.
         let server = metrics.borrow_and_update().clone();
         let timer = async {
             let timing = detector.timing;
             let random = caravel_host::random::range(timing.election_min..=timing.election_max);
-            // An election in progress needs a round trip for the votes, and one for the first heartbeat.
+            // An election in progress needs a round trip for the votes, and another for the first
+            // heartbeat.
             let voters = server.membership_config.voter_ids();
             let farthest = voters.map(|id| detector.round_trip(id)).max();
             sleep(random + farthest.unwrap_or_default() * 2).await;
             let leader = server.vote.leader_id.node_id;
-            // Keep waiting as long as the leader was heard within its timeout.
+            // Keep waiting until the leader has been silent for its whole timeout plus the random
+            // delay.
             while let Some(silence) = detector.leader_silence()
                 && let left = (detector.timeout(leader) + random).saturating_sub(silence)
                 && !left.is_zero()
@@ -55,5 +58,6 @@ pub(crate) async fn campaign(raft: &Raft, vote: Vote) -> Result<(), Fatal<TypeCo
     // transfer can refuse it.
     let transfer = TransferLeaderRequest::new(vote, NOBODY, None);
     let _ = raft.handle_transfer_leader(transfer).await?;
+    // `true` starts with a pre-vote.
     raft.trigger().elect(true).await
 }

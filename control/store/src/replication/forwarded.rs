@@ -1,16 +1,17 @@
 //! Determines from the log the outcome of writes that were forwarded to a leader that never responded.
 //!
-//! The writes are sent in one entry, *fenced* by that leader's *epoch* (its term), which means that
-//! they take effect in no other epoch. They are followed by a *marker*: a check of a unique key,
-//! which changes nothing. This replica applies the same log, and so sees one of these:
+//! The writes are sent as one *batch*, which becomes one Raft log entry. They are *fenced* by that
+//! leader's *epoch* (its term and ID), which means that they take effect in no other epoch. The
+//! batch ends with a *marker*: a check of a unique key, which changes nothing. This replica applies
+//! the same log, and so sees one of these:
 //!
 //! ```text
-//! an entry with the marker       it computes the outcome, as every replica does
+//! an entry with the marker       applying the entry gives the outcome
 //! an entry of a later epoch      the writes did not happen, and may be retried
 //! a snapshot that skips entries  the outcome stays unknown
 //! ```
 //!
-//! The second holds because no entry of the earlier epoch can follow one of a later epoch.
+//! The retry is safe because no entry of the earlier epoch can follow an entry of a later epoch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,6 +38,7 @@ pub(crate) struct Forwarded {
     /// A random ID of this process. It keeps markers unique, since the log may still hold those of an earlier process.
     process_id: u64,
     waiting: Mutex<Waiting>,
+    /// The number of batches whose outcome was taken from the log.
     settled: AtomicU64,
 }
 
@@ -44,7 +46,7 @@ pub(crate) struct Forwarded {
 struct Waiting {
     /// The number of batches that were forwarded so far.
     sent: u64,
-    /// The sender that waits for each marker's outcomes.
+    /// For each marker, the channel on which its `Sent` waits for the batch's outcomes.
     markers: BTreeMap<Key, oneshot::Sender<Outcomes>>,
 }
 
@@ -76,11 +78,11 @@ impl Forwarded {
             key: marker.clone(),
             expect: Expect::Absent,
         });
-        let under = |txn| Proposal {
+        let fenced = |txn| Proposal {
             epoch: Some(leader_epoch),
             txn,
         };
-        let batch = Batch(Arc::new(txns.chain([check]).map(under).collect()));
+        let batch = Batch(Arc::new(txns.chain([check]).map(fenced).collect()));
         let sent = Sent {
             forwarded: self,
             marker,
@@ -91,7 +93,7 @@ impl Forwarded {
     }
 
     /// Called for every applied batch. If it ends with a marker of this replica, passes the outcomes to the waiting
-    /// sender.
+    /// [`Sent`].
     pub fn record_outcomes(&self, batch: &Batch, outcomes: &Outcomes) {
         let Some([Change::Check { key, .. }]) = batch.0.last().map(|last| &*last.txn.changes)
         else {
@@ -127,12 +129,13 @@ pub(crate) struct Sent<'a> {
 }
 
 impl Sent<'_> {
-    /// Waits for the log to reveal the outcome. `applied_under` is the epoch of the last applied entry, and must be
-    /// updated after [`Forwarded::record_outcomes`].
+    /// Waits for the log to reveal the outcome, once the call to the leader has failed.
+    /// `applied_under` is the epoch of the last applied entry, and must be updated after
+    /// [`Forwarded::record_outcomes`].
     ///
     /// # Errors
-    /// `NoQuorum` if the writes did not happen. `Unknown` if the log did not reveal the outcome within `within`, or no
-    /// longer can.
+    /// `NoQuorum` if the writes did not happen. `Unknown` if the log did not reveal the outcome in
+    /// the time `within`, or no longer can.
     pub async fn settle(
         mut self,
         applied_under: watch::Receiver<Option<Epoch>>,
@@ -145,8 +148,9 @@ impl Sent<'_> {
         found
     }
 
-    /// Waits `LATE` for the leader's response, with which the caller races this future, and then
-    /// returns the outcomes from the log. It never returns if the log cannot reveal them.
+    /// Sleeps for `LATE`, and then waits for the outcomes from the log. The caller races this
+    /// future against the leader's response. The future never completes if the outcomes stay
+    /// unknown.
     pub async fn judged(&mut self) -> Outcomes {
         sleep(LATE).await;
         let Some(outcomes) = self.take_outcomes().await else {
@@ -218,12 +222,13 @@ mod tests {
         use LogEvent::{AppliesBatch, AppliesEntryOf, AppliesOtherBatch, InstallsSnapshot};
         let recorded = Outcomes(vec![Err(Refusal::Deposed)]);
         let later = AppliesEntryOf(Epoch { term: 4, node: 1 });
-        let other = AppliesEntryOf(Epoch { term: 3, node: 3 });
+        // Epochs are ordered by term and then by node, so this epoch is later than `EPOCH` too.
+        let same_term = AppliesEntryOf(Epoch { term: 3, node: 3 });
         for (steps, expected) in [
             (vec![AppliesBatch], Ok(recorded.clone())),
             (vec![AppliesBatch, later], Ok(recorded.clone())),
             (vec![later], Err(CommitError::NoQuorum)),
-            (vec![other], Err(CommitError::NoQuorum)),
+            (vec![same_term], Err(CommitError::NoQuorum)),
             (vec![AppliesOtherBatch, later], Err(CommitError::NoQuorum)),
             (vec![AppliesEntryOf(EPOCH)], Err(CommitError::Unknown)),
             (vec![AppliesOtherBatch], Err(CommitError::Unknown)),

@@ -1,6 +1,6 @@
-//! Reads and writes a cluster's *generation*: a number that is higher than that of the cluster from
-//! which it was restored or reset (ADR 52). It is stored as an object in the cluster's state, and
-//! is unrelated to `metadata.generation`.
+//! Reads and writes a cluster's *generation* (ADR 52). A restore or a reset creates a new cluster
+//! from an old one, and gives the new cluster a higher generation. The number is stored as an
+//! object in the cluster's state. It is unrelated to `metadata.generation`.
 
 use caravel_api::{Encoded, Key};
 use serde::Deserialize;
@@ -25,8 +25,8 @@ pub(crate) fn of(state: &State, cluster: &str) -> u64 {
     match entry.and_then(|entry| serde_json::from_slice::<Record>(&entry.json).ok()) {
         None => 0,
         Some(record) if record.cluster == cluster => record.generation,
-        // The record names another cluster. This one was restored from it by an earlier release,
-        // which copied the record without updating it.
+        // The record names the cluster from which this cluster was restored. An earlier release did
+        // the restore, and copied the record without updating it.
         Some(record) => record.generation.saturating_add(1),
     }
 }

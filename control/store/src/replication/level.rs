@@ -2,10 +2,10 @@
 //!
 //! The level is a number in the replicated state, 1 in a new cluster. A release supports the levels
 //! from 1 to [`Level::HIGHEST`]. A leader proposes only entries of the cluster's level or below. A
-//! special entry raises the level once every member, voter or learner, has reported support for the
-//! higher one. It is never lowered, since an older release could not read what was written
-//! meanwhile. A replica that meets an entry above its own level stops with an error; it never skips
-//! the entry.
+//! special entry raises the level once every member, voter or learner, has reported support for a
+//! higher level. The level is never lowered, since an older release could not read what was written
+//! meanwhile. If a replica's release does not support the level of an entry, the replica stops with
+//! an error. It never skips the entry.
 //!
 //! To change a format or an entry's semantics, add a level here and keep the old behaviour for the
 //! levels below it.
@@ -29,8 +29,8 @@ impl Level {
     /// The highest level that this release supports. It supports all lower ones too.
     pub const HIGHEST: Level = Level::SPLICES;
 
-    /// The level of a server that reports `reported`. Releases from before levels report 0, which means the first
-    /// level.
+    /// The level of a server that reports `reported`. Releases that predate feature levels report
+    /// 0, which means the first level.
     #[must_use]
     pub fn told(reported: u32) -> Level {
         Level(reported.max(Level::FIRST.0))
@@ -49,8 +49,8 @@ impl fmt::Display for Level {
     }
 }
 
-/// The command that raises the level. It has no effect outside `epoch`, the leader's term in which
-/// it was proposed, because the membership may have changed by then.
+/// The command that raises the level. `epoch` is the leader's term in which the command was
+/// proposed. In any other term the command has no effect, because the membership may have changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Raise {
     pub epoch: Epoch,
@@ -105,7 +105,8 @@ impl From<LevelError> for std::io::Error {
     }
 }
 
-/// Checks that a replica that supports the levels up to `supports` can hold a state of `level`.
+/// Checks that this replica can hold a state of `level`. `supports` is the highest level that it
+/// supports.
 pub(crate) fn holdable(level: Level, supports: Level) -> Result<(), LevelError> {
     match level > supports {
         true => Err(LevelError::State {
@@ -125,24 +126,24 @@ pub(crate) fn higher(
     members: impl Iterator<Item = u64>,
     reports: &BTreeMap<u64, Level>,
 ) -> Result<Option<Level>, RaiseError> {
-    let mut least: Option<(Level, u64)> = None;
-    let mut most = level;
+    let mut lowest: Option<(Level, u64)> = None;
+    let mut highest = level;
     for id in members {
         let supports = *reports.get(&id).ok_or(RaiseError::Unheard(id))?;
-        most = most.max(supports);
-        if least.is_none_or(|(known, _)| supports < known) {
-            least = Some((supports, id));
+        highest = highest.max(supports);
+        if lowest.is_none_or(|(known, _)| supports < known) {
+            lowest = Some((supports, id));
         }
     }
-    match least {
+    match lowest {
         Some((to, _)) if to > level => Ok(Some(to)),
-        Some((_, server)) if most > level => Err(RaiseError::Unsupported { server, level }),
+        Some((_, server)) if highest > level => Err(RaiseError::Unsupported { server, level }),
         _ => Ok(None),
     }
 }
 
-/// Signals that this replica has stopped itself, and why: it received a message that it cannot decode, or one of its
-/// tasks panicked.
+/// Signals that this replica has stopped itself, and holds the reason. A replica halts if it
+/// receives a message that it cannot decode, or if one of its tasks panics.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Halt(watch::Sender<Option<String>>);
 
@@ -199,14 +200,14 @@ mod tests {
         let cases: [Case; 8] = [
             ("a single member", 1, &[1], &[(1, 2)], Ok(Some(Level(2)))),
             (
-                "all three members support it",
+                "all three members support level 2",
                 1,
                 &[1, 2, 3],
                 &[(1, 2), (2, 2), (3, 2)],
                 Ok(Some(Level(2))),
             ),
             (
-                "it rises by several levels at once",
+                "the level rises by several levels at once",
                 1,
                 &[1, 2],
                 &[(1, 4), (2, 3)],

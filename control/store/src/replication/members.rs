@@ -1,5 +1,5 @@
-//! Raft membership changes: made by the leader, one server at a time, and a new server starts as a
-//! learner.
+//! Changes the Raft membership. The leader makes the changes, for one server at a time. A new
+//! server starts as a learner.
 //!
 //! A change that would leave no quorum of responsive voters is refused up front. This follows
 //! etcd's member commands (learner, promote, strict reconfiguration check).
@@ -20,7 +20,8 @@ use crate::raft::{LogId, TypeConfig};
 use crate::replication::level::Level;
 use crate::replication::propose::target;
 
-/// The most log entries that a learner may lack when it is promoted. It gets them within a heartbeat or two.
+/// The most log entries that a learner may lack when it is promoted. The learner receives that many
+/// entries within a heartbeat or two.
 const MAX_PROMOTION_LAG: u64 = 256;
 /// A replica that has not responded to the leader for this long counts as unreachable.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
@@ -38,9 +39,11 @@ pub struct Replica {
     pub address: String,
     /// False for a learner, which replicates the log but does not vote.
     pub voter: bool,
-    /// The last log index known to be on its disk. Only the leader knows it, after the member's first response.
+    /// The last log index known to be on the member's disk. Only the leader knows this index, and
+    /// only after the member's first response.
     pub matched: Option<u64>,
-    /// The time since its last response to the leader. Only the leader knows it, and reports zero for itself.
+    /// The time since the member's last response to the leader. Only the leader knows this time. It
+    /// reports zero for itself.
     pub silent: Option<Duration>,
 }
 
@@ -51,8 +54,8 @@ impl Replica {
         self.matched.map(|matched| end.saturating_sub(matched))
     }
 
-    /// The milliseconds since the member's last response. If it has never responded, this is `led`, the time since the
-    /// leader's election.
+    /// The milliseconds since the member's last response. If the member has never responded, the
+    /// result is `led`, which is the time since the leader's election.
     #[must_use]
     pub fn silent_ms(&self, led: Option<Duration>) -> Option<u64> {
         let silent = self.silent.or(led)?;
@@ -170,8 +173,8 @@ impl Members {
         self.changed(outcome).await
     }
 
-    /// Returns the result of a membership change. After a success, it waits until the list of members shows the change,
-    /// which lags a little.
+    /// Returns the result of a membership change. After a success, it waits until the list of
+    /// members shows the change, because that list lags a little.
     async fn changed(&self, outcome: Changed) -> Result<(), MemberError> {
         let agreed = Some(agreed(outcome)?);
         let shows =
@@ -245,8 +248,8 @@ impl Members {
     }
 
     /// Runs a check that depends on which voters are reachable. A new leader has not heard from all
-    /// of them yet, so a failed check is repeated until each has responded once, or the deadline
-    /// has passed.
+    /// voters yet, so a failed check is repeated until each voter has responded once, or the
+    /// deadline has passed.
     async fn check<T>(
         &self,
         deadline: Instant,
@@ -273,8 +276,8 @@ impl Members {
         }
     }
 
-    /// Transfers the leadership to `to`, or to the reachable voter with the longest log, and waits until that is the
-    /// leader.
+    /// Transfers the leadership to `to`, or to the reachable voter with the longest log, and waits
+    /// until that server is the leader.
     ///
     /// # Errors
     /// See [`MemberError`].

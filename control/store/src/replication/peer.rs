@@ -1,8 +1,9 @@
 //! The receiving side of the Raft transport: `Peer` handles the RPCs of other replicas.
 //!
-//! `guard` protects against a disk that was rolled back, as by restoring a virtual machine. It
-//! holds back requests until the other voters have reported their logs at the start, and refuses
-//! candidates that lack the reported entries.
+//! The field `guard` protects against a disk that was rolled back, as by restoring a virtual
+//! machine. When this replica starts, it asks the other voters where their logs end.
+//! `guard.opened()` waits until they have responded or have had time to. The guard also refuses
+//! votes to candidates that lack the reported entries.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -44,17 +45,22 @@ pub(crate) type Fatal = openraft::errors::Fatal<TypeConfig>;
 
 type Installed = Result<SnapshotResponse<TypeConfig>, Fatal>;
 
-/// A snapshot installation in progress. It is kept here so that it can be finished if its sender disconnects.
+/// A snapshot installation in progress. Its future is stored outside the request, so that the
+/// installation can be finished even if the sender of the snapshot disconnects.
 pub(crate) type Installation = Arc<tokio::sync::Mutex<Option<BoxFuture<'static, Installed>>>>;
 
 /// Handles the RPCs that other replicas send to this one.
 #[derive(Clone)]
 pub struct Peer {
     raft: Raft,
+    /// The failure detector, which decides whether the leader and a quorum are alive.
     detector: Arc<Detector>,
+    /// The disk-full alarm.
     alarm: Option<Alarm>,
+    /// Stops this replica with a reason, which `Store::failure` then returns.
     halt: Halt,
     guard: Arc<RollbackGuard>,
+    /// The in-memory part of the log.
     tail: Arc<Mutex<Tail>>,
     installation: Installation,
 }
@@ -80,15 +86,15 @@ impl Peer {
         }
     }
 
-    /// Stops this replica (`Store::failure`) because its leader sent a message that this release cannot decode. It must
-    /// not continue without that message.
+    /// Stops this replica because its leader sent a message that this release cannot decode. The
+    /// replica must not continue without that message.
     pub fn halt(&self, why: &dyn std::fmt::Display) {
         self.halt.now(format!(
             "another server sent a message that this release cannot decode: {why}"
         ));
     }
 
-    /// Stops this replica (`Store::failure`).
+    /// Stops this replica for any other reason.
     pub fn stop(&self, why: String) {
         self.halt.now(why);
     }
@@ -131,13 +137,13 @@ impl Peer {
         if let Some((id, last)) = flushed.as_ref().and_then(|io| io.last_log_id).zip(last)
             && self.detector.disk_stall(id.index, last) >= DISK_STALL
         {
-            // It fails only when Raft has stopped.
+            // The wait fails only when Raft has stopped.
             let _ = progress.wait_until(|now| *now != flushed).await;
         }
     }
 
-    /// Handles a pipelined stream of appends, and responds to each in order. The stream ends with the requests, at the
-    /// first rejection, or before a request with a gap.
+    /// Handles a pipelined stream of appends, and responds to each in order. The responses end when
+    /// the requests end, at the first rejection, or before a request with a gap.
     pub fn appends(
         &self,
         requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
@@ -266,7 +272,7 @@ impl Peer {
             let rank = voters.iter().position(|id| *id == metrics.id);
             let follows = metrics.current_leader == Some(leader) && metrics.current_term == term;
             // A message that the leader sent before it exited may arrive a little later. Only a
-            // message after `pause` shows that it is alive.
+            // message that arrives more than `pause` after `begun` shows that the leader is alive.
             let is_alive = |ago| ago + pause < begun.elapsed();
             if !follows || self.detector.leader_silence().is_some_and(is_alive) {
                 return;
@@ -276,8 +282,8 @@ impl Peer {
             };
             // From now on this replica grants other candidates' pre-votes too.
             self.detector.record_leader_exit();
-            // The voters campaign in turn, to avoid a split vote. One that lacks entries is rejected, and the next one
-            // tries.
+            // The voters campaign in turn, to avoid a split vote. A voter that lacks entries is
+            // rejected, and the next voter tries.
             if round % voters.len() == rank && campaign(&self.raft, metrics.vote).await.is_err() {
                 return;
             }
@@ -285,7 +291,8 @@ impl Peer {
         }
     }
 
-    /// Commits client writes that a follower has forwarded.
+    /// Commits client writes that a follower has forwarded. `ForwardError::Nothing` means that the
+    /// writes had no effect, and `ForwardError::Unknown` means that they may have been committed.
     pub async fn propose(&self, batch: Batch) -> Result<Outcomes, ForwardError> {
         if let Some(why) = self
             .alarm

@@ -1,9 +1,11 @@
 //! Batches transactions into Raft log entries, and returns each writer's result.
 //!
-//! Waiting transactions share one entry, and so one flush and one round trip; none is delayed to
-//! fill a batch. An error distinguishes a write that did not happen from one that may have. The
-//! outcome of a write forwarded to an unresponsive leader is first looked up in the log
-//! ([`crate::replication::forwarded`]).
+//! Transactions that are waiting share one entry, and so share one flush and one round trip. No
+//! transaction is delayed just to fill a batch.
+//!
+//! An error says whether the write certainly did not happen (`NoQuorum`), or may have happened
+//! (`Unknown`). If a follower forwards a write and the leader does not respond, the follower looks
+//! for the outcome in its own log ([`crate::replication::forwarded`]).
 //!
 //! An *epoch* is one leader's term. A write that is *fenced* by an epoch takes effect only in that
 //! epoch.
@@ -25,21 +27,24 @@ use crate::raft::transport::{ForwardError, Target, Transport};
 use crate::raft::{Batch, Command, Outcomes, Proposal, Refusal, TypeConfig};
 use crate::sabotage::{self, Sabotage};
 
-/// The usual number of log entries in flight. While that many are, new transactions accumulate for the next entry.
+/// The usual number of log entries in flight. While that many are in flight, new transactions
+/// accumulate for the next entry.
 const DEPTH: usize = 3;
-/// The longest time that transactions accumulate. After it another entry is sent, as long as fewer
-/// than `MAX_DEPTH` are in flight. Without this limit, a write between distant servers would wait
-/// for one of the `DEPTH` entries to complete, which takes a third of a round trip.
-const GATHER: Duration = Duration::from_millis(10);
+/// The longest time that transactions accumulate. After this time another entry is sent, as long as
+/// fewer than `MAX_DEPTH` are in flight. Without this limit, a write between distant servers would
+/// wait for one of the `DEPTH` entries to complete, which takes a third of a round trip.
+const MAX_ACCUMULATION: Duration = Duration::from_millis(10);
 const MAX_DEPTH: usize = 32;
 /// The pause before a write that found no leader is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
-/// The most transactions in one log entry.
+/// The maximum number of transactions in one log entry.
 const MAX_BATCH: usize = 1024;
 
-/// A transaction that waits for its result. Its permits count towards the limits on writes in flight until then.
+/// A transaction that waits for its result. Until the result is sent, it holds permits that limit
+/// the number and the bytes of the writes in flight.
 pub(crate) struct Waiting {
     pub proposal: Proposal,
+    /// The transaction's approximate size in bytes.
     pub cost: usize,
     pub answer: oneshot::Sender<Result<Committed, CommitError>>,
     pub _count: OwnedSemaphorePermit,
@@ -51,9 +56,11 @@ pub(crate) struct Waiting {
 pub(crate) struct Route {
     pub raft: Raft,
     pub transport: Arc<dyn Transport>,
+    /// The state that this replica's readers share with its state machine.
     pub served: Arc<SharedState>,
     pub detector: Arc<Detector>,
-    /// How long to wait for a leader, and then for the log to reveal the outcome if that leader does not respond.
+    /// How long to wait for a leader. If that leader does not respond, the wait for the log to
+    /// reveal the outcome has the same limit.
     pub leader_within: Duration,
 }
 
@@ -64,13 +71,13 @@ pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Recei
     let mut proposed = Instant::now();
     let mut serial = 0;
     // The serial numbers of the entries in flight that have a fenced write. Other tasks can wait
-    // for those.
+    // until those entries have an outcome.
     let undecided = &route.served.undecided;
     loop {
         let depth = in_flight.len();
         let next = async {
             if depth >= DEPTH {
-                sleep_until(proposed + GATHER).await;
+                sleep_until(proposed + MAX_ACCUMULATION).await;
             }
             queue.recv_many(&mut taken, MAX_BATCH).await
         };
@@ -123,16 +130,17 @@ fn split(taken: &mut Vec<Waiting>, limit: usize) -> Vec<Vec<Waiting>> {
 
 async fn propose_entry(route: Route, entry: Vec<Waiting>) {
     let deadline = Instant::now() + route.leader_within;
-    let mut left = entry;
+    let mut pending = entry;
     loop {
-        // Wait for a quorum first. Once the entry is in the log of a leader without one, its outcome is unknown.
+        // Wait for a quorum first. Once the entry is in the log of a leader that lacks a quorum,
+        // the entry's outcome is unknown.
         while !route.detector.has_quorum() && route.raft.is_leader() {
             if Instant::now() >= deadline {
-                return answer(left, Err(CommitError::NoQuorum));
+                return answer(pending, Err(CommitError::NoQuorum));
             }
             sleep(RETRY_PAUSE).await;
         }
-        let proposals = left
+        let proposals = pending
             .iter()
             .map(|waiting| waiting.proposal.clone())
             .collect();
@@ -145,16 +153,17 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
                 Err(CommitError::NoQuorum)
             }
             Err(RaftError::APIError(ClientWriteError::ForwardToLeader(leader))) => {
-                // This deliberate bug exists only in test builds.
+                // Test builds can turn on this deliberate bug, which forwards fenced writes too.
                 if sabotage::on(Sabotage::ForwardLoop) {
-                    left.iter_mut().for_each(|one| one.proposal.epoch = None);
+                    pending.iter_mut().for_each(|one| one.proposal.epoch = None);
                 }
-                // Writes that are fenced by an epoch are not forwarded, because that epoch is over.
-                left = refuse_fenced(left);
-                if left.is_empty() {
+                // Fenced writes are not forwarded. This replica is not the leader, so their epoch
+                // is over.
+                pending = refuse_fenced(pending);
+                if pending.is_empty() {
                     return;
                 }
-                forward(&route, &leader, &left).await
+                forward(&route, &leader, &pending).await
             }
             // The entry was dropped from this log, but another replica may have it.
             Err(RaftError::APIError(_) | RaftError::Fatal(_)) => Err(CommitError::Unknown),
@@ -162,15 +171,15 @@ async fn propose_entry(route: Route, entry: Vec<Waiting>) {
         match result {
             // The writes had no effect, and a leader may be elected before the deadline.
             Err(CommitError::NoQuorum) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
-            result => return answer(left, result),
+            result => return answer(pending, result),
         }
     }
 }
 
 /// Sends each waiting writer its own outcome, or the error of the whole entry.
-fn answer(answers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
+fn answer(writers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
     let mut outcomes = result.map(|Outcomes(outcomes)| outcomes.into_iter());
-    for waiting in answers {
+    for waiting in writers {
         let outcome = match &mut outcomes {
             Ok(outcomes) => match outcomes.next() {
                 Some(Ok(committed)) => Ok(committed),
@@ -187,8 +196,8 @@ fn answer(answers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
     }
 }
 
-/// Fails the writes that are fenced by an epoch with `Deposed`. Returns the other writes whose callers are still
-/// waiting.
+/// Returns the error `Deposed` to the callers of the fenced writes. Returns the other writes whose
+/// callers are still waiting.
 fn refuse_fenced(entry: Vec<Waiting>) -> Vec<Waiting> {
     let (fenced, unfenced): (Vec<_>, Vec<_>) = entry
         .into_iter()
@@ -200,8 +209,9 @@ fn refuse_fenced(entry: Vec<Waiting>) -> Vec<Waiting> {
         .collect()
 }
 
-/// Forwards unfenced writes to the leader. Once another leader is elected, it stops waiting for a response, because
-/// later writes queue behind these. The outcome is then taken from the log.
+/// Forwards unfenced writes to the leader. Once another leader is elected, this function stops
+/// waiting for a response, because the wait would hold up later writes. The outcome is then taken
+/// from the log.
 async fn forward(
     route: &Route,
     leader: &ForwardToLeader<TypeConfig>,
@@ -218,24 +228,30 @@ async fn forward(
         return Err(CommitError::NoQuorum);
     };
     let txns = entry.iter().map(|waiting| waiting.proposal.txn.clone());
+    // The forwarded batch is fenced by the leader's epoch. `sent` watches for it in the local log.
     let (batch, mut sent) = served.forwarded.send(leader_epoch, txns);
     let answer = tokio::select! {
         biased;
         answer = transport.propose(&target, batch) => answer,
+        // The response is late, but the local log already shows the outcomes.
         outcomes = sent.judged() => Ok(outcomes),
         () = leader_replaced(raft, target.id) => Err(ForwardError::Unknown),
     };
     let outcomes = match answer {
         Ok(outcomes) => outcomes,
+        // The request had no effect, because the target was not reached or is not the leader.
         Err(ForwardError::Nothing) => return Err(CommitError::NoQuorum),
         Err(ForwardError::Full(why)) => return Err(CommitError::Full(why)),
         Err(ForwardError::Unknown) => {
+            // Wait for the log to reveal the outcome. `applied_under` is the epoch of the last
+            // entry that this replica has applied.
             let applied_under = served.applied_under.subscribe();
             sent.settle(applied_under, route.leader_within).await?
         }
     };
     match outcomes.0.first() {
-        // The whole batch was logged in another epoch, so none of it took effect.
+        // The whole batch was logged in an epoch other than `leader_epoch`, so none of it took
+        // effect.
         Some(Err(Refusal::Deposed)) => Err(CommitError::NoQuorum),
         _ => Ok(outcomes),
     }

@@ -19,7 +19,7 @@ pub(crate) fn of_command(command: &Command) -> Level {
 }
 
 pub(crate) fn of_batch(batch: &Batch) -> Level {
-    let mut changes = batch.0.iter().flat_map(|one| &one.txn.changes);
+    let mut changes = batch.0.iter().flat_map(|proposal| &proposal.txn.changes);
     match changes.any(|change| matches!(change, Change::Splice { .. })) {
         true => Level::SPLICES,
         false => Level::FIRST,
@@ -38,8 +38,8 @@ pub(crate) fn readable(entry: &LogEntry, supports: Level) -> Result<(), LevelErr
     }
 }
 
-/// Checks that the replica can read this entry, and that a batch needs no more than the state's
-/// `level`.
+/// Checks that the replica may apply this entry. The replica must be able to read it, and a batch
+/// of transactions must not need more than `level`, the cluster's current level.
 pub(crate) fn applicable(
     entry: &LogEntry,
     level: Level,

@@ -1,13 +1,14 @@
 //! Decides how much of the Raft log a replica keeps, and trims the rest (ADR 97).
 //!
 //! Every replica keeps the newest [`Limits::log_bytes`]. A leader keeps more for a follower that is catching up: one that receives a
-//! snapshot, or whose log has recently grown. It gives that up once the follower lacks more than the limit plus the size of the objects,
-//! since a new snapshot is then cheaper. For example, with a limit of 32 MiB and 200 MiB of objects, a follower may fall 232 MiB behind
-//! while it receives its snapshot, and continues from the log afterwards.
+//! snapshot, or whose log has recently grown. The leader stops doing so once the follower lacks
+//! more log than the limit plus the size of all stored objects, since a new snapshot is then
+//! cheaper. For example, with a limit of 32 MiB and 200 MiB of objects, a follower may fall 232 MiB
+//! behind while it receives its snapshot, and continues from the log afterwards.
 //!
 //! openraft's own purge policy is turned off, because it keeps no entries for a snapshot in flight.
-//! openraft also postpones a purge for as long as a stream to a follower reads those entries, so
-//! [`Link`](crate::raft::link::Link) ends such a stream.
+//! openraft also postpones a purge for as long as a replication stream to a follower reads the
+//! entries to be purged, so [`Link`](crate::raft::link::Link) ends such a stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,9 +28,11 @@ use crate::raft::machine::{Raft, SharedState};
 use crate::sabotage::{self, Sabotage};
 use crate::store::config::Limits;
 
-/// The log may exceed its limit by `1 / SLACK` of it before it is trimmed, since each trim costs a flush.
+/// The log may exceed its limit by `limit / SLACK` bytes before it is trimmed, since each trim
+/// costs a flush.
 const SLACK: u64 = 8;
-/// The age limit never trims the log below this many bytes.
+/// Entries older than `log_age` may be trimmed too, but not if that leaves less than this many
+/// bytes.
 const SHORTEST_LOG: u64 = 2 << 20;
 
 /// The state that the trimming task shares with the links to followers.
@@ -40,7 +43,8 @@ pub(crate) struct Followers {
     snapshots: Mutex<BTreeMap<u64, SentSnapshot>>,
 }
 
-/// The newest snapshot for a follower. It is remembered after the transfer, because openraft reports the result a little later.
+/// The newest snapshot that was sent to a follower. It is remembered after the transfer, because
+/// openraft reports the result a little later.
 #[derive(Clone, Copy, Default)]
 struct SentSnapshot {
     next_index: u64,
@@ -73,7 +77,7 @@ struct Demands {
     wanted: u64,
     /// The oldest entry that may be kept for a follower.
     oldest_allowed: u64,
-    /// The next index that each follower that is catching up needs.
+    /// For each follower that is catching up, the next index that it needs.
     catching_up: Vec<u64>,
 }
 
@@ -88,10 +92,13 @@ impl Demands {
 /// The task that trims the log.
 pub(crate) struct Retention {
     pub raft: Raft,
+    /// The state machine: the stored objects, and the last applied entry.
     pub served: Arc<SharedState>,
+    /// The log's in-memory metadata: its first and last entry, and the entries' sizes.
     pub tail: Arc<Mutex<Tail>>,
     pub encryptor: Arc<Encryptor>,
     pub followers: Arc<Followers>,
+    /// The alarm that is raised while the disk is full.
     pub alarm: Option<Alarm>,
     pub limits: Limits,
     /// A follower whose log has not grown for this long is not catching up.
@@ -104,11 +111,11 @@ impl Retention {
         let mut progress = BTreeMap::new();
         // The log's end is sampled every `log_age`. The entries before the older sample, `old_end`,
         // are therefore at least that old.
-        let (mut old_end, mut recent_end, mut next_mark) = (0, 0, Instant::now());
+        let (mut old_end, mut recent_end, mut next_sample) = (0, 0, Instant::now());
         loop {
             sleep(self.limits.trim_every).await;
-            if next_mark <= Instant::now() {
-                next_mark = Instant::now() + self.limits.reclaim.log_age;
+            if next_sample <= Instant::now() {
+                next_sample = Instant::now() + self.limits.reclaim.log_age;
                 old_end = std::mem::replace(&mut recent_end, self.tail.lock().last.next_index());
             }
             let mut catching_up = self.catching_up(&mut progress);
@@ -130,7 +137,10 @@ impl Retention {
         let limit = self.limits.log_bytes;
         let is_disk_full = self.alarm.as_ref().and_then(Alarm::text).is_some();
         let tail = self.tail.lock();
+        // Entries below this index may be encrypted with an old key, so key rotation needs them
+        // trimmed.
         let mut wanted = self.encryptor.old_log_below.load(Ordering::Relaxed);
+        // `start_within(bytes)` is the first index from which the log has at most that size.
         if tail.total > limit + limit / SLACK {
             wanted = wanted.max(tail.start_within(limit));
         }
@@ -170,7 +180,7 @@ impl Retention {
 
     /// Purges the log entries below `start`. Returns `None` if Raft has stopped.
     async fn purge_before(&self, start: u64) -> Option<()> {
-        // openraft purges only what its snapshot covers. Building one is free.
+        // openraft purges only what its snapshot covers. Building that snapshot costs nothing.
         let mut snapshot = self.raft.watch_snapshot_progress();
         self.raft.trigger().snapshot().await.ok()?;
         let covered = snapshot.wait_until(|last| last.next_index() >= start);
@@ -190,6 +200,7 @@ mod tests {
 
     #[test]
     fn extra_log_is_kept_only_for_a_follower_that_is_not_too_far_behind() {
+        // Each case has the next indexes of the followers, and the expected start of the log.
         for (catching_up, expected) in [
             (&[][..], 80),
             (&[90, 100], 80),

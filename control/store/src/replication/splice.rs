@@ -2,12 +2,12 @@
 //! new bytes between them.
 //!
 //! Most updates change little of an object, such as a status or a Lease's time, so their log
-//! entries need not carry the rest to every replica. A splice is applied only to the exact revision
-//! that it was computed from.
+//! entries need not carry the unchanged bytes to every replica. A splice is applied only to the
+//! exact revision that it was computed from.
 
 use bytes::Bytes;
 
-/// A splice must save at least this many bytes.
+/// A splice must save at least this many bytes, and at least a quarter of the new version.
 const MIN_SAVED: usize = 128;
 /// Bytes that are compared at once.
 const BLOCK: usize = 32;
@@ -80,7 +80,7 @@ mod tests {
 
     fn text(random: &mut StdRng, most: usize) -> Vec<u8> {
         let length = random.random_range(0..most);
-        // Few letters, so that beginnings and ends repeat.
+        // Use only two letters, so that random texts often share a prefix or a suffix.
         (0..length)
             .map(|_| random.random_range(b'a'..b'c'))
             .collect()

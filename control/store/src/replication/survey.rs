@@ -1,10 +1,11 @@
 //! The *survey*: at each start, a replica asks the other voters for their votes and the ends of
 //! their logs (ADR 51).
 //!
-//! The replica's disk may have been rolled back, for example by restoring a virtual machine, and it
-//! would then have forgotten votes and entries. So it adopts any newer vote, and reports the logs
-//! to the `RollbackGuard`, which refuses candidates that lack those entries. The replica takes no
-//! part in Raft until the survey *opens* that guard.
+//! The replica's disk may have been rolled back, for example by restoring a virtual machine, and
+//! the replica would then have forgotten votes and log entries. So it adopts any newer vote. It
+//! also gives the voters' last log IDs to the `RollbackGuard`, which denies this replica's vote to
+//! candidates with a shorter log. The guard keeps the replica out of Raft until the survey calls
+//! `open`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +23,8 @@ use crate::raft::{LogId, Vote};
 /// How long a start waits for a voter that does not respond.
 const GRACE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(100);
-/// The reported logs restrict this replica's vote for this many election timeouts. That gives the
-/// voter with the longest log time to get elected.
+/// For this many election timeouts, the guard denies votes because of the surveyed logs. That gives
+/// the voter with the longest log time to get elected.
 pub(crate) const ELECTIONS: u32 = 20;
 
 pub(crate) struct Survey {
@@ -64,6 +65,8 @@ impl Survey {
 
     async fn query(&self, voter: &Target) {
         let response = loop {
+            // This is a pre-vote for term 0. It changes nothing, and the voter responds with its
+            // vote and its last log ID.
             let request = probe(*self.raft.node_id());
             match self
                 .transport
@@ -78,15 +81,16 @@ impl Survey {
         self.adopt(response.vote).await;
     }
 
-    /// Raises this replica's vote to `seen`, as openraft does after a rejected pre-vote. It does so
-    /// by sending itself a vote request. No candidate gets the response, so none gains a vote by
-    /// it.
+    /// Raises this replica's vote to `seen`, as openraft does after a rejected pre-vote. To do so,
+    /// the replica sends itself a vote request. No candidate receives the response, so no candidate
+    /// gains a vote.
     async fn adopt(&self, seen: Vote) {
         let vote = Vote {
             committed: false,
             ..seen
         };
-        // Another voter's response may change this replica's vote in between, and the request is then refused.
+        // Retry if the request is refused because another voter's response has changed this
+        // replica's vote in the meantime.
         while let Ok(own) = self.raft.with_raft_state(|state| *state.vote_ref()).await
             && vote > own
         {

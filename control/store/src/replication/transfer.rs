@@ -1,9 +1,10 @@
 //! Serializes a snapshot for transfer or storage.
 //!
-//! The format is a sequence of frames, each with its length and checksum, which a transport can
-//! send as messages and a file can concatenate. Frames are produced from a snapshot handle while
-//! the state keeps changing. They are reassembled only if all are present, intact and in order.
-//! Encryption is the caller's responsibility.
+//! The format is a sequence of frames, each with its length and checksum. Frames can be sent as
+//! separate messages or concatenated in a file. They are produced from an `Image`, an immutable
+//! copy of the datastore's `State`, so the datastore can keep changing meanwhile. A snapshot is
+//! reassembled only if all its frames are present, intact and in order. Encryption is the caller's
+//! responsibility.
 
 use std::sync::Arc;
 
@@ -18,12 +19,12 @@ use crate::replication::level::Level;
 
 /// The start of the first frame. Its last byte is the version of the format.
 const MAGIC: &[u8; 8] = b"CRVSNAP\x01";
-/// The magic of a state above feature level 1, whose first frame also holds the level. The level is
-/// the version of the log entry formats that the cluster uses.
+/// Replaces `MAGIC` for a state above feature level 1. The first frame then also holds the level.
+/// The *level* is the version of the log entry formats that the cluster uses.
 const MAGIC_2: &[u8; 8] = b"CRVSNAP\x02";
 /// A frame is sent once it has this many bytes.
 const FRAME: usize = 512 << 10;
-/// No frame is longer. Earlier releases refuse longer ones too.
+/// The maximum length of a frame. Earlier releases enforce the same limit.
 const MAX_FRAME: usize = 4 << 20;
 // An almost full frame must have room for one more object, with its revision and two lengths.
 const _: () = assert!(FRAME + MAX_KEY + MAX_OBJECT + 64 <= MAX_FRAME);
@@ -60,6 +61,8 @@ impl Image {
         if level > Level::FIRST {
             head.put_u32(level.0);
         }
+        // The last key that was serialized. `state.after` continues behind it, or from the start
+        // for `None`.
         let mut after: Option<Key> = None;
         let mut first = Some(frame(&head));
         std::iter::from_fn(move || {
@@ -114,7 +117,8 @@ impl Assembly {
         Assembly::default()
     }
 
-    /// Objects that `known` already has are shared with it, so a replica needs memory only for those that changed.
+    /// Starts an assembly that reuses the objects that `known` already has, so that a replica needs
+    /// memory only for the objects that changed.
     pub fn sharing(known: &Snapshot) -> Self {
         Assembly {
             known: known.shared(),
@@ -142,7 +146,7 @@ impl Assembly {
             if crc32fast::hash(&body) != sum {
                 return Err(TransferError::Damaged);
             }
-            self.body(&body)?;
+            self.decode_body(&body)?;
         }
         Ok(())
     }
@@ -157,6 +161,7 @@ impl Assembly {
         let arrived = std::mem::take(&mut self.state);
         self.state.raise(arrived.level());
         self.drained += arrived.count() as u64;
+        // `after(None)` iterates over all objects.
         arrived.after(None).cloned().collect()
     }
 
@@ -179,7 +184,7 @@ impl Assembly {
         Ok(Image(Arc::new(self.state)))
     }
 
-    fn body(&mut self, body: &[u8]) -> Result<(), TransferError> {
+    fn decode_body(&mut self, body: &[u8]) -> Result<(), TransferError> {
         if self.head.is_none() {
             let (magic, numbers) = body.split_first_chunk().ok_or(TransferError::Version)?;
             let (revision, rest) = numbers.split_first_chunk().ok_or(TransferError::Damaged)?;
@@ -298,6 +303,7 @@ mod tests {
             assert_eq!(assembly.finish().unwrap().0.level(), Level(level));
             frame[HEADER..].to_vec()
         };
+        // The revision 0x0102 and the object count 0, as 64-bit numbers.
         let numbers = [0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 0];
         assert_eq!(head(1), [b"CRVSNAP\x01", &numbers[..]].concat());
         assert_eq!(

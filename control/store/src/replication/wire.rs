@@ -1,7 +1,9 @@
-//! The binary format of the messages between replicas, which reuses the encoding of records on disk.
+//! The binary format of the messages between replicas. It reuses the encoding of records on disk:
+//! [`Out`] writes values, and [`In`] reads them.
 //!
-//! Every message begins with its version, so that servers of two releases either understand or refuse each other. The
-//! tests pin each layout. Authentication is the transport's responsibility.
+//! Every message begins with its version, so that servers of two releases either understand or
+//! refuse each other. The tests check each message's encoded length, to catch a changed layout.
+//! Authentication is the transport's responsibility.
 
 use caravel_api::{Key, Revision};
 use openraft::alias::{SnapshotMetaOf, VoteOf};
@@ -41,6 +43,7 @@ pub fn encode<T: Wire>(message: &T) -> Vec<u8> {
 /// # Errors
 /// The version is unknown to this release, or the bytes are malformed.
 pub fn decode<T: Wire>(bytes: &[u8]) -> Result<T, RecordError> {
+    // Read the version, and refuse any above `NEWEST`.
     let (_, mut input) = In::up_to(T::NEWEST, bytes)?;
     let message = T::take(&mut input)?;
     input.end()?;
@@ -142,8 +145,8 @@ impl Wire for VoteRequest<TypeConfig> {
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
         let vote = input.vote()?;
         // The message says only whether the vote is for a leadership transfer, while openraft wants
-        // the vote of the leader that began it. That leader had the previous term, and its ID is
-        // not needed.
+        // the vote of the leader that began the transfer. That leader had the previous term. Its ID
+        // is not needed, so the placeholder `NOBODY` is used.
         let from = Vote::new_committed(vote.leader_id.term.saturating_sub(1), NOBODY);
         Ok(Self {
             vote,
@@ -255,10 +258,12 @@ impl Wire for TransferLeaderResponse<TypeConfig> {
     }
 }
 
+/// The proposed writes that share one log entry.
 impl Wire for Batch {
     const NEWEST: u8 = record::VERSION_2;
 
     fn version(&self) -> u8 {
+        // The version follows from the feature level that the batch's changes need.
         record::version(required_level::of_batch(self))
     }
 
@@ -271,6 +276,7 @@ impl Wire for Batch {
     }
 }
 
+/// The result of each proposal of a [`Batch`], in order.
 impl Wire for Outcomes {
     fn put(&self, out: &mut Out) {
         out.u32(self.0.len());
@@ -372,7 +378,8 @@ mod tests {
         }]))
     }
 
-    /// Encodes and decodes a message, and pins its length: a changed layout needs a new version.
+    /// Encodes and decodes a message, and checks its encoded length, because a changed layout needs
+    /// a new version.
     fn assert_round_trip<T: Wire>(message: &T, length: usize) -> T {
         let bytes = encode(message);
         assert_eq!((bytes[0], bytes.len()), (1, length));
@@ -466,6 +473,7 @@ mod tests {
     #[test]
     fn a_message_has_the_oldest_version_that_can_express_it() {
         assert_eq!(encode(&batch())[0], 1);
+        // A splice is an update in the form of a delta, which needs version 2.
         let spliced = Txn::new().with(Change::Splice {
             key: Key::from("/registry/core/pods/a/b"),
             at: Revision(7),
@@ -494,10 +502,10 @@ mod tests {
         };
         let mut bytes = encode(&append);
         assert_eq!(bytes[0], 1);
-        let entry = bytes.len() - encode_entry(&append).len();
-        assert_eq!(bytes[entry], 2);
+        let entry_start = bytes.len() - encode_entry(&append).len();
+        assert_eq!(bytes[entry_start], 2);
         // A later release's version is reported as newer, not as corrupt.
-        bytes[entry] = 3;
+        bytes[entry_start] = 3;
         let error = decode::<AppendEntriesRequest<TypeConfig>>(&bytes).unwrap_err();
         assert!(error.is_newer(), "{error}");
     }

@@ -1,8 +1,9 @@
 //! A simulated disk in memory. It records the order of the writes since the last flush, so that a power failure can
 //! keep any prefix of them.
 //!
-//! Objects are stored in numbered sets, the *generations*. A generation's *applied record* names
-//! the log entry up to which its objects are complete.
+//! The disk holds the Raft log, named metadata records, and the objects. Objects are stored in
+//! numbered sets, the *generations*. A generation's *applied record* names the last log entry that
+//! has been applied to its objects.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,7 +17,7 @@ use crate::disk::backend::{Backend, StateOp};
 type Bytes = Arc<[u8]>;
 
 #[derive(Clone, Default)]
-struct Trees {
+struct Contents {
     log: BTreeMap<u64, Bytes>,
     meta: BTreeMap<String, Bytes>,
     state: BTreeMap<u64, Generation>,
@@ -41,7 +42,7 @@ enum Write {
     Drop(u64, usize),
 }
 
-impl Trees {
+impl Contents {
     fn write(&mut self, write: Write) {
         match write {
             Write::Append(records) => self.log.extend(records),
@@ -85,11 +86,13 @@ impl Trees {
 
 #[derive(Default)]
 struct DiskState {
-    durable: Trees,
-    written: Trees,
+    /// The contents as of the last flush.
+    durable: Contents,
+    /// The contents including the unflushed writes. Reads see these.
+    written: Contents,
     unflushed: Vec<Write>,
-    /// Counts power failures. A handle from before the last one can no longer write.
-    power: u64,
+    /// The number of power failures so far. A handle from before the last one can no longer write.
+    power_cycles: u64,
     /// Whether the power is off.
     dead: bool,
     /// The number of writes and flushes that succeed before the power fails.
@@ -98,13 +101,13 @@ struct DiskState {
 }
 
 impl DiskState {
-    /// Counts one write or flush by a handle that was opened after `power` failures. Fails if the
-    /// power is off, or has failed since.
-    fn begin_operation(&mut self, power: u64) -> io::Result<()> {
+    /// Counts one write or flush by a handle that was opened after `power_cycles` power failures.
+    /// Fails if the power is off, or has failed since the handle was opened.
+    fn begin_operation(&mut self, power_cycles: u64) -> io::Result<()> {
         if self.until_failure == Some(0) {
             (self.dead, self.until_failure) = (true, None);
         }
-        if self.dead || self.power != power {
+        if self.dead || self.power_cycles != power_cycles {
             return Err(io::Error::other("the disk has no power"));
         }
         if let Some(left) = &mut self.until_failure {
@@ -140,8 +143,9 @@ impl Disk {
         self.0.lock().dead = true;
     }
 
-    /// Restores the power, and returns the number of lost writes. The first `keep` unflushed writes survive. Log
-    /// appends are ordered last, because no other write depends on them.
+    /// Restores the power, and returns the number of lost writes. The first `keep` unflushed writes
+    /// survive. Log appends count as the last writes, and so are lost first, because no other write
+    /// depends on them.
     pub fn restore(&self, keep: usize) -> usize {
         let mut contents = self.0.lock();
         let mut unflushed = std::mem::take(&mut contents.unflushed);
@@ -151,7 +155,7 @@ impl Disk {
             contents.durable.write(write);
         }
         contents.written = contents.durable.clone();
-        contents.power += 1;
+        contents.power_cycles += 1;
         (contents.dead, contents.until_failure) = (false, None);
         lost
     }
@@ -181,10 +185,10 @@ impl Disk {
     }
 
     pub(crate) fn powered(&self) -> Powered {
-        let power = self.0.lock().power;
+        let power_cycles = self.0.lock().power_cycles;
         Powered {
             contents: self.0.clone(),
-            power,
+            power_cycles,
         }
     }
 }
@@ -192,13 +196,13 @@ impl Disk {
 /// One process's handle on the disk, which is valid until the next power failure.
 pub(crate) struct Powered {
     contents: Arc<Mutex<DiskState>>,
-    power: u64,
+    power_cycles: u64,
 }
 
 impl Powered {
     fn write(&self, write: Write) -> io::Result<()> {
         let mut contents = self.contents.lock();
-        contents.begin_operation(self.power)?;
+        contents.begin_operation(self.power_cycles)?;
         contents.unflushed.push(write.clone());
         contents.written.write(write);
         Ok(())
@@ -262,6 +266,8 @@ impl Backend for Powered {
             .collect())
     }
 
+    /// Writes or removes objects. With an `applied` record, all `ops` are one atomic write. Without
+    /// one, each is a write of its own.
     fn state(
         &mut self,
         generation: u64,
@@ -313,13 +319,14 @@ impl Backend for Powered {
 
     fn flush(&mut self) -> io::Result<()> {
         let mut contents = self.contents.lock();
-        contents.begin_operation(self.power)?;
+        contents.begin_operation(self.power_cycles)?;
         for write in std::mem::take(&mut contents.unflushed) {
             contents.durable.write(write);
         }
         Ok(())
     }
 
+    /// Flushes only the log appends, unless a truncation is pending too.
     fn flush_log(&mut self) -> io::Result<()> {
         let mut contents = self.contents.lock();
         let truncated = |write: &Write| matches!(write, Write::Truncate(_));
@@ -327,7 +334,7 @@ impl Backend for Powered {
             drop(contents);
             return self.flush();
         }
-        contents.begin_operation(self.power)?;
+        contents.begin_operation(self.power_cycles)?;
         let DiskState {
             unflushed, durable, ..
         } = &mut *contents;

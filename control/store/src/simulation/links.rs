@@ -18,12 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::timeout;
 
-/// Replicas of one process and the links between them.
+/// A simulated network between replicas that run in one process.
 #[derive(Clone, Default)]
-pub struct Links(Arc<Mutex<Connections>>);
+pub struct Links(Arc<Mutex<Network>>);
 
 #[derive(Default)]
-struct Connections {
+struct Network {
+    /// Each replica's RPC handler, by replica ID.
     peers: BTreeMap<u64, Peer>,
     /// The directed links that are cut, as (sender, receiver).
     cut: BTreeSet<(u64, u64)>,
@@ -32,7 +33,7 @@ struct Connections {
 impl Links {
     /// The transport of replica `from`.
     pub fn transport(&self, from: u64) -> Arc<dyn Transport> {
-        Arc::new(Connection {
+        Arc::new(ReplicaTransport {
             from,
             links: self.clone(),
         })
@@ -50,15 +51,15 @@ impl Links {
 
     /// Cuts the links between `id` and every other replica, in both directions.
     pub fn isolate(&self, id: u64) {
-        let mut connections = self.0.lock();
-        let others: Vec<u64> = connections
+        let mut network = self.0.lock();
+        let others: Vec<u64> = network
             .peers
             .keys()
             .copied()
             .filter(|other| *other != id)
             .collect();
         for other in others {
-            connections.cut.extend([(id, other), (other, id)]);
+            network.cut.extend([(id, other), (other, id)]);
         }
     }
 
@@ -68,11 +69,11 @@ impl Links {
     }
 
     fn reach(&self, from: u64, to: &Target) -> Result<Peer, Unreachable<TypeConfig>> {
-        let connections = self.0.lock();
-        let peer = connections
+        let network = self.0.lock();
+        let peer = network
             .peers
             .get(&to.id)
-            .filter(|_| !connections.cut.contains(&(from, to.id)));
+            .filter(|_| !network.cut.contains(&(from, to.id)));
         peer.cloned().ok_or_else(|| {
             Unreachable::new(&AnyError::error(format!(
                 "replica {} cannot be reached from {from}",
@@ -82,12 +83,13 @@ impl Links {
     }
 }
 
-struct Connection {
+/// The transport through which the replica `from` reaches all others.
+struct ReplicaTransport {
     from: u64,
     links: Links,
 }
 
-impl Connection {
+impl ReplicaTransport {
     async fn call<T, F>(
         &self,
         to: &Target,
@@ -100,7 +102,7 @@ impl Connection {
         let peer = self.links.reach(self.from, to)?;
         let response = match timeout(option.hard_ttl(), request(peer)).await {
             Ok(response) => response.map_err(|fatal| Unreachable::new(&fatal))?,
-            Err(late) => return Err(Unreachable::new(&late)),
+            Err(elapsed) => return Err(Unreachable::new(&elapsed)),
         };
         // The link may have been cut meanwhile.
         self.links.reach(self.from, to)?;
@@ -109,7 +111,7 @@ impl Connection {
 }
 
 #[async_trait]
-impl Transport for Connection {
+impl Transport for ReplicaTransport {
     async fn append(
         &self,
         to: &Target,
@@ -173,6 +175,8 @@ impl Transport for Connection {
             })
             .await?)
     }
+    /// Forwards a write to the leader. `ForwardError::Nothing` means that the write had no effect,
+    /// and `Unknown` that it may have been applied.
     async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError> {
         let peer = self
             .links

@@ -3,7 +3,8 @@
 //!
 //! An *epoch* is one leader's term. The *disk thread* does all writes to the disk, and the
 //! *proposer* batches transactions into log entries. A *view* is a cached value that is derived
-//! from all objects of a kind, such as an index.
+//! from all objects of a kind, such as an index. In the functions below, `served` is the state that
+//! the state machine shares with readers, and `served.hub` is the watch history.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -39,8 +40,8 @@ use crate::replication::propose::{self, Route, Waiting};
 use crate::replication::survey::Survey;
 use crate::store::config::{Reclaim, StoreConfig};
 
-/// How often a leader checks whether its disk is full, and how long it then waits for a transfer of
-/// its leadership.
+/// How often a leader checks whether its disk is full. This is also the time limit of the
+/// leadership transfer that a full disk causes.
 const FULL_DISK_CHECK_EVERY: Duration = Duration::from_secs(5);
 /// The interval at which the watch history and the caches shrink.
 const SHRINK_EVERY: Duration = Duration::from_secs(1);
@@ -53,11 +54,12 @@ const CONTACT_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The longest interval between two maintenance rounds, which bring all views up to date.
 const MAINTAIN_VIEWS: Duration = Duration::from_secs(10);
-/// A view is dropped after this many maintenance rounds without a read. That is an hour while objects change, and less
-/// under heavy writes.
+/// A view is dropped after this many maintenance rounds without a read. Rounds are skipped while no
+/// object changes, and come sooner under heavy writes. At one round per `MAINTAIN_VIEWS`, this is
+/// an hour.
 const VIEW_IDLE_ROUNDS: u32 = 360;
 
-/// Tasks that are stopped when this is dropped.
+/// The store's background tasks, which are aborted when this value is dropped.
 #[derive(Default)]
 pub(crate) struct Owned {
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -65,8 +67,8 @@ pub(crate) struct Owned {
 }
 
 impl Owned {
-    /// Spawns `task`, and halts the replica if it panics. A task that returns does not halt it,
-    /// because the loops return only once Raft has stopped.
+    /// Spawns `task`, and halts the replica if it panics. If the task returns normally, the replica
+    /// is not halted, because the tasks return only once Raft has stopped.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         let halt = self.halt.clone();
         let task = AssertUnwindSafe(task).catch_unwind().map(move |result| {
@@ -152,8 +154,8 @@ pub(crate) fn start_proposer(
 }
 
 /// Starts the *survey*, which asks the other voters for their votes and logs in case this replica's
-/// disk was rolled back. Its guard keeps the replica out of Raft until then, and is opened at once
-/// if there are no other voters.
+/// disk was rolled back. `survey.guard` keeps the replica out of Raft until the survey has
+/// finished. If there are no other voters, the guard is opened at once.
 pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
     let voters = survey.voters().await;
     if voters.is_empty() {
@@ -164,7 +166,7 @@ pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
 }
 
 /// Republishes openraft's server metrics only when the vote, the role or the membership changes.
-/// openraft updates them with every append, which would wake every task that watches them.
+/// openraft updates the metrics with every append, which would wake every task that watches them.
 pub(crate) fn start_roles(owned: &Owned, raft: &Raft) -> Roles {
     let mut metrics = raft.server_metrics();
     let (sender, roles) = watch::channel(metrics.borrow_and_update().clone());
@@ -195,10 +197,10 @@ pub(crate) fn start_leadership(
                     term: server.vote.leader_id.term,
                     node: server.vote.leader_id.node_id,
                 };
-                let leads = server.state == ServerState::Leader
+                let is_leader = server.state == ServerState::Leader
                     && server.vote.committed
                     && epoch.node == server.id;
-                leads.then_some(epoch)
+                is_leader.then_some(epoch)
             };
             let leader_epoch =
                 leader_epoch.filter(|epoch| *applied_under.borrow_and_update() == Some(*epoch));
@@ -212,8 +214,8 @@ pub(crate) fn start_leadership(
     });
 }
 
-/// Stops Raft's ticker while this replica is the leader and the only member. No follower needs heartbeats then, and
-/// they are most of an idle server's CPU use.
+/// Stops Raft's ticker while this replica is the leader and the only member. No follower needs
+/// heartbeats then, and heartbeats cause most of an idle server's CPU use.
 pub(crate) fn start_ticker_control(owned: &Owned, raft: Raft, mut metrics: Roles) {
     owned.spawn("ticker", async move {
         loop {
@@ -235,9 +237,10 @@ pub(crate) fn start_ticker_control(owned: &Owned, raft: Raft, mut metrics: Roles
     });
 }
 
-/// The state that the task which monitors the leader reads and updates.
+/// The state of the task that [`start_contact`] starts.
 #[derive(Clone)]
 pub(crate) struct LeaderContact {
+    /// Tells a follower how long the leader has been silent.
     pub detector: Arc<Detector>,
     pub contact: watch::Sender<bool>,
     /// The number of leaders that this replica has seen since it started.
@@ -246,27 +249,27 @@ pub(crate) struct LeaderContact {
     pub led: Arc<Mutex<Option<Instant>>>,
 }
 
-/// Keeps `contact` up to date. It is true if this replica has heard from a leader within `within`, or is the leader and
-/// a quorum has responded within that time.
-pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, within: Duration) {
+/// Keeps `contact` up to date. It is true if this replica has heard from a leader within the
+/// duration `within`, or is the leader and a quorum has responded within that time.
+pub(crate) fn start_contact(owned: &Owned, raft: Raft, state: LeaderContact, within: Duration) {
     owned.spawn("contact", async move {
         let LeaderContact {
             detector,
             contact,
             leaders,
             led,
-        } = seen;
+        } = state;
         let metrics = raft.metrics();
         let begun = Instant::now();
-        let (mut last, mut last_contact) = (None, begun);
+        let (mut last_leader, mut last_contact) = (None, begun);
         let mut tick = interval(CONTACT_CHECK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            let (leads, alone, answered) = {
+            let (is_leader, alone, since_quorum_ack) = {
                 let seen = metrics.borrow_watched();
-                if seen.current_leader.is_some() && seen.current_leader != last {
-                    last = seen.current_leader;
+                if seen.current_leader.is_some() && seen.current_leader != last_leader {
+                    last_leader = seen.current_leader;
                     leaders.fetch_add(1, Ordering::Relaxed);
                 }
                 (
@@ -277,16 +280,16 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
             };
             {
                 let mut led = led.lock();
-                *led = match leads {
+                *led = match is_leader {
                     true => led.or_else(|| Some(Instant::now())),
                     false => None,
                 };
             }
-            let silent = match leads {
+            let silent = match is_leader {
                 true if alone => Duration::ZERO,
                 // A new leader may have no response yet. The votes that elected it count as
                 // contact.
-                true => answered.unwrap_or_else(|| led.lock().unwrap_or(begun).elapsed()),
+                true => since_quorum_ack.unwrap_or_else(|| led.lock().unwrap_or(begun).elapsed()),
                 false => detector.leader_silence().unwrap_or_else(|| begun.elapsed()),
             };
             // A leader that has just stepped down has not heard from its successor yet, so its last
@@ -316,6 +319,7 @@ pub(crate) fn start_housekeeping(owned: &Owned, served: &SharedState, tail: Arc<
             tick.tick().await;
             hub.shrink(Instant::now());
             cache::sweep(round);
+            // Drop the log entries from memory that were already applied at the previous tick.
             tail.lock().release(applied_before);
             applied_before = applied.borrow().map_or(0, |applied| applied.index);
             if round.is_multiple_of(EXPIRE_EVERY_TICKS) {
@@ -349,12 +353,14 @@ pub(crate) fn start_reclaim(
     });
 }
 
-/// Keeps indexes that are seldom read from holding old objects in memory.
+/// Periodically updates all views. Otherwise a view that is seldom read would keep replaced objects
+/// in memory.
 pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
     let (hub, served) = (served.hub.clone(), Arc::downgrade(served));
     owned.spawn("views", async move {
         let mut maintained = None;
         loop {
+            // Wake early if many objects have been replaced.
             let _ = tokio::time::timeout(MAINTAIN_VIEWS, hub.much_replaced.notified()).await;
             let Some(state) = served.upgrade().map(|served| served.state.read().clone()) else {
                 return;
@@ -387,12 +393,13 @@ pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
         loop {
             tick.tick().await;
             let due = last.is_none_or(|at| at.elapsed() >= HAND_OVER_EVERY);
-            let leads_others = {
+            let has_followers = {
                 let metrics = raft.metrics();
                 let seen = metrics.borrow_watched();
                 seen.state == ServerState::Leader && seen.membership_config.voter_ids().count() > 1
             };
-            if due && leads_others && alarm.text().is_some() {
+            // The alarm has a text while the disk is full or nearly full.
+            if due && has_followers && alarm.text().is_some() {
                 last = Some(Instant::now());
                 match members
                     .transfer(None, Instant::now() + FULL_DISK_CHECK_EVERY)

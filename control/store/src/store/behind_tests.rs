@@ -1,8 +1,9 @@
 //! Tests crashes during *write-behind*, which writes changed objects to disk some time after their
-//! log entries. Wherever a process crashes, it must recover the state that it had.
+//! log entries. Wherever a process crashes, it must recover a state that it really had.
 //!
-//! The disk's writer runs jobs in batches called *turns*. A *digest* is a hash of the whole state,
-//! which is recorded after each log entry.
+//! The disk's writer runs jobs in batches called *turns*. `writer.has_behind()` is true while
+//! write-behind has pending work. A *digest* is a hash of the whole state, which is recorded after
+//! each log entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,6 +30,7 @@ use crate::replication::digests::Digests;
 use crate::simulation::Disk;
 use crate::store::config::{Limits, StoreConfig, WriteBehind};
 
+/// The number of distinct objects.
 const NAMES: u32 = 12;
 
 fn config(digests: &Digests) -> StoreConfig {
@@ -92,7 +94,7 @@ fn random_txn(random: &mut StdRng, store: &Store) -> Txn {
 
 #[tokio::test(start_paused = true)]
 async fn a_crash_at_any_point_recovers_an_earlier_state() {
-    let mut redone = 0;
+    let mut interrupted_writes = 0;
     for seed in 0..60 {
         let mut random = StdRng::seed_from_u64(seed);
         let (disk, digests) = (Disk::new(), Digests::default());
@@ -101,8 +103,9 @@ async fn a_crash_at_any_point_recovers_an_earlier_state() {
             if random.random() {
                 let epoch = store.leadership().borrow().unwrap();
                 let reports = BTreeMap::from([(store.identity().node, store.supports())]);
-                // Half of the runs raise the feature level, so that updates are logged as deltas.
-                // It may have been raised already.
+                // Half of the runs raise the log's format version (the *feature level*), so that
+                // updates are logged as deltas. An error is ignored, because the level may have
+                // been raised already.
                 let _ = store.raise(epoch, &reports).await;
             }
             disk.fail_after(random.random_range(0..250));
@@ -121,18 +124,18 @@ async fn a_crash_at_any_point_recovers_an_earlier_state() {
             drop(store);
             let keep = random.random_range(0..=disk.unflushed());
             disk.restore(keep);
-            let found = open_disk(
+            let recovered = open_disk(
                 &config(&digests),
                 Box::new(disk.powered()),
                 KeyRing::fixed(),
             )
             .unwrap();
-            redone += usize::from(found.writer.has_behind());
+            interrupted_writes += usize::from(recovered.writer.has_behind());
             let recorded: BTreeMap<_, _> = digests.all().into_iter().collect();
-            if let Some(applied) = found.applied {
+            if let Some(applied) = recovered.applied {
                 let expected = recorded.get(&applied.index);
                 assert_eq!(
-                    Some(&found.state.digest()),
+                    Some(&recovered.state.digest()),
                     expected,
                     "seed {seed} at {applied}"
                 );
@@ -148,12 +151,13 @@ async fn a_crash_at_any_point_recovers_an_earlier_state() {
         }
     }
     assert!(
-        redone > 10,
-        "only {redone} crashes interrupted a write of objects"
+        interrupted_writes > 10,
+        "only {interrupted_writes} crashes interrupted a write of objects"
     );
 }
 
-/// A follower's last turn may hold an entry, its changes, and the shutdown.
+/// A follower's last turn may hold a log entry, the objects that it changes, and the shutdown.
+/// Whenever the power fails in that turn, the objects on disk must not be newer than the log.
 #[test]
 fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
     let leader_id = Vote::new(1, 1).leader_id;
@@ -212,13 +216,16 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
             return;
         }
         disk.restore(disk.unflushed().saturating_sub(1));
+        // `lost` is set if the objects on disk are unusable.
         let lost = open().lost;
         assert!(lost.is_none(), "after {operations} operations: {lost:?}");
     }
 }
 
+/// A job with a new commit index does not wake the writer, but that index must be written within
+/// `COMMITTED_AFTER`. So the writer must not sleep longer while it has pending work.
 #[test]
-fn jobs_that_do_not_wake_the_writer_are_taken_before_the_commit_index_is_due() {
+fn a_writer_with_pending_changes_wakes_in_time_to_write_the_commit_index() {
     let digests = Digests::default();
     let mut config = config(&digests);
     config.limits.behind.span = Duration::from_secs(3600);

@@ -24,20 +24,20 @@ pub struct StoreConfig {
     /// The directory of the database, and of the guard file that detects lost data in it. It is
     /// created at the first start.
     pub dir: PathBuf,
-    /// Directory of the keys for encryption at rest; the first key is created (0600) at the first start. It must be
-    /// outside `dir`, so that a copy of the data does not include the keys.
+    /// Directory of the keys for encryption at rest; the first key is created (0600) at the first
+    /// start. It must be outside `dir`, so that a copy of the data does not include the keys.
     pub keys_dir: PathBuf,
     pub backend: BackendKind,
-    /// The Raft node ID for a new data directory. An existing directory keeps its ID, and an ID is never reused for
-    /// another one.
+    /// The Raft node ID for a new data directory. An existing directory keeps its ID, and an ID is
+    /// never reused for another directory.
     pub node_id: u64,
-    /// The cluster ID for a new data directory, or `None` to generate one. An existing directory with another ID is
-    /// refused.
+    /// The cluster ID for a new data directory, or `None` to generate one. An existing directory
+    /// with another ID is refused.
     pub cluster: Option<u128>,
-    /// The address at which other replicas reach this one. It is stored in the Raft membership.
+    /// The address at which other replicas reach this replica. It is stored in the Raft membership.
     pub address: String,
-    /// Whether an empty directory starts a new cluster with this replica as its only voter. If not, an empty replica
-    /// waits to be added to a cluster.
+    /// Whether an empty directory starts a new cluster with this replica as its only voter. If not,
+    /// an empty replica waits to be added to a cluster.
     pub bootstrap: bool,
     pub timing: Timing,
     pub limits: Limits,
@@ -46,7 +46,8 @@ pub struct StoreConfig {
     /// The highest feature level (version of the log entry formats) that this replica supports.
     /// Only tests lower it, to imitate an older release.
     pub supports: Level,
-    /// Whether this is an upgrade that may be rolled back, so that the disk must stay readable for the earlier release (ADR 57).
+    /// Whether this process runs an upgrade that may still be rolled back. If so, the data on disk
+    /// must stay readable for the earlier release (ADR 57).
     pub is_on_trial: bool,
     /// Records a digest of the state after each entry, for tests that compare replicas.
     pub digests: Option<Digests>,
@@ -58,8 +59,8 @@ pub struct StoreConfig {
 impl StoreConfig {
     /// A single voter on disk with default limits.
     pub fn single(dir: impl Into<PathBuf>, keys_dir: impl Into<PathBuf>) -> Self {
-        // A single voter has no follower that waits for heartbeats, and elects itself at once. Long timers therefore
-        // only save CPU.
+        // A single voter has no follower that waits for heartbeats, and elects itself at once. Long
+        // timers therefore cause no delay, and they save CPU.
         let timing = Timing {
             heartbeat: Duration::from_millis(500),
             election_min: Duration::from_millis(1500),
@@ -106,15 +107,17 @@ pub struct Timing {
     pub heartbeat: Duration,
     pub election_min: Duration,
     pub election_max: Duration,
-    /// A write that is not acknowledged by then has an unknown outcome.
+    /// A write that is not acknowledged within this time has an unknown outcome.
     pub commit: Duration,
     /// How long a write or a consistent read waits for a leader while there is none.
     pub leader_within: Duration,
-    /// A replica that has not heard from a leader for this long has lost contact (see `Store::contact`).
+    /// A replica that has not heard from a leader for this long has lost contact, and serves no
+    /// requests (see `Store::contact`).
     pub contact: Duration,
     /// How long sending a whole snapshot to another replica may take.
     pub snapshot: Duration,
-    /// A leader keeps no extra log for a follower whose log has not grown for this long.
+    /// A leader keeps old log entries for a follower that is catching up, unless the follower's log
+    /// has not grown for this long.
     pub stall: Duration,
     /// How long a read or a watch waits for a revision that this replica has not reached.
     pub catch_up: Duration,
@@ -124,18 +127,20 @@ impl Timing {
     /// The default heartbeat interval and minimum election timeout, in milliseconds.
     pub const HEARTBEAT_MS: u64 = 65;
     pub const ELECTION_MS: u64 = 330;
-    /// The most by which the timeout for a distant peer is extended, whatever its round-trip time.
+    /// Timeouts are extended for a peer with a long round-trip time, but by at most this much.
     pub(crate) const MAX_ALLOWANCE: Duration = Duration::from_secs(3);
 
-    /// The deadline of a heartbeat or vote request. It is longer than the failure detector's timeout for any peer.
+    /// The deadline of a heartbeat or vote request. It is longer than the failure detector's
+    /// timeout for any peer.
     pub(crate) fn deadline(&self) -> Duration {
         self.election_min + self.election_max + Timing::MAX_ALLOWANCE
     }
 
     /// Derives all timers from a heartbeat interval and a minimum election timeout.
     ///
-    /// A follower waits `election_max` for a silent leader, and then a random time between `election_min` and
-    /// `election_max` before it campaigns. That is 0.8 to 1 s by default, close to etcd's election timeout of 1 s.
+    /// A follower waits `election_max` for a silent leader, and then a random time between
+    /// `election_min` and `election_max` before it campaigns. That is 0.8 to 1 s by default, close
+    /// to etcd's election timeout of 1 s.
     #[must_use]
     pub fn of(heartbeat_ms: u64, election_ms: u64) -> Self {
         Timing {
@@ -165,12 +170,14 @@ pub struct Limits {
     pub proposals: usize,
     /// The most bytes of transactions that may be in flight.
     pub proposal_bytes: usize,
-    /// Bytes of transactions that one log entry carries (a larger single transaction has an entry to itself).
+    /// Bytes of transactions that one log entry carries (a larger single transaction has an entry
+    /// to itself).
     pub entry_bytes: usize,
-    /// Bytes of the newest log entries that are kept. A leader keeps more for a follower that is catching up.
+    /// Bytes of the newest log entries that are kept. A leader keeps more for a follower that is
+    /// catching up.
     pub log_bytes: u64,
-    /// The interval at which the log is trimmed. Entries that are removed soon need not be moved to
-    /// sled from the journal files, to which new entries are first written.
+    /// The interval at which the log is trimmed. New entries are first written to journal files,
+    /// and later moved to sled. An entry that is trimmed early enough never has to be moved.
     pub trim_every: Duration,
     /// The most bytes of recent log entries that are kept in memory.
     pub tail_bytes: usize,
@@ -180,15 +187,15 @@ pub struct Limits {
     pub reclaim: Reclaim,
 }
 
-/// When disk space is returned (ADR 56).
+/// Settings for returning unused disk space to the file system (ADR 56).
 #[derive(Clone, Copy, Debug)]
 pub struct Reclaim {
     /// The interval between checks for unused space.
     pub every: Duration,
     /// The fewest unused bytes that are worth a defragmentation. Each of the log's two journal
-    /// files may have twice as many before it is shrunk.
+    /// files is shrunk once it has twice this many unused bytes.
     pub min_waste: u64,
-    /// Log entries are kept for lagging replicas at least this long, within `log_bytes`.
+    /// Log entries are kept for lagging replicas at least this long, as far as `log_bytes` allows.
     pub log_age: Duration,
 }
 
@@ -202,22 +209,24 @@ impl Default for Reclaim {
     }
 }
 
-/// When changed objects are written to sled. This can wait, because the log already has their
-/// changes, and a start replays those that were not written. Changes are collected in a batch, the
-/// *checkpoint*, which is then written in small *steps*.
+/// Settings for when changed objects are written to sled. These writes can wait, because the log
+/// already has the changes, and the store replays the unwritten ones when it starts. Changes are
+/// collected in a batch, the *checkpoint*, which is then written in small *steps*.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteBehind {
-    /// How long a checkpoint collects changes. An object that changes several times within it is written once.
+    /// How long a checkpoint collects changes. An object that changes several times within this
+    /// span is written once.
     pub span: Duration,
-    /// The least time by which the objects on disk lag behind the log. The replay at a start then
-    /// rebuilds at least that much watch history.
+    /// The objects on disk deliberately lag behind the log by at least this long. The replay at
+    /// start-up then rebuilds at least that much watch history.
     pub lag: Duration,
-    /// Once this many bytes of changes are pending, they are written regardless of `span` and `lag`.
+    /// Once this many bytes of changes are pending, they are written regardless of `span` and
+    /// `lag`.
     pub bytes: usize,
     /// The bytes of objects written in one step, which the next commit may have to wait for. Steps
     /// grow with the amount of pending changes.
     pub step: usize,
-    /// The pause between two steps, unless a flush comes first.
+    /// The pause between two steps, which ends early if the store flushes its writes.
     pub pace: Duration,
 }
 

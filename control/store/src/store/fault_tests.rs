@@ -49,8 +49,9 @@ async fn try_open(disk: MemoryDisk) -> Result<Store, OpenError> {
         limits,
         ..StoreConfig::memory()
     };
-    let found = open_memory(&config, disk, KeyRing::fixed())?;
-    Store::start(config, found, Arc::new(NoPeers), Owner::Sender).await
+    let opened = open_memory(&config, disk, KeyRing::fixed())?;
+    // With `Owner::Sender`, disk writes run in the caller instead of in a thread of their own.
+    Store::start(config, opened, Arc::new(NoPeers), Owner::Sender).await
 }
 
 #[tokio::test]
@@ -81,8 +82,9 @@ async fn a_power_failure_loses_no_acknowledged_write() {
 }
 
 #[tokio::test]
-async fn a_disk_that_skips_flushes_is_noticed_by_the_test_above() {
-    // This checks the fake itself: on a disk that ignores flushes, acknowledged writes are lost.
+async fn a_power_failure_loses_writes_if_the_disk_skips_flushes() {
+    // This checks that the previous test can fail. A `lying` disk ignores flushes, so a power cut
+    // must lose the acknowledged write.
     let disk = MemoryDisk::careful();
     let store = open(MemoryDisk::lying(&disk)).await;
     store.commit(put("a")).await.unwrap();
@@ -109,17 +111,19 @@ async fn a_disk_failure_stops_the_replica_and_acknowledges_nothing() {
     assert!(store.snapshot().entry(&key("a")).is_some());
 }
 
-/// Returns a disk with one object, and the ID of its last log entry. `level` is the cluster's
-/// feature level: the version of its log entry formats.
+/// Returns a disk with one object, and the ID of the disk's last log entry. `level` is the
+/// cluster's feature level, which determines the formats that log entries may have.
 async fn disk_with_one_object(level: Level) -> (MemoryDisk, LogId) {
     let disk = MemoryDisk::default();
     let store = open(disk.clone()).await;
     store.commit(put("a")).await.unwrap();
     if level > Level::FIRST {
+        // The level is raised once every member has reported the highest level that it supports.
         let epoch = store.leadership().borrow().unwrap();
         let reports = BTreeMap::from([(store.identity().node, store.supports())]);
         assert_eq!(store.raise(epoch, &reports).await, Ok(level));
     }
+    // `place` returns the replica's positions in the log.
     let last = store.place().last.unwrap();
     store.shutdown().await;
     (disk, last)
@@ -133,9 +137,12 @@ async fn records_of_a_newer_release_are_refused_and_not_reported_as_damage() {
         record[0] = 3;
         record
     };
-    for what in ["log entry", "applied", "object"] {
+    // Each case writes one record of format version 3: a log entry, the position of the last
+    // applied entry, or an object. `encrypt` takes a record's table, its key and its content.
+    // `disk.state` takes a generation, the objects to write and the applied position.
+    for record_kind in ["log entry", "applied", "object"] {
         let (mut disk, last) = disk_with_one_object(Level::FIRST).await;
-        match what {
+        match record_kind {
             "log entry" => {
                 let entry = LogEntry {
                     log_id: LogId {
@@ -160,7 +167,7 @@ async fn records_of_a_newer_release_are_refused_and_not_reported_as_damage() {
                 disk.state(0, vec![(name, Some(encrypted))], None).unwrap();
             }
         }
-        let refused = try_open(disk).await.err().expect(what);
+        let refused = try_open(disk).await.err().expect(record_kind);
         assert!(matches!(refused, OpenError::Newer { .. }), "{refused}");
         assert!(
             refused
@@ -184,7 +191,7 @@ async fn an_entry_that_cannot_be_applied_stops_the_replica_and_is_not_skipped() 
         let (mut disk, last) = disk_with_one_object(level).await;
         let index = last.index + 1;
         // This splice (an update as a delta) was computed from a different object than the stored
-        // one.
+        // one. At the first level, splices are not allowed at all.
         let splice = Splice {
             head: 5_000,
             tail: 1,

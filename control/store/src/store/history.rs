@@ -1,8 +1,10 @@
-//! Reconstructs one resource type at a recent revision, by undoing the changes in its watch history
-//! (a ring buffer of events) on the current objects.
+//! Reconstructs one resource type at a recent revision, by starting from the current objects and
+//! undoing the changes in the type's watch history. That history is a ring buffer of events, which
+//! the watch *hub* keeps.
 //!
-//! Every replica can do so as far back as its ring reaches, so a continue token works on a server that did not issue it, and a
-//! list at an exact revision needs no retained snapshot. Upstream reads etcd's history instead.
+//! Every replica can do so as far back as its history reaches. So a continue token works on a
+//! server that did not issue it, and a list at an exact revision needs no retained snapshot.
+//! Upstream reads etcd's history instead.
 
 use super::Store;
 use crate::objects::snapshot::Snapshot;
@@ -14,14 +16,15 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 impl Store {
-    /// Keeps the next changes of `kind` for a client that has just listed it, and may go on to watch it or read further pages.
+    /// Makes the history keep the next changes of `kind`. Call it when a client has listed that
+    /// kind, because the client may then start a watch or request further pages.
     pub fn record_list(&self, kind: &str) {
         self.inner.served.hub.record_list(kind);
     }
 
-    /// Returns the objects under `kind` (`/registry/<group>/<resource>/`) at exactly `revision`, which this replica has
-    /// reached. The cost is proportional to the kind's changes since then. Other kinds keep their current objects, so
-    /// do not read them from the result.
+    /// Returns the objects under `kind` (`/registry/<group>/<resource>/`) at exactly `revision`,
+    /// which this replica must already have reached. The cost is proportional to the kind's changes
+    /// since then. Other kinds keep their current objects, so do not read them from the result.
     ///
     /// # Errors
     /// The watch history no longer reaches back to `revision`.
@@ -41,8 +44,8 @@ impl Store {
     }
 }
 
-/// Returns each object's first change. Undoing it restores the version before it, and so also
-/// undoes the later changes.
+/// Returns each object's first change. Undoing that change restores the object's earlier version,
+/// and so also undoes the object's later changes.
 fn first_of_each_key(changes: &[Arc<Event>]) -> impl Iterator<Item = &Arc<Event>> {
     let mut seen = HashSet::new();
     changes
@@ -116,6 +119,7 @@ mod tests {
                 found += 1;
                 let hub = &store.inner.served.hub;
                 let changes = hub.changes(kind, then.revision(), store.snapshot().revision());
+                // Each kind has only 8 keys.
                 assert!(first_of_each_key(&changes.unwrap()).count() <= 8);
                 assert_eq!(past.revision(), then.revision());
                 let (past, then) = (listed(&past, kind), listed(then, kind));

@@ -1,5 +1,9 @@
 //! One replica's part in rotating the encryption key. The server's code, outside this crate,
 //! coordinates the rotation across the cluster.
+//!
+//! The *key ring* is the set of keys that a replica can decrypt with. Its *current* key encrypts
+//! new records. A *retired* key has been removed from the ring, and is kept only because backups
+//! may need it.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +18,8 @@ impl Store {
         self.inner.encryptor.status()
     }
 
-    /// Returns all keys and the ID of the current one. They may be sent only to other servers of the
-    /// cluster.
+    /// Returns all keys by ID, and the ID of the current key. The keys may be sent only to other
+    /// servers of the cluster.
     pub fn keys(&self) -> (BTreeMap<u32, [u8; KEY]>, u32) {
         self.inner.encryptor.keys()
     }
@@ -33,7 +37,7 @@ impl Store {
         self.inner.encryptor.unused()
     }
 
-    /// Adds a key to the ring without using it yet. Blocks until it is stored.
+    /// Adds a key to the ring without using it yet. Blocks until the key is on disk.
     ///
     /// # Errors
     /// A different key has this ID, or the key ring cannot be written.
@@ -46,6 +50,7 @@ impl Store {
     /// # Errors
     /// The ring lacks the key, or the ring or the disk cannot be written.
     pub async fn use_key(&self, id: u32) -> Result<(), KeyError> {
+        // Send the job to the disk thread, and wait for the result.
         let chosen = self.inner.io.ask(|reply| Job::ChooseKey { id, reply });
         let failed = |cause| KeyError::Io(self.inner.config.dir.clone(), cause);
         chosen.await.map_err(failed)?

@@ -1,6 +1,6 @@
 //! Latency histograms with fixed buckets, which are cheap enough to update for every flush and commit.
 //!
-//! The metrics endpoint reads a copy. This module knows no exposition format.
+//! The metrics endpoint reads a copy of each histogram, and formats the copy itself.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -35,6 +35,7 @@ impl Durations {
 
     /// Adds several durations, and updates each atomic counter only once.
     pub fn add_all(&self, all: impl IntoIterator<Item = Duration>) {
+        // The extra last slot counts the durations beyond the last bound.
         let mut counts = [0; BOUNDS.len() + 1];
         let mut sum = Duration::ZERO;
         for took in all {
@@ -66,8 +67,9 @@ impl Durations {
 }
 
 impl Counted {
-    /// Returns the upper bound, in seconds, of the bucket that contains the quantile `share` (0 to 1). It is 0 for
-    /// an empty histogram, and infinite beyond the last bucket.
+    /// Returns the upper bound, in seconds, of the bucket that contains the quantile `share` (0 to
+    /// 1). The result is 0 for an empty histogram, and infinite if the quantile is beyond the last
+    /// bucket.
     #[must_use]
     pub fn quantile(&self, share: f64) -> f64 {
         if self.count == 0 {

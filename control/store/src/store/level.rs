@@ -1,8 +1,8 @@
 //! How the store uses the cluster's *feature level*: to encode proposals, to admit members, and to
 //! raise the level.
 //!
-//! The level is the version of the log entry formats that every member supports. It rises once all
-//! members support a higher one, and is never lowered.
+//! The level is the version of the log entry formats that every member supports. The level rises
+//! once all members support a higher version, and it is never lowered.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +28,8 @@ impl Store {
         self.inner.config.supports
     }
 
-    /// Converts `txn` to the most compact form that the cluster's level allows.
+    /// Converts `txn` to the most compact form that the cluster's level allows. From the level
+    /// `SPLICES` on, an update may be logged as a delta (a *splice*) instead of the whole object.
     pub(super) fn compacted(&self, txn: Txn) -> Txn {
         let snapshot = self.snapshot();
         match snapshot.state().level() >= Level::SPLICES {
@@ -37,10 +38,11 @@ impl Store {
         }
     }
 
-    /// Checks that a server that supports the levels up to `supports` may be a member.
+    /// Checks that the server `id` may be a member. `supports` is the highest level that it
+    /// supports.
     ///
     /// # Errors
-    /// It supports less than the cluster's level.
+    /// The server does not support the cluster's level.
     pub fn fits(&self, id: u64, supports: Level) -> Result<(), MemberError> {
         match self.level() {
             level if supports < level => Err(MemberError::Level {
@@ -52,23 +54,24 @@ impl Store {
         }
     }
 
-    /// Adds a learner that supports the levels up to `supports`.
+    /// Adds the server `id` as a learner. `supports` is the highest level that it supports.
     ///
     /// # Errors
     /// See [`MemberError`].
     pub async fn admit(&self, id: u64, address: &str, supports: Level) -> Result<(), MemberError> {
+        // The lock keeps the level from rising between the check and the addition.
         let _gate = self.inner.level_gate.lock().await;
         self.fits(id, supports)?;
         self.members().add(id, address).await
     }
 
     /// Raises the level to the highest one that every member supports, and returns the resulting
-    /// level. `reports` has each member's highest level, including this replica's, as collected
-    /// during `epoch`, this leader's term.
+    /// level. `reports` has each member's highest level, including this replica's. `epoch` is the
+    /// leader's term in which the reports were collected.
     ///
     /// # Errors
-    /// See [`RaiseError`]. Nothing is raised while a member has not reported, or supports no more than the current
-    /// level.
+    /// See [`RaiseError`]. The level stays as it is while any member has not reported, or does not
+    /// support a higher level.
     pub async fn raise(
         &self,
         epoch: Epoch,

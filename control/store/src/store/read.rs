@@ -1,7 +1,8 @@
 //! Linearizable reads, and reads that wait for a revision.
 //!
-//! A *barrier* gets the leader's read index, which the leader confirms with a quorum, and waits until this replica has
-//! applied it. Barriers run in *rounds*, one at a time. Reads that arrive during a round share the next one, as in
+//! A *barrier* gets the leader's read index, which the leader confirms with a quorum, and waits
+//! until this replica has applied the log up to that index. Each run of the barrier is a *round*,
+//! and rounds run one at a time. Reads that arrive during a round share the next round, as in
 //! etcd's `linearizableReadLoop`:
 //!
 //! ```text
@@ -64,7 +65,8 @@ enum Wakeup {
     Run(RoundPermit),
 }
 
-/// The permit to run the next round. When it is dropped, also by a cancelled caller, it passes to another caller.
+/// The permit to run the next round. When it is dropped, even because its holder was cancelled, it
+/// passes to a waiting reader.
 struct RoundPermit {
     rounds: Option<Rounds>,
     /// The other readers that share this round.
@@ -72,8 +74,8 @@ struct RoundPermit {
 }
 
 impl Rounds {
-    /// Waits for a round that starts after this call, and returns its result. `round` is called
-    /// only if this caller runs it.
+    /// Waits for a round that starts after this call, and returns its result. The closure `round`
+    /// is called only if this caller is the one that runs the round.
     async fn pass(
         &self,
         round: impl AsyncFnOnce() -> Result<(), NoQuorum>,
@@ -101,8 +103,8 @@ impl Rounds {
         let mut known = 0;
         for _ in 0..MAX_YIELDS {
             yield_now().await;
-            let now = self.0.lock().next.len();
-            if std::mem::replace(&mut known, now) == now {
+            let waiting = self.0.lock().next.len();
+            if std::mem::replace(&mut known, waiting) == waiting {
                 return;
             }
         }
@@ -140,7 +142,8 @@ impl Drop for RoundPermit {
         while let Some(next) = waiting.next.pop() {
             match next.send(Wakeup::Run(rounds.permit())) {
                 Ok(()) => return,
-                // That reader was cancelled. Disarm its permit, so that dropping it does not pass it on again.
+                // That reader was cancelled. Disarm the permit that came back, so that its `drop`
+                // does not hand it on a second time.
                 Err(Wakeup::Run(mut permit)) => permit.rounds = None,
                 Err(Wakeup::Passed(_)) => {}
             }
@@ -150,7 +153,8 @@ impl Drop for RoundPermit {
 }
 
 impl Store {
-    /// How much longer than on a LAN a linearizable read may take, because servers are distant.
+    /// The extra time that a linearizable read is allowed, compared with a LAN, because the servers
+    /// are far apart.
     pub fn distance_allowance(&self) -> Duration {
         self.inner.detector.allowance()
     }
@@ -173,17 +177,19 @@ impl Store {
     }
 
     /// Whether this replica is still the leader of the term `epoch`, and hears from a quorum. Check
-    /// it before an action outside the datastore. A write from an old epoch is refused at its
-    /// commit, but nothing would stop such an action by a leader that was paused and has not yet
-    /// heard of its successor.
+    /// this before any action outside the datastore. A leader that was paused may not know that it
+    /// has been replaced. Its writes are refused at their commit, but nothing else would stop its
+    /// external actions.
     pub fn is_leader_with_quorum(&self, epoch: crate::Epoch) -> bool {
         *self.inner.leadership.borrow() == Some(epoch) && self.inner.detector.has_quorum()
     }
 
-    /// Waits until every write from `commit_under` that has timed out or was abandoned is applied,
-    /// or has left this replica's log. A read barrier does not cover those: without a quorum they
-    /// wait in the log, and are committed when the quorum returns.
+    /// Waits until the outcome is known of every write from `commit_under` that has timed out or
+    /// was abandoned: the write is applied, or has left this replica's log. A read barrier does not
+    /// wait for such writes. Without a quorum they stay in the log, and are committed when the
+    /// quorum returns.
     pub async fn await_undecided_writes(&self) {
+        // `undecided` has the serial numbers of the batches of such writes that are in flight.
         let mut undecided = self.inner.served.undecided.subscribe();
         let Some(newest) = undecided.borrow().last().copied() else {
             return;
@@ -193,9 +199,10 @@ impl Store {
             .await;
     }
 
-    /// Whether this replica is the leader and the only member. It then needs no barrier, which could time out under load: it
-    /// publishes each write before acknowledging it, and no other replica can acknowledge one. A new member is a learner first,
-    /// and so appears here long before it could be elected.
+    /// Whether this replica is the leader and the only member. It can then skip the barrier, which
+    /// could time out under load. That is safe because it makes each write visible before
+    /// acknowledging it, and no other replica can acknowledge a write. A new member is a learner
+    /// first, and so appears in the membership long before it could be elected.
     fn is_whole_cluster(&self) -> bool {
         let Inner {
             raft, leadership, ..
@@ -212,7 +219,7 @@ impl Store {
     }
 
     async fn barrier(&self) -> Result<(), NoQuorum> {
-        // This deliberate bug exists only in test builds.
+        // Test builds can inject this deliberate bug, to check that the tests detect stale reads.
         if sabotage::on(Sabotage::StaleRead) && self.inner.raft.is_leader() {
             return Ok(());
         }

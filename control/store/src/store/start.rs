@@ -1,4 +1,9 @@
-//! Starts a replica on what was read from its disk: the disk thread, Raft, and the background tasks.
+//! Starts a replica of the datastore from the state that was read from its disk. It starts the disk
+//! writer, Raft and the background tasks, and assembles them into a `Store`.
+//!
+//! The `tail` is the newest part of the Raft log, which is kept in memory. `served` holds the
+//! objects that Raft's state machine writes and that readers are served from. `tasks` owns the
+//! background tasks, and aborts them when it is dropped.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,20 +40,21 @@ const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Store {
     /// Starts the replica. The future is boxed because an `async fn` is compiled in each crate that
-    /// polls it. This way Raft is compiled only once, with this crate's optimizations.
+    /// polls it. With the box, Raft is compiled only once, with this crate's optimizations.
+    /// `owner` says where the disk writer runs.
     #[inline(never)]
     pub(crate) fn start(
         config: StoreConfig,
-        found: Recovered,
+        recovered: Recovered,
         transport: Arc<dyn Transport>,
         owner: Owner,
     ) -> BoxFuture<'static, Result<Store, OpenError>> {
-        Box::pin(Store::start_unboxed(config, found, transport, owner))
+        Box::pin(Store::start_unboxed(config, recovered, transport, owner))
     }
 
     async fn start_unboxed(
         config: StoreConfig,
-        found: Recovered,
+        recovered: Recovered,
         transport: Arc<dyn Transport>,
         owner: Owner,
     ) -> Result<Store, OpenError> {
@@ -60,16 +66,20 @@ impl Store {
             membership,
             identity,
             lost,
-        } = found;
+        } = recovered;
+        // `lost` is set if the stored objects are unreadable.
         if let Some(lost) = lost {
             return Err(OpenError::Lost(Box::new(lost)));
         }
+        // These are the latency histograms of the disk writer.
         let (flushes, appends) = (writer.flushes(), writer.appends());
         let encryptor = writer.encryptor();
+        // The alarm reports a full disk.
         let alarm =
             (config.backend == BackendKind::Sled).then(|| writer.watch_room(config.dir.clone()));
         let tasks = Owned::default();
         let (io, disk_ended) = start_writer(&tasks, writer, owner, &config)?;
+        // The hub is the watch cache.
         let hub = Hub::new(config.rings, state.revision());
         let served = Arc::new(SharedState::new(state, hub, applied));
         let log = LogStore::new(tail, io.clone(), config.supports);
@@ -83,6 +93,7 @@ impl Store {
         let (leadership, leader) = start_leader_tasks(&tasks, &config, &raft, &served, &detector);
         background::start_view_maintenance(&tasks, &served);
         background::start_housekeeping(&tasks, &served, log.tail.clone());
+        // The retention task trims the log.
         let retention = Retention {
             raft: raft.clone(),
             served: served.clone(),
@@ -97,10 +108,12 @@ impl Store {
         let members = Members { raft: raft.clone() };
         if let Some(alarm) = &alarm {
             alarm.set_transport(transport.clone());
+            // A leader whose disk is full hands its leadership over to another voter.
             background::start_hand_over(&tasks, members.clone(), alarm.clone());
             let (tail, limits) = (log.tail.clone(), config.limits.reclaim);
             background::start_reclaim(&tasks, served.clone(), tail, io.clone(), limits);
         }
+        // Proposals take this route: to the local log on the leader, or else to the leader.
         let route = Route {
             raft: raft.clone(),
             transport: transport.clone(),
@@ -109,6 +122,7 @@ impl Store {
             leader_within: config.timing.leader_within,
         };
         let proposer = background::start_proposer(&tasks, route, &config);
+        // These semaphores limit the number and the total size of pending proposals.
         let count = Arc::new(Semaphore::new(config.limits.proposals));
         let bytes = Arc::new(Semaphore::new(config.limits.proposal_bytes));
         let disk_ended = Mutex::new(disk_ended);
@@ -145,14 +159,15 @@ impl Store {
         let store = Store {
             inner: Arc::new(inner),
         };
-        store.begin().await?;
+        store.bootstrap_and_elect().await?;
+        // The watch cache treats changes specially while the log is replayed at start-up.
         store.inner.served.hub.end_replay();
         Ok(store)
     }
 
     /// Initializes a new cluster if `bootstrap` is set. A single voter elects itself without waiting for an election
     /// timeout.
-    async fn begin(&self) -> Result<(), OpenError> {
+    async fn bootstrap_and_elect(&self) -> Result<(), OpenError> {
         let failed = |error: &dyn std::fmt::Display| OpenError::Raft(error.to_string());
         let Inner {
             config,
@@ -172,11 +187,11 @@ impl Store {
             self.form(members).await?;
         }
         let me = identity.node;
-        let lone = raft
+        let is_only_voter = raft
             .with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([me]))
             .await;
-        let lone = lone.map_err(|error| failed(&error))?;
-        if lone {
+        let is_only_voter = is_only_voter.map_err(|error| failed(&error))?;
+        if is_only_voter {
             if initialized {
                 raft.trigger()
                     .elect(false)
@@ -184,13 +199,13 @@ impl Store {
                     .map_err(|error| failed(&error))?;
             }
             let mut leadership = self.leadership();
-            let led = tokio::select! {
+            let elected = tokio::select! {
                 biased;
                 // If an entry cannot be applied, report that and not the timeout.
                 why = self.failure() => return Err(OpenError::Raft(why)),
-                led = timeout(SELF_ELECTION_TIMEOUT, leadership.wait_for(Option::is_some)) => led,
+                elected = timeout(SELF_ELECTION_TIMEOUT, leadership.wait_for(Option::is_some)) => elected,
             };
-            if !matches!(led, Ok(Ok(_))) {
+            if !matches!(elected, Ok(Ok(_))) {
                 return Err(OpenError::Raft(
                     "this server could not become the leader in time".into(),
                 ));
@@ -200,8 +215,8 @@ impl Store {
     }
 }
 
-/// Hands the disk writer to its `owner`. For a thread, also returns a receiver that completes when
-/// the thread exits.
+/// Starts the disk writer where `owner` says: inline in the sender of each job, in a task, or on a
+/// thread. For a thread, also returns a receiver that completes when the thread exits.
 #[cfg_attr(not(any(test, feature = "test-hooks")), allow(unused_variables))]
 fn start_writer(
     tasks: &Owned,
@@ -230,11 +245,17 @@ fn start_writer(
 struct Consensus {
     raft: Raft,
     guard: Arc<RollbackGuard>,
+    /// The failure detector, which tracks whether the leader or a quorum is reachable.
     detector: Arc<Detector>,
+    /// What the task that trims the log needs to know about the followers.
     followers: Arc<Followers>,
 }
 
-/// Starts Raft, and the survey of the other voters that opens the rollback guard.
+/// Starts Raft and its rollback guard.
+///
+/// This replica's disk may have been rolled back, for example to a virtual machine's snapshot. A
+/// *survey* therefore asks the other voters where their logs end, and the *guard* withholds this
+/// replica's vote from candidates that lack those entries.
 async fn start_raft(
     tasks: &Owned,
     config: &StoreConfig,
@@ -244,8 +265,6 @@ async fn start_raft(
     transport: &Arc<dyn Transport>,
 ) -> Result<Consensus, OpenError> {
     let settings = raft_config(config).map_err(|error| OpenError::Config(error.to_string()))?;
-    // The survey asks the other voters for their logs, in case this replica's disk was rolled
-    // back. The guard then refuses candidates that lack those entries.
     let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
     let guard = Arc::new(RollbackGuard::new(survey_lifetime));
     let detector = Arc::new(Detector::new(node, config.timing));

@@ -1,4 +1,5 @@
-//! One replica's status, for operators and metrics. It is read from memory and never waits.
+//! One replica's status, for operators and metrics. The status is read from memory, so reading it
+//! never waits.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -20,6 +21,7 @@ use crate::store::latency::Counted;
 pub struct Status {
     pub node_id: u64,
     pub leader: Option<u64>,
+    /// Whether this replica is the leader.
     pub leads: bool,
     /// How long this replica has been the leader, accurate to half a second.
     pub led: Option<Duration>,
@@ -32,7 +34,9 @@ pub struct Status {
     /// The highest feature level that this replica supports.
     pub supports: Level,
     pub objects: usize,
+    /// The index of the last entry in the Raft log.
     pub last_log: u64,
+    /// The index of the last applied entry.
     pub applied: u64,
     pub log_bytes: u64,
     /// The estimated bytes of the watch history.
@@ -41,9 +45,12 @@ pub struct Status {
     pub object_bytes: u64,
     /// The number of leaders that this replica has seen since it started.
     pub leader_changes: u64,
-    /// The number of forwarded batches whose outcome was taken from the log, because the leader did not respond.
+    /// The number of write batches that this replica forwarded to the leader without getting a
+    /// response, and whose outcome it then learned from the Raft log.
     pub settled: u64,
+    /// How long disk flushes took. Each `Counted` is a histogram.
     pub flushes: Counted,
+    /// How long commits took.
     pub commits: Counted,
     /// How long log entries took to become durable on this replica.
     pub appends: Counted,
@@ -53,6 +60,7 @@ pub struct Status {
     pub watch_delays: Counted,
     /// The index of the last entry that Raft's snapshot covers.
     pub snapshot: u64,
+    /// The index of the last entry that was removed from the start of the log.
     pub purged: u64,
     /// False once a disk error has stopped this replica.
     pub healthy: bool,
@@ -61,19 +69,23 @@ pub struct Status {
     pub disk: DiskUsage,
     /// How long the current write to the disk has taken so far.
     pub disk_busy: Duration,
-    /// On the leader, the round trip to each distant replica.
+    /// On the leader, the round-trip time to each replica whose recent round trips were all slow,
+    /// by replica ID.
     pub distant: BTreeMap<u64, Duration>,
 }
 
 impl Store {
-    /// The bytes of superseded objects that only readers keep in memory: through snapshots, responses in flight, and
-    /// lagging watchers. Current objects, their cached serializations and the watch history do not count.
+    /// Returns the bytes of old object versions that stay in memory only because a snapshot, a
+    /// response in flight or a lagging watcher still refers to them. Current objects, their cached
+    /// serializations and the watch history do not count.
     pub fn superseded(&self) -> u64 {
+        // `hub` holds the watch history.
         let cached = self.inner.served.hub.retained()
             + crate::watch::event::cached_frame_bytes()
             + entry::cache::serialized_bytes();
-        let known = self.snapshot().state().memory() + cached as u64;
-        entry::held().saturating_sub(known)
+        let expected = self.snapshot().state().memory() + cached as u64;
+        // `held` is the size of all object versions that this process has in memory.
+        entry::held().saturating_sub(expected)
     }
 
     /// The cluster's generation: 0 for a new cluster, and higher after each restore or reset.

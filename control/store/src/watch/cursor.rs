@@ -1,4 +1,4 @@
-//! One watcher's position in the history of a key range.
+//! Implements [`Watch`], which reads the changes of a key range from the watch history.
 //!
 //! The *hub* holds the watch history, as one *ring* buffer of events for each kind. A watch that
 //! selects only some objects subscribes to *topics*, which list the matching events of a ring. A
@@ -19,14 +19,14 @@ use super::{DELAY_SHARDS, Gone, Hub, WatchFilter, WatchItem};
 use crate::objects::state::single_kind;
 use crate::watch::event::Event;
 
-/// Where a cursor reads its events, and what wakes it.
+/// The place from which a watch reads its events, with the signal that wakes the watch.
 enum Source {
     /// The selected events of one kind.
     Topics(Subscription),
     /// All events of one kind.
     Kind(Arc<Ring>, watch::Receiver<()>),
-    /// A range that spans several kinds. The watch shares its position with the hub, which keeps recent
-    /// events that it has not read.
+    /// The events of a range that spans several kinds. The atomic holds the watch's position, so
+    /// that the hub can keep the recent events that the watch has not read yet.
     SeveralKinds(watch::Receiver<Revision>, Arc<AtomicU64>),
 }
 
@@ -68,6 +68,7 @@ impl Drop for Watch {
     fn drop(&mut self) {
         self.hub.watchers.fetch_sub(1, Ordering::Relaxed);
         if let Some(ring) = self.source.ring() {
+            // `demand` records the use of the kind. A ring in recent use keeps more events.
             let demand = &mut ring.state.write().demand;
             demand.watches -= 1;
             demand.last_use = Some(Instant::now());
@@ -82,6 +83,9 @@ impl Watch {
         filter: WatchFilter,
         after: Revision,
     ) -> Result<Self, Gone> {
+        // `subscribe` returns `None` if the filter cannot be expressed as topics. Its callback
+        // starts the *dispatcher*, a task that assigns events to topics if that requires decoding
+        // their objects.
         let source = match single_kind(&range).map(|prefix| hub.ring(prefix)) {
             None => Source::SeveralKinds(hub.published(), hub.wide_cursors.open(after)),
             Some(ring) => match ring.subscribe(hub, filter.within(&range), |router| {
@@ -158,10 +162,11 @@ impl Watch {
             Source::Kind(_, changed) => changed.mark_unchanged(),
             Source::SeveralKinds(published, _) => published.mark_unchanged(),
         }
-        // Read the published revision first: every event up to it is already in its ring.
+        // The published revision is the newest one that readers may see. Read it first, because all
+        // events up to that revision are already in the rings.
         let until = *self.hub.published.borrow();
-        // Read at least once, even without new events: if the ring has evicted past this cursor, the
-        // watch must end with `Gone`.
+        // Read at least once, even without new events: if the ring has evicted events after
+        // `position`, the watch must end with `Gone`.
         loop {
             let from = self.position;
             self.position = self.read(until)?;
@@ -177,6 +182,7 @@ impl Watch {
         }
     }
 
+    /// Queues matching events up to the revision `until` at most, and returns the new position.
     fn read(&mut self, until: Revision) -> Result<Revision, Gone> {
         let Watch {
             range,

@@ -1,5 +1,5 @@
-//! Decides which events a *ring*, the watch history of one kind, keeps beyond its byte limit:
-//! recent ones that a client may still read (ADR 86).
+//! Decides which events stay in a *ring*, the watch history of one kind, although the ring is over
+//! its byte limit. It keeps the recent events that a client may still read (ADR 86).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -21,21 +21,21 @@ pub(super) struct Demand {
     pub last_use: Option<Instant>,
 }
 
-/// The positions of the watches that span several kinds. Such a watch protects only the events that
-/// it has not read. It cannot count as a use of its kinds, because the controllers always watch all
-/// kinds.
+/// The positions of the watches that span several kinds. For such a watch, a ring keeps only the
+/// events that the watch has not read yet. The watch is not counted in [`Demand`]: the controllers
+/// always watch all kinds, so every kind would always be in use.
 #[derive(Default)]
 pub(super) struct WideCursors(Mutex<Vec<Weak<AtomicU64>>>);
 
 impl WideCursors {
-    /// Registers a watch. It stores its position in the returned counter.
+    /// Registers a watch. The watch must keep its position up to date in the returned atomic.
     pub fn open(&self, position: Revision) -> Arc<AtomicU64> {
         let cursor = Arc::new(AtomicU64::new(position.0));
         self.0.lock().push(Arc::downgrade(&cursor));
         cursor
     }
 
-    /// The lowest position of an open watch, or the highest revision if there is none.
+    /// The lowest position of an open watch, or the highest possible revision if no watch is open.
     pub fn slowest(&self) -> Revision {
         let mut cursors = self.0.lock();
         cursors.retain(|cursor| cursor.strong_count() > 0);

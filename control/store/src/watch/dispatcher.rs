@@ -1,11 +1,11 @@
-//! The dispatcher: a task that finds the watchers of each event when that requires decoding the
-//! object, as for a field selector. It decodes each event once for all watchers, and outside Raft's
-//! apply loop.
+//! Finds the watchers of each event in the cases where the object must be decoded, as for a field
+//! selector. A background task, the *dispatcher*, does this outside Raft's apply loop, and decodes
+//! each event once for all watchers.
 //!
-//! A *ring* holds the recent events of one kind, and has evicted those up to its *floor*. A
-//! *router* serves the watches of a ring that select by the same *attributes*, such as
-//! `status.phase`. It has a *topic* for each watched combination of values, such as `Running`. To
-//! *route* an event is to add it to its topics. Each dispatcher works for one router.
+//! A *ring* holds the recent events of one kind, and its *floor* is the revision up to which it has
+//! evicted events. A *router* serves the watches of a ring that select by the same *attributes*,
+//! such as `status.phase`. The router has a *topic* for each watched combination of values, such as
+//! `Running`. To *route* an event is to add it to its topics. Each dispatcher works for one router.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
@@ -18,6 +18,8 @@ use super::filter::topics_of;
 use super::ring::{READ_AHEAD, Ring, RingState};
 use super::router::Dispatcher;
 
+/// Starts the dispatcher of the router whose ID is `router`. `published` is the newest revision
+/// that watchers may see.
 pub(super) fn start_dispatcher(
     ring: &Arc<Ring>,
     router: u64,
@@ -50,7 +52,8 @@ async fn run(
     }
 }
 
-/// Routes one batch. Returns whether there was one, or `None` if the router was removed.
+/// Routes the next batch of events for the router `id`, starting after `router.routed`. Returns
+/// whether there was any work, or `None` if the router was removed.
 fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
     let mut events = Vec::new();
     let (attributes, read) = {
@@ -80,11 +83,11 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
             history, routers, ..
         } = &mut *ring.state.write();
         // While the lock was released, the router may have been removed, and another created with
-        // the same ID. That one has its own dispatcher, so this task must stop.
+        // the same ID. The new router has its own dispatcher, so this task must stop.
         let router = routers
             .get_mut(&id)
             .filter(|router| Arc::ptr_eq(&router.attributes, &attributes))?;
-        // The ring has evicted events before they were routed.
+        // `Gone` means that the ring evicted some events before they were routed.
         if read == Err(Gone) && router.routed < history.floor {
             router.skip_to(history.floor);
         }
@@ -93,7 +96,8 @@ fn dispatch(ring: &Ring, id: u64, until: Revision) -> Option<bool> {
                 router.route(event.revision, topics, history.floor);
             } else {
                 tracing::error!(key = %event.entry.key, "a watch filter panicked; this is a bug");
-                // The watchers read the unfiltered ring up to here, so none of them misses the event.
+                // After a skip, the watchers read the skipped events directly from the ring, so no
+                // watcher misses this event.
                 router.skip_to(event.revision.max(router.routed));
             }
         }

@@ -1,5 +1,5 @@
-//! One change of one object, as watchers see it. Its *frame*, the bytes that a watch sends for it,
-//! is encoded once for all watchers.
+//! One change of one object, as watchers see it. An event's *frame* is the bytes that a watch sends
+//! for the event. The frame is encoded once for all watchers.
 //!
 //! Frames follow Kubernetes: `{"type":"ADDED","object":{..}}`, one per line. A deletion shows the
 //! last version of the object with the revision of the deletion.
@@ -51,6 +51,8 @@ impl CachedFrame {
     fn new(bytes: Bytes) -> Self {
         CACHED_FRAMES.fetch_add(bytes.len(), Relaxed);
         Self {
+            // `Held` also counts the bytes for as long as any watcher still has a reference to
+            // them.
             bytes: Held::bytes(bytes),
             counter: &CACHED_FRAMES,
         }
@@ -68,11 +70,12 @@ impl Drop for CachedFrame {
 pub struct Event {
     pub kind: EventKind,
     pub revision: Revision,
-    /// The object after the change. For a deletion, it is the last version with the revision of the deletion.
+    /// The object after the change. For a deletion, it is the last version with the revision of the
+    /// deletion.
     pub entry: Arc<Entry>,
     /// The object before the change.
     pub previous: Option<Arc<Entry>>,
-    /// When this replica applied it. Events that were applied together have the same time.
+    /// When this replica applied the change. Events that were applied together have the same time.
     pub seen: Instant,
     frame: Mutex<Option<CachedFrame>>,
     protobuf_frame: Mutex<Option<CachedFrame>>,
@@ -98,8 +101,8 @@ impl Event {
         }
     }
 
-    /// Returns the JSON watch frame at the storage version: `{"type":..,"object":..}` and a newline. Unless the frame
-    /// is cached, `object` is called for the JSON as it is served.
+    /// Returns the JSON watch frame at the storage version: `{"type":..,"object":..}` and a
+    /// newline. If the frame is not cached, `object` is called to get the object's JSON.
     pub fn frame(&self, object: impl FnOnce() -> Bytes) -> Bytes {
         self.frame
             .lock()
@@ -108,12 +111,13 @@ impl Event {
             .clone()
     }
 
-    /// Whether the JSON frame is cached. It does not wait for a watcher that is encoding the frame.
+    /// Whether the JSON frame is cached. Returns false at once if another watcher holds the frame's
+    /// lock.
     pub fn has_frame(&self) -> bool {
         self.frame.try_lock().is_some_and(|frame| frame.is_some())
     }
 
-    /// The frame for protobuf watchers. The first of them encodes it.
+    /// The frame for protobuf watchers. `encode` is called only if the frame is not cached.
     pub fn protobuf_frame(&self, encode: impl FnOnce() -> Option<Bytes>) -> Option<Bytes> {
         let mut frame = self.protobuf_frame.lock();
         if frame.is_none() {
@@ -143,8 +147,8 @@ impl Event {
         }
     }
 
-    /// The bytes of superseded objects that only this event keeps in memory: the previous version, and a deleted
-    /// object.
+    /// The bytes of superseded objects that only this event keeps in memory: the previous version,
+    /// and a deleted object.
     pub(crate) fn retained(&self) -> usize {
         let deleted = (self.kind == EventKind::Deleted).then_some(&self.entry);
         let entries = self.previous.iter().chain(deleted);
@@ -154,11 +158,11 @@ impl Event {
     }
 
     /// Estimates the bytes that keeping this event may cost: its frame, and the larger of the
-    /// replaced object and the new one. One of the two is enough, because the new object is either
-    /// still current, or is counted as the replaced object of a later event.
+    /// replaced object and the new object. Counting one of the two objects is enough, because the
+    /// new object is either still current, or is counted as the replaced object of a later event.
     pub(crate) fn cost(&self) -> usize {
         let json = self.entry.json.len();
-        // The key, and the name in the parsed metadata.
+        // The name is stored twice: in the key, and in the parsed metadata.
         let names = 2 * self.entry.key.len();
         // The constant is the fixed overhead of an event.
         json + self.retained().max(json + meta_size(&self.entry.meta)) + names + 448

@@ -1,9 +1,10 @@
-//! The equality conditions of a watch, which decide the events that wake it.
+//! The equality conditions of a watch, which decide which events wake the watch.
 //!
 //! A condition names an *attribute* of an object, such as its namespace or a label, and the values
-//! that it may have. Watches with the same attributes share a *router*. The router sorts events
-//! into *topics*, one for each combination of values. For example, a watch for `app in (web, db)`
-//! in one namespace has two attributes and two topics. Values are compared by their hashes.
+//! that the attribute may have. Watches with the same attributes share a *router*. The router sorts
+//! events into *topics*, one for each combination of values. For example, a watch for `app in (web,
+//! db)` in one namespace has two attributes and two topics. Values are compared by their hashes,
+//! which `digest` computes.
 
 use caravel_api::{Key, KeyRange};
 
@@ -23,6 +24,7 @@ pub(super) enum Attribute {
     Name,
     Node,
     Label(String),
+    /// A field whose value can be found only by decoding the object.
     Field(Field),
     /// A named test of the event. The attribute has a value only in the events that pass.
     Predicate(&'static str, fn(&Event) -> bool),
@@ -40,11 +42,13 @@ impl Attribute {
         }
     }
 
-    /// Whether finding its value may decode the object, which must not happen while Raft applies an entry.
+    /// Whether finding the attribute's value may decode the object, which must not happen while
+    /// Raft applies an entry.
     pub fn decodes(&self) -> bool {
         matches!(self, Attribute::Field(_) | Attribute::Predicate(..))
     }
 
+    /// Returns the hash of this attribute's value in `entry`, or `None` if it has no value.
     fn of(&self, event: &Event, entry: &Entry) -> Option<u64> {
         match self {
             Attribute::Namespace => Some(digest(namespace_and_name(&entry.key).0)),
@@ -65,6 +69,7 @@ fn namespace_and_name(key: &Key) -> (&str, &str) {
 /// One combination of values of a router's attributes, hashed.
 pub(super) type TopicId = u64;
 
+/// Mixes one more value into a hash.
 fn extended(topic: TopicId, value: u64) -> TopicId {
     keyed_hash((topic, value))
 }
@@ -83,7 +88,8 @@ pub(super) fn topics_of(attributes: &[Attribute], event: &Event) -> [Option<Topi
 
 /// Narrows a watch to the events whose object meets every condition, before or after the change.
 ///
-/// It only saves work: the watch may also yield other events of its range, so its reader still tests each one.
+/// The filter is only an optimization. The watch may also yield other events of its key range, so
+/// the watch's consumer must still test each event.
 #[derive(Clone, Default)]
 pub struct WatchFilter(Vec<(Attribute, Vec<u64>)>);
 
@@ -116,12 +122,14 @@ impl WatchFilter {
         self.with(Attribute::Field(field.clone()), vec![digest(value)])
     }
 
-    /// Selects the events that pass `test`, which runs once for all watches with this `name`.
+    /// Selects the events that pass `test`. `name` identifies the test, which runs once for all
+    /// watches that use that name.
     #[must_use]
     pub fn when(self, name: &'static str, test: fn(&Event) -> bool) -> Self {
         self.with(Attribute::Predicate(name, test), vec![0])
     }
 
+    /// Adds a condition, unless it exceeds a limit or its attribute already has a condition.
     fn with(mut self, attribute: Attribute, values: Vec<u64>) -> Self {
         let topics: usize = self.0.iter().map(|(_, values)| values.len()).product();
         // Namespace, name and node have the lowest IDs, and are exempt from `MAX_CONDITIONS`.
@@ -137,7 +145,7 @@ impl WatchFilter {
         self
     }
 
-    /// Adds the namespace and the name that all keys of `range` share.
+    /// Adds conditions for the namespace and the name, as far as all keys of `range` share them.
     pub(super) fn within(self, range: &KeyRange) -> Self {
         let (namespace, name) = namespace_and_name(&range.start);
         if *range == KeyRange::one(&range.start) {
@@ -152,8 +160,8 @@ impl WatchFilter {
         }
     }
 
-    /// Keeps only the conditions on namespace, name and node. Those have few combinations, and so
-    /// need few routers.
+    /// Keeps only the conditions on namespace, name and node. These three attributes can be
+    /// combined in few ways, so such filters need few routers.
     pub(super) fn coarse(mut self) -> Self {
         self.0
             .retain(|(attribute, _)| attribute.id() <= Attribute::Node.id());

@@ -12,14 +12,15 @@ use tokio::time::Instant;
 use super::Gone;
 use crate::watch::event::Event;
 
-/// An event outside the range counts as this many bytes towards a read's limit, so that a read
-/// cannot scan for long.
+/// In [`History::read`], an event outside the requested key range counts as this many bytes towards
+/// the limit, so that a read cannot scan for long.
 const SKIPPED_COST: usize = 512;
-/// Watchers that keep up have sent an event by this age, so its frames are freed.
+/// An event's frames are freed at this age. By then, all watchers that keep up have sent the event.
 const FRAME_AGE: Duration = Duration::from_secs(5);
 
 pub(super) struct History {
-    /// Each event with a copy of its revision, so that a binary search need not dereference the events.
+    /// Each event with a copy of its revision, so that a binary search need not dereference the
+    /// events.
     events: VecDeque<(Revision, Arc<Event>)>,
     /// The sum of the events' estimated memory.
     pub bytes: usize,
@@ -49,12 +50,16 @@ impl History {
     }
 
     pub fn get(&self, revision: Revision) -> Option<&Arc<Event>> {
-        let position = self.events.binary_search_by_key(&revision, |(of, _)| *of);
+        let position = self
+            .events
+            .binary_search_by_key(&revision, |(stored, _)| *stored);
         Some(&self.events[position.ok()?].1)
     }
 
     fn after(&self, revision: Revision) -> impl Iterator<Item = &Arc<Event>> {
-        let first = self.events.partition_point(|(of, _)| *of <= revision);
+        let first = self
+            .events
+            .partition_point(|(stored, _)| *stored <= revision);
         self.events.range(first..).map(|(_, event)| event)
     }
 
@@ -68,7 +73,8 @@ impl History {
         self.events.push_back((event.revision, event));
     }
 
-    /// Evicts up to `most` of the oldest events beyond `limit` bytes, and returns them. It stops at the first event that is spared.
+    /// Evicts the oldest events until the history has at most `limit` bytes, and returns them. It
+    /// evicts at most `most` events, and stops at the first event for which `is_spared` is true.
     pub fn trim(
         &mut self,
         limit: usize,
@@ -82,6 +88,7 @@ impl History {
         evicted
     }
 
+    /// Evicts the events that are older than `age`.
     pub fn expire(&mut self, now: Instant, age: Duration) {
         while self
             .events
@@ -113,8 +120,9 @@ impl History {
         Some(event)
     }
 
-    /// Collects the events in `range` after `after` and up to `until`, and stops once they cost `most` bytes. Returns
-    /// the revision that it has read up to.
+    /// Collects the events whose keys are in `range` and whose revisions are in `(after, until]`.
+    /// Stops once they cost `most` bytes. Returns the revision that was reached, or `Gone` if some
+    /// of the events may have been evicted.
     pub fn read(
         &self,
         range: &KeyRange,

@@ -1,10 +1,14 @@
-//! A *ring* holds the recent events of one kind, bounded in bytes and age, and the routers that
-//! index them for watchers.
+//! Stores recent events for watches, and wakes only the watches that an event may match.
 //!
-//! A *router* serves the watches that select by the same *attributes*, such as the namespace and a
-//! label. It has a *topic* for each watched combination of values, which lists the revisions of the
-//! matching events. If an attribute needs the decoded object, a *dispatcher* task fills the topics
-//! later. The *floor* of a ring or a topic is the revision after which it has all events.
+//! A *ring* holds the recent events of one kind, bounded in bytes and age, and the routers that
+//! index them.
+//!
+//! A *router* serves the watches that select by the same *attributes*, such as the namespace and
+//! the label `app`. It has a *topic* for each combination of values that is watched, such as `shop`
+//! and `web`. The topic lists the revisions of the matching events. If an attribute needs the
+//! decoded object, a *dispatcher* task fills the topics later, and `router.routed` is the revision
+//! that it has reached. The *floor* of a ring or a topic is the revision after which it has all
+//! events.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,8 +26,8 @@ use super::router::{Dispatcher, Router};
 use super::{Gone, Hub};
 use crate::watch::event::Event;
 
-/// The most routers of a ring, since each adds work to every event. Beyond it, new watches are
-/// routed by namespace, name and node only.
+/// The most routers of a ring, since each adds work to every event. Beyond this limit, new watches
+/// are routed by namespace, name and node only.
 pub(super) const MAX_ROUTERS: usize = 64;
 /// The bytes of events that a watch takes at once. They stay in memory until its client has read
 /// them, even if the ring evicts them.
@@ -33,7 +37,7 @@ pub(super) const READ_AHEAD: usize = 128 << 10;
 const EVICTIONS_PER_PUSH: usize = 64;
 
 pub(super) struct Ring {
-    /// Wakes the watchers without a router, and the dispatchers.
+    /// Wakes the dispatchers, and the watchers that have no router.
     pub changed: watch::Sender<()>,
     pub state: RwLock<RingState>,
 }
@@ -41,7 +45,8 @@ pub(super) struct Ring {
 pub(super) struct RingState {
     pub history: History,
     pub routers: HashMap<u64, Router>,
-    /// Whether clients use this kind, in which case recent events may exceed the byte limit.
+    /// Tracks whether clients use this kind. If they do, recent events are kept even beyond the
+    /// byte limit.
     pub demand: Demand,
 }
 
@@ -69,6 +74,8 @@ impl Ring {
         self.state.write().demand.last_use = Some(Instant::now());
     }
 
+    /// Appends an event, and evicts old events beyond `limit` bytes. `round` has the current time
+    /// and the other inputs that decide whether an event is spared.
     pub fn push(&self, event: Arc<Event>, limit: usize, round: Round) {
         let RingState {
             history,
@@ -151,8 +158,9 @@ impl Ring {
         });
         router.subscribe(&subscription.topics, &subscription.woken);
         if router.routed > *hub.published.borrow() {
-            // An event was pushed before these topics existed, and is about to be published. The
-            // topics do not list it, so they are marked to wake the watcher anyway.
+            // An event was routed before these topics existed, and its revision is about to be
+            // published to readers. The topics do not list the event, so they are marked to wake
+            // the watcher anyway.
             router.touch(&subscription.topics);
         }
         Some(subscription)
@@ -160,7 +168,8 @@ impl Ring {
 }
 
 impl Subscription {
-    /// As [`History::read`], for the events of its topics.
+    /// Appends the events of the subscription's topics in `after+1..=until` to `into`, if their
+    /// keys are in `range`. Returns the revision up to which it has read.
     pub fn read(
         &self,
         range: &KeyRange,
@@ -174,9 +183,10 @@ impl Subscription {
         let router = routers.get(&self.router).ok_or(Gone)?;
         let floor = router.floor(&self.topics);
         if after < floor {
-            // The topics do not reach back to the watch's position, so the unfiltered ring is read.
-            // Either they were created later, or they have evicted an event that the watch needs.
-            // In that case the ring has evicted it too, and this returns `Gone`.
+            // The topics do not reach back to the watch's position, so read the unfiltered ring.
+            // Either the topics were created later, or they have evicted an event that the watch
+            // needs. In the second case the ring has evicted the event too, and this returns
+            // `Gone`.
             return history.read(range, after, until.min(floor), READ_AHEAD, into);
         }
         let mut until = until;

@@ -1,9 +1,12 @@
 //! Indexes the watchers of one kind by what they select, as kube-apiserver's cacher does by name and node.
 //!
-//! The *ring* holds the kind's recent events, and has evicted those up to its *floor*. A *router*
-//! serves the watches that select by the same attributes, such as the namespace or a label. It has
-//! a *topic* for each combination of values that is watched. A topic lists the revisions of its
-//! events, so its watchers neither read the events of others nor expire when those are evicted.
+//! The *ring* is a buffer of the kind's recent events. Its *floor* is the revision up to which it
+//! has evicted events.
+//!
+//! A *router* serves the watches that select by the same attributes, such as the namespace or a
+//! label. It has a *topic* for each combination of values that is watched. A topic lists the
+//! revisions of its events, so its watchers need not read the events of other topics. They also do
+//! not expire when the ring evicts those other events.
 //!
 //! ```text
 //! router for namespace and the label app
@@ -23,15 +26,15 @@ use tokio::time::Instant;
 use super::filter::{Attribute, TopicId};
 
 /// A topic that was watched for `ESTABLISHED` outlives its last watcher by `LINGER`. A client whose
-/// watch timed out can then resume even if the ring has evicted its revision, because the topic
-/// shows that it missed nothing.
+/// watch timed out can then resume even if the ring has evicted the client's last revision, because
+/// the topic shows that the client missed nothing.
 const ESTABLISHED: Duration = Duration::from_secs(60);
 const LINGER: Duration = Duration::from_secs(10);
 
 pub(super) struct Router {
     pub attributes: Arc<[Attribute]>,
     /// The task that routes events after they are published, if that requires decoding objects.
-    /// Without one, events are routed as they enter the ring.
+    /// Without such a task, events are routed as they enter the ring.
     pub dispatcher: Option<Dispatcher>,
     /// The revision up to which the kind's events were added to their topics.
     pub routed: Revision,
@@ -117,7 +120,8 @@ impl Router {
         }
     }
 
-    /// Adds the event at `revision` to those of `topics` that are watched.
+    /// Adds the event at `revision` to those of `topics` that are watched. An event has up to two
+    /// topics: those of the object before and after the change.
     pub fn route(
         &mut self,
         revision: Revision,
@@ -137,8 +141,8 @@ impl Router {
         }
     }
 
-    /// Advances to `floor` without routing the events up to it. The watchers read those from the ring, or end with
-    /// `Gone`.
+    /// Advances to `floor` without routing the events up to that revision. The watchers must read
+    /// those events from the ring, or end with 410 Gone.
     pub fn skip_to(&mut self, floor: Revision) {
         self.routed = floor;
         for (id, topic) in &mut self.topics {
@@ -164,6 +168,8 @@ impl Router {
         }
     }
 
+    /// Drops the revisions that the ring has evicted, and the topics that have had no watcher for
+    /// `LINGER`.
     pub fn expire(&mut self, now: Instant, ring_floor: Revision) {
         self.topics.retain(|_, topic| {
             topic.evict(ring_floor);
@@ -172,7 +178,7 @@ impl Router {
         });
     }
 
-    /// The revision after which all of `topics` are complete.
+    /// The revision after which each of `topics` lists all of its events.
     pub fn floor(&self, topics: &[TopicId]) -> Revision {
         let topics = topics.iter().filter_map(|id| self.topics.get(id));
         topics.map(|topic| topic.floor).max().unwrap_or(self.routed)

@@ -1,8 +1,15 @@
 //! Tests which watchers an event wakes, and when a watch expires.
 //!
-//! The *hub* holds one *ring* buffer of events for each kind. A ring may exceed its byte limit
-//! during a *burst* of recent events. A *router* indexes a ring for the watches that select by the
-//! same attributes. For a field selector, a *dispatcher* task does that in the background.
+//! The `Hub` keeps the watch history, in one ring buffer of events for each kind. A watch fails
+//! with `Gone` if an event that it needs has been evicted. Three methods evict events:
+//!
+//! - `expire` evicts the events that are older than the age limit.
+//! - `trim` evicts events until all rings together fit into a number of bytes.
+//! - `shrink` reduces each ring to its own byte limit. A ring may exceed that limit to keep a
+//!   *burst*, the events of the last 75 s.
+//!
+//! A *router* is an index of a ring's events, shared by the watches that select by the same
+//! attributes. For a field selector, a background task (the *dispatcher*) builds that index.
 
 use std::sync::atomic::AtomicUsize;
 use std::task::{Context, Wake, Waker};
@@ -49,13 +56,13 @@ fn small_hub() -> Arc<Hub> {
 }
 
 /// Opens seven watches, one for each way to select the pod `ns{n}/p{n}` on the node `n{n}` with the
-/// label `app=a{n}`. The last one selects by a field.
+/// label `app=a{n}`. The last watch selects by a field. All start after the revision `after`.
 fn watches_of(hub: &Arc<Hub>, n: usize, after: u64) -> Vec<Result<Watch, WatchError>> {
     let all = KeyRange::prefix(PODS);
     let any = WatchFilter::default;
     let app = format!("a{n}");
     let field = Field::new("app", |entry| Some(digest(entry.meta.labels.get("app")?)));
-    let ways = [
+    let selections = [
         (KeyRange::prefix(&format!("{PODS}ns{n}/")), any()),
         (
             KeyRange::one(&Key::from(format!("{PODS}ns{n}/p{n}"))),
@@ -72,10 +79,12 @@ fn watches_of(hub: &Arc<Hub>, n: usize, after: u64) -> Vec<Result<Watch, WatchEr
         ),
         (all, any().field(&field, &app)),
     ];
-    ways.map(|(range, filter)| hub.watch(range, filter, Revision(after)))
+    selections
+        .map(|(range, filter)| hub.watch(range, filter, Revision(after)))
         .into()
 }
 
+/// Publishes an event for the pod that the watches of `watches_of(hub, n, _)` select.
 fn change(hub: &Hub, revision: u64, n: usize) {
     let name = format!("ns{n}/p{n}");
     publish(
@@ -95,7 +104,7 @@ impl Wake for Wakes {
 }
 
 /// With a paused clock, this returns once the dispatchers are idle.
-async fn dispatched() {
+async fn wait_for_dispatchers() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
 
@@ -117,15 +126,17 @@ async fn an_event_wakes_only_the_watchers_that_it_concerns() {
         assert!(next.poll_unpin(&mut context).is_pending());
     }
     change(&hub, 1, 17);
-    dispatched().await;
+    wait_for_dispatchers().await;
     assert_eq!(wakes.0.load(Ordering::Relaxed), 7);
     waiting.retain_mut(|next| next.poll_unpin(&mut context).is_ready());
     assert_eq!(waiting.len(), 7);
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_its_own_evicted_events_expire_a_watch() {
+async fn a_watch_expires_only_if_an_event_that_it_selects_was_evicted() {
     let hub = small_hub();
+    // The watches in `slow` have an event at revision 5, which is evicted before they read it. The
+    // watches in `quiet` have only recent events.
     let [quiet, slow] = [1, 2].map(|n| watches_of(&hub, n, 0));
     for revision in 1..=100 {
         let n = match revision {
@@ -134,7 +145,7 @@ async fn only_its_own_evicted_events_expire_a_watch() {
             _ => 3,
         };
         change(&hub, revision, n);
-        dispatched().await;
+        wait_for_dispatchers().await;
     }
     for mut watch in quiet.into_iter().map(Result::unwrap) {
         for expected in [Some(97), Some(99), None] {
@@ -171,7 +182,7 @@ async fn a_watch_gets_the_event_with_which_an_object_stops_matching() {
     let watches = watches_of(&hub, 1, 0);
     let before = pod(1, "ns1/p1", "n1", "a1");
     publish(&hub, Some(&before), &pod(2, "ns1/p1", "n2", "a2"));
-    dispatched().await;
+    wait_for_dispatchers().await;
     for mut watch in watches.into_iter().map(Result::unwrap) {
         assert_eq!(next_revision(&mut watch), Ok(Some(2)));
         assert_eq!(next_revision(&mut watch), Ok(None));
@@ -186,6 +197,7 @@ async fn a_watch_that_opens_while_an_event_is_published_is_woken_for_it() {
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(wakes.clone());
     let mut waiting = Vec::new();
+    // The closure runs after the event is added to its ring, and before the watchers are woken.
     hub.publish(vec![Arc::new(event)], Revision(1), || {
         for mut watch in watches_of(&hub, 1, 0).into_iter().map(Result::unwrap) {
             let mut next = Box::pin(async move { watch.next().await });
@@ -203,12 +215,14 @@ async fn a_watch_that_opens_while_an_event_is_published_is_woken_for_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reset_or_an_overtaken_dispatcher_ends_the_watch() {
+async fn a_watch_is_gone_after_a_reset_or_if_its_dispatcher_falls_behind() {
     let hub = small_hub();
     let mut watches = watches_of(&hub, 1, 0);
+    // The dispatcher cannot run meanwhile, so events are evicted before it has indexed them.
     (1..=100).for_each(|revision| change(&hub, revision, 3));
     let mut by_field = watches.pop().unwrap().unwrap();
     assert_eq!(by_field.next().await.unwrap_err(), Gone);
+    // A reset discards all events, as when a snapshot replaces the store's state.
     hub.reset(Revision(200), || ());
     for mut watch in watches.into_iter().map(Result::unwrap) {
         assert_eq!(watch.next().await.unwrap_err(), Gone);
@@ -262,7 +276,7 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
     );
     tokio::time::advance(Duration::from_secs(8)).await;
     hub.expire(Instant::now());
-    // It has read everything, so nothing is gone for it.
+    // `reader` has read every event, so their expiry does not affect it.
     assert!(reader.try_next().unwrap().is_none());
     assert!(
         hub.watch(pods.clone(), WatchFilter::default(), Revision(7))
@@ -276,6 +290,8 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
     );
 }
 
+/// The rings of all kinds share a total byte limit. Trimming to that limit evicts events of the
+/// busy kinds, and spares a kind with few events.
 #[tokio::test(start_paused = true)]
 async fn the_history_of_all_kinds_has_a_total_and_a_quiet_kind_keeps_its_own() {
     let hub = Hub::new(RingLimits::default(), Revision(0));
@@ -291,6 +307,7 @@ async fn the_history_of_all_kinds_has_a_total_and_a_quiet_kind_keeps_its_own() {
             &Arc::new(Entry::new(key, Revision(revision), &object)),
         );
     }
+    // To keep events that are younger than `MIN_AGE`, the rings may use twice the limit.
     hub.trim(100_000);
     let bytes = hub.bytes();
     assert!(
@@ -319,7 +336,7 @@ async fn a_filter_that_panics_loses_no_event() {
         .watch(KeyRange::prefix(PODS), filter, Revision(0))
         .unwrap();
     (1..=3).for_each(|revision| change(&hub, revision, 1));
-    dispatched().await;
+    wait_for_dispatchers().await;
     for revision in 1..=3 {
         assert_eq!(next_revision(&mut watch), Ok(Some(revision)));
     }
@@ -337,6 +354,7 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
     let kept = || hub.changes(PODS, Revision(400), Revision(500));
     let event = kept().unwrap().remove(0);
     assert!((90_000..=100_000).contains(&hub.bytes()), "{}", hub.bytes());
+    // This caches the event's encoding.
     event.frame(|| event.entry.json.clone());
     // Each step has the seconds that pass, whether the event's encoding is still cached, and
     // whether the event is still kept.
@@ -349,7 +367,7 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn replaced_objects_count_towards_the_total_and_a_watchs_read_ahead() {
+async fn old_object_versions_count_towards_the_total_limit_and_the_read_ahead_limit() {
     let hub = Arc::new(Hub::new(RingLimits::default(), Revision(0)));
     let large = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(200_000));
     let [large, small] =
@@ -373,11 +391,13 @@ async fn replaced_objects_count_towards_the_total_and_a_watchs_read_ahead() {
 
     tokio::time::advance(MIN_AGE).await;
     hub.trim(1 << 20);
+    // `retained` is the size of the old object versions that the rings hold.
     assert!(hub.retained() <= 1 << 20, "{}", hub.retained());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
+    /// What a client does before the burst. It returns the client's watch, if that stays open.
     type Use = fn(&Arc<Hub>) -> Option<Watch>;
     fn watch(hub: &Arc<Hub>, prefix: &str) -> Option<Watch> {
         let range = KeyRange::prefix(prefix);
@@ -424,6 +444,7 @@ async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
             ..RingLimits::default()
         };
         let hub = Arc::new(Hub::new(limits, Revision(0)));
+        // Leave the startup phase, in which the store replays its log.
         hub.end_replay();
         let mut open = uses(&hub);
         tokio::time::advance(Duration::from_secs(seconds)).await;

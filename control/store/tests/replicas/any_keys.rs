@@ -18,7 +18,7 @@ use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
-/// Each key that was written, and its object unless that was deleted.
+/// The expected contents: each key that was written, with its object, or `None` if it was deleted.
 type Model = BTreeMap<Key, Option<(Revision, Encoded)>>;
 
 const ROLES: &str = "/registry/rbac.authorization.k8s.io/roles/default/";
@@ -48,7 +48,7 @@ fn keys(random: &mut StdRng) -> Vec<String> {
     keys
 }
 
-/// An object with `bytes` of JSON, or the smallest one.
+/// An object with `bytes` of JSON, or the smallest possible object if `bytes` is too small.
 fn object(bytes: usize) -> Encoded {
     let json = |data: &str| format!(r#"{{"metadata":{{"resourceVersion":""}},"data":"{data}"}}"#);
     Encoded::new(json(&"x".repeat(bytes.saturating_sub(json("").len())))).unwrap()
@@ -82,8 +82,8 @@ async fn write_some(store: &Store, model: &mut Model, keys: &[String], random: &
     }
 }
 
-/// Waits until the entries so far have left the log, so that their changes exist only in the stored
-/// objects.
+/// Writes until the existing entries are purged from the Raft log. Their changes then exist only in
+/// the objects in sled.
 async fn trim_log(store: &Store, model: &mut Model) {
     let last = store.status().last_log;
     let deadline = Instant::now() + TIMEOUT;
@@ -118,6 +118,7 @@ fn assert_holds(store: &Store, model: &Model, stage: &str) {
 fn assert_disk_is_bounded(config: &StoreConfig, quota_bytes: u64, stage: &str) {
     let sled = config.dir.join("sled");
     let blobs = fs::read_dir(sled.join("blobs")).unwrap().count();
+    // sled would store a large value in a blob file, which might not survive a power failure.
     assert_eq!(blobs, 0, "{stage}: sled never syncs these files");
     let bytes = fs::metadata(sled.join("db")).unwrap().len();
     let limit = 4 * quota_bytes + (8 << 20);
@@ -140,6 +141,7 @@ async fn assert_opens(config: &StoreConfig, model: &Model, stage: &str) {
 fn config(dir: &Path, name: &str, node_id: u64) -> StoreConfig {
     let mut config = StoreConfig::single(dir.join(name), dir.join("keys"));
     config.node_id = node_id;
+    // Write each change to sled at once, and trim the log early.
     config.limits.behind = WriteBehind::eager();
     config.limits.log_bytes = 1000;
     config.limits.trim_every = Duration::from_millis(10);
@@ -165,6 +167,8 @@ async fn any_key_survives_a_restart_a_transfer_a_restore_and_a_reset() {
     trim_log(&store, model).await;
     stop(store, &first, "write").await;
 
+    // Restart the store, and add a follower over an in-memory network. The log was trimmed, so the
+    // follower needs a snapshot transfer.
     let links = Links::default();
     let leader = Store::open_with(first.clone(), links.transport(1));
     let leader = leader.await.unwrap();
@@ -190,6 +194,7 @@ async fn any_key_survives_a_restart_a_transfer_a_restore_and_a_reset() {
     stop(follower, &second, "transfer").await;
     stop(leader, &first, "restart").await;
 
+    // Restore the backup, and then reset from the follower's disk, which `Survivor` reads.
     let saved = backup::read(&file[..], &first.keys_dir).unwrap();
     let survivor = Survivor::read(&second).unwrap();
     for (stage, backup) in [("restore", saved), ("reset", survivor.backup)] {

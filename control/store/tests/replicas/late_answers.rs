@@ -27,7 +27,8 @@ use crate::{Cluster, in_memory, put};
 /// For each leader and follower, whether the responses of their stream are held back.
 type Held = Arc<BTreeMap<(u64, u64), watch::Sender<bool>>>;
 
-/// Pipelines appends as gRPC does. A stream does not notice a partition: its requests just go unanswered.
+/// A Raft transport that sends appends as a stream, as the gRPC transport does. A stream does not
+/// notice a partition: its requests just go unanswered.
 struct Pipelined {
     from: u64,
     inner: Arc<dyn Transport>,
@@ -125,7 +126,7 @@ impl Transport for Pipelined {
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_from_before_a_read_do_not_confirm_a_deposed_leader() {
+async fn a_deposed_leader_does_not_confirm_a_read_with_older_responses() {
     const MOMENT: Duration = Duration::from_millis(10);
     // The read either comes from the leader's own client, or is a follower's request for the read
     // index.
@@ -141,13 +142,15 @@ async fn answers_from_before_a_read_do_not_confirm_a_deposed_leader() {
             Arc::new(Pipelined { from, inner, held })
         };
         let cluster = Cluster::over(in_memory, pipelined).await;
+        // `leader` waits for a leader other than its argument. The servers' IDs are 1 to 3.
         let old = cluster.leader(None).await;
         let followers = [old % 3 + 1, (old + 1) % 3 + 1];
         let written = cluster.commit(old, put("a", Expect::Any)).await;
         cluster.all_reach(written).await;
         assert!(cluster.stores[&old].fresh_snapshot().await.is_ok());
 
-        // Both followers acknowledge an entry. Before the leader reads that, they elect another.
+        // Both followers acknowledge an entry, but their responses are held back. Meanwhile they
+        // elect a new leader.
         for id in followers {
             held[&(old, id)].send_replace(true);
         }
@@ -166,9 +169,9 @@ async fn answers_from_before_a_read_do_not_confirm_a_deposed_leader() {
                 store.fresh_snapshot().await.is_ok()
             }
         });
-        // The first response commits the entry, so the leader sends its new commit index to both
-        // followers. The second response was sent before that request, and must not count as
-        // confirming the leadership for the read.
+        // Release the responses. The first one commits the entry, so the old leader sends another
+        // append, with its new commit index, to both followers. The second response is older than
+        // that append and than the read, so it must not confirm the leadership for the read.
         for id in followers {
             sleep(MOMENT).await;
             held[&(old, id)].send_replace(false);

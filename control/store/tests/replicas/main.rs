@@ -1,7 +1,8 @@
 //! Tests three replicas in one process: forwarding, linearizable reads, failover, and catching up
 //! by log and by snapshot.
 //!
-//! An *epoch* is one leader's term. A write with `commit_under` takes effect only in its epoch.
+//! An *epoch* is one leader's term. `leadership()` has the epoch while a replica is the leader. A
+//! write with `commit_under` names an epoch, and fails as `Deposed` unless that epoch is current.
 #![allow(clippy::disallowed_methods)]
 
 mod any_keys;
@@ -20,6 +21,7 @@ use caravel_store::{
 use tokio::time::{Instant, sleep, timeout};
 
 struct Cluster {
+    /// The simulated network between the replicas.
     links: Links,
     stores: BTreeMap<u64, Store>,
 }
@@ -82,7 +84,7 @@ impl Cluster {
             if let Some((id, _)) = leading {
                 return *id;
             }
-            assert!(Instant::now() < deadline, "nobody leads");
+            assert!(Instant::now() < deadline, "no leader was elected");
             sleep(Duration::from_millis(10)).await;
         }
     }
@@ -126,7 +128,8 @@ fn quick() -> Timing {
     }
 }
 
-/// Waits until the store's contact with a leader is as `expected`.
+/// Waits until the replica has contact (`expected` is true) or has lost it. A replica has contact
+/// if it is a leader with a quorum, or hears from such a leader.
 async fn wait_for_contact(store: &Store, expected: bool) {
     let mut contact = store.contact();
     let reached = contact.wait_for(|contact| *contact == expected);
@@ -183,9 +186,9 @@ async fn any_replica_serves_writes_and_linearizable_reads() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_new_leader_waits_for_a_slow_voter_before_it_refuses_a_change() {
-    // The change either removes the old leader, or transfers the leadership to the slow voter. That
-    // voter either responds after a moment, or never.
+async fn a_new_leader_waits_for_a_slow_voter_before_refusing_a_membership_change() {
+    // The change either removes the old leader, or transfers the leadership to the slow voter. The
+    // slow voter responds after a moment if `answers` is true, and otherwise never.
     for (removes, answers) in [(true, true), (true, false), (false, true), (false, false)] {
         let cluster = Cluster::new(in_memory).await;
         let old = cluster.leader(None).await;
@@ -220,7 +223,8 @@ async fn a_new_leader_waits_for_a_slow_voter_before_it_refuses_a_change() {
     }
 }
 
-/// Without the report that the leader has exited, the election timers would wait for two minutes.
+/// A leader that has exited is replaced before the election timeout, which is at least two minutes
+/// in this test. `leader_ended` tells a follower that the leader's process has exited.
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silence() {
     let cluster = Cluster::new(|_| StoreConfig {
@@ -237,8 +241,8 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     let written = cluster.commit(old, put("a", Expect::Any)).await;
     cluster.all_reach(written).await;
 
-    // Each follower in turn is wrongly told that the leader has exited. The other one rejects its
-    // pre-vote, even after its own false alarm.
+    // Each follower in turn is wrongly told that the leader has exited. Both pre-votes must fail:
+    // even the follower that has already had its false alarm rejects the other's pre-vote.
     let epoch = *cluster.stores[&old].leadership().borrow();
     for id in [others[1], others[0]] {
         cluster.stores[&id].peer().leader_ended(old).await;
@@ -247,7 +251,7 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     assert_eq!(*cluster.stores[&old].leadership().borrow(), epoch);
     cluster.commit(others[0], put("a", Expect::Any)).await;
 
-    // The first candidate lacks the writes from while it was partitioned, so the second one must be elected.
+    // `others[0]` misses a write while it is partitioned, so `others[1]` must be elected.
     cluster.links.isolate(others[0]);
     let last = cluster.commit(old, put("b", Expect::Absent)).await;
     cluster.links.heal();
@@ -314,33 +318,34 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
     }
 }
 
-/// The same server becomes the leader again. Writes of its former epoch are still refused, both before they are
-/// proposed and when they are applied.
+/// The same server becomes the leader again. A write of its former epoch is still refused, both by
+/// `commit_under` and when the write is proposed directly to Raft.
 #[tokio::test(start_paused = true)]
 async fn a_write_of_a_former_epoch_is_never_applied() {
     let cluster = Cluster::new(in_memory).await;
     let first = cluster.leader(None).await;
     let leader_epoch = |id: u64| *cluster.stores[&id].leadership().borrow();
     let former = leader_epoch(first).unwrap();
-    let within = || Instant::now() + Duration::from_secs(30);
+    let deadline = || Instant::now() + Duration::from_secs(30);
+    // Transfer the leadership to another replica, and back.
     for id in [first, first % 3 + 1] {
-        let leads = cluster.stores[&id].members();
+        let membership = cluster.stores[&id].members();
         let next = if id == first { first % 3 + 1 } else { first };
-        leads.transfer(Some(next), within()).await.unwrap();
+        membership.transfer(Some(next), deadline()).await.unwrap();
         let mut epochs = cluster.stores[&next].leadership();
         let epochs = timeout(Duration::from_secs(30), epochs.wait_for(Option::is_some));
-        assert!(epochs.await.is_ok(), "{next} leads");
+        assert!(epochs.await.is_ok(), "{next} becomes the leader");
     }
     assert!(leader_epoch(first).unwrap() > former);
     let store = &cluster.stores[&first];
     let stale_write = put("ghost", Expect::Any);
     let refused = store.commit_under(former, stale_write.clone()).await;
     assert_eq!(refused, Err(CommitError::Deposed));
-    let held_back = Proposal {
+    let proposal = Proposal {
         epoch: Some(former),
         txn: stale_write,
     };
-    let outcomes = store.peer().propose(Batch(Arc::new(vec![held_back]))).await;
+    let outcomes = store.peer().propose(Batch(Arc::new(vec![proposal]))).await;
     assert_eq!(outcomes.unwrap().0, [Err(Refusal::Deposed)]);
     let last = cluster.commit(first, put("last", Expect::Any)).await;
     cluster.all_reach(last).await;
@@ -383,7 +388,8 @@ async fn a_replica_that_is_far_behind_catches_up_by_a_snapshot() {
             .commit(leader, put(&format!("n{}", n % 60), Expect::Any))
             .await;
     }
-    // Purging waits for replication in flight. The missed entries must be purged before the partition heals.
+    // The leader must purge the missed entries from its log before the partition heals. It delays
+    // the purge while replication is in flight, so keep writing until its log has shrunk.
     let leader_log_bytes = |cluster: &Cluster| cluster.stores[&leader].status().log_bytes;
     let initial_bytes = leader_log_bytes(&cluster);
     for n in 0.. {

@@ -1,5 +1,6 @@
 //! Tests that a replica recovers by itself from stalled disks and interrupted operations, and that
-//! it refuses malformed requests which openraft does not check.
+//! it refuses malformed requests which openraft does not check. `store.peer()` is the interface
+//! through which other replicas send Raft requests to a store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,6 +28,8 @@ fn id(index: u64) -> LogId {
     LogId::new(Vote::new(1, 1).leader_id, index)
 }
 
+/// Builds a request from leader 1 in term 1, with blank entries at these indexes. `previous` is the
+/// index of the entry before them.
 fn append(previous: Option<u64>, entries: &[u64]) -> AppendEntriesRequest<TypeConfig> {
     let blank = |index: &u64| RaftEntry::new_blank(id(*index));
     AppendEntriesRequest {
@@ -47,6 +50,7 @@ async fn a_follower_refuses_entries_with_a_gap() {
     }
     let requests = [append(None, &[0, 1]), append(Some(1), &[5, 6])];
     let answers: Vec<_> = peer.appends(stream::iter(requests)).collect().await;
+    // Only the first request is accepted, so the log ends at index 1.
     assert_eq!(answers, [Ok(Ok(Some(id(1))))]);
     assert_eq!(store.place().last, Some(id(1)));
 }
@@ -71,12 +75,14 @@ async fn a_replica_continues_after_its_disk_stalled_for_an_hour() {
     assert!(begun.elapsed() >= STALL, "the disk did not stall");
 }
 
-/// The successor has lost its log and cannot be elected, and the third voter is down.
+/// The leader tries to hand over to a successor that has lost its log and cannot be elected, while
+/// the third voter is down. Afterwards, the leader must accept writes again.
 #[tokio::test(start_paused = true)]
-async fn a_leadership_transfer_that_nobody_can_take_expires() {
+async fn a_leadership_transfer_that_no_voter_can_accept_expires() {
     let mut cluster = Cluster::new(in_memory).await;
     let links = cluster.links.clone();
     let leader = cluster.leader(None).await;
+    // The IDs are 1 to 3, so these are the two followers.
     let (successor, down) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     let written = cluster.commit(leader, put("a", Expect::Any)).await;
     cluster.all_reach(written).await;
@@ -89,6 +95,7 @@ async fn a_leadership_transfer_that_nobody_can_take_expires() {
     let members = cluster.stores[&leader].members();
     assert!(members.transfer(Some(successor), deadline).await.is_err());
 
+    // The successor restarts with an empty log.
     let config = StoreConfig {
         node_id: successor,
         ..joining()
@@ -110,6 +117,7 @@ async fn a_membership_change_whose_caller_gave_up_is_completed() {
     let store = &cluster.stores[&leader];
     cluster.links.isolate(leader);
     let members = store.members();
+    // Start to remove a follower, and cancel the call while the leader is isolated.
     let removal = members.remove(leader % 3 + 1);
     assert!(timeout(Duration::from_millis(10), removal).await.is_err());
     cluster.links.heal();
@@ -118,7 +126,7 @@ async fn a_membership_change_whose_caller_gave_up_is_completed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_follower_whose_disk_hangs_loses_contact_until_it_returns() {
+async fn a_follower_whose_disk_hangs_loses_contact_with_the_leader_until_the_disk_recovers() {
     let is_hung = Arc::new(AtomicBool::new(false));
     let hangs = is_hung.clone();
     let latency = Arc::new(move || {
@@ -140,8 +148,8 @@ async fn a_follower_whose_disk_hangs_loses_contact_until_it_returns() {
             .await
             .is_err()
     );
-    // The disk hangs for 20 s. After 12 s of heartbeats the follower has lost contact with its
-    // leader, and after 24 s it has contact again.
+    // The disk hangs for 20 s. After 12 s the follower reports that it has no contact with its
+    // leader, although heartbeats arrive. After 24 s it reports contact again.
     for has_contact in [false, true] {
         for _ in 0..12 {
             let _ = tokio::join!(
@@ -160,6 +168,7 @@ async fn a_former_leaders_entries_are_not_mistaken_for_a_hung_disk() {
     peer.append(append(None, &[0, 1])).await.unwrap();
     let second = Duration::from_secs(1);
     for _ in 0..10 {
+        // The heartbeats come from a new leader, server 3 in term 2.
         let heartbeat = AppendEntriesRequest {
             vote: Vote::new_committed(2, 3),
             ..append(Some(0), &[])

@@ -1,6 +1,7 @@
 //! The store's contract, tested both on disk and in memory.
 //!
-//! An *epoch* is one leader's term.
+//! An *epoch* is one leader's term. `Expect` is the precondition of a change. `Revision(0)` stands
+//! for no revision: the key is absent, or the change wrote nothing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,24 +17,24 @@ fn key(name: &str) -> Key {
     Key::from(format!("/registry/core/configmaps/default/{name}"))
 }
 
-fn object(name: &str, extra: &str) -> Encoded {
-    Encoded::new(format!(r#"{{"metadata":{{"name":"{name}","namespace":"default","uid":"uid-{name}"}},"data":{{"x":"{extra}"}}}}"#)).unwrap()
+fn object(name: &str, data: &str) -> Encoded {
+    Encoded::new(format!(r#"{{"metadata":{{"name":"{name}","namespace":"default","uid":"uid-{name}"}},"data":{{"x":"{data}"}}}}"#)).unwrap()
 }
 
-fn put(name: &str, expect: Expect, extra: &str) -> Change {
+fn put(name: &str, expect: Expect, data: &str) -> Change {
     Change::Put {
         key: key(name),
         expect,
-        object: object(name, extra),
+        object: object(name, data),
     }
 }
 
-fn one(change: Change) -> Txn {
+fn txn_of(change: Change) -> Txn {
     Txn::new().with(change)
 }
 
-/// Runs `test` on a store in memory and on one on disk.
-async fn on_each(config: impl Fn(StoreConfig) -> StoreConfig, test: impl AsyncFn(Store)) {
+/// Runs `test` on an in-memory store and on an on-disk store. `config` adjusts their settings.
+async fn on_each_backend(config: impl Fn(StoreConfig) -> StoreConfig, test: impl AsyncFn(Store)) {
     let dir = tempfile::tempdir().unwrap();
     for backend in [BackendKind::Memory, BackendKind::Sled] {
         let base = StoreConfig {
@@ -63,7 +64,7 @@ async fn next_event(watch: &mut Watch) -> (EventKind, String, u64) {
 
 #[tokio::test]
 async fn each_changed_object_has_a_revision_of_its_own() {
-    on_each(std::convert::identity, async |store| {
+    on_each_backend(std::convert::identity, async |store| {
         let base = store.snapshot().revision().0;
         let txn = Txn::new()
             .with(put("a", Expect::Absent, "1"))
@@ -94,7 +95,7 @@ async fn each_changed_object_has_a_revision_of_its_own() {
 
         // A snapshot does not change.
         store
-            .commit(one(Change::Delete {
+            .commit(txn_of(Change::Delete {
                 key: key("a"),
                 expect: Expect::At(Revision(base + 1)),
             }))
@@ -116,9 +117,9 @@ async fn each_changed_object_has_a_revision_of_its_own() {
 
 #[tokio::test]
 async fn a_transaction_is_atomic() {
-    on_each(std::convert::identity, async |store| {
+    on_each_backend(std::convert::identity, async |store| {
         let first = store
-            .commit(one(put("a", Expect::Absent, "1")))
+            .commit(txn_of(put("a", Expect::Absent, "1")))
             .await
             .unwrap()
             .revision;
@@ -144,13 +145,13 @@ async fn a_transaction_is_atomic() {
             assert!(store.snapshot().entry(&key("new")).is_none());
         }
         assert_eq!(
-            store.commit(one(put("b", at(7), "1"))).await,
+            store.commit(txn_of(put("b", at(7), "1"))).await,
             Err(CommitError::Conflict(key("b"), Revision(0)))
         );
         assert_eq!(store.snapshot().revision(), first);
         // Deleting an absent key changes nothing.
         let nothing = store
-            .commit(one(Change::Delete {
+            .commit(txn_of(Change::Delete {
                 key: key("b"),
                 expect: Expect::Any,
             }))
@@ -161,12 +162,16 @@ async fn a_transaction_is_atomic() {
             (first, vec![Revision(0)])
         );
         let too_large = store
-            .commit(one(put("big", Expect::Any, &"x".repeat(MAX_OBJECT))))
+            .commit(txn_of(put("big", Expect::Any, &"x".repeat(MAX_OBJECT))))
             .await;
         assert_eq!(too_large, Err(CommitError::TooLarge(Excess::Object)));
         // An object just below the limit is accepted.
         store
-            .commit(one(put("big", Expect::Any, &"x".repeat(MAX_OBJECT - 200))))
+            .commit(txn_of(put(
+                "big",
+                Expect::Any,
+                &"x".repeat(MAX_OBJECT - 200),
+            )))
             .await
             .unwrap();
     })
@@ -175,7 +180,7 @@ async fn a_transaction_is_atomic() {
 
 #[tokio::test]
 async fn a_watch_sees_every_change_once_and_in_order() {
-    on_each(std::convert::identity, async |store| {
+    on_each_backend(std::convert::identity, async |store| {
         let start = store.snapshot().revision();
         let mut pods = store
             .watch(KeyRange::prefix("/registry/core/pods/"), start)
@@ -199,9 +204,12 @@ async fn a_watch_sees_every_change_once_and_in_order() {
             )))
             .await
             .unwrap();
-        store.commit(one(put("a", Expect::Any, "2"))).await.unwrap();
         store
-            .commit(one(Change::Delete {
+            .commit(txn_of(put("a", Expect::Any, "2")))
+            .await
+            .unwrap();
+        store
+            .commit(txn_of(Change::Delete {
                 key: key("b"),
                 expect: Expect::Any,
             }))
@@ -221,6 +229,7 @@ async fn a_watch_sees_every_change_once_and_in_order() {
         let WatchItem::Event(deleted) = next(&mut single).await else {
             panic!("an event")
         };
+        // A frame is an event encoded as one line of a watch response.
         let frame =
             String::from_utf8(deleted.frame(|| deleted.entry.json.clone()).to_vec()).unwrap();
         assert!(
@@ -260,6 +269,7 @@ async fn a_watch_sees_every_change_once_and_in_order() {
 #[tokio::test]
 async fn a_watch_that_falls_behind_ends_with_gone() {
     let small = |config: StoreConfig| StoreConfig {
+        // Keep only a short watch history, with no allowance for recent events.
         rings: RingLimits {
             bytes: 20_000,
             burst: Duration::ZERO,
@@ -267,10 +277,10 @@ async fn a_watch_that_falls_behind_ends_with_gone() {
         },
         ..config
     };
-    on_each(small, async |store| {
+    on_each_backend(small, async |store| {
         let start = store.snapshot().revision();
-        let maps = KeyRange::prefix("/registry/core/configmaps/");
-        let mut slow = store.watch(maps.clone(), start).await.unwrap();
+        let config_maps = KeyRange::prefix("/registry/core/configmaps/");
+        let mut slow = store.watch(config_maps.clone(), start).await.unwrap();
         let mut slow_on_all = store.watch(KeyRange::all(), start).await.unwrap();
         let mut quiet = store
             .watch(KeyRange::prefix("/registry/core/pods/"), start)
@@ -278,7 +288,7 @@ async fn a_watch_that_falls_behind_ends_with_gone() {
             .unwrap();
         for round in 0..50 {
             store
-                .commit(one(put(
+                .commit(txn_of(put(
                     "a",
                     Expect::Any,
                     &format!("{round}{}", "x".repeat(500)),
@@ -286,19 +296,20 @@ async fn a_watch_that_falls_behind_ends_with_gone() {
                 .await
                 .unwrap();
         }
+        // A watch that has expired keeps returning the error.
         assert!(matches!(slow.next().await, Err(Gone)));
         assert!(matches!(slow.next().await, Err(Gone)));
         assert!(matches!(slow_on_all.next().await, Err(Gone)));
         assert!(matches!(
-            store.watch(maps.clone(), start).await,
+            store.watch(config_maps.clone(), start).await,
             Err(WatchError::Gone)
         ));
         // A busy kind does not evict the history of a quiet one.
         assert!(quiet.try_next().unwrap().is_none());
         let now = store.snapshot().revision();
-        let mut fresh = store.watch(maps, now).await.unwrap();
+        let mut fresh = store.watch(config_maps, now).await.unwrap();
         store
-            .commit(one(put("a", Expect::Any, "last")))
+            .commit(txn_of(put("a", Expect::Any, "last")))
             .await
             .unwrap();
         assert_eq!(next_event(&mut fresh).await.2, now.0 + 1);
@@ -316,7 +327,10 @@ async fn idle_watches_report_their_progress() {
         )
         .await
         .unwrap();
-    let committed = store.commit(one(put("a", Expect::Any, "1"))).await.unwrap();
+    let committed = store
+        .commit(txn_of(put("a", Expect::Any, "1")))
+        .await
+        .unwrap();
     let before = Instant::now();
     let WatchItem::Progress(revision) = watch.next().await.unwrap() else {
         panic!("a bookmark")
@@ -329,9 +343,9 @@ async fn idle_watches_report_their_progress() {
 async fn a_future_revision_is_awaited_for_a_limited_time() {
     let store = Store::memory().await.unwrap();
     let ahead = Revision(store.snapshot().revision().0 + 1);
-    let maps = KeyRange::prefix("/registry/core/configmaps/");
+    let config_maps = KeyRange::prefix("/registry/core/configmaps/");
     assert!(matches!(
-        store.watch(maps.clone(), ahead).await,
+        store.watch(config_maps.clone(), ahead).await,
         Err(WatchError::NotYet)
     ));
     let late = store
@@ -347,18 +361,18 @@ async fn a_future_revision_is_awaited_for_a_limited_time() {
         )
     );
     let (watch, _) = tokio::join!(
-        store.watch(maps, ahead),
-        store.commit(one(put("a", Expect::Any, "1")))
+        store.watch(config_maps, ahead),
+        store.commit(txn_of(put("a", Expect::Any, "1")))
     );
     assert!(watch.is_ok());
 }
 
 #[tokio::test]
 async fn only_the_current_leader_writes_under_its_epoch() {
-    on_each(std::convert::identity, async |store| {
+    on_each_backend(std::convert::identity, async |store| {
         let epoch = store.leadership().borrow().unwrap();
         store
-            .commit_under(epoch, one(put("a", Expect::Any, "1")))
+            .commit_under(epoch, txn_of(put("a", Expect::Any, "1")))
             .await
             .unwrap();
         for other in [
@@ -371,7 +385,7 @@ async fn only_the_current_leader_writes_under_its_epoch() {
         ] {
             assert_eq!(
                 store
-                    .commit_under(other, one(put("a", Expect::Any, "2")))
+                    .commit_under(other, txn_of(put("a", Expect::Any, "2")))
                     .await,
                 Err(CommitError::Deposed)
             );
@@ -389,12 +403,12 @@ async fn writes_beyond_the_limit_are_refused_and_later_ones_succeed() {
         },
         ..config
     };
-    on_each(narrow, async |store| {
+    on_each_backend(narrow, async |store| {
         let names: Vec<String> = (0..64).map(|n| format!("n{n}")).collect();
         let results = futures::future::join_all(
             names
                 .iter()
-                .map(|name| store.commit(one(put(name, Expect::Any, "1")))),
+                .map(|name| store.commit(txn_of(put(name, Expect::Any, "1")))),
         )
         .await;
         let refused = results
@@ -404,7 +418,7 @@ async fn writes_beyond_the_limit_are_refused_and_later_ones_succeed() {
         assert_eq!(refused, 64 - 8);
         assert_eq!(store.snapshot().count(&KeyRange::all()), 8);
         store
-            .commit(one(put("later", Expect::Any, "1")))
+            .commit(txn_of(put("later", Expect::Any, "1")))
             .await
             .unwrap();
     })
@@ -413,7 +427,7 @@ async fn writes_beyond_the_limit_are_refused_and_later_ones_succeed() {
 
 #[tokio::test]
 async fn many_writers_agree_on_one_order() {
-    on_each(std::convert::identity, async |store| {
+    on_each_backend(std::convert::identity, async |store| {
         let start = store.snapshot().revision();
         let mut watch = store.watch(KeyRange::all(), start).await.unwrap();
         let names: Vec<String> = (0..20).map(|n| format!("n{n}")).collect();
@@ -422,7 +436,7 @@ async fn many_writers_agree_on_one_order() {
             for round in 0..20 {
                 revisions.push(
                     store
-                        .commit(one(put(name, Expect::Any, &round.to_string())))
+                        .commit(txn_of(put(name, Expect::Any, &round.to_string())))
                         .await
                         .unwrap()
                         .revision,
@@ -458,7 +472,7 @@ async fn owners_and_nodes_are_found_across_kinds() {
     let key = Key::from("/registry/core/pods/default/p");
     for (node, owner) in [("n1", "o1"), ("n2", "o1"), ("n2", "o2")] {
         store
-            .commit(one(Change::Put {
+            .commit(txn_of(Change::Put {
                 key: key.clone(),
                 expect: Expect::Any,
                 object: pod(node, owner),
@@ -480,7 +494,7 @@ async fn owners_and_nodes_are_found_across_kinds() {
         }
     }
     store
-        .commit(one(Change::Delete {
+        .commit(txn_of(Change::Delete {
             key,
             expect: Expect::Any,
         }))
@@ -503,11 +517,12 @@ async fn applied_log_entries_are_dropped_from_memory() {
     }
     assert!(store.entries(0).len() >= 20);
     tokio::time::sleep(Duration::from_secs(3)).await;
+    // `entries(0)` returns all Raft log entries that are still in memory.
     assert_eq!(store.entries(0).len(), 2);
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_unread_index_is_updated_early_when_much_was_replaced() {
+async fn an_index_is_updated_without_a_lookup_after_many_bytes_were_replaced() {
     use k8s_openapi::api::core::v1::ConfigMap;
     use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
     static UPDATES: AtomicUsize = AtomicUsize::new(0);
@@ -523,7 +538,8 @@ async fn an_unread_index_is_updated_early_when_much_was_replaced() {
     });
     store.commit(put.clone()).await.unwrap();
     assert_eq!(store.snapshot().lookup(&INDEX, None, "").count(), 0);
-    // The index is updated once 16 MiB of objects were replaced.
+    // An index is normally updated by a lookup. Without one, it is updated once 16 MiB of objects
+    // were replaced.
     for (writes, is_updated) in [(15, false), (1, true)] {
         for _ in 0..writes {
             store.commit(put.clone()).await.unwrap();

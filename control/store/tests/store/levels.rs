@@ -1,9 +1,9 @@
 //! Tests *feature levels*: the versions of the log entry formats. A cluster uses a level only once
 //! all its members support it.
 //!
-//! One of three replicas imitates an older release. All replicas must have the same state after
-//! every entry, the level rises once the old replica is upgraded, and a replica that does not
-//! support the level is refused.
+//! One of three replicas imitates an older release. The tests check that all replicas have the same
+//! state after every entry, that the level rises once the old replica is upgraded, and that a
+//! replica that does not support the level is refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,13 +18,16 @@ use caravel_store::{
 use tokio::time::{Instant, sleep, timeout};
 
 const OLD: Level = Level::FIRST;
+/// Level 2, at which an update may be logged as a delta.
 const NEW: Level = Level::SPLICES;
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Cluster {
     dir: tempfile::TempDir,
+    /// The in-process network between the replicas.
     links: Links,
     stores: BTreeMap<u64, Store>,
+    /// For each replica, the hash of its state after each entry that it has applied.
     digests: BTreeMap<u64, Digests>,
 }
 
@@ -60,7 +63,7 @@ fn object(n: u64, version: u64) -> Encoded {
 }
 
 impl Cluster {
-    /// Three voters that support these levels.
+    /// Starts a cluster of three voters. `supports` has the highest level of each.
     async fn new(supports: [Level; 3]) -> Self {
         let mut cluster = Cluster {
             dir: tempfile::tempdir().unwrap(),
@@ -92,7 +95,7 @@ impl Cluster {
     }
 
     async fn leader(&self) -> &Store {
-        let deadline = Instant::now() + WITHIN;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let mut stores = self.stores.values();
             if let Some(store) = stores.find(|store| store.leadership().borrow().is_some()) {
@@ -103,9 +106,9 @@ impl Cluster {
         }
     }
 
-    /// Raises the level as a leader does, with the reports of the running members.
+    /// Asks the leader to raise the level, and tells it which level each running member supports.
     async fn raise(&self) -> Result<Level, RaiseError> {
-        let deadline = Instant::now() + WITHIN;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let leader = self.leader().await;
             let reports = self.stores.iter();
@@ -119,13 +122,14 @@ impl Cluster {
         }
     }
 
-    /// Creates, updates, deletes and conflicts, through every running replica.
+    /// Makes `count` writes, numbered from `from`, through the running replicas in turn. They are a
+    /// mix of creates, updates, deletes, and updates that are made to conflict.
     async fn write(&self, from: u64, count: u64) {
         let ids: Vec<u64> = self.stores.keys().copied().collect();
         for n in from..from + count {
             let store = &self.stores[&ids[n as usize % ids.len()]];
             let (key, version) = (key(n % 7), object(n % 7, n));
-            let deadline = Instant::now() + WITHIN;
+            let deadline = Instant::now() + TIMEOUT;
             loop {
                 // A linearizable read, because the replica's own copy may lag.
                 let Ok(snapshot) = store.fresh_snapshot().await else {
@@ -161,7 +165,8 @@ impl Cluster {
     /// Checks that all replicas have applied the same entries, with the same state after each.
     /// Returns the number of entries.
     async fn assert_same_states(&self) -> usize {
-        let deadline = Instant::now() + WITHIN;
+        let deadline = Instant::now() + TIMEOUT;
+        // `place` returns a replica's positions in the log.
         let applied = |store: &Store| store.place().applied;
         let newest = applied(self.leader().await);
         while self.stores.values().any(|store| applied(store) < newest) {
@@ -171,10 +176,10 @@ impl Cluster {
         let mut known: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         for (id, digests) in &self.digests {
             for (index, digest) in digests.all() {
-                let (first, by) = *known.entry(index).or_insert((digest, *id));
+                let (first, first_replica) = *known.entry(index).or_insert((digest, *id));
                 assert_eq!(
                     first, digest,
-                    "replicas {by} and {id} differ after entry {index}"
+                    "replicas {first_replica} and {id} differ after entry {index}"
                 );
             }
         }
@@ -206,7 +211,7 @@ async fn the_level_rises_only_once_every_member_supports_it() {
     cluster.leader().await;
     cluster.write(0, 60).await;
     let at_level_1 = log_bytes(cluster.leader().await);
-    // The level cannot rise while one member does not support the next.
+    // The level cannot rise while one member does not support the new level.
     let refused = cluster.raise().await.unwrap_err();
     assert_eq!(
         refused,
@@ -226,7 +231,7 @@ async fn the_level_rises_only_once_every_member_supports_it() {
     assert_eq!(cluster.raise().await, Err(RaiseError::Unheard(3)));
     cluster.start(3, NEW).await;
     assert_eq!(cluster.stores[&3].level(), OLD);
-    // A learner must support the level too.
+    // A learner must support the level too. `admit` adds server 4 as a learner.
     cluster.start(4, OLD).await;
     let leader = cluster.leader().await;
     leader.admit(4, "server-4", OLD).await.unwrap();
@@ -250,6 +255,7 @@ async fn the_level_rises_only_once_every_member_supports_it() {
     cluster.write(100, 60).await;
     let at_level_2 = log_bytes(cluster.leader().await) - before;
     cluster.assert_same_states().await;
+    // Each replica has rebuilt the exact bytes of every object from the deltas.
     for (id, store) in &cluster.stores {
         assert_eq!(store.level(), NEW, "{id}");
         let snapshot = store.snapshot();
@@ -291,8 +297,8 @@ async fn a_replica_that_does_not_support_the_level_is_refused_or_stops() {
     cluster.write(0, 10).await;
     cluster.assert_same_states().await;
 
-    // The replica's data has a higher level than the older release supports. It refuses to start,
-    // and does not report corruption.
+    // The replica's data has a higher level than the older release supports. The replica refuses to
+    // start, and does not report corruption.
     cluster.stop(3).await;
     let older = config(cluster.dir.path(), 3, OLD, &Digests::default());
     let refused = Store::open_with(older, cluster.links.transport(3)).await;
@@ -306,7 +312,7 @@ async fn a_replica_that_does_not_support_the_level_is_refused_or_stops() {
     cluster.write(10, 5).await;
     cluster.assert_same_states().await;
 
-    // A new replica that supports less is not admitted.
+    // A new replica that supports only the old level is not admitted.
     let leader = cluster.leader().await;
     let refused = leader.admit(4, "server-4", OLD).await.unwrap_err();
     assert!(matches!(refused, MemberError::Level { id: 4, .. }));
@@ -316,14 +322,15 @@ async fn a_replica_that_does_not_support_the_level_is_refused_or_stops() {
     );
     assert_eq!(leader.members().list().len(), 3);
 
-    // A replica that is added regardless stops at the first unsupported entry, without applying any of it.
+    // If such a replica is added without that check, it stops at the first unsupported entry, and
+    // applies no part of that entry.
     let digests = Digests::default();
     let older = config(cluster.dir.path(), 4, OLD, &digests);
     let store = Store::open_with(older, cluster.links.transport(4)).await;
     let store = store.unwrap();
     cluster.links.join(4, store.peer());
     leader.members().add(4, "server-4").await.unwrap();
-    let why = timeout(WITHIN, store.failure()).await.unwrap();
+    let why = timeout(TIMEOUT, store.failure()).await.unwrap();
     assert!(
         why.contains("is of level 2, and this release supports levels up to 1"),
         "{why}"
@@ -336,7 +343,8 @@ async fn a_replica_that_does_not_support_the_level_is_refused_or_stops() {
     cluster.end().await;
 }
 
-/// Snapshots and backups carry the level. A replica that does not support it refuses them.
+/// Snapshots and backups carry the level. A replica that does not support the level refuses to
+/// restore them.
 #[tokio::test]
 async fn a_snapshot_and_a_backup_carry_the_level() {
     let dir = tempfile::tempdir().unwrap();

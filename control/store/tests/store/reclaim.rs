@@ -1,4 +1,4 @@
-//! A running store returns the disk space of deleted objects.
+//! Tests that a running store frees the disk space of deleted objects.
 
 use std::fs;
 use std::path::Path;
@@ -24,10 +24,14 @@ fn put(number: usize, size: usize) -> Txn {
     })
 }
 
-/// The length of the files under `path`, without their preallocated reserves.
-fn length(path: &Path) -> u64 {
+/// The total length of the files under `path`. Space that is preallocated beyond the end of a file
+/// does not count.
+fn total_file_size(path: &Path) -> u64 {
     match fs::read_dir(path) {
-        Ok(entries) => entries.flatten().map(|entry| length(&entry.path())).sum(),
+        Ok(entries) => entries
+            .flatten()
+            .map(|entry| total_file_size(&entry.path()))
+            .sum(),
         Err(_) => path.metadata().map_or(0, |file| file.len()),
     }
 }
@@ -59,6 +63,7 @@ async fn write_until(store: &Store, is_done: impl Fn() -> bool) {
 async fn the_space_of_deleted_objects_comes_back_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
+    // Flush the write-behind buffer to the database early, and check often for unused space.
     config.limits.behind.bytes = 1 << 20;
     config.limits.reclaim = Reclaim {
         every: Duration::from_millis(50),
@@ -69,7 +74,7 @@ async fn the_space_of_deleted_objects_comes_back_without_a_restart() {
     for number in 0..100 {
         store.commit(put(number, 250_000)).await.unwrap();
     }
-    write_until(&store, || length(&config.dir) > 45 * MIB).await;
+    write_until(&store, || total_file_size(&config.dir) > 45 * MIB).await;
     for number in 1..100 {
         let delete = Change::Delete {
             key: key(number),
@@ -78,7 +83,7 @@ async fn the_space_of_deleted_objects_comes_back_without_a_restart() {
         store.commit(Txn::new().with(delete)).await.unwrap();
     }
     write_until(&store, || {
-        length(&config.dir) < 16 * MIB && store.status().disk.defragmentations > 0
+        total_file_size(&config.dir) < 16 * MIB && store.status().disk.defragmentations > 0
     })
     .await;
     store.commit(put(1, 10)).await.unwrap();

@@ -19,6 +19,7 @@ use caravel_store::{
 
 fn config(dir: &Path) -> StoreConfig {
     let mut config = StoreConfig::single(dir.join("data"), dir.join("keys"));
+    // Write each changed object to the database at once, instead of later in a batch.
     config.limits.behind = WriteBehind::eager();
     config
 }
@@ -106,6 +107,7 @@ async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
         if n % 4 == 0 {
             let deletion = Txn::delete(key(&format!("n{}", n % 7)), written.revision);
             store.commit(deletion.clone()).await.unwrap();
+            // A failed transaction is in the log too, but must produce no event.
             store.commit(deletion).await.unwrap_err();
         }
     }
@@ -126,7 +128,8 @@ async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
     while store.status().log_bytes > 2_000 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    // The disk thread begins to write the objects between the purge and this commit.
+    // The log is now trimmed in memory. By the time this commit returns, the disk thread has begun
+    // to write the objects, which must precede the purge on disk.
     store.commit(put("last", 1)).await.unwrap();
     store.shutdown().await;
     let store = Store::open(config(dir.path())).await.unwrap();
@@ -139,7 +142,7 @@ async fn a_watch_resumes_after_a_restart_unless_its_events_have_left_the_log() {
 }
 
 #[tokio::test]
-async fn the_log_is_purged_and_the_state_is_not() {
+async fn purging_the_log_loses_no_objects() {
     let dir = tempfile::tempdir().unwrap();
     let limits = Limits {
         log_bytes: 8_000,
@@ -237,7 +240,7 @@ async fn kill_minus_nine_loses_nothing_acknowledged() {
         for line in lines {
             let line = line.unwrap();
             let words: Vec<&str> = line.split(' ').collect();
-            // The last line may be cut.
+            // The kill may have truncated the last line. A complete line ends with a dot.
             let ["acknowledged", name, revision, "."] = words[..] else {
                 continue;
             };
@@ -268,7 +271,7 @@ async fn kill_minus_nine_loses_nothing_acknowledged() {
 
 async fn refused(dir: &Path, what: &str) -> OpenError {
     match Store::open(config(dir)).await {
-        Ok(_) => panic!("{what}: it was opened"),
+        Ok(_) => panic!("{what}: the store was opened"),
         Err(error) => error,
     }
 }
@@ -288,7 +291,7 @@ fn copy(from: &Path, to: &Path) {
 
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
-async fn damage_is_refused_and_named() {
+async fn a_damaged_datastore_is_refused_and_the_error_names_the_file() {
     let origin = tempfile::tempdir().unwrap();
     let store = Store::open(config(origin.path())).await.unwrap();
     for n in 0..150 {
@@ -297,15 +300,16 @@ async fn damage_is_refused_and_named() {
     let expected = contents(&store);
     store.shutdown().await;
 
-    let zeroed = |path: &Path, at: u64, length: usize| {
+    let overwrite = |path: &Path, at: u64, length: usize| {
         use std::os::unix::fs::FileExt;
         let file = fs::OpenOptions::new().write(true).open(path).unwrap();
         file.write_all_at(&vec![0xa5; length], at).unwrap();
     };
-    let halve = |data: &Path| {
+    let halve_database = |data: &Path| {
         let path = data.join("sled/db");
         let file = fs::OpenOptions::new().write(true).open(path).unwrap();
         file.set_len(file.metadata().unwrap().len() / 2).unwrap();
+        // Also remove sled's own snapshot files.
         for file in fs::read_dir(data.join("sled")).unwrap() {
             let file = file.unwrap();
             if file.file_name().as_encoded_bytes().starts_with(b"snap") {
@@ -313,9 +317,9 @@ async fn damage_is_refused_and_named() {
             }
         }
     };
-    type Harm<'a> = Box<dyn Fn(&Path) + 'a>;
+    type Damage<'a> = Box<dyn Fn(&Path) + 'a>;
     // Each case has a name, the file that the error must name, and the damage.
-    let cases: Vec<(&str, &str, Harm)> = vec![
+    let cases: Vec<(&str, &str, Damage)> = vec![
         (
             "no database",
             "sled",
@@ -348,17 +352,17 @@ async fn damage_is_refused_and_named() {
             "the database cut to half, and nothing in the journals",
             "sled",
             Box::new(|data| {
-                halve(data);
+                halve_database(data);
                 for journal in ["sled/journal-0", "sled/journal-1"] {
                     fs::remove_file(data.join(journal)).unwrap();
                 }
             }),
         ),
     ];
-    for (name, file, harm) in cases {
+    for (name, file, damage) in cases {
         let dir = tempfile::tempdir().unwrap();
         copy(origin.path(), dir.path());
-        harm(&dir.path().join("data"));
+        damage(&dir.path().join("data"));
         let error = refused(dir.path(), name).await;
         let text = error.to_string();
         assert!(matches!(error, OpenError::Damaged { .. }), "{name}: {text}");
@@ -371,7 +375,7 @@ async fn damage_is_refused_and_named() {
     // Truncating the database alone loses nothing, because every write is still in a journal.
     let dir = tempfile::tempdir().unwrap();
     copy(origin.path(), dir.path());
-    halve(&dir.path().join("data"));
+    halve_database(&dir.path().join("data"));
     let store = Store::open(config(dir.path())).await.unwrap();
     assert_eq!(contents(&store), expected);
     store.shutdown().await;
@@ -388,7 +392,7 @@ async fn damage_is_refused_and_named() {
             let dir = tempfile::tempdir().unwrap();
             copy(origin.path(), dir.path());
             let at = length * step / 12;
-            zeroed(&dir.path().join("data/sled").join(file), at + 777, 300);
+            overwrite(&dir.path().join("data/sled").join(file), at + 777, 300);
             match Store::open(config(dir.path())).await {
                 Ok(store) => {
                     assert_eq!(contents(&store), expected, "damage at {at} was served");
@@ -401,11 +405,11 @@ async fn damage_is_refused_and_named() {
             }
         }
     }
-    assert!(noticed > 0, "no damage hit anything");
+    assert!(noticed > 0, "none of the overwrites was detected");
 }
 
 #[tokio::test]
-async fn keys_and_identity_must_be_the_right_ones() {
+async fn opening_needs_the_right_cluster_id_and_encryption_keys() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(config(dir.path())).await.unwrap();
     store.commit(put("a", 10)).await.unwrap();
@@ -435,6 +439,7 @@ async fn keys_and_identity_must_be_the_right_ones() {
         "a data directory keeps its node ID"
     );
     renumbered.shutdown().await;
+    // The key directory must not be inside the data directory.
     let inside = Store::open(StoreConfig::single(
         dir.path().join("d2"),
         dir.path().join("d2/keys"),

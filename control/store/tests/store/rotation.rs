@@ -1,5 +1,9 @@
-//! Rotates the encryption key while the store is in use, and across restarts. Records of the old
-//! key are re-encrypted.
+//! Rotates the encryption key while the store is in use, and across restarts. The store
+//! re-encrypts the records of the old key in the background.
+//!
+//! A rotation has three steps. `hold_key` adds a key, `use_key` makes it the current key, and
+//! `retire_key` removes the old key. In `encryption_status`, `key` is the ID of the current key,
+//! and `holds` lists the IDs of all keys.
 
 use caravel_api::{Encoded, Key, KeyRange};
 use caravel_store::{Change, Expect, KeyError, Store, StoreConfig, Txn};
@@ -11,6 +15,7 @@ const OBJECTS: usize = 300;
 
 async fn open(dir: &Path) -> Store {
     let mut config = StoreConfig::single(dir.join("data"), dir.join("keys"));
+    // Write objects to disk at once, instead of keeping them only in memory and the log.
     config.limits.behind = caravel_store::WriteBehind::eager();
     Store::open(config).await.unwrap()
 }
@@ -45,7 +50,7 @@ async fn wait_until_reencrypted(store: &Store) {
 }
 
 #[tokio::test]
-async fn a_replaced_key_is_not_needed_any_more() {
+async fn the_old_key_can_be_retired_after_reencryption() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path()).await;
     fill(&store, "before").await;
@@ -62,11 +67,11 @@ async fn a_replaced_key_is_not_needed_any_more() {
     assert_eq!(store.encryption_status().holds, [2]);
     store.shutdown().await;
     // The store opens with only the new key.
-    let again = open(dir.path()).await;
-    assert_eq!(count(&again), 2 * OBJECTS);
-    assert!(!again.encryption_status().is_reencrypting());
-    assert_eq!(again.encryption_status().key, 2);
-    again.shutdown().await;
+    let reopened = open(dir.path()).await;
+    assert_eq!(count(&reopened), 2 * OBJECTS);
+    assert!(!reopened.encryption_status().is_reencrypting());
+    assert_eq!(reopened.encryption_status().key, 2);
+    reopened.shutdown().await;
 }
 
 #[tokio::test]
@@ -76,7 +81,7 @@ async fn reencryption_resumes_after_a_restart() {
     fill(&store, "before").await;
     store.hold_key(2, caravel_store::keys::random()).unwrap();
     store.shutdown().await;
-    // The new key is stored but not chosen, so the old one stays current.
+    // The new key is stored, but `use_key` was not called, so the old key stays current.
     let store = open(dir.path()).await;
     assert_eq!(store.encryption_status().key, 1);
     store.use_key(2).await.unwrap();

@@ -1,9 +1,10 @@
-//! Collects the readable log entries of a damaged replica, and puts them in order. They come from
-//! its database and from its *journals*, the two files to which new entries are first written.
+//! Collects the readable log entries of a damaged replica, and puts them in order. The entries come
+//! from the replica's database and from its *journals*, the two files to which new entries are
+//! first written.
 //!
 //! A journal also holds stale entries, which a later leader has truncated. An entry of a later term
-//! therefore replaces one with the same index, and an entry whose term is lower than its
-//! predecessor's is ignored.
+//! therefore replaces an entry with the same index. An entry is ignored if its term is lower than
+//! that of the entry before it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -27,8 +28,8 @@ pub(super) struct Entries {
 }
 
 impl Entries {
-    /// Reads the entries after `applied`. The log is known to have reached at least the index `end
-    /// - 1`.
+    /// Reads the entries after `applied`. The log is known to have reached the index just below
+    /// `end`, and may be longer.
     pub fn read(
         backend: &mut dyn Backend,
         database: &Path,
@@ -46,13 +47,15 @@ impl Entries {
             Ok(())
         });
         if scanned.is_err() {
-            // A scan stops at a damaged page, and intact ones may follow it.
+            // A scan stops at a damaged page, but intact pages may follow it, so read each index
+            // separately.
             for index in entries.next_index()..end {
                 for (index, record) in backend.read_log(index, index + 1).unwrap_or_default() {
                     entries.add(encryptor, index, &record);
                 }
             }
         }
+        // Add every intact record of the journals.
         scavenge(database, &mut |index, record| {
             entries.add(encryptor, index, record);
         })?;
@@ -63,6 +66,7 @@ impl Entries {
         if index < self.next_index() {
             return;
         }
+        // Decrypt and decode the record.
         match open_log_entry(encryptor, index, record.to_vec()) {
             Ok(entry) => {
                 let known = self.readable.get(&index).map(|known| known.log_id);
@@ -74,6 +78,8 @@ impl Entries {
                 self.refused.insert(index, error);
             }
             Err(error) => {
+                // The record is not damaged if its encryption key is merely missing from the key
+                // ring.
                 if key_of(record).is_some_and(|key| !encryptor.status().holds.contains(&key)) {
                     let error = io::Error::other(format!("{error}. Restore the keys"));
                     self.refused.insert(index, error);
@@ -93,8 +99,8 @@ impl Entries {
             return self.refused.remove(&index).map_or(Ok(None), Err);
         };
         // An entry continues the log if it has the same leader as the last one, or if it is the
-        // blank entry with which a newer leader begins. Otherwise the last entry was stale, and
-        // this one followed a different entry with that index.
+        // blank entry with which a newer leader begins. Otherwise the last applied entry may be
+        // stale: `entry` may have followed a different entry with the same index.
         let continues = self.last.is_none_or(|last| {
             let is_blank = matches!(entry.payload, EntryPayload::Blank);
             entry.log_id.leader_id == last.leader_id || (is_blank && entry.log_id > last)
@@ -106,7 +112,7 @@ impl Entries {
         Ok(self.readable.remove(&index))
     }
 
-    /// Returns the remaining entries in order, without stale ones.
+    /// Returns the remaining entries in order, even across gaps, and without stale entries.
     pub fn into_rest(self) -> Vec<LogEntry> {
         let mut last = self.last;
         let is_current = |entry: &LogEntry| {

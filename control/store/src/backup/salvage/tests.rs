@@ -1,5 +1,8 @@
 //! Tests the salvage of a damaged replica. Each test writes a known history of log entries, damages
 //! the *journal* (the file that holds them), and compares what is salvaged with that history.
+//!
+//! Besides the journal, a replica stores its objects as of some applied entry, and a *guard* file
+//! that records where the log ends.
 
 use std::fs;
 use std::path::Path;
@@ -91,6 +94,7 @@ impl History {
         });
         let record = encryptor.encrypt("applied", b"", &record::applied(&self.applied(applied)));
         backend.state(0, objects.collect(), Some(&record)).unwrap();
+        // The redo record tells recovery that some objects may be as new as `until`.
         let redo = record::redo(&Redo {
             generation: 0,
             until: self.applied(until),
@@ -105,6 +109,7 @@ impl History {
     }
 }
 
+/// Appends `log` to the journal, and returns the offset at which each entry ends.
 fn append(backend: &mut dyn Backend, encryptor: &Encryptor, log: &[LogEntry]) -> Vec<usize> {
     let (mut records, mut ends) = (Vec::new(), Vec::new());
     for entry in log {
@@ -126,7 +131,7 @@ fn config(dir: &Path) -> StoreConfig {
 fn state(salvage: &Salvage) -> &State {
     match &salvage.survivor.backup.source {
         Source::Memory(image, _) => &image.0,
-        _ => panic!("it was read already"),
+        _ => panic!("the salvaged state is not in memory"),
     }
 }
 
@@ -145,8 +150,8 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         bytes.truncate(ends[ENTRIES - 1]);
         let at = random.random_range(0..bytes.len());
         let damaged_entry = ends.partition_point(|end| *end <= at);
-        // The journal is removed, truncated, or has one bit flipped. This is the range of the
-        // entries that become unreadable.
+        // The journal is removed, truncated, or has one bit flipped. `unreadable` is the range of
+        // the entries that become unreadable.
         let unreadable = match seed % 4 {
             0 => {
                 fs::remove_file(&journal).unwrap();
@@ -166,10 +171,14 @@ fn the_readable_prefix_is_kept_and_the_rest_is_reported() {
         let refusal = open(&config).err().unwrap().to_string();
         assert!(refusal.contains("caravel datastore salvage"), "{refusal}");
         let salvage = Salvage::read(&config).unwrap().unwrap();
+        // `gap` is the first entry that is neither applied nor readable. The log is lost from
+        // there.
         let gap = (applied + 1..ENTRIES).find(|index| unreadable.contains(index));
         let gap = gap.unwrap_or(ENTRIES);
         let readable = Vec::from_iter((gap..ENTRIES).filter(|index| !unreadable.contains(index)));
         let (kept, newer) = (&history.states[gap - 1], &history.states[until]);
+        // If the loss is partial, some objects already contain changes of lost entries. These
+        // objects are collected in `ahead`.
         let is_partial = gap <= until;
         let mut ahead = BTreeSet::new();
         for number in 0..8 {
@@ -213,6 +222,7 @@ async fn a_salvaged_store_starts_above_the_lost_revisions() {
     fs::remove_file(config.dir.join("sled/journal-0")).unwrap();
     fs::write(config.dir.join(GUARD), "").unwrap();
     let salvage = Salvage::read(&config).unwrap().unwrap();
+    // Without the guard file, only the entries 6 to 20 are known to be lost.
     assert_eq!((salvage.loss.entries, salvage.loss.is_exact), (15, false));
     let new = StoreConfig {
         dir: dir.path().join("new"),
@@ -226,7 +236,7 @@ async fn a_salvaged_store_starts_above_the_lost_revisions() {
 }
 
 #[test]
-fn entries_that_a_leader_has_truncated_do_not_return() {
+fn entries_that_a_leader_has_truncated_are_not_salvaged() {
     let dir = tempfile::tempdir().unwrap();
     let (config, history) = (
         config(dir.path()),
@@ -235,12 +245,14 @@ fn entries_that_a_leader_has_truncated_do_not_return() {
     history.write(&config, 5, 5);
     let (mut backend, encryptor) = open(&config).unwrap().writer.into_parts();
     let mut guard = Guard::open(&config.dir.join(GUARD)).unwrap();
+    // A new leader replaces the entries from index 10 on with one of its own.
     guard.lower(11).unwrap();
     backend.truncate(10).unwrap();
     append(&mut *backend, &encryptor, &[entry(2, 10, None)]);
     drop(backend);
     let journal = config.dir.join("sled/journal-0");
     let mut bytes = fs::read(&journal).unwrap();
+    // Damage the first entry, which is already applied, so that the replica needs a salvage.
     bytes[30] ^= 1;
     fs::write(&journal, bytes).unwrap();
     let salvage = Salvage::read(&config).unwrap().unwrap();
@@ -249,7 +261,7 @@ fn entries_that_a_leader_has_truncated_do_not_return() {
 }
 
 #[test]
-fn wrong_keys_are_not_taken_for_a_damaged_log() {
+fn wrong_encryption_keys_are_not_mistaken_for_a_damaged_log() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     History::new(&mut StdRng::seed_from_u64(3)).write(&config, 5, 5);

@@ -1,5 +1,5 @@
-//! An in-memory backend. It can simulate a power failure: unflushed writes are lost, and flushed
-//! ones can be opened again.
+//! An in-memory storage backend for the Raft log and the objects. It can simulate a power failure,
+//! which loses the unflushed writes and keeps the flushed ones.
 //!
 //! Objects are stored in numbered sets, the *generations*. A generation's *applied record* names
 //! the log entry up to which its objects are complete.
@@ -31,8 +31,8 @@ pub(crate) struct MemoryDisk {
     flushed: Option<Arc<Mutex<Trees>>>,
     /// The error with which every write fails, if a test has set one.
     failing: Arc<Mutex<Option<String>>>,
-    /// Whether objects are discarded. The store already has them in memory, and this disk is never
-    /// reopened.
+    /// Whether objects are discarded. That is safe if the disk is never reopened, because the store
+    /// has its own copy of the objects in memory.
     volatile: bool,
 }
 

@@ -1,14 +1,14 @@
 //! The on-disk backend: sled 0.34 in one directory, with the fdatasync that sled's flush omits.
 //!
 //! sled stores *rows* (key-value pairs) in named trees: one for the log, one for Raft's metadata,
-//! and one for each *generation*, which is a full set of objects. A generation's *applied record*
-//! names the log entry up to which its objects are complete.
+//! and one for each *generation*, which is a full set of objects (a `State`). A generation's
+//! *applied record* names the last log entry that its objects reflect. The submodules include:
 //!
-//! - `barrier.c` and `disk` sync sled's main file.
-//! - `pieces` splits long records into several rows, which keeps all data in that one file.
-//! - `log` first writes new log records to two plain files, the *journals*. That takes a third of
-//!   the time of a write to sled.
-//! - `reclaim` returns unused space.
+//! - `disk`, which syncs sled's main file, with the help of `barrier.c`.
+//! - `pieces`, which splits long records into several rows, so that sled keeps them in that file.
+//! - `log`, which first writes new log records to two alternating plain files, the *journals*. That
+//!   is three times as fast as a write to sled. The records are later copied to sled in *steps*.
+//! - `reclaim`, which returns unused space to the file system.
 //!
 //! sled panics on some corruption. The panic is caught and reported as corruption.
 
@@ -61,8 +61,8 @@ const APPLIED: &[u8] = b"a";
 const SPACE_CHECK_EVERY: Duration = Duration::from_millis(50);
 /// The bytes of log records that one step copies from a journal to sled.
 const STEP: usize = 32 << 10;
-/// The most bytes that one step copies under heavy writes. It keeps up with the largest batches of
-/// commits.
+/// The most bytes that one step copies under heavy writes. This is enough to keep up with the
+/// largest batches of commits.
 const MAX_STEP: usize = 4 << 20;
 /// The maximum size of each journal file.
 const JOURNAL_SIZE: usize = 128 << 20;
@@ -76,12 +76,15 @@ pub(crate) struct SledBackend {
     log: Log,
     meta: Tree,
     states: BTreeMap<u64, State>,
+    /// The result of the last check for free disk space.
     room: DiskSpace,
     space_checked_at: Option<Instant>,
+    /// Decides when the database is defragmented.
     policy: Policy,
-    /// Set while the journals are being shrunk: the unused bytes that each may keep.
+    /// Set while the journals are being shrunk: the unused bytes that each journal may keep.
     journal_slack: Option<usize>,
     defragmentation: Option<Defragmentation>,
+    /// The thread that closes and deletes a database that is no longer used.
     disposal: Disposal,
     /// Dropped last, because it holds the database's lock and the directory's descriptor.
     disk: Disk,
@@ -166,7 +169,8 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
     let mut count = 0;
     for key in rows.keys().take(limit) {
         let key = key.map_err(failed)?;
-        // An earlier release wrote rows with very long keys. A batch would hold them all in memory.
+        // An earlier release wrote rows with very long keys. A batch would keep all of those keys
+        // in memory.
         if key.len() > PIECE {
             tree.remove(key)?;
         } else {
@@ -180,8 +184,8 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
     Ok(count)
 }
 
-/// Refills the preallocated reserve beyond the end of `file` if it is low, and reports the remaining space.
-/// The caller treats a file system that cannot preallocate as having enough.
+/// Refills the preallocated reserve beyond the end of `file` if it is low, and reports the
+/// remaining space. The caller treats a file system that cannot preallocate as having enough space.
 fn refill_reserve(file: &File) -> io::Result<DiskSpace> {
     let metadata = file.metadata()?;
     let left = (metadata.blocks() * 512).saturating_sub(metadata.len());
@@ -269,16 +273,17 @@ impl Backend for SledBackend {
         let mut bytes = 0;
         let mut batch = Batch::default();
         for (key, record) in ops {
+            // `record` is `None` for a removal. `row` is the key of the object's first piece.
             let (row, record) = state.lay_out(&mut self.disk, &key, record, self.is_on_trial)?;
             bytes += row.len() + record.as_ref().map_or(0, Vec::len);
-            let old = state.pieces.remove(&key).unwrap_or(1);
-            let new = match &record {
+            let old_count = state.pieces.remove(&key).unwrap_or(1);
+            let new_count = match &record {
                 Some(record) => pieces(record).len() as u32,
                 None => 1,
             };
             // A batch costs three extra writes and blocks all other writers, so a single row is written
             // directly.
-            if !is_atomic && old.max(new) == 1 {
+            if !is_atomic && old_count.max(new_count) == 1 {
                 match record {
                     Some(record) => state.tree.insert(row, first(1, &record))?,
                     None => state.tree.remove(row)?,
@@ -290,12 +295,12 @@ impl Backend for SledBackend {
                 Some(record) => objects::insert(&mut batch, &row, &record),
                 None => batch.remove(&row[..]),
             }
-            for at in new..old {
+            for at in new_count..old_count {
                 bytes += PIECE;
                 batch.remove(objects::piece_row(&row, at));
             }
-            if new > 1 {
-                state.pieces.insert(key, new);
+            if new_count > 1 {
+                state.pieces.insert(key, new_count);
             }
             if !is_atomic {
                 state.tree.apply_batch(take(&mut batch))?;
@@ -340,8 +345,10 @@ impl Backend for SledBackend {
                 let object = object?;
                 let key = object.key;
                 match object.old_row {
-                    // An earlier release did not escape NUL, so its row may collide with another
-                    // object's. It is migrated now, as is one whose migration was interrupted.
+                    // `old_row` is set for an object in an earlier release's layout. That layout
+                    // did not escape NUL, so the row may collide with another object's. Such a row
+                    // is migrated now, as is a row without a record, whose migration was
+                    // interrupted.
                     Some(row) if key.contains('\0') || object.record.is_none() => {
                         migrations.push((key.clone(), row));
                     }
@@ -364,6 +371,7 @@ impl Backend for SledBackend {
         Ok(())
     }
 
+    /// Returns about `bytes` of the objects that follow the key `after`.
     fn some_state(
         &mut self,
         generation: u64,
@@ -412,12 +420,14 @@ impl Backend for SledBackend {
         Ok(self.states.keys().copied().collect())
     }
 
-    /// Writes new log records last, because they may depend on any other write.
+    /// Writes new log records last, because they may depend on any other write. `Log::write`
+    /// returns false if the records cannot go to a journal yet.
     fn flush(&mut self) -> io::Result<()> {
         self.sync()?;
         if self.log.write()? {
             return Ok(());
         }
+        // The active journal is full. The other one can be reused once sled has its older records.
         while self.log.has_older() {
             self.step_deferred()?;
         }
@@ -441,6 +451,7 @@ impl Backend for SledBackend {
         self.log.is_copy_due()
     }
 
+    /// Copies some records from the older journal to sled.
     fn step_deferred(&mut self) -> io::Result<()> {
         let mut rest = self.log.owed(MAX_STEP).max(STEP);
         while rest > 0 && self.log.has_older() {
@@ -517,7 +528,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_in_conf_is_reported_as_damage_or_harmless() {
+    fn a_flipped_bit_in_conf_is_either_harmless_or_reported_as_corruption() {
         let dir = tempfile::tempdir().unwrap();
         drop(SledBackend::open(dir.path(), 1 << 20).unwrap());
         let conf = dir.path().join("conf");
@@ -542,7 +553,7 @@ mod tests {
         let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
         let record = |index: u64| (index, vec![index as u8; 100 + index as usize]);
-        let of = |indexes: std::ops::Range<u64>| indexes.map(record).collect::<Vec<_>>();
+        let records = |indexes: std::ops::Range<u64>| indexes.map(record).collect::<Vec<_>>();
         for index in 1..50 {
             backend.append(vec![record(index)]).unwrap();
             backend.flush_log().unwrap();
@@ -555,20 +566,20 @@ mod tests {
             let mut backend = SledBackend::open(copy.path(), 1 << 20).unwrap();
             backend.read_log(0, 100).unwrap()
         };
-        assert_eq!(found(), of(1..50));
+        assert_eq!(found(), records(1..50));
         backend.log.copy_to_sled(1000, &mut backend.disk).unwrap();
         backend.sync().unwrap();
-        assert_eq!(found(), of(1..50));
+        assert_eq!(found(), records(1..50));
         // Truncated entries do not reappear, whether they were in a journal or in sled.
         for from in [40, 5] {
             backend.truncate(from).unwrap();
             backend.flush().unwrap();
-            assert_eq!(found(), of(1..from));
+            assert_eq!(found(), records(1..from));
         }
-        backend.append(of(5..9)).unwrap();
+        backend.append(records(5..9)).unwrap();
         backend.flush_log().unwrap();
         assert!(backend.purge(7, 100).unwrap());
-        assert_eq!(backend.read_log(0, 100).unwrap(), of(7..9));
+        assert_eq!(backend.read_log(0, 100).unwrap(), records(7..9));
         assert_eq!(found().last(), Some(&record(8)));
     }
 }

@@ -1,7 +1,8 @@
-//! The contract of a storage backend, tested on the real one and on its fakes.
+//! The contract of a storage backend, tested on the sled backend and on the fake backends.
 //!
 //! The objects are stored in numbered sets, the *generations*. A generation's *applied record*
-//! names the log entry up to which its objects are complete.
+//! names the log entry up to which its objects are complete. `state(generation, ops, applied)`
+//! writes and removes objects, atomically if an applied record is given.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,8 +17,8 @@ use super::memory::MemoryDisk;
 use super::sled::SledBackend;
 use crate::simulation::Disk;
 
-/// Runs `test` on each backend. Its argument opens the backend, and a later call reopens the same
-/// data.
+/// Runs `test` on each backend. `test` receives a function that opens the backend. Calling that
+/// function again reopens the same data.
 fn on_each(test: impl Fn(&mut dyn FnMut() -> Box<dyn Backend>)) {
     let disk = MemoryDisk::default();
     test(&mut || Box::new(disk.clone()));
@@ -46,7 +47,7 @@ fn record(index: u64, length: usize) -> (u64, Vec<u8>) {
 }
 
 #[test]
-fn the_log_keeps_its_order_and_its_long_records() {
+fn the_log_returns_records_of_any_length_in_order() {
     on_each(|open| {
         let mut backend = open();
         backend
@@ -76,6 +77,7 @@ fn the_log_keeps_its_order_and_its_long_records() {
         backend.truncate(5).unwrap();
         assert_eq!(log(&mut *backend), all[..4]);
         backend.append(vec![record(5, 1)]).unwrap();
+        // Remove the records below index 4, one per call. The result is true once none is left.
         while !backend.purge(4, 1).unwrap() {}
         assert_eq!(log(&mut *backend), [(4, 65_537), (5, 1)]);
         assert!(backend.purge(4, 10).unwrap());
@@ -134,7 +136,8 @@ fn objects_change_together_with_their_applied_record() {
     });
 }
 
-/// Each key extends an earlier one by any character, or by bytes that a backend might use as a separator.
+/// Returns keys that are prefixes of each other. Each new key extends an earlier key by a random
+/// character, or by bytes that a backend might use as a separator.
 fn related_keys(random: &mut StdRng) -> Vec<Key> {
     const SUFFIXES: [&str; 5] = ["\0", "\0\0\0\0\x01", "\0\0\0\0\x02", "\x01", "\u{ff}"];
     let mut keys = vec![Key::from("a"), Key::from("a\0\0\0\0\x01")];
@@ -151,7 +154,8 @@ fn related_keys(random: &mut StdRng) -> Vec<Key> {
     keys
 }
 
-/// Reads all objects twice: in one scan, and one at a time.
+/// Checks that the backend has exactly the objects of `model`. They are read twice: in one scan,
+/// and one at a time.
 fn assert_holds(backend: &mut dyn Backend, model: &BTreeMap<Key, Vec<u8>>) {
     let mut scanned: Vec<(Key, Vec<u8>)> = Vec::new();
     let each = &mut |key: Key, record: Vec<u8>| {
@@ -217,7 +221,7 @@ fn metadata_keeps_the_last_value_of_each_name() {
 
 #[test]
 fn the_fake_forgets_what_was_not_flushed() {
-    // This disk can simulate a power failure.
+    // A `careful` disk can simulate a power failure.
     let disk = MemoryDisk::careful();
     let mut backend = disk.clone();
     backend.append(vec![record(1, 1)]).unwrap();

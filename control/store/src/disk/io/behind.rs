@@ -1,8 +1,8 @@
 //! Write-behind: persists objects after their writes were acknowledged, and only the newest version of each key.
 //!
-//! The log already has every change. Changes are collected in *checkpoints*, and [`backlog`]
-//! decides when one is due. The disk thread then writes it in small *steps* between its other jobs,
-//! enclosed by two records:
+//! The Raft log already has every change. Changes are collected in *checkpoints*, and [`backlog`]
+//! decides when one is due. The disk thread (`Writer`) then writes the checkpoint in small *steps*
+//! between its other jobs. It writes one record before the steps, and one after them:
 //!
 //! ```text
 //! redo record:      "objects may be as new as entry 120"
@@ -14,6 +14,9 @@
 //! up to the entry that the redo record names (`state::redo`). The redo record also lists the
 //! changes that had no effect, which cannot be derived from the log. A small checkpoint is written
 //! atomically and needs no replay.
+//!
+//! To *purge* the log is to remove its oldest entries. A *generation* numbers one complete set of
+//! objects on disk.
 
 use std::collections::{BTreeMap, btree_map};
 use std::io;
@@ -45,7 +48,7 @@ const ATOMIC_STEPS: usize = 4;
 /// The longest redo record. sled would put a longer value in a blob file, which our fdatasync does not cover.
 const MAX_REDO_RECORD: usize = 64 << 10;
 /// How long a new commit index may stay unwritten. A restart applies the log up to the written
-/// index without a leader, and may need the objects from those entries to reach one.
+/// index without a leader. The server may need the objects from those entries to reach a leader.
 pub(crate) const COMMITTED_AFTER: Duration = Duration::from_millis(100);
 
 /// The state of write-behind: the pending checkpoints, and the one that is being written.
@@ -53,7 +56,7 @@ pub(crate) const COMMITTED_AFTER: Duration = Duration::from_millis(100);
 pub(crate) struct Behind {
     limits: WriteBehind,
     backlog: Backlog,
-    /// The commit index that is not written yet, and since when one has been waiting.
+    /// The newest commit index, if it is not written yet, and when the index on disk fell behind.
     committed: Option<(LogId, Instant)>,
     writing: Option<Writing>,
     /// The last log entry up to which the objects on disk are complete.
@@ -64,13 +67,15 @@ pub(crate) struct Behind {
     hurry: Option<LogId>,
 }
 
+/// The checkpoint that is being written.
 struct Writing {
+    /// The changes that are not written yet. `None` is a deletion.
     rest: btree_map::IntoIter<Key, Option<Arc<Entry>>>,
     /// The bytes of the whole checkpoint.
     bytes: usize,
     applied: Applied,
-    /// The earliest time of the next step. A flush resets it to the present. Without the pause,
-    /// unflushed steps would pile up and delay the next commit.
+    /// The earliest time of the next step. Without a pause between steps, unflushed steps would
+    /// pile up and delay the next commit. A flush therefore ends the pause.
     next: Instant,
 }
 
@@ -115,7 +120,7 @@ impl Behind {
         self.backlog.add(changed, skipped, applied, &self.limits);
     }
 
-    /// Writes the whole backlog without waiting for its age.
+    /// Makes all pending checkpoints due at once.
     pub fn hurry(&mut self) {
         self.hurry = self.hurry.max(self.backlog.end());
     }
@@ -168,20 +173,23 @@ impl Writer {
         }
     }
 
+    /// Writes one step of the current checkpoint, or the applied record if no change is left.
     fn write_some(&mut self) -> io::Result<()> {
-        let all = self
+        let checkpoint_bytes = self
             .behind
             .writing
             .as_ref()
             .map_or(0, |writing| writing.bytes);
-        let grown = (self.behind.backlog.bytes / BACKLOG_STEPS).max(all / PACED_STEPS);
-        let most = self.behind.limits.step.max(grown);
+        let min_step_bytes =
+            (self.behind.backlog.bytes / BACKLOG_STEPS).max(checkpoint_bytes / PACED_STEPS);
+        let step_bytes = self.behind.limits.step.max(min_step_bytes);
         let mut bytes = 0;
         let mut ops: Vec<StateOp> = Vec::new();
-        while bytes < most
+        while bytes < step_bytes
             && let Some(writing) = &mut self.behind.writing
             && let Some((key, entry)) = writing.rest.next()
         {
+            // Erasing an object's large old version takes as long as writing that many bytes.
             bytes +=
                 (key.len() + cost(&entry)).max(self.backend.erased_bytes(self.generation, &key));
             ops.push(self.object(key, entry));
@@ -190,6 +198,7 @@ impl Writer {
             if let Some(writing) = &mut self.behind.writing {
                 writing.next = Instant::now() + self.behind.limits.pace;
             }
+            // `Backend::state` writes the objects, here without an applied record.
             return self.backend.state(self.generation, ops, None);
         }
         match self.behind.writing.take() {
@@ -260,7 +269,7 @@ impl Writer {
             .encrypt("applied", b"", &record::applied(applied));
         self.backend.state(self.generation, ops, Some(&encrypted))?;
         self.behind.written = applied.log_id;
-        self.purge_waiting()
+        self.run_deferred_purge()
     }
 
     /// Resets write-behind after the objects on disk were replaced with a state that is complete up to `applied`.
@@ -268,11 +277,11 @@ impl Writer {
         let purge = self.behind.purge;
         self.behind = Behind::new(self.behind.limits, applied, Redone::default());
         self.behind.purge = purge;
-        self.purge_waiting()
+        self.run_deferred_purge()
     }
 
     /// Starts the deferred purge if the objects on disk have caught up with it.
-    fn purge_waiting(&mut self) -> io::Result<()> {
+    fn run_deferred_purge(&mut self) -> io::Result<()> {
         match self.behind.purge {
             Some(up_to) if self.behind.purge <= self.behind.written => self.purge(up_to),
             Some(_) | None => Ok(()),
@@ -282,11 +291,11 @@ impl Writer {
     /// Whether the entries up to `up_to` can be purged now. If not, the purge is deferred until their changes are in
     /// the objects on disk.
     pub(super) fn may_purge(&mut self, up_to: LogId) -> bool {
-        let now = Some(up_to) <= self.behind.written;
-        if !now {
+        let is_written = Some(up_to) <= self.behind.written;
+        if !is_written {
             self.behind.purge = self.behind.purge.max(Some(up_to));
         }
-        now
+        is_written
     }
 
     /// Records the log's new start. Later steps remove the entries up to `up_to`.
@@ -296,6 +305,7 @@ impl Writer {
         }
         self.put_meta(names::PURGED, &record::log_id(&up_to))?;
         self.purge_unflushed = true;
+        // `purge_below` is cleared once the entries are removed, whereas `purged_below` stays.
         self.purge_below = self.purge_below.max(Some(up_to.index + 1));
         self.purged_below = self.purged_below.max(up_to.index + 1);
         self.log_end = self.log_end.max(up_to.index + 1);

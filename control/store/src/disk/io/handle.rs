@@ -1,4 +1,7 @@
 //! The disk thread's jobs, the handle that submits them, and the thread's loop.
+//!
+//! The `Writer` runs the jobs in *turns*. A turn is a batch of jobs that share one flush. Between
+//! turns, `Writer::step` does a piece of background work.
 
 use std::io;
 use std::ops::Range;
@@ -19,11 +22,11 @@ use crate::objects::state::State;
 use crate::objects::state::redo::Skipped;
 use crate::raft::{LogEntry, LogId, TypeConfig, Vote};
 
-/// The most jobs in one turn, which is a batch of jobs that share a flush.
+/// The most jobs in one turn.
 const MAX_TURN_JOBS: usize = 4096;
-/// A job with this many bytes of changed objects wakes the disk thread, although nobody waits for
-/// it.
-const WAITING_BYTES: usize = 256 << 10;
+/// A job with this many bytes of changed objects wakes the disk thread, even though no caller waits
+/// for the job.
+const WAKE_BYTES: usize = 256 << 10;
 
 pub(crate) type Reply<T> = oneshot::Sender<io::Result<T>>;
 
@@ -63,7 +66,8 @@ pub(crate) enum Job {
         id: u32,
         reply: Reply<Result<(), KeyError>>,
     },
-    /// Checks for unused disk space.
+    /// Starts to reclaim disk space if more than `min_waste` bytes are unused. `in_use` estimates
+    /// the bytes that the store needs.
     Reclaim {
         in_use: InUse,
         min_waste: u64,
@@ -74,20 +78,21 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// Whether the job need not wake the disk thread, because nobody waits for it and it holds little
-    /// memory.
+    /// Whether the job need not wake the disk thread, because no caller waits for the job and it
+    /// holds little memory.
     pub fn can_wait(&self) -> bool {
         match self {
             Job::State { changed, .. } => {
                 let entries = changed.iter().filter_map(|(_, entry)| entry.as_ref());
-                entries.map(|entry| entry.json.len()).sum::<usize>() < WAITING_BYTES
+                entries.map(|entry| entry.json.len()).sum::<usize>() < WAKE_BYTES
             }
             other => matches!(other, Job::Committed(_)),
         }
     }
 }
 
-/// Submits jobs to the writer. For an in-memory store, the sender runs them itself.
+/// Submits jobs to the writer. For an in-memory store, the submitting thread runs the jobs itself
+/// (`Inline`).
 #[derive(Clone)]
 pub(crate) enum IoHandle {
     Thread(Arc<Sender>),
@@ -130,7 +135,8 @@ pub(crate) fn run(mut writer: Writer, jobs: Receiver) {
     while let Some(arrived) = jobs.take(&writer.wait(), MAX_TURN_JOBS) {
         waiting.extend(arrived);
         if !writer.has_room(&waiting) {
-            // Periodic checks would pile up for as long as the disk is full.
+            // The disk is full, so the jobs must wait. Drop the periodic `Reclaim` jobs, which
+            // would pile up meanwhile.
             waiting.retain(|job| !matches!(job, Job::Reclaim { .. }));
             continue;
         }

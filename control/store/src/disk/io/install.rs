@@ -1,6 +1,6 @@
 //! Writes a received Raft snapshot to disk in small steps. Its objects go into a new *generation*,
-//! a full set of objects beside the current one, and the writer then switches to that set
-//! atomically.
+//! a full set of objects beside the current one, and the store then switches to the new
+//! generation atomically. The [`Writer`] performs the store's disk writes.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,9 @@ use crate::objects::state::State;
 /// The bytes of objects that one step writes.
 const STEP_BYTES: usize = 64 << 10;
 
+/// An installation of a snapshot that is in progress.
 pub(super) struct Install {
+    /// The snapshot's objects.
     pub state: Arc<State>,
     pub generation: u64,
     /// The last key written.
@@ -26,6 +28,8 @@ pub(super) struct Install {
 }
 
 impl Writer {
+    /// Writes the next batch of at most `STEP` objects. If none are left, completes the
+    /// installation.
     pub(super) fn step_install(&mut self) -> io::Result<()> {
         let Some(mut install) = self.install.take() else {
             return Ok(());
@@ -47,7 +51,8 @@ impl Writer {
             self.install = Some(install);
             return Ok(());
         }
-        // All objects are written. Updating the generation record switches to them atomically.
+        // All objects are written. Store the snapshot's log position with them, and then switch to
+        // the new generation by writing its number, which is atomic.
         let applied = self
             .encryptor
             .encrypt("applied", b"", &record::applied(&install.applied));
@@ -56,9 +61,12 @@ impl Writer {
         self.flush()?;
         self.put_meta(names::GENERATION, &record::number(install.generation))?;
         self.flush()?;
+        // The old generation is deleted later.
         self.stale
             .push(std::mem::replace(&mut self.generation, install.generation));
+        // Reset the write-behind state, because the disk is now complete up to the snapshot.
         self.replace_behind(install.applied.log_id)?;
+        // Restart any running re-encryption: the key may have changed during the installation.
         self.reencrypt_from_start();
         Done::Reply(install.reply).send(Ok(()));
         Ok(())

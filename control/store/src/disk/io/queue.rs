@@ -1,7 +1,7 @@
-//! The disk thread's FIFO job queue.
+//! The FIFO job queue of the *disk thread*, which performs the store's disk I/O.
 //!
-//! A job that nobody waits for does not wake the thread from a timed sleep: waking a thread costs
-//! more than most jobs.
+//! If no caller waits for a job's result (`Job::can_wait`), the job does not wake the thread from a
+//! timed sleep. It runs when the sleep ends, because waking a thread costs more than most jobs do.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -42,8 +42,9 @@ pub(crate) struct Sender(Arc<Shared>);
 /// The receiving half of the queue, which the disk thread holds.
 pub(crate) struct Receiver(Arc<Shared>);
 
-/// Creates the queue. It is unbounded, because a sender must not block an async worker. The limit on proposals in
-/// flight and openraft's own channels bound its length.
+/// Creates the queue. It is unbounded, because a sender must not block an async worker. Its length
+/// is limited indirectly, by the maximum number of Raft proposals in flight and by the capacity of
+/// openraft's own channels.
 pub(crate) fn queue() -> (Sender, Receiver) {
     let shared = Arc::new(Shared::default());
     (Sender(shared.clone()), Receiver(shared))
@@ -101,8 +102,8 @@ impl Receiver {
                         .wakeup
                         .wait_while(&mut state, |state| state.jobs.is_empty() && !state.closed);
                 }
-                // Jobs that can wait arrive without a notification, so the condition is the sleep state and not the
-                // queue's length.
+                // Jobs that can wait arrive without a notification, and must not end the sleep. So
+                // this tests the sleep state, and not whether the queue is empty.
                 Wait::AtMost(time) if !time.is_zero() => {
                     state.asleep = SleepState::ForAWhile;
                     self.0.wakeup.wait_while_for(
@@ -143,6 +144,7 @@ mod tests {
     use super::*;
     use crate::raft::LogId;
 
+    /// Returns a job that can wait.
     fn lazy(index: u64) -> Job {
         let leader_id = crate::raft::Vote::new(1, 1).leader_id;
         Job::Committed(LogId { leader_id, index })
@@ -171,6 +173,8 @@ mod tests {
     #[test]
     fn a_job_that_can_wait_wakes_only_an_untimed_sleep() {
         let hour = Duration::from_secs(3600);
+        // Each case has the kind of sleep, the jobs that arrive during it, and how many jobs the
+        // thread finds when it wakes.
         for (wait, jobs, taken) in [
             (Wait::ForJob, vec![lazy(1)], 1),
             (Wait::AtMost(hour), vec![lazy(1), urgent()], 2),

@@ -1,5 +1,6 @@
 //! Returns unused disk space to the file system (ADR 56). The storage backend does that in small
-//! steps, and this module spaces them out so that commits are not delayed.
+//! steps, and this module spaces them out so that commits are not delayed. `Writer` is the state of
+//! the thread that writes to the disk.
 
 use std::io;
 use std::time::Duration;
@@ -9,13 +10,17 @@ use tokio::time::Instant;
 use super::Writer;
 use crate::disk::disk_space::InUse;
 
-/// The shortest pause after a step. On a slow disk it is as long as the step, so commits keep half of the disk's time.
+/// The shortest pause after a step. On a slow disk the pause is as long as the step, so commits
+/// keep half of the disk's time.
 const PACE: Duration = Duration::from_millis(2);
 
 impl Writer {
+    /// Starts reclaiming if more than `min_waste` bytes are unused, and tells the disk-full alarm
+    /// the current usage. `in_use` estimates the bytes that the objects and the log need.
     pub(super) fn check_waste(&mut self, in_use: InUse, min_waste: u64) {
-        // Deletions are written to the database with a delay. If many objects were deleted, write
-        // the pending changes now, or a defragmentation would copy those objects.
+        // Deletions are written to the database with a delay. If the objects' total size has fallen
+        // far below its peak, `hurry` writes the pending changes now. Otherwise a defragmentation
+        // would copy the deleted objects.
         if in_use.objects + min_waste / 2 < self.peak_objects {
             self.behind.hurry();
             self.peak_objects = 0;

@@ -1,9 +1,11 @@
 //! Rotates the encryption key while the store keeps serving.
 //!
 //! From [`Writer::choose_key`] on, every record is encrypted with the new key. The disk thread
-//! re-encrypts older records in small steps between its jobs: first the objects, then the record of
-//! the last applied entry, then Raft's metadata. The log is not rewritten: its old entries are
-//! removed by the next purge, which `replication::retention` requests. A restart resumes the work.
+//! (`Writer`) re-encrypts older records in small steps between its jobs: first the objects, then
+//! the record of the last applied entry, then Raft's metadata. A restart resumes the work.
+//!
+//! The Raft log is not rewritten. Its old entries are removed by the next *purge* of the log, which
+//! `replication::retention` requests. The backend calls the stored objects its *state*.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -40,7 +42,7 @@ impl OldRecords {
 pub(crate) struct After(Option<Key>);
 
 impl Writer {
-    /// Encrypts with key `id` from now on.
+    /// Encrypts with key `id` from now on. The result is queued in `done`, to be sent to `reply`.
     pub(super) fn choose_key(
         &mut self,
         id: u32,
@@ -70,6 +72,8 @@ impl Writer {
 
     /// Re-encrypts the next records. Objects are skipped while a snapshot is being installed, since it replaces them.
     pub(super) fn step_reencrypt(&mut self) -> io::Result<()> {
+        // No old log record is left once a purge has passed them all, or the log is empty.
+        // `purge_below` is set while a purge is still running.
         if self.old.log_below > 0
             && self.purge_below.is_none()
             && (self.purged_below >= self.old.log_below || self.log_end == 0)
@@ -124,6 +128,7 @@ impl Writer {
         Ok(())
     }
 
+    /// Copies `self.old` to the shared `Encryptor`, where other threads can read it.
     pub(super) fn publish_old_records(&self) {
         let encryptor = &self.encryptor;
         encryptor
@@ -135,6 +140,8 @@ impl Writer {
     }
 }
 
+/// Decrypts a record, and encrypts it with the current key. A record is bound to the sled `tree`
+/// and the key `row` under which it is stored.
 fn reencrypted(
     encryptor: &Encryptor,
     tree: &str,

@@ -1,4 +1,5 @@
-//! The disk thread as a task on a paused clock, for simulations. A server never uses it.
+//! Runs the store's disk writer as a Tokio task on a paused clock, for simulations. A real server
+//! runs the writer on its own thread instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use super::{Job, Wait, Writer};
 /// Returns the simulated duration of the next batch of writes, including its flush.
 pub type Latency = Arc<dyn Fn() -> Duration + Send + Sync>;
 
-/// The body of the disk thread, as a task.
+/// The writer's main loop. It runs the queued jobs in batches, until the writer stops or the queue
+/// is closed.
 pub(crate) async fn run(mut writer: Writer, mut jobs: UnboundedReceiver<Job>, latency: Latency) {
     loop {
         // `None` is a timeout, and `Some(None)` a closed queue.
@@ -30,11 +32,13 @@ pub(crate) async fn run(mut writer: Writer, mut jobs: UnboundedReceiver<Job>, la
         }
         if !waiting.is_empty() {
             sleep(latency()).await;
+            // Run the jobs, flush once if any of them requires it, and acknowledge them.
             writer.turn(waiting);
         }
         if writer.is_stopping() {
             return writer.finish();
         }
+        // Do one step of background work.
         writer.step();
     }
 }

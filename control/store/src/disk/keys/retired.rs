@@ -8,7 +8,7 @@ use std::{fs, io};
 
 use super::{KEY, KeyError, RETIRED, key_bytes, make_dir, read_all, retired_path, write};
 
-/// Each key with its number.
+/// A set of keys, each with its number. `KEY` is the length of a key in bytes.
 pub type Keys = BTreeSet<(u32, [u8; KEY])>;
 
 /// Every key in the keys directory `dir`, whether it is retired or not.
@@ -16,8 +16,8 @@ pub type Keys = BTreeSet<(u32, [u8; KEY])>;
 /// # Errors
 /// A key cannot be read.
 pub fn all(dir: &Path) -> Result<Keys, KeyError> {
-    // The active keys are read first. A rotation may retire one meanwhile, and the other order
-    // would miss it.
+    // The active keys are read first. If the retired keys were read first, a key that a rotation
+    // retires in between would be missed.
     let mut keys = Keys::from_iter(read_all(dir)?);
     let retired = dir.join(RETIRED);
     let failed = |cause| KeyError::Io(retired.clone(), cause);
@@ -34,7 +34,7 @@ pub fn all(dir: &Path) -> Result<Keys, KeyError> {
     Ok(keys)
 }
 
-/// Stores the keys that `dir` lacks as retired ones, and returns how many those were.
+/// Stores each of `keys` that `dir` lacks as a retired key, and returns how many were stored.
 ///
 /// # Errors
 /// A key cannot be read or written.
@@ -69,6 +69,7 @@ mod tests {
         let dir = temporary.path();
         let [a, b, c, d] = [1, 2, 3, 4].map(|byte| [byte; KEY]);
         assert_eq!(add(dir, &[(1, a)].into()).unwrap(), 1);
+        // Install two active keys, of which number 2 is current. Then retire number 1.
         take_over(dir, &[(1, b), (2, c)].into(), 2).unwrap();
         KeyRing::open(dir, false).unwrap().retire(1).unwrap();
         let expected = Keys::from([(1, a), (1, b), (2, c), (2, d)]);

@@ -14,14 +14,19 @@ use crate::store::config::StoreConfig;
 /// The contents of the `meta` tree. A new database has none of these records.
 pub(super) struct Meta {
     pub vote: Option<Vote>,
+    /// The last Raft log entry that is known to be committed.
     pub committed: Option<LogId>,
+    /// The last entry that was purged from the Raft log.
     pub purged: Option<LogId>,
+    /// Numbers the current set of stored objects. Each installed snapshot starts a new generation.
     pub generation: u64,
+    /// The cluster and the Raft node that the data directory belongs to.
     pub identity: Option<Identity>,
     records: MetaRecords,
 }
 
 impl Meta {
+    /// Reads all records. Notes in `old` whether any of them is encrypted with an older key.
     pub fn load(
         backend: &mut dyn Backend,
         encryptor: &Encryptor,
@@ -48,14 +53,15 @@ impl Meta {
         })
     }
 
-    /// Returns the redo record, if it belongs to the current generation of objects.
+    /// Returns the redo record, if it belongs to the current generation of objects. That record
+    /// tells recovery how to replay the log after an interrupted write of objects.
     pub fn redo(&self, file: &Path) -> Result<Option<Redo>, OpenError> {
         let redo = decode(&self.records, names::REDO, record::read_redo, file)?;
         Ok(redo.filter(|redo| redo.generation == self.generation))
     }
 }
 
-/// Decodes the record `name`, if it exists. An error blames `file`.
+/// Decodes the record `name`, if it exists. An error names `file` as the record's source.
 fn decode<T>(
     records: &MetaRecords,
     name: &str,

@@ -1,10 +1,12 @@
 //! Loads a replica's objects from its disk.
 //!
-//! Objects are written later than the log, in batches called *checkpoints*. The *applied record*
-//! names the last log entry of the last complete checkpoint, and the *redo record* that of the
-//! checkpoint that was begun last. If they differ, a crash has left a mix of old and new objects,
-//! and the log entries between the two are replayed. `generation` selects one of the database's
-//! sets of objects, and `old` notes whether any record has an outdated encryption key.
+//! Objects are written later than the Raft log, in batches called *checkpoints*. The *applied
+//! record* names the log entry at which the last complete checkpoint ends. The *redo record* names
+//! the entry at which the most recently started checkpoint ends. If the two differ, a crash has
+//! left a mix of old and new objects, and the log entries in between are replayed.
+//!
+//! The database can hold several sets of objects, and the argument `generation` selects one. The
+//! argument `old` records whether anything that is read was encrypted with an outdated key.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -41,10 +43,11 @@ pub(super) fn load_applied(
         return Ok(record::Applied::default());
     };
     old.see(encryptor.is_old(&encrypted));
-    let opened = encryptor
+    let decrypted = encryptor
         .open("applied", b"", encrypted)
         .map_err(|error| invalid(error.to_string()))?;
-    record::read_applied(&opened).map_err(|error| io::Error::new(error.kind(), error.to_string()))
+    record::read_applied(&decrypted)
+        .map_err(|error| io::Error::new(error.kind(), error.to_string()))
 }
 
 /// Loads the state as of its applied record. If a checkpoint was being written, replays the log up
@@ -59,8 +62,11 @@ pub(super) fn load_state(
 ) -> io::Result<(State, Redone)> {
     let redo = redo.filter(|redo| redo.until.log_id > applied.log_id);
     let end = redo.as_ref().map_or(applied, |redo| &redo.until);
+    // The *level* is the version of the data formats. Refuse a level that this release does not
+    // support.
     level::holdable(end.level, config.supports)?;
     let mut state = State::default();
+    // *Stubs* replace the objects that the configuration says not to load.
     state.set_stubs(config.stubs.clone());
     state.raise(end.level);
     let state = Mutex::new(state);
@@ -80,10 +86,12 @@ pub(super) fn load_state(
     })?;
     let mut state = state.into_inner();
     state.set_revision(applied.revision);
+    // `redone` has the replayed changes, which still have to be written to the objects on disk.
     let redone = match redo {
         Some(redo) => redo_log(backend, encryptor, &mut state, applied.log_id, redo)?,
         None => Redone::default(),
     };
+    // In the messages of this module's errors, "it" is the database.
     let end = redone.applied.as_ref().unwrap_or(applied);
     if (state.count() as u64, state.revision()) != (end.count, end.revision) {
         return Err(invalid(format!(
@@ -105,10 +113,10 @@ fn decode(
 ) -> io::Result<Arc<Entry>> {
     let name = key.clone();
     let bad = |error: &dyn std::fmt::Display| invalid(format!("its object {name}: {error}"));
-    let opened = encryptor
+    let decrypted = encryptor
         .open("state", key.as_bytes(), encrypted)
         .map_err(|error| bad(&error))?;
-    let entry = record::read_object(key, &opened)
+    let entry = record::read_object(key, &decrypted)
         .map_err(|error| io::Error::new(error.kind(), format!("its object {name}: {error}")))?;
     if entry.revision > newest {
         return Err(bad(&"it is newer than the state it belongs to"));
@@ -125,6 +133,7 @@ fn redo_log(
     redo: Redo,
 ) -> io::Result<Redone> {
     let end = redo.until.log_id.map_or(0, |id| id.index + 1);
+    // The proposals and single changes that originally had no effect must be skipped again.
     let skipped: BTreeSet<Skipped> = redo.skipped.iter().copied().collect();
     let mut touched = BTreeSet::new();
     let mut next = from.map_or(0, |id| id.index + 1);

@@ -1,4 +1,5 @@
-//! Processes the records of a scan on all cores. The threads exit before the call returns.
+//! Processes the records that are read when the database is opened, on several cores. The threads
+//! exit before the call returns.
 
 use std::io;
 use std::mem::take;
@@ -8,7 +9,7 @@ use std::thread;
 use caravel_api::Key;
 use parking_lot::Mutex;
 
-/// The bytes of records that a thread takes at once.
+/// The size of a batch of records, which one thread processes at a time.
 const BATCH_BYTES: usize = 256 << 10;
 /// The scan itself is serial, and cannot keep more threads busy.
 const MAX_THREADS: usize = 8;
@@ -18,7 +19,7 @@ type Sink<'a> = &'a mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>;
 
 /// Calls `process` for batches of what `scan` yields, in any order, and stops at the first error.
 /// The scanning thread processes a batch itself while all helper threads are busy. In a simulation
-/// it processes all of them, because no thread is started.
+/// the scanning thread processes all batches, because no thread is started.
 pub(super) fn process_in_parallel(
     scan: impl FnOnce(Sink<'_>) -> io::Result<()>,
     process: impl Fn(Batch) -> io::Result<()> + Sync,

@@ -2,6 +2,10 @@
 //! bodies, and tagged options.
 //!
 //! A length that exceeds the record is `Malformed`, and never causes an allocation.
+//!
+//! Every record begins with a byte for its format version. An `Epoch` is a leader's term and ID. A
+//! `Splice` stores an update as a difference: the lengths of the old object's unchanged `head` and
+//! `tail`, and the new bytes in the `middle`.
 
 use std::sync::Arc;
 
@@ -23,6 +27,7 @@ impl Out {
         Out::of(VERSION)
     }
 
+    /// Starts a record with this format version.
     pub(crate) fn of(version: u8) -> Self {
         Out(vec![version])
     }
@@ -287,7 +292,7 @@ impl<'a> In<'a> {
         })
     }
 
-    /// As `u32`, but without converting the value to a length.
+    /// Like [`Self::u32`], but returns a `u32` instead of a `usize`.
     pub fn number(&mut self) -> Result<u32, RecordError> {
         Ok(u32::from_be_bytes(self.array()?))
     }

@@ -1,12 +1,14 @@
 //! Caches the *forms* that are derived from the JSON of an entry (a stored object), within budgets
 //! for the whole process (ADR 86).
 //!
-//! A form is the typed object, its *outline* (a reduced copy with the status and little else), or its bytes in a
-//! response format such as protobuf.
+//! There are three kinds of form: the typed object, an *outline* (a reduced copy of the typed
+//! object, with the status and little else), and the bytes in a response format such as protobuf.
+//! The cache `DECODED` is for the first two, and `ENCODED` is for the third.
 //!
-//! A form lives in its entry, so a hit takes no shared lock. The caches only list the entries that hold one, and shrink
-//! when they are not used. An evicted form that is still in use stays shared and counted, so an entry is never decoded
-//! twice at a time.
+//! A form is stored in its entry, so a cache hit takes no global lock. A [`Cache`] only lists the
+//! entries that hold a form, and evicts the forms that are not read. If a caller still holds an
+//! evicted form, the entry keeps a weak reference to it. Other readers then share that copy, and it
+//! still counts in the metrics, so memory never holds two decoded copies of one entry.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -22,8 +24,8 @@ use parking_lot::Mutex;
 use super::decoded_size::decoded_size;
 use super::{Entry, Held, Undecodable, meta_size};
 
-/// The budget for typed objects, in estimated bytes. It grows from the minimum only by objects that are needed again
-/// after their eviction.
+/// The budget for typed objects, in estimated bytes. The budget starts at the minimum, and grows by
+/// the size of each object that is needed again after its eviction.
 const MIN_DECODED: usize = 8 << 20;
 const MAX_DECODED: usize = 64 << 20;
 const MAX_ENCODED: usize = 512 << 20;
@@ -34,8 +36,8 @@ const SWEEP_DECODED: u64 = 10;
 const SWEEP_ENCODED: u64 = 60;
 /// The estimated bytes of bookkeeping for one form.
 const OVERHEAD: usize = 256;
-/// The list of evicted forms that are still in use is cleaned every second. It is also cleaned when
-/// it has doubled, but not while it is shorter than this.
+/// The list of evicted forms that are still in use is cleaned every second. The list is also
+/// cleaned whenever its length has doubled, provided that it is longer than `MIN_CLEANED`.
 const MIN_CLEANED: usize = 1024;
 
 /// The estimated bytes of an outline's metadata, without its labels, owners and finalizers.
@@ -47,7 +49,7 @@ static ENCODED: PerHost<Mutex<Cache>> = PerHost::new(Mutex::default);
 /// An object as [`Entry::decode`] returns it: with its resource version, and without `managedFields`.
 pub type Decoded = Arc<dyn Any + Send + Sync>;
 
-/// The format of a cached response, which has the object in its storage version.
+/// The format of a cached response. The response always has the object in its storage version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Serialization {
     Protobuf,
@@ -87,8 +89,8 @@ impl Entry {
         self.set_typed(Form::Decoded, object, self.decoded_size());
     }
 
-    /// Returns the object's outline: the copy that `reduce` makes, with the status and little else. Each kind must
-    /// always use the same function.
+    /// Returns the object's outline: the copy that `reduce` makes, with the status and little else.
+    /// All callers must pass the same `reduce` for one kind.
     pub fn outline<K: Kind>(self: &Arc<Self>, reduce: fn(&K) -> K) -> Result<Arc<K>, Undecodable> {
         if let Some(cached) = self.cached(Form::Outline)
             && let Ok(outline) = cached.downcast::<K>()
@@ -116,7 +118,7 @@ impl Entry {
         value.downcast_ref::<Bytes>().cloned()
     }
 
-    /// Caches a copy of `bytes`, unless the budget is spent.
+    /// Caches a copy of `bytes`, unless that would exceed the budget.
     pub fn set_serialized(self: &Arc<Self>, serialization: Serialization, bytes: &[u8]) {
         let max = MAX_ENCODED.min(memory::ENCODED_OBJECTS.bytes());
         ENCODED.lock().add_encoded(self, serialization, bytes, max);
@@ -167,7 +169,8 @@ pub(crate) fn sweep(seconds: u64) {
     }
 }
 
-/// The entries that hold a form, oldest first. Evicted forms are returned, so that they are freed outside the lock.
+/// The entries that hold a form, oldest first. The methods return the forms that they evict, so
+/// that the caller can free them outside the lock.
 #[derive(Default)]
 struct Cache {
     /// Each form with its entry and its cost in bytes.
@@ -197,25 +200,27 @@ impl Cache {
         max: usize,
     ) -> Vec<Cached> {
         let is_new = self.add(entry, form, object, cost);
-        // The budget grows for an object that is decoded a second time. It grows for an outline at
-        // once, because a cached outline saves decoding the whole object.
+        // The budget grows for an object that is decoded a second time. For an outline, the budget
+        // grows the first time, because a cached outline saves decoding the whole object.
         if is_new && cost <= max && (form == Form::Outline || entry.was_decoded.swap(true, Relaxed))
         {
             self.grown = max.min(self.grown + cost);
         }
         let limit = max.min(MIN_DECODED + self.grown);
         if is_new && cost > limit {
-            // An oversized form is evicted first. Otherwise it would evict all others and then itself.
+            // Move a form that exceeds the whole budget to the front, so that it is evicted first.
+            // Otherwise all other forms would be evicted before it.
             self.queue.rotate_right(1);
             return self.evict(limit, false);
         }
+        // First evict only the forms that were not read recently, and then any form if needed.
         let mut evicted = self.evict(limit, true);
         evicted.append(&mut self.evict(limit, false));
         evicted
     }
 
-    /// Caches `bytes` if they fit. A full cache evicts nothing for them, because a list that is
-    /// larger than the cache would then evict each item before its next use.
+    /// Caches `bytes` if they fit. A full cache evicts nothing to make room. Otherwise, repeated
+    /// LIST requests that are larger than the cache would evict each item before its next use.
     fn add_encoded(
         &mut self,
         entry: &Arc<Entry>,
@@ -268,7 +273,7 @@ impl Cache {
     }
 
     /// Drops the weak references to evicted forms that are no longer in use. A weak reference keeps
-    /// its `Arc`'s allocation, which for a typed object is a few KiB.
+    /// the allocation of its `Arc` alive, which is a few KiB for a typed object.
     fn forget_released(&mut self) {
         let is_released = |form: &mut InUse| form.value.strong_count() == 0;
         let released = self.in_use.extract_if(.., is_released);
@@ -288,9 +293,9 @@ impl Cache {
         evicted
     }
 
-    /// Evicts the oldest forms until at most `limit` bytes are cached, and visits each at most
-    /// once. With `spares_used`, a form that was used since the last visit stays.
-    fn evict(&mut self, limit: usize, spares_used: bool) -> Vec<Cached> {
+    /// Evicts the oldest forms until at most `limit` bytes are cached, and visits each form at most
+    /// once. With `keep_recently_read`, a form that was read since the last visit is kept.
+    fn evict(&mut self, limit: usize, keep_recently_read: bool) -> Vec<Cached> {
         let mut evicted = Vec::new();
         let mut visits = 0..self.queue.len();
         while self.bytes > limit
@@ -300,7 +305,7 @@ impl Cache {
             if let Some(entry) = owner.upgrade() {
                 let mut forms = entry.forms.lock();
                 if let Some(position) = forms.iter().position(|cached| cached.form == form) {
-                    if spares_used && std::mem::take(&mut forms[position].is_used) {
+                    if keep_recently_read && std::mem::take(&mut forms[position].is_used) {
                         self.queue.push_back((owner, form, cost));
                         continue;
                     }
@@ -345,7 +350,8 @@ mod tests {
         (0..count).map(entry).collect()
     }
 
-    /// Reads typed objects of a MiB each, and returns the number of misses.
+    /// Reads each entry's typed object, and caches it with a cost of 1 MiB on a miss. Returns the
+    /// number of misses.
     fn scan(cache: &mut Cache, entries: &[Arc<Entry>]) -> usize {
         let mut misses = 0;
         for entry in entries.iter().filter(|entry| entry.decoded().is_none()) {
@@ -368,7 +374,7 @@ mod tests {
             MAX_DECODED,
         );
         scan(cache, &entries[2..]);
-        // One that is larger than the cache evicts nothing.
+        // An object that is larger than the cache evicts no other object.
         cache.add_decoded(
             &entries[1],
             Form::Decoded,
@@ -394,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn the_typed_cache_follows_the_objects_that_are_read_again() {
+    fn the_typed_cache_grows_for_objects_that_are_read_again_and_shrinks_when_idle() {
         let cache = &mut Cache::default();
         let entries = entries(100);
         scan(cache, &entries);

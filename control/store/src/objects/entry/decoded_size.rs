@@ -1,23 +1,28 @@
 //! Estimates the memory that JSON takes once it is decoded, without knowing its type.
 //!
-//! A struct holds all its fields inline, however short its JSON is, so the 15 bytes of a pod's volume become 4 KiB.
+//! A struct holds all its fields inline, however short its JSON is. For example, a pod's volume
+//! with 15 bytes of JSON takes 4 KiB.
 
 use caravel_codec::splice::without_managed_fields;
 
-/// An ordinary typed object takes about this many times its JSON (a pod nine to ten times, by a heap profile).
+/// An ordinary typed object takes about this many times the size of its JSON. A heap profile showed
+/// a factor of nine to ten for pods.
 const ORDINARY_FACTOR: usize = 10;
-/// Below this many bytes the quick estimate is good enough. Above it, the JSON is scanned.
+/// If the quick estimate is below this many bytes, it is good enough. Otherwise the JSON is
+/// scanned.
 const SCAN_FROM: usize = 256 << 10;
 
-/// The bytes of one decoded volume of a pod. The next constants are such sizes too.
+/// The decoded size of one volume of a pod. This constant and the following ones are in bytes.
 const VOLUME: usize = 4 << 10;
+/// The decoded size of one container.
 const CONTAINER: usize = 2 << 10;
-/// The bytes of an object in a list other than of volumes or containers.
+/// The decoded size of an object in any other list.
 const ITEM: usize = 896;
-/// The bytes of an object that is not empty: a struct, or the first node of a map.
+/// The decoded size of an object that is not empty: a struct, or the first node of a map.
 const OBJECT: usize = 512;
+/// The decoded size of a list, without its items.
 const LIST: usize = 128;
-/// The bytes of each member or item after the first.
+/// The additional size for each member or item after the first.
 const VALUE: usize = 64;
 
 /// The bytes of the typed form of `json`, or of its `serde_json::Value` if it is a custom resource.
@@ -34,17 +39,17 @@ pub fn decoded_size(json: &[u8]) -> usize {
     scan(&without_managed_fields(json))
 }
 
-/// Whether a pod's volumes alone may exceed `SCAN_FROM`. It counts all JSON objects after the key
-/// `volumes`. That is the last field of a pod's spec, so only those of the status are counted
-/// wrongly.
+/// Whether a pod's volumes alone may exceed `SCAN_FROM`. Every JSON object after the key `volumes`
+/// is counted as a volume. `volumes` is the last field of a pod's spec, so only the objects in the
+/// pod's status are counted wrongly.
 fn has_many_volumes(json: &[u8]) -> bool {
     memchr::memmem::find(json, br#""volumes""#)
         .is_some_and(|start| memchr::memchr_iter(b'{', &json[start..]).count() * VOLUME > SCAN_FROM)
 }
 
 fn scan(json: &[u8]) -> usize {
-    // For each open list, this stack has the bytes that one object in it takes. For each open
-    // object it has 0.
+    // The stack of enclosing lists and objects. A list's entry is the decoded size of one object in
+    // that list. An object's entry is 0.
     let mut open = Vec::new();
     let mut last_string: &[u8] = &[];
     let mut size = json.len();
@@ -105,7 +110,7 @@ mod tests {
     fn the_estimate_follows_the_shape_of_the_json() {
         let named = r#"{"name":"v"}"#;
         let text = format!(r#""{}""#, r#"{\"a\":[1,2]},"#.repeat(50));
-        // The map of a `Value` allocates a node for eleven members.
+        // The map of a `Value` is a B-tree, each of whose nodes has space for eleven members.
         let map = 11 * (size_of::<String>() + size_of::<Value>());
         for (field, item, size) in [
             ("volumes", named, size_of::<Volume>()),

@@ -1,15 +1,17 @@
-//! The values of selectable fields, computed once for each stored object and shared by all lists and watches.
+//! Caches the values that field selectors test. Each value is computed once for each stored object,
+//! and is shared by all lists and watches.
 //!
-//! A field selector only tests for equality, so a value is kept as a 64-bit hash under a key that is random for each process.
+//! A field selector only tests for equality, so a value is kept as a 64-bit hash. The hash
+//! function's key is random for each process.
 
 use std::hash::{BuildHasher, Hash, RandomState};
 use std::sync::{Arc, LazyLock};
 
 use crate::objects::entry::{CachedField, Entry};
 
-/// The most field values that one object caches, which is more than any kind has selectable fields.
-/// The limit is needed because each update of a CRD gives its fields new IDs. The oldest values are
-/// dropped.
+/// The most field values that one object caches. No kind has this many selectable fields, but each
+/// update of a CRD gives the CRD's fields new IDs, so the cache would grow without a limit. The
+/// oldest values are dropped.
 const MAX_CACHED_FIELDS: usize = 16;
 
 /// The hash by which a field's value is compared.
@@ -24,7 +26,7 @@ pub(crate) fn keyed_hash(value: impl Hash) -> u64 {
 
 type Compute = dyn Fn(&Entry) -> Option<u64> + Send + Sync;
 
-/// A field of a kind whose value is found only by decoding the object.
+/// A selectable field whose value can be found only by decoding the object.
 #[derive(Clone)]
 pub struct Field {
     id: u64,

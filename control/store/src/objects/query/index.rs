@@ -1,8 +1,8 @@
 //! Secondary indexes. An index maps a *term*, a string such as `app=web` or a PVC's name, to the
 //! objects of one kind that have it.
 //!
-//! An index is a [view](crate::objects::query::view): it is brought up to date when it is read. Its user
-//! declares it as a `static` beside the code that reads it.
+//! An index is a [view](crate::objects::query::view): it is brought up to date when it is read.
+//! Declare an index as a `static` beside the code that reads it.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -127,11 +127,12 @@ impl Postings {
     }
 
     fn first(&self, from: Bound<(Arc<str>, Key)>) -> Option<(Arc<str>, Key)> {
+        // Tests count the lookups, to limit the work of a query.
         visits::count();
         self.0.range((from, Bound::Unbounded)).next().cloned()
     }
 
-    /// Keys with a term from `start` to before `end`, ordered by term.
+    /// Returns the keys whose term is in `start..end`, ordered by term.
     pub fn between(self: Arc<Self>, start: &str, end: &str) -> impl Iterator<Item = Key> + use<> {
         let first = self.first(Bound::Included((Arc::from(start), Key::default())));
         let end = end.to_owned();
@@ -140,9 +141,9 @@ impl Postings {
             .map(|(_, key)| key)
     }
 
-    /// Keys of `range` that have a term of every group, in order. This is a leapfrog join: each
-    /// group in turn skips ahead to the highest key seen so far, so the work is bounded by the
-    /// smallest group.
+    /// Returns the keys in `range` that have at least one term of every group, in order. This is a
+    /// leapfrog join: each group in turn skips ahead to the highest key seen so far, so the work is
+    /// bounded by the smallest group.
     pub fn matching(
         self: Arc<Self>,
         range: &KeyRange,
@@ -172,7 +173,7 @@ impl Postings {
     }
 }
 
-/// The keys of several terms, merged: the next key of each term.
+/// Merges the keys of several terms. The heap holds the next key of each term.
 struct Union(BinaryHeap<Reverse<(Key, Arc<str>)>>);
 
 impl Union {

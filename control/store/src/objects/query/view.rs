@@ -1,9 +1,10 @@
 //! Views: values derived from all objects of one kind, such as an index or a sum, and updated incrementally.
 //!
-//! A view is brought up to date when it is read, from the structural difference between two persistent maps. For
-//! example, if it was last read at revision 10 and two pods have changed by revision 50, a read at 50 processes those
-//! two pods. So a view is exact for the snapshot that reads it, costs nothing if nobody reads it, and decodes no object
-//! while Raft applies an entry. See ADR 38.
+//! A view is brought up to date when it is read, from the difference between two versions of the
+//! kind's objects. [`Objects`] is a persistent map, so that difference is cheap to find. For
+//! example, if a view was last read at revision 10 and two pods have changed by revision 50, a read
+//! at 50 processes only those two pods. So a view is exact for the snapshot that reads it, costs
+//! nothing if nobody reads it, and decodes no object while Raft applies an entry. See ADR 38.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -25,7 +26,8 @@ const SMALL_UPDATE: u64 = 256;
 /// work, which moves its other tasks to another thread.
 const SHORT_WAIT: Duration = Duration::from_millis(1);
 
-/// An aggregate over all objects of a kind. It is cloned for each snapshot, so its collections should be `imbl`'s.
+/// An aggregate over all objects of a kind. It is cloned for each snapshot, so it should use the
+/// persistent collections of `imbl`.
 ///
 /// `remove` must undo `add`, and the result must not depend on the order of the calls.
 pub trait View: Clone + Default + Send + Sync + 'static {
@@ -45,7 +47,7 @@ pub trait View: Clone + Default + Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum Id {
     Type(TypeId),
-    /// The address of a `static`.
+    /// An index that is declared as a `static`, identified by its address.
     Static(usize),
     Named(Arc<str>),
     /// The index of all objects by their labels.
@@ -86,6 +88,7 @@ pub(crate) fn changes<'a>(
     })
 }
 
+/// A view's value, with the objects and the revision that it was computed from.
 #[derive(Clone, Default)]
 struct Version {
     objects: Objects,
@@ -115,7 +118,8 @@ impl Slot {
     }
 
     fn advance(&self, newest: &mut Version, objects: &Objects, revision: Revision) -> Value {
-        // The value for an older snapshot is derived backwards, and is not kept.
+        // For an older snapshot, undo the later changes in a copy of the value. The copy is not
+        // kept.
         if revision < newest.revision {
             return (self.update)(newest.value.clone(), &newest.objects, objects);
         }
@@ -138,7 +142,7 @@ impl Slot {
 /// A kind's key prefix, and one of its views.
 pub(crate) type Name = (Arc<str>, Id);
 
-/// Every view that was read recently. All snapshots of one store share it.
+/// Every view that was read recently. All snapshots of one store share this map.
 #[derive(Default)]
 pub(crate) struct Views(RwLock<HashMap<Name, Arc<Slot>>>);
 
@@ -162,8 +166,9 @@ impl Views {
         self.0.read().is_empty()
     }
 
-    /// Updates every view, since one that lags keeps old objects in memory. Drops those of kinds without objects, and those that
-    /// were not read during `idle_limit` calls.
+    /// Updates every view, because an outdated view keeps old objects in memory. Drops a view if
+    /// its kind has no objects, or if it was not read during the last `idle_limit` calls of this
+    /// method.
     pub fn maintain(
         &self,
         revision: Revision,

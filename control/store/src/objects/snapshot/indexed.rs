@@ -2,7 +2,10 @@
 //!
 //! A *view* is a value that is derived from all objects of one kind, and is updated incrementally.
 //! An *index* is a view that maps *terms* (strings such as `app=web`) to the objects that have
-//! them. Its contents are its `Postings`.
+//! them. An index is stored as a `Postings` value.
+//!
+//! A query of an index consists of *groups* of terms. An object matches if it has at least one term
+//! of every group. A `kind` is identified by the common prefix of its objects' keys.
 
 use std::any::TypeId;
 use std::collections::BTreeSet;
@@ -43,7 +46,8 @@ impl Snapshot {
         self.entries(self.postings(index).between(terms.start, terms.end))
     }
 
-    /// The objects of `range` that `selector` matches, in key order. It reads all of the range if the selector has no `=` or `in`.
+    /// The objects of `range` that `selector` matches, in key order. If the selector has no `=` or
+    /// `in` requirement, the label index cannot help, and the whole range is scanned.
     pub fn select<'a, 's>(
         &'a self,
         range: &KeyRange,
@@ -64,7 +68,8 @@ impl Snapshot {
             .filter(move |entry| selector.matches(&entry.meta.labels))
     }
 
-    /// As [`Snapshot::select`], among the objects of one kind that have no controller.
+    /// As [`Snapshot::select`], but only for *orphans*, the objects without a controller. `range`
+    /// must be within one kind.
     pub fn select_orphans<'a, 's>(
         &'a self,
         range: &KeyRange,
@@ -88,8 +93,8 @@ impl Snapshot {
     /// As [`Snapshot::lookup`], for a kind that is known only at run time. Nothing is found unless
     /// `range` is within one kind.
     ///
-    /// `name` identifies the index among those of the kind: the same name must always be used with
-    /// the same `terms`.
+    /// The function `terms` computes an object's terms. `name` identifies the index within the
+    /// kind, so the same name must always be used with the same function.
     pub fn search<'a, F>(
         &'a self,
         range: &KeyRange,
@@ -157,7 +162,8 @@ impl Snapshot {
         changes
     }
 
-    /// Brings all views up to this snapshot, and drops those that were not read during `idle_limit` calls. It may take long.
+    /// Brings all views up to this snapshot, and drops the views that were not read during the last
+    /// `idle_limit` calls of this method. This can take a long time.
     pub(crate) fn maintain_views(&self, idle_limit: u32) {
         let objects_of = |kind: &str| self.state.kind(kind).cloned();
         let views = &self.state.views;
@@ -170,8 +176,9 @@ impl Snapshot {
         self.derived(&K::resource_type().prefix(None).start, id, update)
     }
 
-    /// Returns the view `id` of the kind with the key prefix `kind`. `update` is called only if the
-    /// store does not have that view yet.
+    /// Returns the view `id` of the kind with the key prefix `kind`. `update` builds the function
+    /// that applies a changed object to the view. It is called only if the store does not have that
+    /// view yet.
     fn derived<V: Default + Send + Sync + 'static>(
         &self,
         kind: &str,
@@ -182,6 +189,8 @@ impl Snapshot {
             return Arc::default();
         };
         let name = (Arc::from(kind), id);
+        // `self.views` caches the values for this snapshot. `self.state.views` is shared by all
+        // snapshots of the store.
         let known = self.views.lock().get(&name).cloned();
         let value = known.unwrap_or_else(|| {
             let slot = self.state.views.slot(&name, update);

@@ -3,7 +3,7 @@
 //! Objects are written to disk later than the log, in batches called *checkpoints*. After a crash,
 //! some objects are as of the last complete checkpoint, and others are as of the interrupted one.
 //! The transactions' expected revisions therefore cannot be checked again. Each change gets the
-//! revision that it had originally, and is applied only if its object is older than that.
+//! revision that it had originally, and is applied only if its object has a lower revision.
 //! [`Skipped`] lists the changes that had no effect, and so took no revision.
 //!
 //! ```text
@@ -21,6 +21,7 @@ use crate::objects::entry::Entry;
 use crate::objects::txn::{Change, Txn};
 
 /// A part of a log entry that had no effect: a refused proposal, or the deletion of an absent key.
+/// A log entry has a batch of *proposals*, and each proposal is one transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Skipped {
     /// The index of the log entry.
@@ -32,12 +33,13 @@ pub(crate) struct Skipped {
 }
 
 impl State {
-    /// Replays `txn`, whose changes some objects may already have. `skips` selects the changes that had no effect. The
-    /// keys of changed objects are added to `touched`.
+    /// Replays `txn`. Some objects may already have its changes. `skips` gets a change's position,
+    /// and returns whether that change had no effect. The keys of changed objects are added to
+    /// `touched`.
     ///
     /// # Errors
-    /// An object is neither the version that a splice (an update as a delta) was computed from, nor
-    /// newer than the splice.
+    /// A *splice* is an update that is encoded as a delta from a base version. It is an error if
+    /// the object is neither that base version nor newer than the splice.
     pub(crate) fn redo(
         &mut self,
         txn: &Txn,
@@ -176,6 +178,7 @@ mod tests {
         let expected = [true, true, false, true, true, true, true, false, true, true];
         assert_eq!(had_effect, expected);
 
+        // Each bit of `mixture` says whether one object on disk is in its old or its new version.
         for mixture in 0..1 << names.len() {
             let mut found = State::default();
             for (number, name) in names.iter().enumerate() {
@@ -194,6 +197,7 @@ mod tests {
             }
             assert_eq!(found.digest(), state.digest(), "mixture {mixture:05b}");
             assert_eq!(found.count(), state.count(), "mixture {mixture:05b}");
+            // The replay changes something unless all five objects are already new.
             assert!(mixture == 31 || !touched.is_empty());
         }
     }

@@ -1,8 +1,8 @@
-//! Parses the new version of an object that another replica has updated. If the text of its
+//! Parses the new version of an object that another replica has updated. If the text of the
 //! metadata is unchanged, the parsed `Meta` of the previous version is reused.
 //!
-//! A status update or a pod's binding then costs one pass that only checks the syntax. Any
-//! unexpected layout falls back to the full parse.
+//! A status update or a pod's binding then needs only one pass over the JSON, which checks the
+//! syntax. If the JSON has an unexpected layout, it is parsed in full.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,7 +19,7 @@ use crate::objects::entry::Entry;
 /// The fast path needs `metadata` to begin within this many bytes. If it begins later, the object's
 /// content precedes it, as in a ConfigMap. That content has probably changed, so comparing would be
 /// wasted.
-const TYPE_META: usize = 160;
+const MAX_METADATA_OFFSET: usize = 160;
 
 #[derive(Deserialize)]
 struct RawFields<'a> {
@@ -29,7 +29,8 @@ struct RawFields<'a> {
     spec: BTreeMap<&'a str, &'a RawValue>,
 }
 
-/// The same as `Encoded::new(json)`, for the next version of `old`.
+/// Returns the same result as the full parse, `Encoded::new(json)`. `json` is the next version of
+/// `old`. The result's `slot` is the byte range of the `resourceVersion`.
 pub(super) fn updated(old: &Entry, json: Vec<u8>) -> Result<Encoded, MetaError> {
     let Some((slot, node)) = with_same_metadata(&old.json, &json) else {
         return Encoded::new(json);
@@ -45,16 +46,21 @@ pub(super) fn updated(old: &Entry, json: Vec<u8>) -> Result<Encoded, MetaError> 
     })
 }
 
-/// Returns the position of the `resourceVersion` in `new`, and its `spec.nodeName`. Returns `None` unless the texts are
-/// equal up to the end of the metadata, apart from `managedFields` and `resourceVersion`.
+/// Returns the byte range of the `resourceVersion` in `new`, and the new object's `spec.nodeName`.
+/// Returns `None` unless the two texts are equal up to the end of the metadata, apart from
+/// `managedFields` and `resourceVersion`.
 fn with_same_metadata(old: &[u8], new: &[u8]) -> Option<(Range<usize>, Option<String>)> {
-    memchr::memmem::find(&new[..new.len().min(TYPE_META)], br#""metadata":"#)?;
+    memchr::memmem::find(
+        &new[..new.len().min(MAX_METADATA_OFFSET)],
+        br#""metadata":"#,
+    )?;
     let RawFields { metadata, spec } = serde_json::from_str(std::str::from_utf8(new).ok()?).ok()?;
     let span = |raw: &&RawValue| {
         let start = raw.get().as_ptr().addr() - new.as_ptr().addr();
         start..start + raw.get().len()
     };
     let version = span(metadata.get("resourceVersion")?);
+    // The expected position of the brace that closes `metadata`.
     let close = metadata.values().map(|raw| span(raw).end).max()?;
     if new[version.start] != b'"' || new[close] != b'}' {
         return None;
@@ -64,6 +70,7 @@ fn with_same_metadata(old: &[u8], new: &[u8]) -> Option<(Range<usize>, Option<St
         metadata.get("managedFields").map(span),
     ];
     ignored.sort_by_key(|value| value.as_ref().map(|value| value.start));
+    // Compare the text before each ignored value, and then skip that value in both versions.
     let mut rest = old;
     let mut compared = 0;
     for value in ignored.into_iter().flatten() {

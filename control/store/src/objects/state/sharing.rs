@@ -1,5 +1,5 @@
-//! Saves memory: a new entry (stored object) reuses the key and the parsed metadata of existing
-//! entries that have equal ones.
+//! Saves memory: a new entry (stored object) shares its key and its parsed metadata with existing
+//! entries, where these values are equal.
 //!
 //! The pods of a workload have the same labels and owners. They also have a common name prefix, and
 //! so are neighbours in key order. Comparing with the neighbours is therefore enough, and no table
@@ -12,6 +12,8 @@ use crate::objects::entry::{Entry, Objects};
 /// Shares what `entry` has in common with its previous version among `objects`, or else with its
 /// two neighbours.
 pub(super) fn share(entry: &mut Entry, objects: &Objects) {
+    // `get_prev` returns the entry with the same key if there is one, and otherwise the preceding
+    // entry.
     if let Some((key, before)) = objects.get_prev(&entry.key) {
         if *key == entry.key {
             entry.key = key.clone();

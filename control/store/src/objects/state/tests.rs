@@ -1,5 +1,5 @@
-//! Tests that a commit reuses metadata that is already parsed, by the writer or in stored objects,
-//! and that the resulting state is the same as with a full parse.
+//! Tests that a commit reuses metadata that the writer has already parsed, or that stored objects
+//! already have, and that the resulting state is the same as with a full parse.
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -31,6 +31,7 @@ fn commit(state: &mut State, txn: &Txn) -> Arc<Entry> {
 #[test]
 fn pods_of_one_workload_and_versions_of_one_pod_share_their_metadata() {
     let mut state = State::default();
+    // `state` gets the pods through commits, and `loaded` gets them as if they were read from disk.
     let mut loaded = State::default();
     for name in ["b-5", "a-1", "c-1", "b-1", "b-9", "b-7"] {
         commit(&mut state, &Txn::create(key(name), pod(name, 1, "")));
@@ -42,6 +43,7 @@ fn pods_of_one_workload_and_versions_of_one_pod_share_their_metadata() {
     }
     for state in [&state, &loaded] {
         let first = &state.get(&key("b-5")).unwrap().meta;
+        // `after(None)` iterates over all entries.
         for Entry { meta, .. } in state.after(None).map(Arc::as_ref) {
             let shared = [
                 std::ptr::eq(&*meta.labels, &*first.labels),
@@ -63,12 +65,13 @@ fn the_leader_parses_nothing_and_a_follower_reaches_the_same_state() {
     let mut follower = leader.clone();
     let new = pod("a", 2, "Running");
     let txn = Txn::update(key("a"), old.revision, new.clone());
-    // The update is encoded as a delta. The revision stands in for the typed object that a writer
-    // would supply.
+    // `splice` encodes the update as a delta. `with_decoded` lets a writer supply the decoded
+    // object for the leader's cache. This test supplies the revision in place of a real object.
     let txn = leader.splice(txn.with_decoded(|revision| Arc::new(revision)));
     assert!(matches!(txn.changes[0], Change::Splice { .. }));
 
     let on_leader = commit(&mut leader, &txn);
+    // Equal pointers show that the metadata was reused, and not parsed again.
     assert_eq!(on_leader.meta.uid.as_ptr(), new.meta.uid.as_ptr());
     assert_eq!(
         on_leader.decoded().unwrap().downcast_ref(),
@@ -121,7 +124,7 @@ fn a_reused_meta_equals_the_parsed_one() {
 }
 
 #[test]
-fn each_object_of_a_batch_is_cached() {
+fn the_decoded_object_of_each_transaction_in_a_batch_is_cached() {
     let create = |name: &'static str| {
         let check = Change::Check {
             key: key(&format!("{name}-absent")),

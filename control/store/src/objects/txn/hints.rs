@@ -1,7 +1,9 @@
-//! *Hints* are results that a transaction's author already has, so that its own replica need not
-//! compute them from the log entry.
+//! *Hints* are results that the code which builds a transaction has already computed. The replica
+//! in the same process uses them when it applies the transaction, instead of computing them again
+//! from the Raft log entry.
 //!
-//! Hints are never sent or stored, and the state is the same without them.
+//! Hints are never sent to other replicas or stored, and the resulting state is the same without
+//! them.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,15 +18,15 @@ type MakeDecoded = Box<dyn FnOnce(Revision) -> Decoded + Send>;
 
 #[derive(Default)]
 pub(crate) struct Hints {
-    /// The complete new object of each update that is logged as a delta, with the position of its
-    /// change in the transaction, in order.
+    /// For each update that is logged as a delta (a *splice*): the index of its change in the
+    /// transaction, and the complete new object. The list is sorted by index.
     pub spliced: Vec<(usize, Encoded)>,
-    /// The typed objects, each with the position of its change in the transaction.
+    /// The builders of the typed objects, each with the index of its change in the transaction.
     pub decoded: Vec<(usize, MakeDecoded)>,
 }
 
-/// The hints that all clones of a transaction share. They are taken once, so the clone in the log
-/// does not keep them in memory.
+/// The hints that all clones of a transaction share. `take` empties them for all clones, so the
+/// clone that stays in the Raft log does not keep the hints in memory.
 #[derive(Clone, Default)]
 pub(crate) struct SharedHints(Option<Arc<Mutex<Hints>>>);
 
@@ -40,7 +42,8 @@ impl SharedHints {
     }
 
     /// Returns a guard that discards the hints when it is dropped. Without a quorum, a log entry
-    /// stays unapplied after its author has given up, and would otherwise keep them in memory.
+    /// stays unapplied after the writer has given up, and that entry would otherwise keep the hints
+    /// in memory.
     pub fn guard(&self) -> Guard {
         Guard(self.clone())
     }

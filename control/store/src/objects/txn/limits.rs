@@ -1,6 +1,6 @@
-//! The limits of a transaction. The store checks them itself, whatever its caller has checked. A
+//! The limits of a transaction. The store checks them itself, even if its caller already has. A
 //! transaction beyond them might not fit into a log record, a message between replicas or a
-//! snapshot, or could not be read back at the next start.
+//! snapshot. It might also be unreadable at the next start.
 
 use caravel_api::Encoded;
 
@@ -8,7 +8,8 @@ use super::{Change, Txn};
 
 /// The largest object, in bytes of JSON (as etcd's default request limit).
 pub const MAX_OBJECT: usize = 3 << 19;
-/// The longest key of an object, in bytes. It fits the longest name that an object can contain, with its kind and namespace.
+/// The longest key of an object, in bytes. A key has the object's kind, namespace and name, and the
+/// name can be nearly as long as the whole object.
 pub const MAX_KEY: usize = MAX_OBJECT + 4096;
 /// The most changes in one transaction.
 pub const MAX_CHANGES: usize = 1024;
@@ -38,6 +39,7 @@ impl Txn {
             return Err(Excess::Changes);
         }
         self.changes.iter().try_for_each(check_change)?;
+        // `cost` is the transaction's size in the log, in bytes.
         if self.cost() > MAX_TRANSACTION {
             return Err(Excess::Transaction);
         }
@@ -48,6 +50,7 @@ impl Txn {
 fn check_change(change: &Change) -> Result<(), Excess> {
     let bytes = match change {
         Change::Put { object, .. } => object.json.len(),
+        // A splice keeps `head` and `tail` bytes of the old object, and puts `middle` between them.
         Change::Splice { splice, .. } => {
             splice.head as usize + splice.middle.len() + splice.tail as usize
         }
@@ -66,8 +69,10 @@ fn check_change(change: &Change) -> Result<(), Excess> {
     }
 }
 
-/// Whether the JSON is nested too deeply to be parsed. A writer may assemble an object without parsing it, but
-/// followers and each start do parse it. The first two tests are cheap, and avoid the parse for ordinary objects.
+/// Whether the JSON is nested too deeply to be parsed. A writer may assemble an object without
+/// parsing it, but followers parse every object, and so does the store when it starts.
+///
+/// The first two conditions are cheap, and avoid parsing ordinary objects.
 fn is_too_deep(json: &[u8]) -> bool {
     let mut brackets = memchr::memchr2_iter(b'{', b'[', json);
     brackets.nth(PARSER_DEPTH - 1).is_some()
@@ -94,6 +99,7 @@ fn depth(json: &[u8]) -> usize {
     deepest
 }
 
+/// Skips the rest of a JSON string. `text` begins after the opening quote.
 fn after_string(mut text: &[u8]) -> &[u8] {
     while let Some(at) = memchr::memchr2(b'"', b'\\', text) {
         if text[at] == b'"' {

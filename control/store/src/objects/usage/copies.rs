@@ -1,32 +1,36 @@
-//! Estimates the memory of the copies of an object's fields that are kept for as long as the object
-//! exists: by the scheduler, by indexes, and by the streams that send Services and endpoints to
-//! nodes. The estimate counts towards the datastore's quota.
+//! Estimates the memory that copies of an object's fields take. The scheduler, the indexes, and the
+//! streams that send Services and endpoints to nodes keep such copies for as long as the object
+//! exists. The estimate counts towards the datastore's quota.
 
 use caravel_api::{Key, Meta};
 use caravel_codec::splice;
 use memchr::memmem;
 
-/// This many bytes of copies are not charged, because the fixed charge for each object covers them.
+/// The first bytes of an object's copies are not charged, because the quota's fixed charge for each
+/// object covers this many.
 const INCLUDED: usize = 2 << 10;
 
 /// The memory of a field in all its copies.
 struct Cost {
     /// The bytes charged for each byte of the field's JSON.
     text: usize,
-    /// The bytes charged for each occurrence of a token in the field's JSON.
+    /// Substrings, each with the bytes charged for every occurrence of it in the field's JSON.
     tokens: &'static [(&'static str, usize)],
 }
 
+/// The cost of a field that is kept as text.
 const TEXT: Cost = Cost {
     text: 1,
     tokens: &[],
 };
+/// The cost of a field that is kept decoded. `{` stands for a struct, and `,` for a member or an
+/// item.
 const STRUCTS: Cost = Cost {
     text: 2,
     tokens: &[("{", 256), (",", 32)],
 };
 /// The cost of a label selector. Each required label becomes a set of values, and each value may
-/// also be in an index.
+/// also be in an index. `":"` occurs once in each `"key":"value"` pair.
 const SELECTORS: Cost = Cost {
     text: 3,
     tokens: &[(",", 192), (r#"":""#, 576)],
@@ -76,15 +80,16 @@ fn kept_fields(key: &Key, meta: &Meta) -> Fields {
     }
 }
 
-/// Estimates the bytes of an object's copied fields. It searches for the fields' names instead of
-/// parsing, since it runs for every write. A label with the same name as such a field is therefore
-/// counted too.
+/// Estimates the bytes of an object's copied fields. This function runs for every write, so it
+/// searches for the fields' names instead of parsing the JSON. A label with the same name as such a
+/// field is therefore counted too.
 pub(super) fn size(key: &Key, meta: &Meta, json: &[u8]) -> u64 {
     let mut size = 0;
     for (name, cost) in kept_fields(key, meta) {
         let mut rest = json;
         while let Some(start) = memmem::find(rest, name.as_bytes()) {
             rest = &rest[start + name.len()..];
+            // With an empty path, `find` returns the JSON value at the start of `rest`.
             let field = splice::find(rest, &[]).unwrap_or(rest);
             size += field.len() * cost.text;
             for (token, bytes) in cost.tokens {

@@ -1,6 +1,9 @@
 //! Defragments the database: copies it to a new directory in small steps, and then exchanges the two directories (ADR
 //! 56). sled reuses free space, but rarely returns it to the file system.
 //!
+//! `SledBackend` is the live database. A `Disk` is an open sled database with its files, and a
+//! `Tree` is one of its key spaces.
+//!
 //! The exchange is the commit point. Until then the copy is never read, and any failure only
 //! discards it. The journals, which are the two files with the newest log records, are not copied:
 //! both directories have hard links to the same files.
@@ -39,6 +42,7 @@ impl SledBackend {
         self.dir.with_extension("new")
     }
 
+    /// The trees of the Raft log, of the metadata, and of each set of objects.
     fn trees(&mut self) -> impl Iterator<Item = &mut Tree> {
         let states = self.states.values_mut().map(|state| &mut state.tree);
         [&mut self.log.tree, &mut self.meta]
@@ -47,6 +51,7 @@ impl SledBackend {
     }
 
     pub(super) fn begin_defragmentation(&mut self) {
+        // `caught` turns a panic in sled into an error.
         if let Err(error) = caught(|| self.open_copy()) {
             self.abandon_defragmentation(&error);
         }
@@ -59,6 +64,7 @@ impl SledBackend {
                 "its directory is a link or a mount point: link or mount the parent instead",
             ));
         }
+        // An open database can survive a rename only if it reaches its directory through `/proc`.
         if !self.disk.can_be_renamed() {
             return Err(io::Error::other("/proc is not mounted"));
         }
@@ -71,8 +77,9 @@ impl SledBackend {
         self.trees().try_for_each(|tree| tree.begin_copy(&db))
     }
 
-    /// Copies some rows, and exchanges the directories once the copy is complete. A failure of the copy only abandons
-    /// it, so an error means that the live database is unusable.
+    /// Copies some rows, and exchanges the directories once the copy is complete. If copying fails,
+    /// the defragmentation is abandoned and the result is `Ok`. An error therefore means that the
+    /// live database is unusable.
     pub(super) fn step_defragmentation(&mut self) -> io::Result<()> {
         let is_complete = match caught(|| self.copy_some()) {
             Ok(is_complete) => is_complete,
@@ -152,7 +159,9 @@ impl SledBackend {
         self.trees().for_each(Tree::adopt_copy);
         let old = std::mem::replace(&mut self.disk, disk);
         let (before, after) = (old.length(), self.disk.length());
+        // A background thread closes and deletes the old database.
         self.disposal = Disposal::start(Some(old), self.unused_dir());
+        // The policy decides when the next defragmentation is due.
         self.policy.completed(after, copied);
         tracing::info!(before, after, "defragmented the datastore");
         Ok(())

@@ -1,6 +1,9 @@
-//! Tests that defragmenting the database, and shrinking the log's two journal files, lose no data.
-//! Random writes continue meanwhile. They also go to an in-memory model, with which the database is
-//! compared.
+//! Tests that *reclaiming* disk space loses no data. Reclaiming proceeds in steps. It either
+//! shrinks the Raft log's two journal files, or defragments the database: it builds a copy in
+//! `unused_dir`, and then exchanges the two directories.
+//!
+//! Random writes continue between the steps. They also go to an in-memory model, with which the
+//! database is compared.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -77,6 +80,9 @@ impl Harness {
             let key = Key::from(format!("/registry/core/pods/a/{number}"));
             let (start, end) = (self.log.start, self.log.end);
             let put = || vec![(key.clone(), Some(record.clone()))];
+            // `state` writes or removes objects. Its arguments are the generation, which only a
+            // Raft snapshot changes, the objects, and an optional record of the last applied log
+            // entry.
             match self.random.random_range(0..20) {
                 0..4 => self.both(|database| database.state(0, put(), None)),
                 4..7 => self.both(|database| database.state(0, put(), Some(&record[..1]))),
@@ -120,11 +126,12 @@ impl Harness {
         assert_eq!(found, expected, "{when}, after a kill");
     }
 
-    /// Runs the reclamation to its end, and waits until the unused directory is deleted.
+    /// Finishes reclaiming, and waits until the unused directory is deleted.
     fn finish(&mut self) {
         while self.backend.is_reclaiming() {
             self.backend.step_reclaim().unwrap();
         }
+        // Dropping the old `Disposal` waits for the thread that deletes the directory.
         self.backend.disposal = Disposal::default();
         assert!(!self.backend.unused_dir().exists());
     }
@@ -154,11 +161,13 @@ fn writes_during_a_copy_are_kept_and_a_kill_at_any_step_loses_nothing() {
         harness.write(20);
         harness.check("after the exchange");
     }
+    // The new database is locked, as the old one was.
     assert!(SledBackend::open(&harness.backend.dir, CACHE).is_err());
 }
 
 #[test]
 fn a_failed_copy_is_deleted_and_changes_nothing() {
+    // Each of these makes a defragmentation fail.
     let disturbances: [fn(&mut SledBackend); 3] = [
         |database| database.state(1, Vec::new(), Some(b"a snapshot")).unwrap(),
         |database| fs::write(database.unused_dir().join(JOURNALS[1]), "in the way").unwrap(),
@@ -175,13 +184,14 @@ fn a_failed_copy_is_deleted_and_changes_nothing() {
         harness.check(&format!("case {case}"));
         assert_eq!(inode(&harness.backend.dir), old, "case {case}");
     }
+    // Closing the backend deletes an unfinished copy.
     harness.backend.begin_defragmentation();
     drop(harness.backend);
     assert_eq!(fs::read_dir(harness.dir.path()).unwrap().count(), 1);
 }
 
 #[test]
-fn a_database_stays_on_the_disk_that_its_link_points_to() {
+fn a_database_behind_a_symlink_is_not_defragmented() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let link = dir.path().join("sled");
     std::os::unix::fs::symlink(other.path(), &link).unwrap();
@@ -211,6 +221,7 @@ fn a_large_value_is_found_after_the_directory_was_renamed() {
 
 #[test]
 fn journals_shrink_and_a_kill_at_any_step_loses_nothing() {
+    /// The unused bytes that each journal may keep. Setting `journal_slack` starts the shrinking.
     const SLACK: usize = 300_000;
     let mut harness = Harness::new(4);
     for round in 0..3 {

@@ -1,10 +1,11 @@
 //! Opens a sled database, and makes its files durable.
 //!
-//! sled's directory has the data file `db` and the settings file `conf`. `barrier.c` turns sled's
-//! own syncs of `db` into `fdatasync`. A flush is still followed by `fdatasync` on a descriptor of
-//! our own, because the kernel reports a failed write once per descriptor, and sled's background
-//! thread only logs that report. `conf` is synced here because sled does not sync it, although it
-//! is needed to read everything else.
+//! sled's directory has the data file `db` and the settings file `conf`. This module syncs `conf`,
+//! because sled never does, although sled cannot read the database without it.
+//!
+//! The C shim `barrier.c` turns sled's own syncs of `db` into `fdatasync`. This module still calls
+//! `fdatasync` on its own descriptor after each flush. The kernel reports a failed write only once
+//! per descriptor, and sled's background thread may receive that error and merely log it.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -21,25 +22,28 @@ use super::pieces::damaged;
 use super::tree::Tree;
 use super::{caught, failed, leftovers, panic_text};
 
-/// sled is synced after this many bytes of writes, which keeps each sync short. One large object can exceed it.
+/// sled is synced after this many bytes of writes, which keeps each sync short. One large object
+/// can exceed it.
 const SYNC_EVERY: usize = 64 << 10;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Disk {
     pub db: Db,
-    /// This field must follow `db`, so that it is dropped after it.
+    /// This field must follow `db`, so that `db` is dropped first.
     _release: Release,
-    /// Our own descriptor of sled's file `db`, for syncing it and for preallocating space beyond its end.
+    /// Our own descriptor of sled's file `db`, for syncing it and for preallocating space beyond
+    /// its end.
     pub file: File,
     /// The bytes written to sled since the last sync.
     unsynced: usize,
-    /// sled opens files by path while it runs, and a defragmentation renames the directory. So sled is given the path
-    /// of this descriptor in `/proc`.
+    /// The database's directory. sled opens files by path while it runs, but a defragmentation
+    /// renames the directory. sled is therefore given the path of this descriptor in `/proc`.
     directory: File,
 }
 
-/// Waits, when dropped, until sled has unlocked its file. sled's thread pool holds the lock until its last task has returned, which
-/// can be after the database was dropped, and opening it again would fail meanwhile.
+/// Waits, when dropped, until sled has unlocked its file. sled's thread pool holds the lock until
+/// its last task has returned, which can be after the database was dropped. Until then, the
+/// database cannot be opened again.
 struct Release(File);
 
 impl Drop for Release {
@@ -50,7 +54,8 @@ impl Drop for Release {
         {
             thread::sleep(Duration::from_millis(1));
         }
-        // Closing the file would not release the lock: a child process that is being started shares it.
+        // Unlock explicitly. Closing the file is not enough if a child process that is being
+        // started shares the descriptor.
         _ = self.0.unlock();
     }
 }
@@ -64,6 +69,7 @@ fn path_of(directory: &File) -> Option<PathBuf> {
 impl Disk {
     /// Opens or creates the database in `dir`. Its existing contents are durable when this returns.
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
+        // Remove the half-written files that an earlier process left.
         leftovers::remove(dir)?;
         let directory = File::open(dir)?;
         let path = path_of(&directory).unwrap_or_else(|| dir.to_owned());
@@ -77,8 +83,8 @@ impl Disk {
         let db = catch_unwind(AssertUnwindSafe(open))
             .map_err(|panic| damaged(format!("sled could not read it: {}", panic_text(&*panic))))?
             .map_err(|error| match error {
-                // Our settings never change, so a mismatch means that `conf` is corrupt. sled would blame another
-                // version of itself.
+                // Our settings never change, so a mismatch with `conf` means that the file is
+                // corrupt. sled's own message would blame a different sled version.
                 sled::Error::Unsupported(why) => {
                     damaged(format!("its file conf is corrupt: {why}"))
                 }
@@ -114,7 +120,7 @@ impl Disk {
         path_of(&self.directory).is_some()
     }
 
-    /// The length of sled's file, without the preallocated reserve.
+    /// The length of sled's file, without the space that is preallocated beyond its end.
     pub fn length(&self) -> u64 {
         self.file.metadata().map_or(0, |metadata| metadata.len())
     }

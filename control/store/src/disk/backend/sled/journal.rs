@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! round 1:  | 1 | 2 | 3 | 4 | 5 |
-//! round 2:  | 8 | 9 | 3 | 4 | 5 |    3 does not name 9's checksum: only 8 and 9 are read
+//! round 2:  | 8 | 9 | 3 | 4 | 5 |    3 does not repeat 9's checksum, so only 8 and 9 are read
 //! ```
 
 use std::fs::{File, OpenOptions};
@@ -18,13 +18,13 @@ use bytes::{Buf as _, BufMut as _};
 
 /// The names of the journal files in the database's directory.
 pub const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
-/// The file grows by this many zero bytes at a time. Later writes then change neither its length nor its blocks, so
-/// syncing them is cheap.
+/// The file grows by this many zero bytes at a time. Later writes then change neither the file's
+/// length nor its allocated blocks, so syncing such a write is cheap.
 const GROW: usize = 256 << 10;
 /// The length of a record's header: its index (8 bytes), its length (4), the previous record's checksum (4), and its
 /// own checksum (4).
 const HEADER: usize = 20;
-/// No log reaches this index: at 10,000 entries a second, it takes over 50 years.
+/// No Raft log reaches this index. At 10,000 entries a second, that would take over 50 years.
 const MAX_INDEX: u64 = 1 << 44;
 
 pub struct Journal {
@@ -84,7 +84,8 @@ impl Journal {
         Ok((journal, found))
     }
 
-    /// Reads the chain of records from the start of the file, and sets the write position after it.
+    /// Reads the chain of records from the start of the file, and sets the write position after the
+    /// last record.
     fn read_chain(&mut self) -> io::Result<Vec<(u64, Extent)>> {
         let mut file = BufReader::with_capacity(1 << 20, &self.file);
         let mut found = Vec::new();
@@ -180,12 +181,13 @@ impl Journal {
         Ok(record)
     }
 
-    /// Starts a new round. Until its first write, a restart still finds the old records.
+    /// Starts a new round. Until the round's first write, reopening the file still finds the old
+    /// records.
     pub fn restart(&mut self) {
         (self.end, self.last) = (0, caravel_host::random::value());
     }
 
-    /// Durably discards the record at `place` and all later ones.
+    /// Durably discards the record at `extent` and all later ones.
     pub fn cut(&mut self, extent: &Extent) -> io::Result<()> {
         (self.end, self.last) = (extent.start(), extent.before);
         self.end_chain()
@@ -203,7 +205,8 @@ impl Journal {
         self.file = File::open(path).expect("it is there");
     }
 
-    /// Zeroes the header at the write position, so that a restart reads no record from there on.
+    /// Zeroes the header at the write position, so that reopening the file finds no record from
+    /// there on.
     fn end_chain(&mut self) -> io::Result<()> {
         if self.end + HEADER <= self.length {
             self.file.write_all_at(&[0; HEADER], self.end as u64)?;
@@ -214,8 +217,8 @@ impl Journal {
 }
 
 /// Calls `each` with every intact record in the journals of the database `dir`, including those
-/// that follow a damaged part. Some may be stale: from an earlier round, or truncated by a leader.
-/// A missing file has no records.
+/// that follow a damaged part. Some records may be stale, because they are from an earlier round,
+/// or because a Raft leader has truncated the log. A missing file has no records.
 pub fn scavenge(dir: &Path, each: &mut dyn FnMut(u64, &[u8])) -> io::Result<()> {
     for name in JOURNALS {
         let bytes = match std::fs::read(dir.join(name)) {
@@ -303,7 +306,8 @@ mod tests {
         journal.write(&sample_records(30..40)).unwrap();
         assert_eq!(found(&path), sample_records(1..40));
         journal.restart();
-        // These have the same length as the first three, so the stale fourth record follows directly.
+        // Records 8 to 10 have the same lengths as records 1 to 3, so the stale fourth record
+        // follows directly.
         journal.write(&sample_records(8..11)).unwrap();
         assert_eq!(found(&path), sample_records(8..11));
         let (mut journal, _) = Journal::open(&path, SIZE).unwrap();

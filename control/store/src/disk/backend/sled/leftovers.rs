@@ -1,4 +1,5 @@
-//! Removes the half-written files of an interrupted start, which sled would report as corruption.
+//! Removes the half-written files that an interrupted start of sled leaves behind. sled would
+//! report such files as corruption.
 //!
 //! sled's directory has the data file `db`, the settings file `conf`, and *snapshots* of its page
 //! table. sled writes a snapshot as `snap.*.generating`, and renames it when it is complete.
@@ -12,8 +13,8 @@ use super::journal::JOURNALS;
 /// A snapshot ends with its length (8 bytes) and its CRC-32.
 const TRAILER: usize = 12;
 
-/// Removes the half-written files in `dir`, and syncs the rest. Does nothing while another process has the database
-/// open, because it may still be writing them.
+/// Removes the half-written files in `dir`, and syncs the other files. Does nothing while another
+/// process has the database open, because that process may still be writing the files.
 pub fn remove(dir: &Path) -> io::Result<()> {
     let Ok(db) = File::open(dir.join("db")) else {
         return remove_files(dir);
@@ -24,15 +25,16 @@ pub fn remove(dir: &Path) -> io::Result<()> {
     // `db` is synced first, because sled's next snapshot may refer to data that a killed process
     // left unsynced.
     let removed = db.sync_all().and_then(|()| remove_files(dir));
-    // Closing the file would not release the lock: a child process that is being started shares it.
+    // Unlock explicitly. Closing the file is not enough, because a child process that another
+    // thread has just forked shares the lock.
     db.unlock()?;
     removed
 }
 
 fn remove_files(dir: &Path) -> io::Result<()> {
-    // The journals (the files for new log records) are created after `conf` is synced, so without
-    // them `conf` may be torn. It is safe to remove, because it holds only constants, and sled
-    // writes it again.
+    // The journals, which hold new Raft log records, are created only after `conf` is synced. If
+    // they are missing, `conf` may be half-written. Removing `conf` is safe, because it holds only
+    // constants, and sled writes it again.
     let is_new = !dir.join(JOURNALS[0]).try_exists()?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -41,8 +43,8 @@ fn remove_files(dir: &Path) -> io::Result<()> {
         if name == "conf" && is_new {
             fs::remove_file(path)?;
         } else if name.starts_with("snap.") && name.ends_with(".generating") {
-            // A complete snapshot must stay: a crash may have undone its rename after sled erased the segments that it
-            // replaces.
+            // A complete snapshot must stay. sled may have renamed it and erased the data that the
+            // snapshot replaces, and a crash may then have undone only the rename.
             match is_complete(&fs::read(&path)?) {
                 true => File::open(path)?.sync_all()?,
                 false => fs::remove_file(path)?,
@@ -84,6 +86,7 @@ mod tests {
         backend.put_meta("name", b"record").unwrap();
         backend.flush().unwrap();
         drop(backend);
+        // sled writes a snapshot when it opens an existing database.
         drop(open());
         let mut paths = fs::read_dir(dir.path())
             .unwrap()

@@ -1,9 +1,10 @@
-//! The Raft log on disk: two alternating journals, and sled for the entries that outlive them.
+//! The Raft log on disk: two alternating journals, and the key-value database sled for the entries
+//! that are still needed when their journal is overwritten.
 //!
 //! A *journal* is a plain file to which log records are appended. A commit waits for one write to
-//! the *active* journal. When that is full, the *other* journal is overwritten from its start. Most
-//! entries are purged before then and never reach sled. The rest are copied to sled in small steps,
-//! once the active journal is half full. For example:
+//! the *active* journal. When the active journal is full, the two swap roles, and the *other*
+//! journal is overwritten from its start. Most entries are purged before then and never reach sled.
+//! The rest are copied to sled in small steps, once the active journal is half full. For example:
 //!
 //! ```text
 //! sled      other journal    active journal    memory
@@ -11,8 +12,10 @@
 //!           ^ must be purged or copied to sled before the active journal is full
 //! ```
 //!
-//! In sled a record is split into pieces, and the first piece is written last, so a torn record has no first piece.
-//! Pieces are inserted one by one: sled preserves their order across a power failure, and a batch costs two more
+//! In sled, a record is split into pieces. The key of the first piece is the record's index (8
+//! bytes), and the other keys add the piece's number. The first piece is written last, so a partly
+//! written (*torn*) record has no first piece. Pieces are inserted one by one, because sled
+//! preserves the order of inserts across a power failure, and a sled batch would cost two more
 //! writes.
 
 use std::collections::VecDeque;
@@ -28,10 +31,11 @@ use super::{failed, remove_some};
 
 mod shrink;
 
+/// A log entry's index and its bytes.
 type Record = (u64, Vec<u8>);
 
-/// The bytes copied to sled for each byte written to the second half of the active journal. At this rate the other
-/// journal is free before the active one is full.
+/// The bytes copied to sled for each byte written to the second half of the active journal. At this
+/// rate, all records of the other journal are copied before the active journal is full.
 const PACE: usize = 3;
 
 /// A record that is only in a journal.
@@ -48,15 +52,17 @@ pub struct Log {
     active: usize,
     /// Appended records that are not on the disk yet.
     new: Vec<Record>,
-    /// The records that are only in a journal, in order. They follow those in sled.
+    /// The records that are only in a journal, in order. Their indexes are higher than those of the
+    /// records in sled.
     journal_only: VecDeque<JournalRecord>,
-    /// Whether sled has unsynced changes of the log that no journal has. New records must not become durable before
-    /// them.
+    /// Whether the log has changes that are only in sled and are not synced yet. New records must
+    /// not become durable before those changes do.
     sled_is_ahead: bool,
-    /// The bytes that should have been copied to sled by now, according to `PACE`.
+    /// The bytes that are due to be copied to sled, according to `PACE`, and have not been copied
+    /// yet.
     owed: usize,
-    /// Whether records were copied to sled or purged since sled's last sync. Their journal must not
-    /// be reused before the next sync.
+    /// Whether records were copied to sled or purged since sled's last sync. The journal that holds
+    /// those records must not be reused before the next sync.
     copied: bool,
     /// The bytes written to the journals since the last call of `take_written`.
     written: usize,
@@ -100,8 +106,9 @@ impl Log {
         self.new.extend(records);
     }
 
-    /// Writes the new records to the active journal and syncs it. Returns false, without writing, if sled must first be
-    /// synced or must take over the other journal's records.
+    /// Writes the new records to the active journal and syncs it. Returns false, without writing,
+    /// if sled must first be synced, or if the other journal's records must first be copied to
+    /// sled.
     pub fn write(&mut self) -> io::Result<bool> {
         if self.sled_is_ahead || !self.has_room() {
             return Ok(false);
@@ -156,7 +163,8 @@ impl Log {
 
     /// Returns how many bytes to copy to sled now, at most `most`, and subtracts them from the
     /// bytes that are owed. Without early copies, the commit that fills the active journal would
-    /// wait for all of them. The limit keeps the next commit from waiting long.
+    /// have to wait until the whole other journal is copied. `most` keeps each copy short, because
+    /// the next commit waits for it.
     pub fn owed(&mut self, most: usize) -> usize {
         let now = self.owed.min(most);
         self.owed -= now;
@@ -229,13 +237,14 @@ impl Log {
         Ok(())
     }
 
-    /// Removes the records below `below`, but at most `limit` rows of sled. Returns the number of rows removed.
+    /// Removes the records whose index is less than `below`. At most `limit` rows are removed from
+    /// sled. Returns the number of rows removed.
     pub fn purge(&mut self, below: u64, limit: usize) -> io::Result<usize> {
         let gone = self
             .journal_only
             .partition_point(|record| record.index < below);
         self.journal_only.drain(..gone);
-        // Their journal must not be reused until the purge is durable.
+        // The purged records' journal must not be reused until the purge is durable.
         self.copied = true;
         let rows = self.tree.range(..below.to_be_bytes());
         remove_some(rows, &mut self.tree, limit)
@@ -278,6 +287,7 @@ impl Log {
             let (key, value) = row.map_err(failed)?;
             let index = index_of(&key)?;
             let complete = if key.len() == 8 {
+                // The joiner collects pieces, and returns the record once it has all of them.
                 joiner.first(index, &value)?
             } else if joiner.is_open() {
                 joiner.further(&value)?
@@ -304,12 +314,13 @@ impl Log {
     }
 }
 
-/// Writes a record to sled, with its first piece last. sled may be synced between the pieces of a long record.
+/// Writes a record to sled, with its first piece last. `count_write` syncs sled after a certain
+/// number of bytes, so that can happen between the pieces of a long record.
 fn insert(tree: &mut Tree, index: u64, record: &[u8], disk: &mut Disk) -> io::Result<()> {
     let pieces = pieces(record);
     let count = pieces.len() as u32;
     for (at, piece) in (0..).zip(pieces).skip(1) {
-        tree.insert(log_piece(index, at), piece)?;
+        tree.insert(piece_key(index, at), piece)?;
         disk.count_write(piece.len())?;
     }
     let first = first(count, record);
@@ -336,7 +347,7 @@ fn index_of(key: &[u8]) -> io::Result<u64> {
         .ok_or_else(|| damaged("a log key is too short".into()))
 }
 
-fn log_piece(index: u64, at: u32) -> Vec<u8> {
+fn piece_key(index: u64, at: u32) -> Vec<u8> {
     [&index.to_be_bytes()[..], &at.to_be_bytes()].concat()
 }
 
@@ -380,10 +391,11 @@ mod tests {
             .append(vec![(1, long.clone()), (2, long.clone())])
             .unwrap();
         backend.log.copy_all_to_sled(&mut backend.disk).unwrap();
+        // Purge only one row of record 1. Then write record 3 without its first piece.
         assert!(!backend.purge(2, 1).unwrap());
         for at in [1, 2] {
             let piece = &long[..PIECE];
-            backend.log.tree.insert(log_piece(3, at), piece).unwrap();
+            backend.log.tree.insert(piece_key(3, at), piece).unwrap();
         }
         backend.flush().unwrap();
         drop(backend);

@@ -1,20 +1,22 @@
 //! Lays out objects as the rows (key-value pairs) of a sled tree, and reads them back (ADR 93 and 94).
 //!
-//! An object's encrypted record is split into pieces, and each piece has a row. Below, a "row" also
-//! means the row's own name in sled, and "key" always means the object's key:
+//! An object's encrypted record is split into pieces, and each piece has a row. In this file, "key"
+//! always means the object's key. A row's own key in sled is called its *name*, and variables such
+//! as `row` and `first_row` hold names. The names are built like this:
 //!
 //! ```text
 //! first piece, short key:   'k', the key with FF after each NUL
 //! first piece, long key:    'l', the key's SHA-256 (the key is stored before the record)
-//! each further piece:       the first piece's row, NUL, the piece's number
+//! each further piece:       the first piece's name, NUL, the piece's number
 //! ```
 //!
-//! UTF-8 has no `FF` and no piece's number begins with it, so two objects never share a row.
+//! The byte `FF` never occurs in UTF-8, and no piece's number begins with `FF`, so two objects
+//! never share a row.
 //!
-//! Releases up to 0.5.0 put even long keys into their rows, and did not escape NUL. Rewriting such
-//! an object in the current layout is a *migration*. In the old layout, a first row can look like a
-//! further piece, or sort between another object's pieces. The reader therefore finds pieces by the
-//! count in the first row, and never by their order.
+//! Releases up to 0.5.0 put even long keys into the row names, and did not escape NUL. Rewriting
+//! such an object in the current layout is a *migration*. In the old layout, a first row can look
+//! like a further piece, or sort between another object's pieces. The reader therefore finds pieces
+//! by the count in the first row, and never by their order.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,21 +30,21 @@ use super::failed;
 use super::pieces::{PIECE, damaged, first, pieces, split_header};
 use super::tree::Tree;
 
-/// Every row of an object begins with `SHORT` or `LONG`. It therefore sorts after the tree's one
-/// other row, `a`, which holds the last applied log entry.
+/// The name of every object's row begins with `SHORT` or `LONG`. These rows therefore sort after
+/// the tree's only other row, `a`, which holds the last applied log entry.
 const SHORT: u8 = b'k';
 const LONG: u8 = b'l';
 const ESCAPE: u8 = 0xff;
-/// The longest key that is part of its rows, in escaped bytes. An index page of sled holds the
-/// names of about 256 rows. It must stay below 128 KiB, or sled moves it to a file that is never
-/// synced.
+/// The longest key, in bytes after escaping, that is written into row names instead of being
+/// hashed. An index page of sled holds the names of about 256 rows. That page must stay below 128
+/// KiB, or sled moves the page to a file that is never synced.
 const MAX_SHORT_KEY: usize = 400;
 
 /// An object as it was read from a tree.
 pub struct Object {
     pub key: Key,
     /// The object's record. It is `None` if these rows are left over from an interrupted migration,
-    /// in which case the object is complete in its current rows.
+    /// in which case the object also exists completely in the current layout.
     pub record: Option<Vec<u8>>,
     pub pieces: u32,
     /// The object's first row, if that has the old layout.
@@ -68,7 +70,8 @@ pub fn first_row(key: &str) -> Vec<u8> {
     row
 }
 
-/// The first row of a long key in release 0.5.0, if that release can read it back.
+/// The name that release 0.5.0 gives to the first row of an object with a long key. Returns `None`
+/// for a short key, and for a key with NUL, which that release cannot read back.
 pub fn old_row(key: &str) -> Option<Vec<u8>> {
     (is_long(key) && !key.contains('\0')).then(|| [&[SHORT], key.as_bytes()].concat())
 }
@@ -96,10 +99,11 @@ pub fn insert(batch: &mut Batch, first_row: &[u8], content: &[u8]) {
     }
 }
 
-/// Moves the object at `old_row` to its current rows, and returns their number.
+/// Rewrites the object at `old_row` in the current layout, and returns its new number of rows.
 ///
-/// The old rows are removed one by one, because their names can add up to 500 MiB. The first is removed last, so a scan recognizes
-/// what an interruption has left.
+/// The old rows are removed one by one and not in a batch, because their names can add up to 500
+/// MiB. The first row is removed last, so that a scan still recognizes the remaining rows after an
+/// interruption.
 pub fn migrate(tree: &mut Tree, disk: &mut Disk, old_row: &IVec) -> io::Result<u32> {
     let missing = || damaged("an object's first chunk is missing".into());
     let value = tree.get(old_row)?.ok_or_else(missing)?;
@@ -120,8 +124,8 @@ pub fn migrate(tree: &mut Tree, disk: &mut Disk, old_row: &IVec) -> io::Result<u
     Ok(split_header(&tree.get(&row)?.ok_or_else(missing)?)?.0)
 }
 
-/// Reads the objects with short keys in key order, and then the others. A scan can start `after` a key only in a tree whose objects
-/// need no migration.
+/// Reads the objects with short keys in key order, and then the objects with long keys. A scan can
+/// start `after` a key only in a tree whose objects need no migration.
 pub fn scan(tree: &Tree, after: Option<&Key>) -> impl Iterator<Item = io::Result<Object>> {
     let start = match after {
         Some(key) => [&first_row(key)[..], &[0, ESCAPE]].concat(),
@@ -139,7 +143,8 @@ pub fn scan(tree: &Tree, after: Option<&Key>) -> impl Iterator<Item = io::Result
     })
 }
 
-/// The first rows and the numbers of pieces of objects that were read, until a scan has passed their last piece.
+/// The objects that a scan has read, and whose further pieces the scan has yet to skip. It maps
+/// each object's first row to its number of pieces.
 #[derive(Default)]
 struct ReadObjects(HashMap<IVec, u32>);
 

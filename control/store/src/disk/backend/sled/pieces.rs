@@ -1,17 +1,19 @@
-//! Splits long records into pieces and joins them again.
+//! Splits long records into pieces and joins them again. Error messages call the pieces "chunks".
 //!
-//! sled moves a large page to a separate file, which our fdatasync does not cover. A page holds up
-//! to about 26 values before it is split, so short values keep every page small. The first piece
-//! has a header with the number of pieces.
+//! sled moves a large page to a separate file, which the store's `fdatasync` of the database file
+//! does not cover. A page holds up to about 26 values before sled splits it, so short values keep
+//! every page small. The first piece has a header with the number of pieces.
 
 use std::io;
 
-/// The longest value that is written to sled. A page of such values must stay below 128 KiB, a quarter
-/// of sled's segment.
+/// The longest value that is written to sled. A page of such values must stay below 128 KiB, which
+/// is a quarter of sled's segment size.
 pub const PIECE: usize = 4 << 10;
 /// The first byte of a stored record: the version of this layout.
 const VERSION: u8 = 1;
+/// The length of the header: the version byte, and the number of pieces as a `u32`.
 const HEADER: usize = 5;
+
 /// Splits `record` into pieces. An empty record has one empty piece.
 pub fn pieces(record: &[u8]) -> impl ExactSizeIterator<Item = &[u8]> {
     let count = record.len().div_ceil(PIECE).max(1);
@@ -43,8 +45,8 @@ pub fn split_header(value: &[u8]) -> io::Result<(u32, &[u8])> {
     Ok((count, piece))
 }
 
-/// Reassembles records from their pieces. `first` and `further` return a record once its last piece has
-/// arrived.
+/// Reassembles records from their pieces. Pass a record's first piece to the method `first`, and
+/// each later piece to `further`. Both return the record once it is complete.
 pub struct Joiner<K> {
     /// The incomplete record: its key, the number of pieces that it still lacks, and its bytes so
     /// far.

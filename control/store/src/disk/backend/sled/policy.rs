@@ -1,16 +1,18 @@
-//! Decides when the database is defragmented. It reads no clock: time is counted in periodic checks.
+//! Decides when the database is defragmented. A defragmentation copies the live rows (keys and
+//! values) into a new file. This module reads no clock: it measures time as a number of *checks*,
+//! which are the periodic calls of [`Policy::check`].
 
 use super::defragment::HEADROOM;
 use crate::disk::disk_space::RESERVE;
 
 /// The lower and upper bound of the expected size of a defragmented database, in percent of the
-/// bytes of its rows (keys and values).
+/// bytes of its rows.
 const OVERHEAD: (u64, u64) = (200, 400);
-/// Under heavy writes, this many times `min_waste` unused bytes are tolerated, because the writes
-/// would soon use that space again.
+/// Under heavy writes, the tolerated unused space (`min_waste`) is multiplied by this factor,
+/// because the writes would soon use that space again.
 const BUSY_WASTE: u64 = 32;
-/// The pause after a defragmentation, in checks: at least `PAUSE`, and `PAUSE_PER_CHECK` for each
-/// check that it lasted.
+/// The pause after a defragmentation is `PAUSE_PER_CHECK` times as long as the defragmentation
+/// took, but at least `PAUSE` checks.
 const PAUSE: u64 = 6;
 const PAUSE_PER_CHECK: u64 = 10;
 /// The longest pause, in checks, which is a day at the default interval. The pause doubles with
@@ -40,7 +42,7 @@ pub enum Decision {
 
 #[derive(Default)]
 pub struct Policy {
-    /// The size of the last copy, in percent of the bytes of its rows.
+    /// The size of the file after the last defragmentation, in percent of the bytes of its rows.
     overhead: u64,
     /// Whether the previous check found a defragmentation due.
     was_due: bool,
@@ -63,10 +65,12 @@ impl Policy {
         let tolerated = min_waste * if seen.is_quiet { 1 } else { BUSY_WASTE };
         let is_due = seen.file > expected + expected / 2 + tolerated;
         // A defragmentation must be due in two checks in a row. Deletions reach the database with a
-        // delay, and this gives them the time.
+        // delay, and waiting for a second check gives them time to arrive.
         if !std::mem::replace(&mut self.was_due, is_due) || !is_due {
             return Decision::Wait;
         }
+        // The copy needs room for its rows and its preallocated `RESERVE`, and must leave
+        // `HEADROOM` bytes free.
         let needed = expected + expected / 4 + RESERVE + HEADROOM;
         if seen.free < needed {
             self.failed();
@@ -118,7 +122,9 @@ mod tests {
     }
 
     #[test]
-    fn waste_load_and_free_space_decide() {
+    fn the_decision_depends_on_unused_space_write_load_and_free_space() {
+        // Each row has the MiB of [file, live rows, free space], whether the database is quiet, and
+        // the expected result of `next`.
         let start = Some((1, Decision::Start));
         for (sizes, is_quiet, expected) in [
             ([19, 1, 9000], true, None),

@@ -1,4 +1,5 @@
-//! Closes and deletes a database on a thread of its own. For a large one that takes longer than a commit may wait.
+//! Closes and deletes a sled database on a separate thread. For a large database, this takes too
+//! long to keep the store's commits waiting.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -13,7 +14,8 @@ use super::disk::Disk;
 pub struct Disposal(Option<JoinHandle<()>>);
 
 impl Disposal {
-    /// Closes `disk` and deletes its directory `dir`. None of its trees may still be open.
+    /// Closes `disk` and deletes its directory `dir`. The caller must have dropped all of the
+    /// database's sled trees.
     pub fn start(disk: Option<Disk>, dir: PathBuf) -> Self {
         let dispose = move || {
             // sled panics if its last sync fails.

@@ -1,8 +1,9 @@
-//! One full set of objects in sled: its tree, and what is known of each object's layout.
+//! The sled tree that holds one full set of objects, and the layout of each object in that tree.
 //!
-//! An object is split into *pieces*, and each is one *row* (key-value pair) of the tree. Earlier
-//! releases put even a long key into each of the object's rows, where the current layout has its
-//! hash. Converting an object to the current layout is a *migration*.
+//! An object is split into *pieces*, and each piece is one *row* (key-value pair) of the tree. In
+//! the old layout of earlier releases, every row's key contains the object's whole key, even if
+//! that is long. The current layout uses a hash of a long key instead. Converting an object to the
+//! current layout is a *migration*.
 
 use std::collections::HashMap;
 use std::io;
@@ -18,8 +19,8 @@ pub struct State {
     pub tree: Tree,
     /// The number of pieces of each object that has more than one.
     pub pieces: HashMap<Key, u32>,
-    /// The first row of each object that still has the old layout. These are not migrated when the
-    /// database is opened, because the upgrade may be rolled back.
+    /// The key of the first row of each object that still has the old layout. These objects are not
+    /// migrated when the database is opened, because the upgrade may be rolled back.
     pub unmigrated: HashMap<Key, IVec>,
 }
 
@@ -32,15 +33,16 @@ impl State {
         }
     }
 
+    /// Migrates one object. `caught` turns a panic of sled into an error.
     pub fn migrate(&mut self, disk: &mut Disk, key: Key, old_row: &IVec) -> io::Result<()> {
         let pieces = caught(|| objects::migrate(&mut self.tree, disk, old_row))?;
         self.pieces.insert(key, pieces);
         Ok(())
     }
 
-    /// Returns the first row and the content with which an object is written, or removed if
-    /// `record` is `None`. While an upgrade may be rolled back (`is_on_trial`), a long key keeps
-    /// the layout that the earlier release can read.
+    /// Prepares the write of an object, or its removal if `record` is `None`. Returns the key of
+    /// the object's first row, and the content to store. While an upgrade may be rolled back
+    /// (`is_on_trial`), a long key keeps the layout that the earlier release can read.
     pub fn lay_out(
         &mut self,
         disk: &mut Disk,
@@ -50,6 +52,8 @@ impl State {
     ) -> io::Result<(Vec<u8>, Option<Vec<u8>>)> {
         let row = objects::first_row(key);
         let old_row = self.unmigrated.remove(key);
+        // Keep the old layout if the key is long, and the object is not stored in the current
+        // layout yet.
         if is_on_trial
             && let Some(old_row) = objects::old_row(key)
             && self.tree.get(&row)?.is_none()

@@ -10,12 +10,13 @@ use sled::{Batch, Db, IVec, Iter};
 
 use super::{caught, failed};
 
-/// A scan reads a row (a key-value pair) once more for every so many bytes of its value.
+/// A scan makes one extra read of a row (a key-value pair) per this many bytes of the row's value.
+/// See [`scan`] for the reason.
 const BYTES_PER_ACCESS: usize = 512;
 
 pub type Row = sled::Result<(IVec, IVec)>;
 
-/// Scans `range` without filling the memory. sled's cache has 256 shards, and each evicts pages
+/// Scans `range` without filling the memory. Each of the 256 shards of sled's cache evicts pages
 /// only at every 64th access. sled's iterator accesses a page only once, so a plain scan keeps up
 /// to 16,384 pages, or 500 MiB, whatever the cache's capacity. The extra reads here make the cache
 /// evict in time.
@@ -40,7 +41,8 @@ pub struct Tree {
 /// The copy that is being made.
 struct Mirror {
     tree: sled::Tree,
-    /// The first and the last key of the rows that remain to be copied.
+    /// The lower bound and the last key of the rows that remain to be copied. It is `None` if no
+    /// rows remain.
     rest: Option<(Bound<IVec>, IVec)>,
     error: Option<io::Error>,
 }
@@ -92,6 +94,7 @@ impl Tree {
     fn write(&mut self, write: impl Fn(&sled::Tree) -> sled::Result<()>) -> io::Result<()> {
         write(&self.live).map_err(failed)?;
         if let Some(mirror) = self.mirror.as_mut().filter(|mirror| mirror.error.is_none()) {
+            // `caught` turns a panic in sled into an error.
             mirror.error = caught(|| write(&mirror.tree).map_err(failed)).err();
         }
         Ok(())

@@ -1,9 +1,11 @@
 //! The backlog: changes that are in the Raft log, but are not yet written to the objects on disk.
 //! This module decides when they are written.
 //!
-//! A *checkpoint* collects the newest version of each object that changes within [`WriteBehind::span`]. It is written once its last
-//! change is [`WriteBehind::lag`] old. A start replays the log from the last written checkpoint, and so rebuilds the watch history of at
-//! least that time. Under heavy writes the oldest checkpoint is written early, and the history after a restart is shorter.
+//! A *checkpoint* collects the newest version of each object that changes within
+//! [`WriteBehind::span`]. The checkpoint is written once its last change is
+//! [`WriteBehind::lag`] old. At startup, the store replays the log from the last written
+//! checkpoint, and so rebuilds at least `lag` of watch history. Under heavy writes the oldest
+//! checkpoint is written early, and the history after a restart is shorter.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -22,12 +24,13 @@ use crate::store::config::WriteBehind;
 /// bytes. It then collects changes for twice as long, so that an idle cluster syncs less often and
 /// wears an SD card less.
 const QUIET_CHANGES: usize = 64;
-/// A checkpoint takes no more changes once it has more than this many that had no effect, such as
-/// refused writes. Crash recovery needs a list of those, which must fit into one small record.
+/// The limit on a checkpoint's *skipped* changes: those that had no effect, such as refused writes.
+/// Beyond the limit, the checkpoint takes no more changes. Crash recovery needs the list of skipped
+/// changes, and that list must fit into one small record.
 const MAX_SKIPPED: usize = 1024;
 /// A replay rebuilds every version of an object, however small the log entries are. The bytes of
-/// those versions are limited to this many times [`WriteBehind::bytes`], which bounds the time of a
-/// start.
+/// those versions are limited to this many times [`WriteBehind::bytes`], which bounds the startup
+/// time.
 const REPLAY_FACTOR: usize = 8;
 
 pub(super) struct Checkpoint {
@@ -37,9 +40,11 @@ pub(super) struct Checkpoint {
     pub skipped: Vec<Skipped>,
     /// The log position after the checkpoint's last change.
     pub applied: Applied,
+    /// The size of `changed` and `skipped`.
     pub bytes: usize,
-    /// `changes` and `replay_bytes` also count changes that a later one has replaced.
+    /// The number of changes, including those that a later change has replaced.
     changes: usize,
+    /// The size of all versions that a replay would rebuild, including the replaced ones.
     replay_bytes: usize,
     first_change: Instant,
     last_change: Instant,
@@ -125,12 +130,13 @@ impl Backlog {
         Some(oldest)
     }
 
-    /// The last entry whose changes are in the backlog.
+    /// The last log entry whose changes are in the backlog.
     pub fn end(&self) -> Option<LogId> {
         self.checkpoints.back()?.applied.log_id
     }
 }
 
+/// The size of an object's JSON, plus a fixed overhead.
 pub(super) fn cost(entry: &Option<Arc<Entry>>) -> usize {
     entry.as_ref().map_or(0, |entry| entry.json.len()) + 32
 }

@@ -1,5 +1,8 @@
 //! Tests that indexes and views (aggregates over all objects of a kind) give the same results as
 //! plain scans, and that their work does not grow with the number of objects.
+//!
+//! An index maps each object to its *terms*, the strings by which the object can be looked up.
+//! `maintain_views(n)` updates all views, and drops those that were not read in its last `n` calls.
 
 use std::sync::Arc;
 
@@ -81,11 +84,12 @@ fn change_something(state: &mut State, random: &mut StdRng) {
         .filter(|(_, value)| *value < 3)
         .map(|(label, value)| format!(r#""{label}":"{value}""#))
         .collect();
-    // A pod with the last value cannot be decoded.
+    // The hostname `[]` makes the pod undecodable.
     let hostname = [r#""h0""#, r#""h1""#, r#""h10""#, "null", "[]"][random.random_range(0..5)];
     put(state, key, &labels.join(","), hostname);
 }
 
+/// Asserts that each kind of indexed query returns the same objects as a scan.
 fn compare(snapshot: &Snapshot) {
     let has = |entry: &Arc<Entry>, term: &str| BY_HOSTNAME.terms(entry) == [term];
     let all = Pod::resource_type().prefix(None);
@@ -184,6 +188,7 @@ fn the_work_of_an_update_and_a_lookup_does_not_depend_on_the_number_of_objects()
             "null",
         );
         assert_eq!(snapshot(&state).view::<Bytes>().1, unrelated + 1);
+        // `visits` counts the objects and index positions that queries have read.
         let before = visits();
         assert_eq!(found(&state), 1);
         visits() - before

@@ -1,18 +1,22 @@
-//! Shrinks the journals of a store that has few writes.
+//! Shrinks the journal files of the Raft log when the store has few writes.
 //!
-//! The *journals* are two files to which new log records are appended alternately: one is *active*,
-//! and the other may still hold older records. After each step the files are in a state that
-//! ordinary writes could also produce, only shorter, so a crash needs no special recovery.
+//! The `Log` appends new records to a *journal* file, and later copies those that are still needed
+//! to the sled database. There are two journals, which take turns: the *active* journal gets the
+//! new records, and the other may still hold older records. `journal_only` lists the records that
+//! are not in sled yet.
+//!
+//! Shrinking proceeds in steps. After each step the files are in a state that ordinary writes could
+//! also produce, except that they are shorter. A crash therefore needs no special recovery.
 
 use std::fs::File;
 use std::io;
 
 use super::{Disk, Journal, Log};
 
-/// The older journal is drained if its file is this many times the size of the records that are
-/// still needed in it.
+/// The older journal is drained into sled if its file is at least this many times the size of the
+/// records in it that are still needed.
 const SPARSE: usize = 8;
-/// The bytes that one step cuts off a long journal, so that no commit waits long.
+/// A long journal is trimmed by this many bytes in each step, so that no commit waits long.
 const CUT: usize = 32 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,13 +25,15 @@ pub enum Shrink {
     Trim { journal: usize, length: usize },
     /// Moves the last records of the older journal to sled.
     Drain,
-    /// Switches to the other journal early, because the active one begins with purged records.
+    /// Switches to the other journal early, because the active journal begins with records that are
+    /// no longer needed. A later step can then shrink that file.
     Switch,
 }
 
 impl Log {
-    /// Returns the next step that frees at least `slack` bytes, at once or through a later step. `may_grow` says
-    /// whether the disk has space for other files to grow first.
+    /// Returns the next step that frees at least `slack` bytes, at once or through a later step.
+    /// `may_grow` says whether the disk has space for sled or the other journal to grow before
+    /// those bytes are freed.
     pub fn next_shrink(&self, slack: usize, may_grow: bool) -> Option<Shrink> {
         let (active, other) = (self.active, 1 - self.active);
         let trim = |journal: usize, used: usize| {
@@ -45,6 +51,7 @@ impl Log {
             .journal_only
             .front()
             .map_or(end, |record| record.extent.start());
+        // `has_older` is true if the inactive journal still has records that sled lacks.
         let next = if self.has_older() {
             let older = &self.journals[other];
             let is_sparse = (older.end() - first_needed) * SPARSE <= older.length();

@@ -4,6 +4,9 @@
 //! put the object's whole key into each row, without escaping NUL. The current layout escapes NUL
 //! and hashes long keys, and converting an object to it is a *migration*. The tests build the old
 //! rows without the product's code.
+//!
+//! `backend.state(0, ops, applied)` writes objects, and removes those whose record is `None`. The 0
+//! is the *generation*, which numbers a full set of objects.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,6 +27,8 @@ fn object(name: &str, pieces: usize) -> (Key, Vec<u8>) {
     (Key::from(key), record.collect())
 }
 
+/// Encodes objects as release 0.5.0 did. The first piece's row has the object's key, and its value
+/// begins with the number of pieces. Each later row appends NUL and the piece's index to the key.
 fn rows_of_0_5(objects: &Objects) -> Rows {
     let mut rows = Rows::new();
     for (key, record) in objects {
@@ -77,14 +82,14 @@ fn load(backend: &mut SledBackend) -> io::Result<Objects> {
 fn names_with_nul_that_0_5_wrote_are_read_and_can_be_changed() {
     let mut expected = Objects::from([
         object("a", 3),
-        // Its pieces sort both before and between those of `a`.
+        // This object's pieces sort both before and between those of `a`.
         object("a\0", 258),
         object("a\0\0", 1),
         // These sort between the pieces of `a`, and directly after them.
         object("a\0\0\0\0\x01x", 2),
         object("a\0\0\0\0\x03", 2),
         object("b", 1),
-        // A second piece of `b` would have this row.
+        // This object's first row has the key that a second piece of `b` would have.
         object("b\0\0\0\0\x01", 2),
         object("reader\0x", 1),
         object("z", 2),
@@ -119,7 +124,7 @@ fn names_without_nul_keep_the_rows_of_0_5() {
 }
 
 #[test]
-fn a_missing_row_is_damage_and_nothing_is_migrated() {
+fn a_missing_row_is_reported_as_corruption_and_nothing_is_migrated() {
     let intact = rows_of_0_5(&Objects::from([object("a\0", 1), object("b", 3)]));
     for missing in intact.keys().skip(1) {
         let mut rows = intact.clone();
@@ -156,7 +161,7 @@ fn long_names_that_0_5_wrote_keep_their_rows_until_they_are_written() {
     backend.state(0, ops, Some(b"applied")).unwrap();
     expected.insert(changed.0, vec![7]);
     assert!(load(&mut backend).unwrap() == expected);
-    // A key rotation reads the objects in this way.
+    // A rotation of the encryption key reads the objects with `some_state`, which migrates them.
     let all = backend.some_state(0, None, usize::MAX).unwrap();
     assert!(all.len() == 3 && Objects::from_iter(all) == expected);
     assert!(longest_row(&backend) < 100);
@@ -177,6 +182,7 @@ fn while_an_upgrade_can_be_rolled_back_long_names_keep_the_old_layout() {
         rows_of_0_5(&Objects::from([changed, removed.clone()])),
     );
     let mut backend = open(dir.path());
+    // On trial means that the upgrade may still be rolled back.
     backend.is_on_trial = true;
     load(&mut backend).unwrap();
     let expected = Objects::from([object(&name(""), 2), added]);
@@ -205,6 +211,7 @@ fn an_interrupted_migration_is_completed() {
             let ops = vec![(key.clone(), Some(record.clone()))];
             backend.state(0, ops, None).unwrap();
             let migrated = read_rows(&backend);
+            // Imitate a crash after the new rows were written and `removed` old rows were deleted.
             let tree = &mut backend.states.get_mut(&0).unwrap().tree;
             for (row, value) in old[..1].iter().chain(&old[1 + removed..]) {
                 tree.insert(row, value.clone()).unwrap();
@@ -217,7 +224,7 @@ fn an_interrupted_migration_is_completed() {
 
 /// sled writes a large page to a file in `blobs`, which it never syncs.
 #[test]
-fn no_length_of_keys_makes_sled_write_a_blob() {
+fn sled_writes_no_blob_file_however_long_the_keys_are() {
     for (key_bytes, objects) in [(400, 1500), (401, 100), (700, 1500), (100_000, 5)] {
         let dir = tempfile::tempdir().unwrap();
         let mut backend = open(dir.path());
