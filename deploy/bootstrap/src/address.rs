@@ -15,12 +15,13 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// and adds it again, which must not count as a change.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// The environment variable with the address that a server detected when it first started. It is
-/// passed on when the server re-executes itself, so that it can return to that address.
+/// The environment variable with the address that a server detected when it first started. The
+/// variable is passed on when the server re-executes itself, so that the server can later return to
+/// that address.
 const FIRST_ADDRESS: &str = "CARAVEL_FIRST_ADDRESS";
 
-/// Returns the source address for traffic to `towards`, or that of the default route. Sends no
-/// packets.
+/// Returns the source address for traffic to `towards`, or for `None` the source address of the
+/// default route. Sends no packets.
 pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
     let Some(towards) = towards else {
         // These addresses are reserved for documentation. Only the route to them matters.
@@ -46,7 +47,8 @@ pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
         .ip())
 }
 
-/// The first address of the interface, in the preferred family if it has one.
+/// The first address of the interface, in the preferred IP family if the interface has such an
+/// address. Stable addresses come before transient ones.
 pub async fn of_interface(name: &str, prefers_ipv6: bool) -> anyhow::Result<IpAddr> {
     let all = Links::open()?.interfaces().await?;
     let interface = all.iter().find(|link| link.name == name).with_context(|| {
@@ -72,12 +74,13 @@ pub async fn detect(
     if let Some(name) = interface {
         return of_interface(name, towards().is_some_and(|target| target.is_ipv6())).await;
     }
+    // The cause, "this machine has no route to ...", completes this message.
     let source = own_address(towards()).context("--node-ip is not given, and")?;
     Ok(lasting(source, true).await.unwrap_or(source))
 }
 
 /// Returns a stable address of the link that has `address`. With `same_family`, the result has the
-/// IP family of `address`, and may be `address` itself. Without, it has the other family.
+/// IP family of `address`, and may be `address` itself. Otherwise the result has the other family.
 ///
 /// The source address that the kernel picks may be temporary: an IPv6 privacy address, or the API's
 /// virtual IP while this server holds it.
@@ -169,8 +172,9 @@ async fn is_gone(address: IpAddr) -> bool {
     }
 }
 
-/// Runs a server until `shutdown`. If its `detected` address changes, stops it and re-executes the
-/// program, because a start updates the certificates, the kubeconfig and the Raft membership.
+/// Runs a server until `shutdown`. If the `detected` address changes, stops the server and
+/// re-executes the program. Start-up then writes the new address into the certificates, the
+/// kubeconfig and the Raft membership.
 pub async fn restart_on_move(
     detected: Option<IpAddr>,
     interface: Option<&str>,
@@ -194,9 +198,9 @@ pub async fn restart_on_move(
     Err(error).context("restart with the new address")
 }
 
-/// Runs `server`, and shuts it down if `moved` completes, which means that the address has changed.
-/// Returns whether the server must be restarted. That is never so once `terminated` has completed,
-/// which means that a shutdown signal has arrived.
+/// Runs `server`, and returns whether it must be restarted. `moved` completes when the address has
+/// changed, which shuts the server down for a restart. `terminated` completes when a shutdown
+/// signal has arrived, after which the result is always false.
 async fn run_until_moved(
     mut server: impl Future<Output = anyhow::Result<()>> + Unpin,
     shutdown: &CancellationToken,

@@ -1,4 +1,5 @@
-//! Keeps the label `node-role.kubernetes.io/control-plane` on the Node of a machine that runs a server too.
+//! Keeps the label `node-role.kubernetes.io/control-plane` on the Node of a machine that runs both
+//! a node and a server.
 //!
 //! A node may not give itself a role, so the server's administrator credentials are used.
 
@@ -17,9 +18,9 @@ const RETRY: Duration = Duration::from_millis(100);
 /// How often the label is checked, because the Node may be deleted and registered again.
 const PERIOD: Duration = Duration::from_secs(30);
 
-/// Keeps the label on `node`, through this machine's server at the URL `server`. It first waits for
-/// the file `identity`, which the node writes when it has joined. Until then, a Node of that name
-/// may belong to another machine.
+/// Keeps the label on `node`, through this machine's server at the URL `server`. This function
+/// first waits for the file `identity`, which the node writes once it has joined. Until then, a
+/// Node of that name may belong to another machine.
 pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -> Infallible {
     while !identity.exists() {
         tokio::time::sleep(RETRY).await;
@@ -33,6 +34,8 @@ pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -
         drop(busy);
         match labelled.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(()) => retry = PERIOD,
+            // Failures are expected during start-up, so warn only after a success or once the
+            // back-off has reached its maximum.
             Err(error) if retry == PERIOD => {
                 tracing::warn!("the label {LABEL} is not set: {}", describe(&error))
             }

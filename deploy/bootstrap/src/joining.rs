@@ -1,5 +1,5 @@
 //! Loads a node's identity (its certificates and the cluster's settings) from its data directory.
-//! At the first start, it requests the identity from a server with the join token.
+//! At the first start, the node uses its join token to request the identity from a server.
 
 use crate::pinned_cluster;
 use crate::service_credentials::{Keys, ServiceCredentials};
@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const FILE: &str = "identity.json";
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
 /// What a node receives when it joins: its certificates, keys and CA in PEM, the cluster's network
@@ -116,7 +116,8 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
     );
     let mut token = joining.token.context("this node has not joined yet: pass the --token that `caravel token create` prints on a server")?;
     let mut logged: Option<Instant> = None;
-    // A token that is only a shared secret has no CA hash, so the hash is requested from a server.
+    // A token normally includes the hash of the cluster's CA. If the token is only a shared secret,
+    // request the hash from a server.
     while token.ca_hash.is_empty() {
         match caravel_client::join::ca_hash(joining.servers, &token.secret).await {
             Ok(hash) => token.ca_hash = hash,
@@ -132,12 +133,16 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         client_csr,
         server_csr,
         addresses: joining.addresses.iter().map(IpAddr::to_string).collect(),
+        // Request certificates that are valid from 1970.
         backdate: true,
         ..SignNodeRequest::default()
     };
+    // Add the signing requests of the DNS server and the Ingress proxy.
     let service_keys = Keys::request_with(&mut request)?;
     let target = JoinTarget {
         servers: joining.servers.to_vec(),
+        // The fence tracks which cluster the node belongs to, so that the node refuses servers that
+        // predate a restore or reset of that cluster.
         fence: pinned_cluster::fence(dir, std::slice::from_ref(&token.ca_hash)),
         ca_hash: token.ca_hash,
     };
@@ -150,6 +155,7 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
             Err(error) => wait_to_retry(error, &mut logged).await?,
         }
     };
+    // Store the ID of the cluster that the node has joined.
     pinned_cluster::pin(dir, &target.fence, &response.ca_certificates)
         .await
         .with_context(|| format!("write the cluster's ID to {}", dir.display()))?;
@@ -194,7 +200,7 @@ async fn wait_to_retry(error: JoinError, logged: &mut Option<Instant>) -> anyhow
         *logged = Some(Instant::now());
         tracing::warn!("cannot join yet: {error}: {}", error.remedy());
     }
-    tokio::time::sleep(RETRY).await;
+    tokio::time::sleep(RETRY_DELAY).await;
     Ok(())
 }
 
@@ -203,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_identity_keeps_its_release_and_network_settings() {
+    fn a_stored_identity_keeps_its_caravel_version_and_network_settings() {
         let stored = include_str!("../../../tests/upgrade/node-identity/identity-created-by.json");
         let json: serde_json::Value = serde_json::from_str(stored).unwrap();
         let identity: Identity = serde_json::from_str(stored).unwrap();

@@ -2,10 +2,13 @@
 //! 52).
 //!
 //! A *generation* is a number that rises when a cluster is restored from a snapshot or reset. The
-//! node reaches the servers through a local API load balancer, which is a separate process. That
-//! keeps the newest generation that it has seen in a [`Fence`], and refuses servers of an older
-//! one. The load balancer is unprivileged and cannot write `cluster.json`. It writes a `Report`
-//! to a status file instead, and the node daemon reads that and updates `cluster.json`.
+//! node reaches the servers through a local API load balancer, which is a separate process. The
+//! load balancer keeps the newest generation that it has seen in a [`Fence`] (as `Fence::own`), and
+//! refuses servers of an older generation.
+//!
+//! The cluster ID and generation are stored in `cluster.json`, which the unprivileged load balancer
+//! cannot write. It writes a `Report` to a status file instead. The node daemon reads the report
+//! and updates `cluster.json`.
 
 use caravel_auth::certificate;
 use caravel_client::fence::{Cluster, Fence};
@@ -19,7 +22,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The file's name, in the same directory as the list of servers.
+/// The name of the file that stores the cluster. It is in the same directory as the load balancer's
+/// list of servers.
 pub const FILE: &str = "cluster.json";
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -84,8 +88,8 @@ pub async fn report(
     let mut was_nonempty = true;
     loop {
         let ca = ca.borrow().clone();
-        // The file is read only once. If it were deleted between two reads, the old cluster would
-        // be reported as a change, and the daemon would write the file again.
+        // The file is read only once in each iteration. If it were deleted between two reads, the
+        // old cluster would be reported as a change, and the daemon would write the file again.
         let pinned: Option<PinnedCluster> = read(file);
         let stored = pinned
             .clone()
@@ -104,7 +108,8 @@ pub async fn report(
             .filter(|own| pinned.as_ref() != Some(own));
         let report = Report { own, refused };
         let is_nonempty = report != Report::default();
-        // An empty report is sent once, to clear the daemon's warning.
+        // A non-empty report is sent every time. An empty one is sent only once, to clear the
+        // daemon's warning.
         if (std::mem::replace(&mut was_nonempty, is_nonempty) || is_nonempty)
             && let Err(error) = send(status, &report)
         {
@@ -172,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stored_cluster_applies_only_under_its_ca() {
+    fn a_stored_cluster_is_loaded_only_if_its_ca_is_in_the_bundle() {
         let file = Path::new(env!("CARGO_MANIFEST_DIR"))
             .join("../../tests/upgrade/generation/cluster.json");
         let pem =

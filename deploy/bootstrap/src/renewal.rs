@@ -1,6 +1,6 @@
-//! Renews a node's certificates. That happens well before they expire (or at any time after), when
-//! the node's address has changed, and when the CA or the cluster's settings change. The join token
-//! is used only if the servers refuse the old certificate.
+//! Renews a node's certificates. Renewal is due well before the certificates expire, and still
+//! works after they have expired. A node also renews when its address, the CA or the cluster's
+//! settings change. The join token is used only if the servers refuse the old certificate.
 //!
 //! A renewal returns a new [`Identity`]: the certificates, the CA and the cluster's settings. In
 //! this file, the node's *services* are its DNS server and its Ingress proxy, whose credentials are
@@ -37,8 +37,8 @@ const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
 /// How long each server has to sign the credentials of the DNS server and the Ingress proxy.
 const SERVICES_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval between requests for the services' credentials. New credentials cause the DNS
-/// server and the proxy to be replaced, so this is longer than an earlier replacement takes to
-/// drain.
+/// server and the proxy to be replaced, so the interval is longer than the time that a previously
+/// replaced process takes to drain.
 const SERVICES_RETRY: Duration = Duration::from_secs(300);
 
 pub struct Renewal<'a> {
@@ -52,7 +52,8 @@ pub struct Renewal<'a> {
 }
 
 impl Renewal<'_> {
-    /// The addresses that the serving certificate must cover, the node's own first.
+    /// The addresses that the serving certificate must cover, starting with the node's main
+    /// address.
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         std::iter::once(self.address).chain(self.external_ips.iter().copied())
     }
@@ -104,9 +105,9 @@ impl Renewal<'_> {
         }
     }
 
-    /// Requests the services' credentials from every server, and stores them only if all that
-    /// respond sign them. A server of an earlier release would deny the Ingress proxy access to its
-    /// certificates.
+    /// Requests the services' credentials from every server, and stores them only if every server
+    /// that responds signs them. A server of an earlier release does not sign them, and would not
+    /// let a proxy with such a credential read the Ingresses' TLS certificates.
     async fn with_services(&self, old: &Identity) -> Option<Identity> {
         let requests = self.known_servers(old).into_iter().map(|server| {
             tokio::time::timeout(SERVICES_TIMEOUT, self.request_from(vec![server], old, true))
@@ -142,6 +143,9 @@ impl Renewal<'_> {
                 return std::future::pending().await;
             }
         };
+        // `trust::report` publishes the certificate's expiry and the trusted CAs on the Node.
+        // `trust::compare` sets `outdated` while the cluster has other CAs than the node, and
+        // returns when the key that signs service account tokens has been rotated.
         let (outdated, signal) = watch::channel(false);
         let report = trust::report(client.clone(), old, self.address);
         let compare = async {
@@ -154,6 +158,8 @@ impl Renewal<'_> {
             () = Box::pin(compare) => old.clone(),
             new = Box::pin(self.with_other_ca(old, signal)) => new,
             new = Box::pin(self.with_other_settings(old, client.clone())) => new,
+            // The certificate has a placeholder for an address that another machine had, and that
+            // address has become free.
             new = Box::pin(self.without_placeholder(old)) => new,
             new = Box::pin(self.when_due(old, &client, url)) => new,
         }
@@ -213,6 +219,7 @@ impl Renewal<'_> {
                 .map(|address| address.to_string())
                 .collect(),
             address_is_local: crate::address::is_local(self.address).await,
+            // Request certificates that are valid from 1970.
             backdate: true,
             boot_id: boot_id(),
             ..SignNodeRequest::default()
@@ -221,6 +228,7 @@ impl Renewal<'_> {
         let service_keys = service_keys.transpose()?;
         let target = JoinTarget {
             servers,
+            // The fence identifies the cluster that this machine belongs to.
             fence: pinned_cluster::fence(self.dir, &certificate::hashes(&old.ca)),
             ..JoinTarget::default()
         };
@@ -257,7 +265,7 @@ async fn by_certificate(
     request: &SignNodeRequest,
 ) -> anyhow::Result<Result<SignNodeResponse, JoinError>> {
     let mut response = None;
-    // During a rotation, a server may have either CA.
+    // During a rotation, a server may have the old or the new CA.
     for ca_hash in certificate::hashes(&old.ca) {
         let target = JoinTarget {
             ca_hash,
@@ -272,8 +280,8 @@ async fn by_certificate(
     response.context("the cluster's CA cannot be read")
 }
 
-/// Renews with the join token. Fails for a token of another cluster, so that a node never moves
-/// there with its pods and volumes.
+/// Renews with the join token. Fails for a token of another cluster, so that a node never moves to
+/// another cluster with its pods and volumes.
 async fn by_token(
     target: JoinTarget,
     old: &Identity,
@@ -304,9 +312,9 @@ async fn by_token(
 
 /// Returns the hashes of the CAs that a server may present before the node sends it `token`.
 ///
-/// A full token names its CA. A *chosen secret* is a token that the administrator made up, and
-/// names none. With such a secret the node trusts only its stored `ca`, because other nodes know
-/// the secret too and could use it to pose as a server.
+/// A full token names its CA. A *chosen secret* is a token that the administrator has made up, and
+/// that names no CA. With such a secret the node trusts only its stored `ca`, because other nodes
+/// know the secret too and could use it to pose as a server.
 fn trusted_ca_hashes(token: &JoinToken, ca: &str) -> Vec<String> {
     if token.is_chosen() {
         certificate::hashes(ca)

@@ -4,8 +4,9 @@
 //! *newest* process, and `COMMAND.old` the *predecessor* that it is replacing. All state is in
 //! files, so the daemon may be killed at any step.
 //!
-//! A starting daemon adopts the running process if it has the same binary and settings. Otherwise
-//! it replaces the process. Both can listen meanwhile, through SO_REUSEPORT:
+//! A starting daemon adopts a running process that has the desired binary and settings, and
+//! replaces any other. During a replacement, the old and the new process listen on the same port
+//! through SO_REUSEPORT. The steps are:
 //!
 //! ```text
 //! Replace    dns.pid is renamed to dns.old, and a new process starts
@@ -58,13 +59,16 @@ const OVERLAP: Duration = Duration::from_secs(2);
 pub struct Resident {
     /// The `caravel` subcommand to run. The process's files in `run_dir` are named after it.
     pub command: &'static str,
-    /// The arguments besides `--kubeconfig`, which is written from `client`. They are evaluated at
-    /// every check: if they change, the process is replaced.
+    /// Returns the arguments besides `--kubeconfig`. It is called at every check, and the process
+    /// is replaced if the arguments change.
     pub arguments: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub program: PathBuf,
-    /// `/run/caravel`.
+    /// The run directory, `/run/caravel`.
     pub run_dir: PathBuf,
+    /// The API servers and credentials that are written to the process's kubeconfig.
     pub client: Config,
+    /// The process's privileges, cgroup and memory limit, and the files that it exchanges with the
+    /// daemon.
     pub confinement: Confinement,
     /// Whether the process reloads the CA from its kubeconfig, and so need not be replaced when
     /// only the CA changes.
@@ -79,7 +83,8 @@ pub struct Resident {
 #[derive(Clone, Copy, Debug)]
 struct Observed {
     newest: Newest,
-    /// `Some` if a predecessor is running. The inner value is the time since it was sent SIGTERM.
+    /// `Some` if a predecessor is running. The inner value is the time since it was sent SIGTERM,
+    /// or `None` if it has not been sent yet.
     predecessor: Option<Option<Duration>>,
     /// Whether the newest process is already doing the predecessor's work.
     has_taken_over: bool,
@@ -126,8 +131,8 @@ fn plan(seen: Observed, grace: Duration) -> Transition {
 
 impl Resident {
     /// Supervises the process, which outlives this future. No process is started while `needed`
-    /// returns false. A predecessor keeps running until `has_taken_over`, which is called after
-    /// every check, returns true.
+    /// returns false. `has_taken_over` is called after every check, and a predecessor keeps running
+    /// until it returns true.
     pub async fn run(
         &self,
         needed: impl Fn() -> bool,
@@ -173,6 +178,7 @@ impl Resident {
                 tracing::warn!("the files of `caravel {}`: {error}", self.command);
             }
             is_serving = has_taken_over();
+            // An upgrade waits until every needed resident process runs from the new binary.
             let runs = matches!(self.newest(), Ok(Newest::Current(age)) if age >= OVERLAP);
             caravel_upgrade::readiness::service_runs(self.command, runs || !is_needed);
             self.report(failures.crash_loop_error(), &mut warning);
@@ -219,8 +225,8 @@ impl Resident {
             .map_or(Ok(()), |status| std::fs::write(self.file(STATUS), status))
     }
 
-    /// Publishes a crash loop. While a predecessor still serves, pods are unaffected, so it is only
-    /// a warning.
+    /// Reports a crash loop to the node agent. While a predecessor still serves, pods are
+    /// unaffected, so the crash loop is only raised as a `warning` instead.
     fn report(&self, mut failure: Option<&String>, warning: &mut Option<Warning>) {
         *warning = failure
             .take_if(|_| Process::load(&self.file(PREDECESSOR)).is_some())
@@ -285,9 +291,9 @@ impl Resident {
         if started_with != self.fingerprint()? {
             return Ok(Newest::Outdated);
         }
-        let begun = std::fs::metadata(&file).and_then(|file| file.modified())?;
+        let started_at = std::fs::metadata(&file).and_then(|file| file.modified())?;
         // If the clock was set back, the process counts as old enough.
-        let age = caravel_host::clock::kernel().duration_since(begun);
+        let age = caravel_host::clock::kernel().duration_since(started_at);
         Ok(Newest::Current(age.unwrap_or(OVERLAP)))
     }
 

@@ -3,9 +3,9 @@
 //!
 //! The list follows the endpoints of `default/kubernetes`, as k3s's agent load balancer does, so
 //! servers can be added and removed without reconfiguring nodes. A server that has just joined or
-//! restarted is not an endpoint yet, so previously known servers stay at the end of the list; an
-//! unready server on the list does no harm. A node outside the servers' network also learns their
-//! external IPs (ADR 64).
+//! restarted is not an endpoint yet, so previously known servers stay at the end of the list. An
+//! unready server on the list does no harm. A node outside the servers' network also learns the
+//! servers' external IPs (ADR 64).
 
 use crate::pinned_cluster;
 use crate::tunnels::Tunnels;
@@ -69,13 +69,14 @@ impl Servers {
         }
     }
 
-    /// The file with the ID of the node's cluster, and its generation, which a restore or reset
-    /// raises.
+    /// The file that pins the node to its cluster. It holds the cluster's ID and generation. A
+    /// restore or reset of the cluster increments the generation.
     pub fn cluster_file(&self) -> PathBuf {
         self.file.with_file_name(pinned_cluster::FILE)
     }
 
-    /// Returns three supervised tasks. Running pods depend on none of them.
+    /// Returns three supervised tasks. They are auxiliary: their health does not affect the node's
+    /// readiness, because running pods depend on none of them.
     ///
     /// - `pinned-cluster` updates [`Self::cluster_file`] from the load balancer's report in the
     ///   file `status`.
@@ -83,6 +84,8 @@ impl Servers {
     /// - `tunnel-offers` offers each server a reverse connection to the node's API at `port`, for
     ///   the case that the server cannot reach the node directly.
     pub fn components(self, config: &Config, port: u16, status: PathBuf) -> [Component; 3] {
+        // `listed` carries the current list. `refused` carries the servers that still run the
+        // cluster as it was before a restore or reset. `public` carries the servers' public URLs.
         let listed = watch::Sender::new(self.urls.clone());
         let refused = watch::Sender::default();
         let public = watch::Sender::default();

@@ -1,4 +1,5 @@
-//! The credentials of a node's DNS server and Ingress proxy, which are signed together with the node's own (ADR 45).
+//! The credentials of a node's DNS server and Ingress proxy. A server signs them in the same
+//! request as the node's own certificates (ADR 45).
 
 use caravel_auth::certificate;
 use caravel_client::Credential;
@@ -42,8 +43,8 @@ impl Keys {
         Ok(Self { dns, ingress })
     }
 
-    /// Pairs the keys with their certificates. Returns `None` if the server's release does not sign
-    /// them.
+    /// Pairs the keys with their certificates. Returns `None` if the response has no such
+    /// certificates, because the server runs an older release.
     pub fn signed(self, response: &SignNodeResponse) -> Option<ServiceCredentials> {
         let pair = |cert: &str, key| {
             (!cert.is_empty()).then(|| KeyPair {

@@ -1,4 +1,5 @@
-//! Handles the signals that terminate a daemon.
+//! Handles the signals that terminate a daemon. It also has two helpers that start a thread and a
+//! task.
 
 use nix::sys::signal::Signal;
 use tokio::signal::unix::{SignalKind, signal};
@@ -32,8 +33,8 @@ pub async fn received() -> Signal {
     }
 }
 
-/// Runs `work` on a new thread and waits for it, so that namespace changes do not affect the
-/// caller.
+/// Runs `work` on a new thread and waits for it, so that `work` can enter a Linux namespace without
+/// affecting the caller. Returns the default value if `work` panics.
 pub fn on_own_thread<T: Send + Default>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(work).join().unwrap_or_default())
 }

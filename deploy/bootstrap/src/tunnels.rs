@@ -1,9 +1,9 @@
-//! Offers a tunnel to each of the node's servers, and keeps those that are accepted (ADR 64).
+//! Offers a tunnel to each of the node's servers, and keeps the accepted tunnels open (ADR 64).
 //!
 //! A *tunnel* is a connection that the node opens to a server, and through which the server calls
-//! the node's API. A server accepts one only if it cannot reach the node directly, as behind NAT.
-//! Offers are repeated periodically, since a path can break or heal at any time, and at once when a
-//! tunnel closes.
+//! the node's API. A server accepts a tunnel only if it cannot reach the node directly, for example
+//! because the node is behind NAT. Offers are repeated periodically, since the direct route can
+//! break or recover at any time. They are also repeated as soon as a tunnel closes.
 
 use anyhow::Context as _;
 use caravel_client::{Config, connect, describe};
@@ -21,11 +21,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-const CONNECT: Duration = Duration::from_secs(5);
-const RESPONSE: Duration = Duration::from_secs(10);
-/// The first retry delay after a failure. It doubles up to `LAST_RETRY`.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The first retry delay after a failure. It doubles up to `MAX_RETRY`.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
-const LAST_RETRY: Duration = Duration::from_secs(3);
+const MAX_RETRY: Duration = Duration::from_secs(3);
 /// The retry delay for a server that does not accept tunnels, such as one of an older release.
 const UNSUPPORTED_RETRY: Duration = Duration::from_secs(30);
 
@@ -40,7 +40,7 @@ pub(crate) struct Tunnels<'a> {
     /// The address of the node's own kubelet API, to which the tunnels are connected.
     api: SocketAddr,
     open: Mutex<Vec<OpenTunnel>>,
-    /// The servers' public URLs, as last reported by one of them.
+    /// The servers' public URLs, as last reported by any server.
     public: watch::Sender<Vec<String>>,
 }
 
@@ -54,15 +54,16 @@ impl<'a> Tunnels<'a> {
         }
     }
 
-    /// Offers tunnels until the sender of `servers` is dropped. `refused` has the addresses of the
-    /// servers that still run the cluster as it was before a restore or reset. They get no tunnel
-    /// (ADR 52).
+    /// Offers tunnels until the sender of `servers` is dropped. `refused` has the addresses of
+    /// outdated servers, which still run the old cluster that a restore or reset has replaced.
+    /// These servers get no tunnel (ADR 52).
     pub async fn run(
         &self,
         mut servers: watch::Receiver<Vec<String>>,
         mut refused: watch::Receiver<Vec<String>>,
     ) {
         let mut loops = FuturesUnordered::new();
+        // Each server has a loop that makes the offers. Dropping a server's guard cancels its loop.
         let mut guards = BTreeMap::new();
         loop {
             let urls = without_refused(&servers.borrow_and_update(), &refused.borrow_and_update());
@@ -85,18 +86,19 @@ impl<'a> Tunnels<'a> {
     }
 
     async fn keep_offering(&self, server: String) {
-        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
-        let mut reported = String::new();
+        let mut backoff = Backoff::new(FIRST_RETRY, MAX_RETRY);
+        let mut last_warning = String::new();
         loop {
             // Wait until the node's API listens. A machine whose disk was cloned from another node
-            // never starts its API, so it cannot take over the original's tunnels.
+            // never starts its API, so this wait keeps the clone from taking over the original
+            // node's tunnels.
             while caravel_host::net::connect(self.api).await.is_err() {
                 sleep(FIRST_RETRY).await;
             }
             let mut retry = backoff.next_delay();
             match self.offer(&server).await {
                 Ok((period, tunnels)) => {
-                    reported.clear();
+                    last_warning.clear();
                     let began = Instant::now();
                     let closed = tunnels.iter().map(CancellationToken::cancelled);
                     let mut closed = FuturesUnordered::from_iter(closed);
@@ -104,16 +106,16 @@ impl<'a> Tunnels<'a> {
                         () = sleep(period.mul_f64(caravel_host::random::range(0.8..1.0))) => {}
                         Some(()) = closed.next() => {}
                     }
-                    if began.elapsed() > LAST_RETRY {
+                    if began.elapsed() > MAX_RETRY {
                         backoff.reset();
                         retry = backoff.next_delay();
                     }
                 }
                 // Warn only once the back-off is at its maximum, because the first failures usually
                 // mean that the server is restarting.
-                Err(error) if retry == LAST_RETRY && reported != describe(&error) => {
-                    reported = describe(&error);
-                    tracing::warn!(server, "cannot offer a tunnel: {reported}");
+                Err(error) if retry == MAX_RETRY && last_warning != describe(&error) => {
+                    last_warning = describe(&error);
+                    tracing::warn!(server, "cannot offer a tunnel: {last_warning}");
                 }
                 Err(error) => {
                     tracing::debug!(server, "cannot offer a tunnel: {}", describe(&error))
@@ -126,7 +128,8 @@ impl<'a> Tunnels<'a> {
     /// Makes one offer. Returns the time until the next one, and a token for each tunnel that the
     /// server may rely on, which is cancelled when that tunnel closes.
     async fn offer(&self, server: &str) -> anyhow::Result<(Duration, Vec<CancellationToken>)> {
-        let stream = timeout(CONNECT, Box::pin(connect::tls(self.config, server))).await??;
+        let stream =
+            timeout(CONNECT_TIMEOUT, Box::pin(connect::tls(self.config, server))).await??;
         let (open, mut tunnels): (Vec<_>, Vec<_>) = {
             let mut open = self.open.lock();
             open.retain(|entry| !entry.tunnel.closed().is_cancelled());
@@ -139,7 +142,11 @@ impl<'a> Tunnels<'a> {
         let id = caravel_host::random::value();
         let (host, offer) = (connect::authority(server)?, Offer { id, open });
         let offering = Box::pin(node::offer(stream, &host, &offer, self.api));
-        let advice = match timeout(RESPONSE, offering).await.context("no response")?? {
+        // The server's `advice` has the time until the next offer, and the servers' public URLs.
+        let advice = match timeout(RESPONSE_TIMEOUT, offering)
+            .await
+            .context("no response")??
+        {
             Outcome::Accepted(tunnel, advice) => {
                 tracing::info!(server, "opened a tunnel: the server cannot reach this node");
                 tunnels = vec![tunnel.closed().clone()];

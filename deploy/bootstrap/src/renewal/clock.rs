@@ -1,18 +1,19 @@
 //! Reads the servers' clock from a response's `Date` header. That clock decides when a node's
-//! certificates expire, because the node's own may be wrong.
+//! certificates expire, because the node's own clock may be wrong. A *step* is a sudden jump of a
+//! clock, as when it is set.
 
 use anyhow::Context as _;
 use caravel_api::clock::{Reading, distance};
 use k8s_openapi::jiff::fmt::rfc2822::DateTimeParser;
 use std::time::{Duration, Instant, SystemTime};
 
-const DEADLINE: Duration = Duration::from_secs(10);
-const TICK: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait after this machine's clock has jumped. The servers' clocks may have been set at
 /// the same moment, and the servers need this long to agree on the new time.
 const SETTLE: Duration = Duration::from_secs(4);
-/// A clock jump is ignored unless it exceeds this, the minimum lifetime of a service account token.
-const STEP: Duration = Duration::from_secs(caravel_auth::token::MIN_TTL);
+/// A clock jump is ignored unless it exceeds the minimum lifetime of a service account token.
+const MIN_STEP: Duration = Duration::from_secs(caravel_auth::token::MIN_TTL);
 
 /// A simultaneous reading of the server's clock, this machine's clock and the monotonic clock.
 #[derive(Clone, Copy)]
@@ -27,7 +28,7 @@ pub(super) struct Sample {
 impl Sample {
     pub async fn take(client: &kube::Client) -> anyhow::Result<Self> {
         let request = http::Request::get("/readyz").body(kube::client::Body::empty())?;
-        let response = tokio::time::timeout(DEADLINE, client.send(request)).await??;
+        let response = tokio::time::timeout(REQUEST_TIMEOUT, client.send(request)).await??;
         let date = response.headers().get(http::header::DATE);
         let date = date.context("the response has no date")?;
         Ok(Self {
@@ -41,21 +42,22 @@ impl Sample {
     /// Whether a clock has jumped since `earlier`, so that the pods' tokens would be renewed too
     /// late.
     ///
-    /// A forward jump of only this machine's clock does not count. It only makes the tokens be
-    /// renewed early. Reloading for it would also do harm, because new connections might reject the
-    /// servers' certificates as expired.
+    /// A forward jump of only this machine's clock does not count. Such a jump only causes the
+    /// tokens to be renewed early. The caller reloads the daemon after a step, which would do harm
+    /// in that case: new connections might reject the servers' certificates as expired.
     pub fn stepped(&self, earlier: &Self) -> bool {
         let elapsed = self.at - earlier.at;
-        distance(self.server, earlier.server + elapsed) > STEP
-            || self.local + STEP < earlier.local + elapsed
+        distance(self.server, earlier.server + elapsed) > MIN_STEP
+            || self.local + MIN_STEP < earlier.local + elapsed
     }
 }
 
-/// Sleeps for `period`, or until shortly after this machine's clock jumps relative to `before`.
+/// Sleeps for `period`, or until shortly after this machine's clock jumps. `before` is an earlier
+/// reading of that clock, and `before.now()` is the time that it would show now without a jump.
 pub(super) async fn sleep_unless_set(period: Duration, before: Reading) {
     let jumped = async {
-        while distance(before.now(), caravel_host::clock::machine()) <= STEP {
-            tokio::time::sleep(TICK).await;
+        while distance(before.now(), caravel_host::clock::machine()) <= MIN_STEP {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         tokio::time::sleep(SETTLE).await;
     };
@@ -76,7 +78,7 @@ mod tests {
             unauthorized: false,
         };
         // The first three columns are the monotonic, the server's and the local clock, in seconds.
-        // They are compared with an earlier sample of 0, 9000 and 0.
+        // In the earlier sample these were 0, 9000 and 0, so the local clock was 9000 s behind.
         for (elapsed, server, local, stepped) in [
             (30, 9031, 30, false),
             (5000, 14_000, 5000, false),

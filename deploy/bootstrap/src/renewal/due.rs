@@ -1,4 +1,9 @@
-//! The loop that renews a running node's certificates by the servers' clock, and reports why it cannot.
+//! The loop that renews a running node's certificates, and reports why a renewal fails. It decides
+//! by an API server's clock whether renewal is due.
+//!
+//! `Renewal` has the node's addresses and the directory of its *identity*: the certificates and
+//! settings that the node got from the cluster. A `Sample` is a simultaneous reading of the
+//! server's clock and this machine's.
 
 use super::Renewal;
 use super::clock::{Sample, sleep_unless_set};
@@ -34,7 +39,7 @@ impl Renewal<'_> {
     }
 
     /// Waits until renewal is due, and returns the new identity. After a clock jump it returns the
-    /// old one, so that the daemon reloads and renews its pods' tokens.
+    /// old identity. The daemon then restarts the node agent, which renews the pods' tokens.
     pub(super) async fn when_due(
         &self,
         old: &Identity,
@@ -63,6 +68,7 @@ impl Renewal<'_> {
             };
             let sample = sampled.as_ref().ok().copied();
             let unauthorized = sample.is_some_and(|sample| sample.unauthorized);
+            // A TLS error has its own remedy, and is reported at once.
             let mut failure = sampled.err().filter(|error| tls_remedy(error).is_some());
             if unauthorized
                 || self.is_due(
@@ -74,11 +80,12 @@ impl Renewal<'_> {
                 // clock was just read.
                 let mut servers = Vec::from_iter(sample.map(|_| balancer.to_owned()));
                 servers.extend(self.known_servers(old));
-                match Box::pin(self.extend(servers, old)).await {
+                match Box::pin(self.renew_from(servers, old)).await {
                     Ok(new) => return new,
                     Err(error) => failure = failure.or(Some(error)),
                 }
             } else if let Some(sample) = sample
+                // `stepped` is true if one of the clocks has jumped between the two samples.
                 && previous
                     .replace(sample)
                     .is_some_and(|earlier| sample.stepped(&earlier))
@@ -88,6 +95,7 @@ impl Renewal<'_> {
                 );
                 return old.clone();
             }
+            // The warning stays raised until it is dropped, after the sleep below.
             let _warning = problem(failure, outage).map(|(message, remedy)| {
                 if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
                     logged = Some(Instant::now());
@@ -96,12 +104,14 @@ impl Renewal<'_> {
                 Warning::problem(message, remedy)
             });
             let is_urgent = sample.is_none() || unauthorized || self.has_new_address(old);
+            // The sleep ends early if this machine's clock jumps.
             sleep_unless_set(if is_urgent { RETRY } else { PERIOD }, began).await;
         }
     }
 
     /// Requests new certificates, and stores them unless they are no better than the old ones.
-    async fn extend(&self, servers: Vec<String>, old: &Identity) -> anyhow::Result<Identity> {
+    async fn renew_from(&self, servers: Vec<String>, old: &Identity) -> anyhow::Result<Identity> {
+        // Also renew the credentials of the DNS server and the Ingress proxy, if the node has any.
         let new = self
             .request_from(servers, old, old.services.is_some())
             .await?;

@@ -3,6 +3,8 @@
 //! If a node requests a certificate for an address that another machine already has, the server
 //! puts a *placeholder* in the certificate instead: an unroutable IPv6 address derived from the
 //! requested one. The node repeats its request until the real address is free.
+//!
+//! `Renewal` renews the node's `Identity`, which holds its certificates and keys.
 
 use super::Renewal;
 use crate::joining::Identity;
@@ -14,7 +16,8 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_secs(600);
 
 impl Renewal<'_> {
-    /// Waits for an identity with fewer placeholders. Never returns if the certificate has none.
+    /// Obtains and stores an identity whose serving certificate has fewer placeholders than the
+    /// certificate of `old`. Never returns if `old` has no placeholder.
     pub(super) async fn without_placeholder(&self, old: &Identity) -> Identity {
         let addresses = Vec::from_iter(self.addresses());
         let request = || Box::pin(self.request(old));
@@ -34,8 +37,8 @@ impl Renewal<'_> {
     }
 }
 
-/// Repeats `request` until its certificate has fewer placeholders than `old`. Other results are
-/// discarded, because they would restart the agent for nothing.
+/// Repeats `request` until it returns a certificate with fewer placeholders than the certificate
+/// `old`. Other results are discarded, because using one would needlessly restart the node agent.
 async fn request_until_fewer_placeholders<T, F: Future<Output = anyhow::Result<T>>>(
     addresses: &[IpAddr],
     old: &str,

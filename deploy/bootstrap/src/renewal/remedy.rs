@@ -5,8 +5,10 @@ use rustls::CertificateError::{
     BadSignature, Expired, ExpiredContext, NotValidYet, NotValidYetContext, UnknownIssuer,
 };
 
-/// A node renews first with its certificate and, if that is refused, with its join token. If both
-/// fail, this holds the first error, and is attached to the second as its context.
+/// The error of a node's first attempt to renew its certificate. The node first authenticates with
+/// its current certificate and, if that is refused, with its join token. If both attempts fail,
+/// this value is attached to the second error as context, so the second message follows "with its
+/// token".
 #[derive(Debug, thiserror::Error)]
 #[error("{0}; with its token")]
 pub(super) struct FirstAttempt(pub JoinError);
@@ -46,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cause_is_found_by_its_type_in_each_client() {
+    fn a_tls_error_is_recognized_by_its_type_and_not_by_its_text() {
         let cause = || rustls::Error::from(UnknownIssuer);
         let join = || JoinError::WrongCluster("a".into(), Box::new(cause()));
         let request = kube::Error::Service(std::io::Error::other(cause()).into());

@@ -2,7 +2,8 @@
 //!
 //! The servers publish these settings in annotations of the default ServiceCIDR. The node uses the
 //! annotations only to notice a change. It then renews its certificates, and takes the values from
-//! the server's response.
+//! the server's response. The node stores the settings together with its certificates, as its
+//! [`Identity`].
 
 use super::{Renewal, spread};
 use crate::joining::Identity;
@@ -23,7 +24,8 @@ use std::time::Duration;
 const LONGEST_WAIT: Duration = Duration::from_secs(300);
 
 impl Renewal<'_> {
-    /// Waits until the cluster has other settings for this node, and returns the identity with them.
+    /// Waits until the cluster's settings for this node differ from those in `old`, and returns a
+    /// renewed identity with the new settings.
     pub(super) async fn with_other_settings(
         &self,
         old: &Identity,
@@ -36,6 +38,7 @@ impl Renewal<'_> {
         let mut objects = events.default_backoff().applied_objects().boxed();
         let mut published = own.clone();
         let mut has_other_network = false;
+        // `spread` is a delay that differs between nodes, so that they do not all renew at once.
         let mut backoff = Backoff::new(spread(old), LONGEST_WAIT);
         let mut wait = backoff.next_delay();
         loop {
@@ -65,8 +68,8 @@ impl Renewal<'_> {
         }
     }
 
-    /// Renews the identity to get the new settings. Returns `None` if they are unchanged, because
-    /// the server lags or the node must first get other pod ranges.
+    /// Renews the identity to get the new settings. Returns `None` if the response still has the
+    /// old settings. That happens if the server lags, or if the node must first get new pod ranges.
     async fn refresh(&self, old: &Identity) -> anyhow::Result<Option<Identity>> {
         let new = self.request(old).await?;
         let [from, to] =
@@ -85,8 +88,8 @@ impl Renewal<'_> {
 
 /// Applies the settings in a renewal's response to `old`. The address ranges and the domain are
 /// applied only if the server marks them as `authoritative`, which means that they are the
-/// cluster's stored values. A server of an earlier release responds with its own flags, which may
-/// be wrong.
+/// cluster's stored values. A server of an earlier release responds with the values of its own
+/// command-line flags, which may be wrong.
 pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Identity {
     let network = cluster.as_ref().and_then(|cluster| cluster.network.clone());
     let old = Identity {
@@ -98,9 +101,9 @@ pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Ident
             cluster_cidr: cluster.cluster_cidr,
             service_cidr: cluster.service_cidr,
             dns_ip: cluster.dns_ip,
-            // A server also sends the default domain if the cluster has stored none, as after the
-            // restore of an older release's snapshot. The node therefore keeps its own domain in
-            // that case.
+            // The default domain may only mean that the cluster has stored no domain, as after the
+            // restore of an older release's snapshot. So the default never replaces the node's own
+            // domain.
             domain: if cluster.domain == "cluster.local" {
                 old.domain.clone()
             } else {
@@ -144,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_authoritative_values_replace_the_nodes() {
+    fn the_domain_is_replaced_only_by_an_authoritative_non_default_value() {
         let stored = include_str!("../../../../tests/upgrade/node-identity/identity.json");
         let mut old: Identity = serde_json::from_str(stored).unwrap();
         old.domain = "old.test".into();
@@ -163,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_of_an_earlier_release_leaves_the_network_alone() {
+    fn a_response_without_network_settings_keeps_the_old_ones() {
         let stored = include_str!("../../../../tests/upgrade/node-identity/identity.json");
         let mut old: Identity = serde_json::from_str(stored).unwrap();
         old.network = "pod-network=cni".into();

@@ -1,5 +1,5 @@
-//! A node's side of a CA rotation: it notices that the cluster publishes different CAs, and reports
-//! which CAs it trusts.
+//! A node's side of a CA rotation. The node notices that the cluster publishes different CAs, and
+//! reports which CAs it trusts. `Identity` holds the node's certificates and CAs.
 //!
 //! The node uses the published ClusterTrustBundles only to notice a change. It takes its CAs from
 //! the response to a certificate renewal, never from an API object.
@@ -25,10 +25,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const RETRY: Duration = Duration::from_secs(1);
-/// How often the Node is annotated again during a CA rotation. That is repeated because the Node
-/// may have been deleted and registered again.
+/// How often the Node is annotated again during a CA rotation. The annotations are written
+/// repeatedly because the Node may have been deleted and registered again.
 const REPEAT: Duration = Duration::from_secs(30);
-/// The same interval outside a rotation.
+/// How often the Node is annotated again while no CA rotation is in progress.
 const REPEAT_RARELY: Duration = Duration::from_secs(900);
 
 /// Keeps `outdated` true while the cluster publishes bundles and none of them has exactly the
@@ -38,11 +38,12 @@ pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch
     let own = hashes(&identity.ca);
     let events = Api::<ClusterTrustBundle>::all(client).watcher(watcher::Config::default());
     let mut events = events.default_backoff().boxed();
-    let mut equal = BTreeMap::new();
+    // By bundle name: whether the bundle has the node's CAs, and the ID of its token signing key.
+    let mut has_own_cas = BTreeMap::new();
     let mut token_keys = BTreeMap::new();
     while let Some(event) = events.next().await {
         match event {
-            Ok(Event::Init) => equal.clear(),
+            Ok(Event::Init) => has_own_cas.clear(),
             Ok(Event::Apply(bundle) | Event::InitApply(bundle)) => {
                 if bundle.spec.signer_name.as_deref() == Some(SERVING_SIGNER) {
                     let key = bundle
@@ -55,20 +56,20 @@ pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch
                             "the token key was rotated: renewing the pods' tokens"
                         );
                     }
-                    equal.insert(
+                    has_own_cas.insert(
                         bundle.metadata.name,
                         hashes(&bundle.spec.trust_bundle) == own,
                     );
                 }
             }
             Ok(Event::Delete(bundle)) => {
-                equal.remove(&bundle.metadata.name);
+                has_own_cas.remove(&bundle.metadata.name);
                 token_keys.remove(&bundle.metadata.name);
             }
             Ok(Event::InitDone) => {}
             Err(error) => tracing::debug!(%error, "watch the cluster's CAs"),
         }
-        outdated.send_replace(!equal.is_empty() && !equal.values().any(|equal| *equal));
+        outdated.send_replace(!has_own_cas.is_empty() && !has_own_cas.values().any(|equal| *equal));
     }
 }
 
@@ -89,6 +90,7 @@ pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) 
         let retry = backoff.next_delay();
         let patched = Box::pin(patch_own(&nodes, &identity.node, address, &patch));
         let wait = match tokio::time::timeout(REPEAT, patched).await {
+            // A node trusts several CAs only during a rotation.
             Ok(Ok(())) if trusted.len() == 1 => REPEAT_RARELY,
             Ok(Ok(())) => REPEAT,
             Ok(Err(error)) => {
@@ -101,8 +103,8 @@ pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) 
     }
 }
 
-/// Patches the Node only if it has this machine's address, so that a cloned machine cannot report
-/// for its original.
+/// Patches the Node only if it has this machine's address, so that a clone of a machine cannot
+/// overwrite the original machine's annotations.
 async fn patch_own(
     nodes: &Api<Node>,
     name: &str,
@@ -159,7 +161,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_expiry_is_reported_again_but_never_by_a_clone() {
+    async fn the_node_is_annotated_periodically_but_never_by_a_cloned_machine() {
         assert_eq!(patches(OWN_ADDRESS).await, 3);
         assert_eq!(patches("192.0.2.2").await, 0);
     }

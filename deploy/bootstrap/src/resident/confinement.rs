@@ -1,6 +1,6 @@
-//! The user, cgroup and files that a *resident* process is confined to. That is a helper process
-//! that outlives the node daemon, such as the DNS server. The process confines itself before it
-//! reads from the network.
+//! The user, cgroup and files that a *resident* process is confined to. A resident process is a
+//! helper that outlives the node daemon, such as the DNS server. The process confines itself before
+//! it reads from the network.
 
 use caravel_privileges::Service;
 use std::ffi::OsString;
@@ -21,17 +21,19 @@ const INHERITED: [&str; 7] = [
 ];
 
 pub struct Confinement {
+    /// Which of the node's network services the process runs.
     pub service: Service,
     /// The parent cgroup of all the node's resident processes.
     pub cgroup: String,
-    /// The memory limit in bytes, for the process and its predecessor together.
+    /// The memory limit in bytes. While the process replaces an older process, the two share this
+    /// limit.
     pub memory_limit: u64,
     /// The root-owned files that the process needs, each with the name of its copy in the working
     /// directory.
     pub inputs: Vec<(PathBuf, &'static str)>,
-    /// The names of the files that the process creates in `out`, the only directory that it can
-    /// write to. Each gets a symlink in the node's run directory, where other processes look for
-    /// it.
+    /// The names of the files that the process creates in its subdirectory `out`, the only
+    /// directory that it can write to. Each file gets a symlink in the node's run directory, where
+    /// other processes look for the file.
     pub shared: &'static [&'static str],
 }
 

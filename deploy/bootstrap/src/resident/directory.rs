@@ -19,7 +19,8 @@ const MAX_OUTPUT: u64 = 2 << 20;
 
 pub(super) struct Directory {
     pub path: PathBuf,
-    /// The process's UID and GID, or `None` if it keeps the daemon's.
+    /// The number that is both the process's UID and its GID. `None` if it runs as the daemon's
+    /// user.
     pub user: Option<u32>,
 }
 
@@ -55,7 +56,8 @@ impl Directory {
     pub fn write(&self, name: &str, content: &[u8]) -> io::Result<()> {
         let mut new = Replacement::new(self.path.join(name), 0o644)?;
         new.write_all(content)?;
-        // The process must be able to read it under any umask. The directory keeps other users out.
+        // Set the mode again, so that the process can read the file whatever the umask is. The
+        // directory's own mode keeps other users out.
         new.file().set_permissions(Permissions::from_mode(0o644))?;
         new.commit_unflushed()
     }
@@ -129,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shared_file_is_not_followed_out_of_the_directory() {
+    fn opening_a_shared_file_does_not_follow_a_symlink_in_out() {
         let run = tempfile::tempdir().unwrap();
         let directory = directory(run.path());
         directory.create(&["honest", "link"]).unwrap();

@@ -9,7 +9,8 @@ use std::time::Duration;
 
 /// The environment variable by which a process knows that it is a resident process.
 pub(super) const SUPERVISED: &str = "CARAVEL_SUPERVISED";
-/// The file that holds the process's last error. It is in `out`, the process's writable directory.
+/// The name of the file that holds the process's last error. The file is in [`OUT`], the process's
+/// writable directory.
 pub(super) const ERROR: &str = "error";
 /// A process that has run this long counts as started successfully.
 pub const SETTLED: Duration = Duration::from_secs(5);
@@ -22,8 +23,9 @@ const MAX_ERROR: usize = 500;
 pub fn record(error: &str) {
     if std::env::var_os(SUPERVISED).is_some() {
         let file = Path::new(OUT).join(ERROR);
-        // The process may still be root, so it must not follow a symlink. A failure is ignored,
-        // because the error is also logged.
+        // The process may still be root, so it must not write through a symlink. It therefore
+        // removes the file and creates a new one. A failure to write is ignored, because `error` is
+        // also logged.
         drop(std::fs::remove_file(&file));
         drop(File::create_new(file).and_then(|mut file| write!(file, "{error:.MAX_ERROR$}")));
     }

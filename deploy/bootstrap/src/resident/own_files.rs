@@ -2,9 +2,9 @@
 //! that runs as `caravel COMMAND`.
 //!
 //! The daemon keeps `COMMAND.pid` and `COMMAND.old` in the node's run directory. They identify the
-//! newest process and the predecessor that it is replacing. The process cannot read them there, so
-//! the daemon copies them to the process's working directory, next to its kubeconfig. The process
-//! can write only to the subdirectory `out`.
+//! newest process and the predecessor that it is replacing. The resident cannot read the run
+//! directory, so the daemon copies both files to the resident's working directory, next to the
+//! resident's kubeconfig. The resident can write only to the subdirectory `out`.
 
 use super::directory::OUT;
 use caravel_lab::process::Process;
@@ -52,8 +52,8 @@ impl OwnFiles<'_> {
     }
 
     /// Whether the process was started by a daemon of an earlier release, which passes
-    /// `COMMAND.kubeconfig` in the run directory. Such a daemon starts the new binary between an
-    /// upgrade and its own restart.
+    /// `COMMAND.kubeconfig` in the run directory. This happens after the binary was upgraded, if
+    /// the old daemon starts a resident before the daemon itself is restarted.
     fn is_in_run_directory(self) -> bool {
         self.0.extension().is_some()
     }
