@@ -6,7 +6,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 const OPTIONS: [&str; 2] = [
-    // Folds identical functions, and merges strings that share a suffix. GNU ld cannot do that.
+    // Folds identical functions into one, and merges strings that share a suffix. GNU ld cannot do
+    // that.
     "-Wl,--icf=all,-O2",
     // Stores relocations as bitmaps. Such a program starts only with glibc 2.36 or later.
     "-Wl,-z,pack-relative-relocs",
@@ -14,8 +15,9 @@ const OPTIONS: [&str; 2] = [
 
 fn main() {
     println!("cargo::rerun-if-changed=build.rs");
-    // A debug build is skipped, because folded functions would make its stack traces name the wrong
-    // ones. A cross build is skipped, because it cannot run the test program of `probe_runs_with`.
+    // A debug build is skipped, because its stack traces would name the wrong functions after
+    // folding. A cross build is skipped, because it cannot run the test program of
+    // `probe_runs_with`.
     if env::var("PROFILE").as_deref() != Ok("release") || env::var("HOST") != env::var("TARGET") {
         return;
     }

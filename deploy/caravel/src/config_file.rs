@@ -3,8 +3,9 @@
 //!
 //! Flags take precedence over the environment, and the environment over the file. All errors are
 //! reported at once, each with its line. The *daemons* are `server`, `node` and `up`. A key that
-//! none of them knows is an error. A key of another daemon is ignored, because they share one file.
-//! The keys, flags and variables of k3s are translated to Caravel's first.
+//! none of them knows is an error. A key that belongs to another daemon is ignored, because the
+//! daemons share one file. Before all this, the keys, flags and environment variables of k3s are
+//! translated to Caravel's keys.
 //!
 //! ```text
 //! node-label: [a=1, b=2]   becomes   --node-label=a=1 --node-label=b=2
@@ -46,11 +47,12 @@ pub enum FileError {
 }
 
 pub const DEFAULT: &str = "/etc/caravel/config.yaml";
-/// Joins a key and its file in an error. `caravel install` finds the refused keys by it, because it
-/// gets a daemon's error only as text.
+/// The text between a key and its file in an error message. `caravel install` gets a daemon's error
+/// only as text, and searches for this phrase to find the refused keys.
 pub const IS_SET_IN: &str = " is set in ";
 const DAEMONS: [&str; 3] = ["server", "node", "up"];
-/// Flags that are not keys. In the file, `cluster-reset` would take effect at every start.
+/// The flags that cannot be set in the file. In the file, `cluster-reset` would take effect at
+/// every start.
 const COMMAND_LINE_ONLY: [&str; 2] = ["config", "cluster-reset"];
 
 /// Reads the file at a path.
@@ -109,16 +111,17 @@ impl Merged {
         self.settings.iter().find(|setting| setting.key == key)
     }
 
-    /// Appends to an error `message` the file and line of each setting that it names. Messages name
+    /// Appends the file and line of each setting that the error `message` names. Messages name
     /// flags, but under systemd the user wrote keys in a file.
     pub fn locate(&self, message: &str) -> String {
         let words: Vec<&str> = message
             .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
             .collect();
         let is_named = |key: &str| {
-            // A key without a hyphen, such as `disable`, is also an ordinary word. Without `--` it
-            // counts only in the message that a cluster-wide setting differs from the cluster's
-            // value.
+            // A key without a hyphen, such as `disable`, is also an ordinary word. Unless the
+            // message writes such a key with `--`, the key counts in only one case: it is a
+            // cluster-wide setting (one that has a `default_of`), and the message says that its
+            // value differs from the cluster's.
             let is_distinct = key.contains('-')
                 || (default_of(key).is_some() && message.contains(&difference_prefix(key)));
             words
@@ -139,7 +142,7 @@ impl Merged {
     }
 
     /// Returns the message of a usage error in one line, with the file and line of each setting
-    /// that it names.
+    /// that the message names.
     pub fn explain(&self, error: &clap::Error) -> String {
         self.locate(&one_line(error))
     }
@@ -154,7 +157,7 @@ pub fn one_line(error: &clap::Error) -> String {
 }
 
 /// Inserts the file's settings into `args` as flags, except those that a flag or an environment
-/// variable already sets.
+/// variable already sets. `env` says whether a variable is set.
 pub fn merge(
     mut args: Vec<OsString>,
     cli: &Command,
@@ -210,11 +213,12 @@ pub fn merge(
             }
             continue;
         };
-        // A conflicting flag that takes a value also overrides the key, as `--token` overrides
-        // `token-file`. A switch does not, so `--cluster-init` with `join` in the file is still an
-        // error.
+        // A key is also overridden by a conflicting flag that takes a value, as `token-file` is by
+        // `--token`. A switch without a value overrides nothing, so `--cluster-init` with `join` in
+        // the file is still an error.
         let replaces =
             |other: &&Arg| other.get_action().takes_values() && are_exclusive(daemon, other, arg);
+        // A list item that comes from a k3s setting is added to the flags on the command line.
         let adds =
             setting.is_extra && matches!(arg.get_action(), ArgAction::Append) && !has_variable(arg);
         if (is_given(arg) && !adds) || daemon.get_arguments().filter(replaces).any(is_given) {
@@ -301,8 +305,11 @@ pub fn take_k3s_flags(args: &mut Vec<OsString>, cli: &Command) -> Vec<Setting> {
 }
 
 /// Collects the settings of k3s's variables, of the files and of k3s's flags, in ascending order of
-/// precedence. The second list names the drop-in files and k3s variables that were ignored, as they
-/// are on a machine that release 0.5.0 or an earlier one installed.
+/// precedence.
+///
+/// A machine that was installed with release 0.5.0 or earlier ignores drop-in files and k3s
+/// variables. On such a machine `files.unread` is `Some`, and the second list names what was
+/// ignored.
 fn gather(
     words: &[&str],
     is_daemon: bool,
@@ -323,7 +330,8 @@ fn gather(
         settings.push(flag);
     }
     // Only a daemon reads k3s's variables. Other commands, such as `snapshot restore`, repair a
-    // cluster from a shell, and a stray variable there must not make them fail.
+    // cluster from a shell, and a stray variable there must not make them fail. `k3s::variables`
+    // skips every key for which `is_set` is true.
     let is_set = |key: &str| !is_daemon || settings.iter().any(|setting| setting.key == key);
     let mut variables = k3s::variables(&lookup, &is_set);
     if let Some(mut unread) = files.unread {
@@ -335,7 +343,8 @@ fn gather(
 }
 
 /// Returns the file that `K3S_CONFIG_FILE` names, unless the machine has Caravel's own
-/// configuration file or ignores k3s's variables.
+/// configuration file or ignores k3s's variables. `lookup` reads an environment variable, and
+/// `given` reads a flag or its variable.
 pub fn k3s_file(lookup: Lookup<'_>, given: Lookup<'_>) -> Option<String> {
     let path = lookup("K3S_CONFIG_FILE").filter(|path| !path.is_empty())?;
     let has_own = Path::new(DEFAULT).exists();
@@ -378,9 +387,9 @@ fn is_named(arg: &Arg, name: &str) -> bool {
 /// `words`, and the command whose flags define the keys.
 ///
 /// `snapshot restore` and `datastore` use a server's keys, because they must write where that
-/// server reads. The other `snapshot` commands use their own keys, and only with `--s3`, since only
-/// root can read the file. A daemon's name elsewhere, as in `lab up` or `--role server`, does not
-/// count.
+/// server reads. The other `snapshot` commands use their own keys, and read the file only if `--s3`
+/// is given, since reading it requires root. A daemon's name elsewhere, as in `lab up` or
+/// `--role server`, does not count.
 fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Command)> {
     let mut commands = positionals(words, cli).into_iter();
     let first = commands.next()?;
@@ -415,9 +424,11 @@ fn positionals(words: &[&str], cli: &Command) -> Vec<usize> {
 
 /// Whether two flags conflict. Either of them may declare the conflict.
 fn are_exclusive(command: &Command, one: &Arg, other: &Arg) -> bool {
-    let names = |of: &Arg, who: &Arg| {
-        let conflicts = command.get_arg_conflicts_with(of);
-        conflicts.iter().any(|arg| arg.get_id() == who.get_id())
+    let declares = |arg: &Arg, with: &Arg| {
+        let conflicts = command.get_arg_conflicts_with(arg);
+        conflicts
+            .iter()
+            .any(|conflict| conflict.get_id() == with.get_id())
     };
-    names(one, other) || names(other, one)
+    declares(one, other) || declares(other, one)
 }

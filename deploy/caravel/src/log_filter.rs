@@ -1,5 +1,7 @@
-//! Parses `--log`. `tracing` treats an unknown word as the only target to log, so a mistyped level
-//! would otherwise silence a daemon.
+//! Parses the flag `--log`, and adds the default directives if a part of it is not understood.
+//!
+//! The `tracing` crate takes an unknown word for the name of the only module to log. Without the
+//! defaults, a mistyped level would therefore silence a daemon.
 
 use tracing_subscriber::filter::{Directive, LevelFilter};
 
@@ -30,7 +32,7 @@ pub fn parse(given: &str, default: &str) -> Filter {
     }
 }
 
-/// Translates the levels of syslog, Python and logrus.
+/// Translates the level names of syslog, Python and logrus to those of `tracing`.
 fn level(name: &str) -> &str {
     match name.to_ascii_lowercase().as_str() {
         "warning" => "warn",

@@ -29,6 +29,7 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    // In a statically linked binary, name lookups must not load the machine's NSS modules.
     nss::use_built_in_sources();
     let args: Vec<OsString> = std::env::args_os().collect();
     // These internal commands are dispatched before any thread starts, because some of them fork
@@ -37,14 +38,16 @@ fn main() -> ExitCode {
         return code;
     }
     caravel_upgrade::supervisor::restore_process_name();
-    // During an upgrade, the old binary re-executes itself with an order to supervise the new one,
-    // and to roll back if that fails.
+    // During an upgrade, the old binary re-executes itself with an order to supervise the new
+    // binary, and to roll back if the new binary fails.
     if let Some(order) = caravel_upgrade::supervisor::Order::received() {
         let supervised = order.supervise().context("roll back to the old binary");
         return supervised.unwrap_or_else(|error| fail(&error));
     }
-    // If `caravel install` is waiting for this daemon, report the start to it.
+    // `role` is `server`, `node` or `up` if the command runs a daemon.
     let role = commands::machine::install::settings::role(&args);
+    // If `caravel install` is waiting for this daemon, tell it that the daemon has started, and
+    // which settings come from flags or the environment.
     if let Some(role) = role
         && start_report::connect(role)
     {
@@ -59,6 +62,7 @@ fn main() -> ExitCode {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
+    // From here on, an error also names the file and line of each setting that it mentions.
     let fail = |error: &anyhow::Error| fail(&anyhow::anyhow!(file.locate(&describe(error))));
     log_to_stderr(&cli, &file);
     if let Err(error) = config_file::hazards::refuse_second_cluster(&cli.command, &file) {
@@ -66,6 +70,7 @@ fn main() -> ExitCode {
     }
     config_file::hazards::warn(&cli.command, &file);
     if cli.command.is_daemon()
+        // In test builds, the watchdog reports tasks that block an async worker thread.
         && let Err(error) = caravel_host::start_watchdog()
     {
         tracing::warn!(%error, "slow polls are not reported");
@@ -139,6 +144,7 @@ fn parse_command_line(
     add_defaults(&mut file.args);
     let mut cli = match cli::Cli::try_parse_from(std::mem::take(&mut file.args)) {
         Ok(cli) => cli,
+        // If the error concerns a setting from the file, report it with its location in the file.
         Err(error)
             if error.use_stderr() && file.explain(&error) != config_file::one_line(&error) =>
         {
@@ -152,7 +158,9 @@ fn parse_command_line(
             }
         }
     };
+    // Keys that turn a setting off produce no flag, so mark those settings as explicitly set.
     cli::daemon::cluster_wide::add_keys(&mut cli.command, &file.settings);
+    // As in k3s, a server can join a cluster with the key `server`.
     config_file::hazards::join_by_server_key(&mut cli.command, &file);
     Ok((cli, file))
 }
@@ -162,6 +170,7 @@ fn run_in_runtime(cli: cli::Cli) -> anyhow::Result<ExitCode> {
     let runtime = workers::runtime(&cli).context("start the runtime")?;
     let is_server = matches!(cli.command, cli::Command::Server(_) | cli::Command::Up(_));
     let work = Box::pin(async {
+        // A server or node daemon has an installer, which receives new binaries for upgrades.
         let installer = daemons::upgrade::start(&cli.command)?;
         let state = caravel_agent::DaemonState::default();
         let command = Box::pin(run(cli.command, &cli.config, state.clone()));
@@ -169,6 +178,8 @@ fn run_in_runtime(cli: cli::Cli) -> anyhow::Result<ExitCode> {
             Some(installer) => {
                 let statuses = state.statuses.clone();
                 caravel_upgrade::readiness::watch_panics(move || statuses.panicked());
+                // Whenever the daemon's warnings are requested, check that its next start would
+                // succeed.
                 daemons::next_start::check_on_request();
                 daemons::upgrade::run(installer, start_report::during(&state, command)).await
             }
@@ -185,7 +196,7 @@ fn run_in_runtime(cli: cli::Cli) -> anyhow::Result<ExitCode> {
     result
 }
 
-/// Runs `work` alongside a `thread` that should never return, and fails if it does.
+/// Runs `work` alongside a `thread` that should never return, and fails if the thread returns.
 async fn with_thread<T>(
     name: &str,
     thread: fn(),
@@ -272,7 +283,8 @@ async fn run(
             let parse =
                 |command| commands::machine::install::settings::daemon(command, &text, config).ok();
             let daemon = parse("up").or_else(|| parse("node"));
-            // The default file need not exist, as before an installation.
+            // Check the configuration even if the default file is missing, as it is before an
+            // installation.
             let configuration = if config.exists() || config == Path::new(config_file::DEFAULT) {
                 commands::machine::upgrade::configuration::mistakes(config)
             } else {

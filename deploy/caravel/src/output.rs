@@ -3,8 +3,9 @@
 
 use std::io::{ErrorKind, Write as _};
 
-/// The prefix of the program's error message. It must not change, because a running daemon searches
-/// for it in the output of the binary on disk, which may be of another release.
+/// The prefix of the program's error message. It must not change, because a running daemon
+/// executes the binary on disk and searches its output for this prefix. That binary may be of
+/// another release.
 pub const ERROR_PREFIX: &str = "caravel: ";
 
 macro_rules! print {
@@ -23,7 +24,7 @@ macro_rules! println {
 }
 
 /// Writes to standard output, and ignores a broken pipe. Any other failure, such as a full disk,
-/// exits the program, because its output is incomplete.
+/// exits the program with an error, because the output would be incomplete.
 pub fn write(text: std::fmt::Arguments<'_>) {
     if let Err(error) = std::io::stdout().write_fmt(text)
         && error.kind() != ErrorKind::BrokenPipe

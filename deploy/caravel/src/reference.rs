@@ -1,6 +1,6 @@
 //! Generates the tables of `docs/reference/cli.md` from the clap definitions, and tests that the file is up to date.
 //!
-//! The part of the page above [`MARKER`] is written by hand, and is kept.
+//! The part of the page above [`MARKER`] is not generated, and is kept.
 #![cfg(test)]
 
 use crate::cli::Cli;
@@ -100,7 +100,7 @@ fn value_type(arg: &Arg) -> String {
 }
 
 /// Formats a table row. The page says that a daemon's flag `--a-b` has the variable `CARAVEL_A_B`,
-/// so such a row lists the variable only if it has another name.
+/// so the row of a daemon's flag lists the environment variable only if its name breaks that rule.
 fn row(arg: &Arg, is_daemon: bool) -> String {
     let usual = format!("CARAVEL_{}", arg.get_long().unwrap_or_default());
     let usual = usual.replace('-', "_").to_uppercase();
@@ -135,13 +135,13 @@ fn rows(command: &Command) -> Vec<String> {
     command.get_arguments().map(|arg| row(arg, false)).collect()
 }
 
-/// Groups pairs of a command and a line. Returns each distinct line, in order of appearance, with
-/// the commands that have it.
+/// Takes pairs of a command's name and a line of Markdown. Returns each distinct line, in order of
+/// appearance, with the commands that have it.
 fn grouped(lines: impl Iterator<Item = (String, String)>) -> Vec<(String, Vec<String>)> {
     let mut groups: Vec<(String, Vec<String>)> = Vec::new();
     for (command, line) in lines {
         match groups.iter_mut().find(|(known, _)| *known == line) {
-            Some((_, users)) => users.push(command),
+            Some((_, used_by)) => used_by.push(command),
             None => groups.push((line, vec![command])),
         }
     }
@@ -201,6 +201,8 @@ fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> Str
     }
     let leaves = leaves(command);
     let is_group = command.has_subcommands();
+    // `index` has a row for each subcommand. `links` and `lines` pair a subcommand's name with a
+    // link to a daemon's flags, and with the row of one of its own arguments.
     let (mut index, mut links, mut lines) = (Vec::new(), Vec::new(), Vec::new());
     for (name, leaf) in &leaves {
         let words = std::iter::once(name.clone()).chain(leaf.get_positionals().map(usage));
@@ -221,26 +223,27 @@ fn section(command: &Command, daemons: [&Command; 2], shared: &[&String]) -> Str
         let index = index.join("\n");
         parts.push(format!("| Command | Description |\n|---|---|\n{index}"));
     }
-    for (link, users) in grouped(links.into_iter()) {
-        parts.push(match users.len() {
+    for (link, used_by) in grouped(links.into_iter()) {
+        parts.push(match used_by.len() {
             _ if !is_group => format!("Takes {link}."),
-            1 => format!("{} takes {link}.", code_list(&users)),
-            _ => format!("{} take {link}.", code_list(&users)),
+            1 => format!("{} takes {link}.", code_list(&used_by)),
+            _ => format!("{} take {link}.", code_list(&used_by)),
         });
     }
     if !lines.is_empty() {
         let lines = grouped(lines.into_iter()).into_iter();
-        let lines = lines.map(|(line, users)| match users.len() {
+        let lines = lines.map(|(line, used_by)| match used_by.len() {
             _ if !is_group => line,
             count if count == leaves.len() => format!("{line} all |"),
-            _ => format!("{line} {} |", code_list(&users)),
+            _ => format!("{line} {} |", code_list(&used_by)),
         });
         parts.push(table(lines, is_group));
     }
     parts.join("\n\n")
 }
 
-/// The flags that several top-level commands have, each with those commands.
+/// Returns the table row of each flag that at least `SHARED_BY` top-level commands have, with the
+/// names of those commands.
 fn shared_flags(top: &[&Command]) -> Vec<(String, Vec<String>)> {
     let mut uses = Vec::new();
     for command in top {
@@ -250,17 +253,17 @@ fn shared_flags(top: &[&Command]) -> Vec<(String, Vec<String>)> {
                 .into_iter()
                 .map(|line| (leaf.clone(), line))
         });
-        for (line, users) in grouped(lines) {
-            let users = if users.len() == leaves.len() {
+        for (line, used_by) in grouped(lines) {
+            let used_by = if used_by.len() == leaves.len() {
                 name.to_owned()
             } else {
-                format!("{name} {}", users.join("/"))
+                format!("{name} {}", used_by.join("/"))
             };
-            uses.push((users, line));
+            uses.push((used_by, line));
         }
     }
     let mut flags = grouped(uses.into_iter());
-    flags.retain(|(_, users)| users.len() >= SHARED_BY);
+    flags.retain(|(_, used_by)| used_by.len() >= SHARED_BY);
     flags
 }
 
@@ -280,7 +283,7 @@ fn generated() -> String {
         .map(|arg| format!("{} all |", row(arg, true)));
     let common = shared
         .iter()
-        .map(|(line, users)| format!("{line} {} |", code_list(users)));
+        .map(|(line, used_by)| format!("{line} {} |", code_list(used_by)));
     let shared_rows = Vec::from_iter(shared.iter().map(|(line, _)| line));
     let sections = top
         .iter()

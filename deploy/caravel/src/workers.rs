@@ -31,7 +31,7 @@ mod tests {
     use clap::Parser as _;
 
     #[test]
-    fn workers_follow_the_cores_unless_they_are_set() {
+    fn the_number_of_workers_depends_on_the_cores_unless_the_flag_is_set() {
         // `setting` is the value of `--worker-threads`, where 0 selects the default.
         for (command, setting, cores, expected) in [
             ("server", 0, 1, 2),

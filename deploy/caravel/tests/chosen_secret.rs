@@ -1,9 +1,10 @@
 //! Tests joins and certificate renewals with a *chosen secret* (ADR 100), against real servers and
 //! impostors on loopback sockets.
 //!
-//! A chosen secret is a join token that the administrator made up, so it has no hash of the
-//! cluster's CA. The client learns that hash in a password-authenticated key exchange that is bound
-//! to the TLS connection. In it, each side sends a *proof* that it knows the secret.
+//! A chosen secret is a join token that the administrator made up, so unlike a generated token it
+//! contains no hash of the cluster's CA. The client learns that hash in a password-authenticated
+//! key exchange that is bound to the TLS connection. In that exchange, each side sends a *proof*
+//! that it knows the secret.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_auth::join::JoinToken;
@@ -191,8 +192,9 @@ async fn a_secret_renews_certificates_only_in_the_nodes_own_cluster() {
         token: Some(token.clone()),
     };
     let joined = Box::pin(joining::identity(directory.path(), first)).await;
-    // The certificate is removed, so that only the secret can renew the identity. The stored server
-    // URLs are removed too, because the advertised address is not on loopback.
+    // The certificate is removed, so that only the secret can renew the node's credentials, its
+    // `Identity`. The stored server URLs are removed too, because the advertised address is not on
+    // loopback.
     let old = Identity {
         client_cert: String::new(),
         servers: Vec::new(),
@@ -211,6 +213,7 @@ async fn a_secret_renews_certificates_only_in_the_nodes_own_cluster() {
             servers: &server.urls,
             token,
         };
+        // `at_start` tries one renewal, and returns the old identity if that fails.
         let new = Box::pin(renewal.at_start(old.clone())).await;
         assert_eq!(!new.client_cert.is_empty(), is_renewed, "{token:?}");
         assert_eq!(new.ca, old.ca);

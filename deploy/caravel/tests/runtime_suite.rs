@@ -1,6 +1,6 @@
-//! Runs the same tests against the real container runtime and against the fake that the simulated
-//! cluster uses. They are in this package because the real runtime runs the `caravel` binary as its
-//! shim.
+//! Runs the same tests against the real container runtime (`Shims`) and against the fake that the
+//! simulated cluster uses. The tests are in this package because the real runtime runs the
+//! `caravel` binary as each container's shim.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -18,8 +18,8 @@ use caravel_runtime::{
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Returns a container that runs this machine's `sleep`. As the first process of its PID namespace,
-/// that ignores SIGTERM.
+/// Returns a container that runs this machine's `sleep`. Because `sleep` is the first process of
+/// its PID namespace, it ignores SIGTERM.
 fn container(id: &str, image: &Path) -> ContainerSpec {
     let system = ["/usr", "/bin", "/lib", "/lib64"].into_iter();
     ContainerSpec {
@@ -94,6 +94,7 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
     assert!(a.earlier_boot && b.earlier_boot && b.spec.args.is_empty());
     assert_eq!(b.labels()["name"], "b");
 
+    // Removal is idempotent.
     for _ in 0..2 {
         runtime.remove("a").await.unwrap();
         runtime.remove("b").await.unwrap();
@@ -103,9 +104,10 @@ async fn suite<R: Runtime>(runtime: &R, image: &Path, reboot: impl AsyncFnOnce()
     assert_eq!(runtime.sandboxes().await.unwrap(), []);
 }
 
-/// Tests fencing. A fenced pod has a deadline, and the `enforcer` must stop its containers when
-/// that passes. The pod's `Term` records whether that has happened. `step` runs one round of the
-/// fake enforcer, which has no process of its own.
+/// Tests fencing. A *fenced* pod has a deadline, and the `enforcer` must stop the pod's containers
+/// when the deadline passes. `Term::Stopped` records that the enforcer has done so. `run` is the
+/// node's run directory. `step` runs one round of the fake enforcer, which has no process of its
+/// own.
 async fn fencing_suite(
     runtime: &impl Runtime,
     enforcer: &impl Enforcer,
@@ -130,6 +132,8 @@ async fn fencing_suite(
         };
         runtime.create_sandbox(spec).await.unwrap();
         start(uid, uid).await.unwrap();
+        // `ensure` starts the enforcer. It returns the watchdog's timeout, which is zero without a
+        // watchdog.
         assert_eq!(enforcer.ensure().await.unwrap(), Duration::ZERO);
     }
 
@@ -216,8 +220,9 @@ async fn the_real_runtime() {
     };
     let image = root.join("image");
     std::fs::create_dir(&image).unwrap();
-    // The real enforcer is a pair of processes. A directory in place of the second one's order file
-    // keeps that from starting, which tests that one process is enough.
+    // The real enforcer is a pair of processes, each of which reads its instructions from an
+    // `.order` file. A directory in place of the second file keeps the second process from
+    // starting, which tests that one process is enough.
     std::fs::create_dir_all(root.join("run/fencing/second.order")).unwrap();
     let enforcer = Pair {
         program: env!("CARGO_BIN_EXE_caravel").into(),
@@ -248,7 +253,7 @@ async fn the_real_runtime() {
     std::fs::remove_file(incomplete.join("sandbox.json")).unwrap();
     open("run").await;
     assert!(!incomplete.exists());
-    // A reboot empties the run directory.
+    // A reboot empties the run directory, so a new run directory simulates a reboot.
     suite(&*open("run").await, &image, async || open("next-run").await).await;
 }
 

@@ -22,7 +22,7 @@ fn connect_with_retries(address: SocketAddr) -> TcpStream {
 fn a_balancer_that_cannot_log_keeps_running() {
     let dir = tempfile::tempdir().unwrap();
     let (servers, kubeconfig) = (dir.path().join("servers.json"), dir.path().join("config"));
-    // The load balancer logs a warning about this server.
+    // This URL is invalid, so the load balancer logs a warning to its closed stderr.
     std::fs::write(&servers, r#"["no URL"]"#).unwrap();
     let config = Kubeconfig {
         cluster: "caravel".into(),
@@ -48,8 +48,8 @@ fn a_balancer_that_cannot_log_keeps_running() {
         .stderr(stderr)
         .spawn()
         .unwrap();
-    // The load balancer has no server for this connection, and eventually closes it. It must still
-    // accept the next one.
+    // The load balancer has no server for this connection, and eventually closes the connection.
+    // The load balancer must still accept the next connection.
     let mut unserved = connect_with_retries(address);
     let _ = unserved.read(&mut [0]);
     let next = TcpStream::connect(address);
@@ -64,9 +64,9 @@ fn a_command_ignores_a_closed_pipe_and_reports_a_full_disk() {
     let (reader, closed) = std::io::pipe().unwrap();
     drop(reader);
     let full = std::fs::File::create("/dev/full").unwrap();
-    for (stdout, expected) in [(Stdio::from(closed), 0), (Stdio::from(full), 1)] {
+    for (stdout, exit_code) in [(Stdio::from(closed), 0), (Stdio::from(full), 1)] {
         let mut command = Command::new(env!("CARGO_BIN_EXE_caravel"));
         let output = command.arg("version").stdout(stdout).output().unwrap();
-        assert_eq!(output.status.code(), Some(expected), "{output:?}");
+        assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
     }
 }

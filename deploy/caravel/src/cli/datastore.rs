@@ -1,9 +1,10 @@
-//! Flags of `caravel datastore`, and the value of `--datastore-quota`.
+//! The subcommands of `caravel datastore`, and the parser of `--datastore-quota`.
 
 use super::ServerArgs;
 use caravel_api::Quantity;
 use clap::Subcommand;
 
+// The heading under which `--help` lists the server's flags.
 const SERVER_FLAGS: &str =
     "Server flags (rarely needed: they are read from the configuration file)";
 /// The quota must fit the built-in objects and a few objects of the maximum size.
@@ -47,6 +48,7 @@ pub enum DatastoreCommand {
     },
 }
 
+// Hides the server's flags from `-h`. They are the only flags that have a heading.
 fn hide_server_flag(arg: clap::Arg) -> clap::Arg {
     let is_server_flag = arg.get_help_heading().is_some();
     arg.hide_short_help(is_server_flag)

@@ -11,7 +11,7 @@ pub struct AdminArgs {
         long,
         env = "KUBECONFIG",
         default_value = "/etc/caravel/kubeconfig.yaml",
-        // The parser for paths would refuse an empty variable, which counts as unset.
+        // An empty `KUBECONFIG` must count as unset, but clap's parser for paths would refuse it.
         value_parser = OsStringValueParser::new().map(PathBuf::from)
     )]
     pub kubeconfig: PathBuf,
@@ -46,12 +46,14 @@ fn lifetime(text: &str) -> Result<i32, String> {
     seconds.ok_or_else(|| "must be between 10m and 8760h".to_owned())
 }
 
+// Parses the value of `--write-kubeconfig-mode`.
 pub(super) fn mode(text: &str) -> Result<u32, &'static str> {
     let mode = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
     mode.filter(|mode| *mode <= 0o777)
         .ok_or("expected an octal mode, such as 0644")
 }
 
+// Parses the value of `--write-kubeconfig-group`: a Unix group's ID or name.
 pub(super) fn group(text: &str) -> Result<u32, String> {
     if let Ok(id) = text.parse() {
         return Ok(id);

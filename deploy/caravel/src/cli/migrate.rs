@@ -1,4 +1,6 @@
-//! The flags and subcommands of `caravel migrate`.
+//! The flags and subcommands of `caravel migrate`, which moves an existing k3s or kubeadm cluster
+//! to Caravel. The migration begins on one server, which prints the command to run on each other
+//! machine.
 
 use std::path::PathBuf;
 

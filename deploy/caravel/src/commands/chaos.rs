@@ -22,12 +22,12 @@ const NO_VERDICT: u8 = 2;
 pub async fn run(lab: &Path, args: &ChaosArgs) -> ExitCode {
     let interrupt = CancellationToken::new();
     let mut work = Box::pin(test(lab, args, &interrupt));
-    let mut received = None;
+    let mut signal_status = None;
     let result = tokio::select! {
         // The handlers are installed before any work is done.
         biased;
         signal = interruption() => {
-            received = Some(128 + signal as u8);
+            signal_status = Some(128 + signal as u8);
             interrupt.cancel();
             work.await
         }
@@ -35,10 +35,11 @@ pub async fn run(lab: &Path, args: &ChaosArgs) -> ExitCode {
     };
     let status = result.unwrap_or_else(|error| {
         let prefix = crate::output::ERROR_PREFIX;
+        // `plain` escapes control characters.
         let _ = writeln!(std::io::stderr(), "{prefix}{}", plain(&describe(&error)));
         NO_VERDICT
     });
-    ExitCode::from(received.unwrap_or(status))
+    ExitCode::from(signal_status.unwrap_or(status))
 }
 
 /// Waits for a signal to terminate, or for the terminal to close.
@@ -58,10 +59,12 @@ async fn interruption() -> Signal {
     }
 }
 
-/// Whether SIGHUP is ignored, as under `nohup`. A handler would undo that.
+/// Whether SIGHUP is ignored, as under `nohup`. Installing a handler would make the process react
+/// to SIGHUP again.
 fn ignores_hangup() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    // SIGHUP is signal 1, which is the lowest bit of the mask.
     mask.is_some_and(|mask| u64::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1))
 }
 
@@ -71,13 +74,13 @@ async fn test(lab: &Path, args: &ChaosArgs, interrupt: &CancellationToken) -> an
             .with_context(|| format!("create {}", directory.display()))?;
     }
     let is_table = matches!(args.output, Output::Table);
-    let finished = |episode: &Episode| {
+    let print_episode = |episode: &Episode| {
         if is_table {
             println!("\n{}", text::episode(episode));
         }
     };
     let (layout, options) = (Layout::new(lab)?, args.options());
-    let report = caravel_lab_chaos::run::run(&layout, &options, interrupt, finished).await?;
+    let report = caravel_lab_chaos::run::run(&layout, &options, interrupt, print_episode).await?;
     let written = args
         .report
         .as_deref()

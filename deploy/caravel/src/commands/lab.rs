@@ -1,6 +1,6 @@
 //! `caravel lab`: passes the flags to the `caravel_lab` crate and prints its results. A *lab* is a
-//! test cluster on one machine, and each of its *hosts* is a simulated server, node or router. Its
-//! [`Record`] lists the hosts, and its [`Layout`] gives the paths of its files.
+//! test cluster on one machine. Its *hosts* are simulated servers, nodes and routers. A [`Record`]
+//! lists a lab's hosts, and a [`Layout`] gives the paths of a lab's files.
 
 use crate::cli::{IpFamily, LabCni, LabCommand, LabDir, LabImageCommand, Output};
 use crate::commands::progress::Progress;
@@ -94,6 +94,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             let layout = layout(&dir)?;
             let record = Record::load(&layout)?;
             let host = record.host(&host)?;
+            // Power the host on if an earlier power cycle left it off.
             reboot::resume_boot(&layout, host)?;
             return exec(&layout, &host.name, &command);
         }
@@ -129,6 +130,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             let layout = layout(&dir)?;
             let record = Record::load(&layout)?;
             let (a, b) = (record.host(&a)?, record.host(&b)?);
+            // Each call cuts one direction of the link.
             cut::cut(&layout, a, b)?;
             if !one_way {
                 cut::cut(&layout, b, a)?;
@@ -144,6 +146,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
         } => {
             let layout = layout(&dir)?;
             let record = Record::load(&layout)?;
+            // Fail early if `b` is not a host.
             record.host(&b)?;
             for (from, to) in [(a.clone(), b.clone()), (b, a)] {
                 let delay = Delay {
@@ -156,6 +159,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
                 delay::set(&layout, &record, &delay)?;
             }
         }
+        // The background process that delays packets for `lab delay`.
         LabCommand::Relay { dir, from, to } => {
             let layout = layout(&dir)?;
             caravel_host::spawn_blocking(move || delay::relay(&layout, &from, &to)).await?;
@@ -163,6 +167,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
         LabCommand::Heal { dir, pair } => heal(&layout(&dir)?, &pair).await?,
         LabCommand::Chaos { dir, args } => return Ok(super::chaos::run(&dir.dir, &args).await),
         LabCommand::Env { dir } => print!("{}", environment::exports(&layout(&dir)?)?),
+        // The background process that load-balances the lab's API on a loopback port.
         LabCommand::Balance { dir } => {
             let layout = layout(&dir)?;
             tokio::select! {
@@ -196,8 +201,8 @@ fn import_images(layout: &Layout, files: &[PathBuf]) -> anyhow::Result<ExitCode>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Removes the partition and the delay between a `pair` of hosts. Without a pair, removes all of
-/// them, and repairs the faults that a killed `lab chaos` has left behind.
+/// Removes the partition and the delay between a `pair` of hosts. Without a pair, removes all
+/// partitions and delays, and repairs the faults that a killed `lab chaos` has left behind.
 async fn heal(layout: &Layout, pair: &[String]) -> anyhow::Result<()> {
     let record = Record::load(layout)?;
     if let [a, b] = pair {
@@ -219,9 +224,9 @@ async fn heal(layout: &Layout, pair: &[String]) -> anyhow::Result<()> {
         }
         anyhow::Ok(())
     };
-    // The network is healed first, because undoing a node drain needs the API. That fails if a
-    // killed `lab chaos` has left a host without its namespaces. In that case it is healed again
-    // after the faults are repaired.
+    // The network is healed first, because undoing a node drain needs the API. Healing fails if a
+    // killed `lab chaos` has left a host without its Linux namespaces. In that case, it is tried
+    // again after the faults are repaired.
     let is_healed = heal_network().is_ok();
     for (fault, host) in injector.repair_all().await? {
         println!("repaired the fault {fault} of {host}");

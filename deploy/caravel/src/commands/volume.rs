@@ -1,6 +1,10 @@
 //! `caravel volume`: backs up, restores and moves local volumes. The command only writes the
-//! requested operation to an annotation of the PersistentVolume, and shows its progress. The server
-//! that is the Raft leader carries it out (ADR 92).
+//! requested operation to an annotation of the PersistentVolume, and shows the progress. The Raft
+//! leader carries out the operation (ADR 92).
+//!
+//! `Claim::find` looks up the claim and its volume. If the claim has no volume yet, the second
+//! argument names the node on which to create an empty one. `perform` requests an operation on a
+//! node, and waits for it. `check_pods` refuses to delete a pod that no controller would replace.
 
 mod claim;
 mod recover;

@@ -1,8 +1,11 @@
-//! Supplies defaults to the commands that are not daemons: the paths that this machine's daemons
-//! use, and the kubeconfig.
+//! Supplies default flags to the commands that are not daemons: the kubeconfig, and the paths that
+//! this machine's daemons use according to the configuration file.
 //!
-//! Flags and variables take precedence. Unlike a daemon, a command reads only the keys that it needs, and only warns about a
-//! broken file: `doctor` and `snapshot` are needed most when something is wrong.
+//! Flags and environment variables take precedence. Unlike a daemon, a command reads only the keys
+//! that it needs. A broken configuration file causes only a warning, because `doctor` and
+//! `snapshot` are needed most when something is wrong.
+//!
+//! `flag(command, name)` looks up the definition of a command's flag.
 
 #[cfg(test)]
 mod tests;
@@ -47,6 +50,7 @@ pub fn apply(args: &mut Vec<OsString>, cli: &Command, host: &Host<'_>) -> Vec<St
     };
     let flags = defaults.flags(&names);
     let words = Vec::from_iter(args.iter().map(|arg| arg.to_str().unwrap_or_default()));
+    // Insert the flags right after the name of the innermost subcommand.
     if let Some(at) = positionals(&words, cli).get(names.len().saturating_sub(1)) {
         args.splice(at + 1..at + 1, flags);
     }
@@ -54,19 +58,23 @@ pub fn apply(args: &mut Vec<OsString>, cli: &Command, host: &Host<'_>) -> Vec<St
 }
 
 struct Defaults<'a> {
+    /// The whole command line interface, including the daemons' subcommands.
     cli: &'a Command,
+    /// The subcommand that is being run.
     command: &'a Command,
     matches: &'a ArgMatches,
     host: &'a Host<'a>,
-    /// The file is read only if a default is needed.
+    /// The settings of the configuration file, which is read only if a default is needed.
     settings: OnceCell<Vec<Setting>>,
     warnings: RefCell<Vec<String>>,
 }
 
 impl Defaults<'_> {
+    /// Returns the flags to add. `names` is the subcommand's path, such as `["snapshot", "list"]`.
     fn flags(&self, names: &[&str]) -> Vec<OsString> {
         let mut flags = Vec::new();
         let mut kubeconfig = None;
+        // A command with `--context` is one that uses a kubeconfig.
         if flag(self.command, "context").is_some() {
             kubeconfig = self.matches.get_one::<PathBuf>("kubeconfig").cloned();
             if !self.is_given("kubeconfig") {
@@ -78,14 +86,14 @@ impl Defaults<'_> {
         match names {
             ["image", _] => flags.extend(self.shared_with("node")),
             // The local server's scheduler settings apply only if the command talks to that server.
-            ["explain-pending"] if kubeconfig == self.written_kubeconfig() => {
+            ["explain-pending"] if kubeconfig == self.admin_kubeconfig() => {
                 flags.extend(self.shared_with("server"));
             }
             ["snapshot", "list"] if !self.is_given("dir") => {
-                let inside = || Some(self.server_path("server-data-dir")?.join("snapshots"));
+                let in_data_dir = || Some(self.server_path("server-data-dir")?.join("snapshots"));
                 flags.extend(path_flag(
                     "dir",
-                    self.server_path("snapshot-dir").or_else(inside),
+                    self.server_path("snapshot-dir").or_else(in_data_dir),
                 ));
             }
             ["snapshot", "verify"] if !self.is_given("keys") => {
@@ -97,8 +105,8 @@ impl Defaults<'_> {
         flags
     }
 
-    /// Chooses the kubeconfig. Root on a server acts on that server's cluster, wherever
-    /// ~/.kube/config points, unless `--context` is set.
+    /// Chooses the kubeconfig. On a server, the root user gets that server's admin kubeconfig and
+    /// not `~/.kube/config`, unless `--context` is set. `default` is the default of `--kubeconfig`.
     fn kubeconfig(&self, default: PathBuf) -> PathBuf {
         let is_readable = |path: &PathBuf| (self.host.is_readable)(path);
         let home = (self.host.variable)("HOME").filter(|home| !home.is_empty());
@@ -111,28 +119,30 @@ impl Defaults<'_> {
         {
             return home.clone();
         }
-        let written = || self.written_kubeconfig().filter(is_readable);
+        let readable_admin = || self.admin_kubeconfig().filter(is_readable);
         if is_readable(&default) {
-            let named = self.is_given("config").then(written).flatten();
+            // With an explicit `--config`, prefer the kubeconfig of the server that it configures.
+            let named = self.is_given("config").then(readable_admin).flatten();
             return named.unwrap_or(default);
         }
         let datastore = self
             .server_path("server-data-dir")
             .map(|data| data.join("db"));
         let is_server = datastore.as_ref().is_some_and(is_readable);
-        written()
+        readable_admin()
             .or(home.filter(|_| !is_server))
-            .or_else(|| self.written_kubeconfig())
+            .or_else(|| self.admin_kubeconfig())
             .unwrap_or(default)
     }
 
     /// Returns the path to which a server on this machine writes its admin kubeconfig.
-    fn written_kubeconfig(&self) -> Option<PathBuf> {
-        let inside = || Some(self.server_path("etc-dir")?.join("kubeconfig.yaml"));
-        self.server_path("write-kubeconfig").or_else(inside)
+    fn admin_kubeconfig(&self) -> Option<PathBuf> {
+        let in_etc_dir = || Some(self.server_path("etc-dir")?.join("kubeconfig.yaml"));
+        self.server_path("write-kubeconfig").or_else(in_etc_dir)
     }
 
-    /// The file's values for the flags that the command has in common with a daemon.
+    /// The configuration file's values for the unset flags that the command has in common with
+    /// `daemon`.
     fn shared_with(&self, daemon: &str) -> Vec<OsString> {
         let unset = self
             .command
@@ -164,7 +174,7 @@ impl Defaults<'_> {
         path.or_else(configured).or_else(|| default_path(arg))
     }
 
-    /// The flags that a daemon gets from a key of the file.
+    /// The flags, as `--NAME=VALUE`, that `daemon` gets from a key of the configuration file.
     fn configured(&self, daemon: &str, key: &str) -> Option<Vec<String>> {
         let arg = flag(self.cli.find_subcommand(daemon)?, key)?;
         let setting = self
@@ -198,6 +208,7 @@ impl Defaults<'_> {
                 .filter(|_| self.is_given("config"));
             let path = named.map(|path| path.display().to_string());
             match load(path, self.host.read, &|_| None) {
+                // Translate k3s's keys as a server does, and not as a node.
                 Ok(files) => return k3s::translate(files.settings, false).settings,
                 // Only root can read the default file.
                 Err(FileError::Read { source, .. })

@@ -1,15 +1,16 @@
 //! Reads the configuration file and its drop-ins, as k3s does.
 //!
-//! The drop-ins of `config.yaml` are the YAML files in `config.yaml.d`, in the order of their names. A key replaces that of
-//! an earlier file, and `KEY+` appends to it.
+//! The drop-ins of `config.yaml` are the YAML files in `config.yaml.d`, in the order of their
+//! names. A key's value replaces the value from an earlier file, and `KEY+` appends to that value.
 
 use super::{DEFAULT, FileError, Lookup, Reader, Setting, upgraded};
 use std::io::ErrorKind;
 
 pub(super) struct Files {
     pub settings: Vec<Setting>,
-    /// `Some` if this machine ignores drop-ins and k3s's variables, because it was installed by a
-    /// release that did. The list names the ignored drop-ins.
+    /// The paths of the ignored drop-ins. It is `Some` only on a machine that ignores drop-ins and
+    /// the `K3S_*` variables, because it was installed by an earlier release that did not read
+    /// them.
     pub unread: Option<Vec<String>>,
 }
 
@@ -119,6 +120,8 @@ mod tests {
         }
         let path = etc.path().join("c.yaml").display().to_string();
         let values = |read: Reader<'_>| {
+            // With directories that do not exist, this counts as a new machine, which reads
+            // drop-ins.
             let files = load(Some(path.clone()), read, &|_| {
                 Some("/nonexistent".to_owned())
             });

@@ -3,9 +3,12 @@
 //! Such a setting is an error only for a server that is about to create a cluster. In every other
 //! case it is a warning, because the existing cluster works.
 //!
-//! In Caravel, a node names its cluster with the key `server`, and a server with `join`. k3s uses
-//! `server` for both. A token that begins with `K10` was issued by an existing cluster. Any other
-//! token is a *chosen secret*, which the administrator made up.
+//! In Caravel, a node is given its cluster's URL in the key `server`, and a joining server is given
+//! it in the key `join`. k3s uses the key `server` for both. A token that begins with `K10` was
+//! issued by an existing cluster. Any other token is a *chosen secret*, which the administrator
+//! made up.
+//!
+//! Throughout, `file` is the merged contents of the configuration files.
 
 use super::{Merged, Setting};
 use crate::cli::{Command, NodeSettings, ServerArgs};
@@ -15,9 +18,9 @@ use caravel_server::settings::{ClusterSettings, PodNetwork};
 use serde_json::Value;
 use std::net::IpAddr;
 
-/// Lets a server join with `server` and `token`, as in k3s, by treating `server` as `join`. A node
-/// on the same machine may share the file and need that key. So it is ignored by a server that has
-/// created its cluster, or is meant to create one.
+/// Lets a server join with `server` and `token`, as in k3s, by treating the key `server` as `join`.
+/// A server that has created its cluster, or is meant to create one, ignores the key `server`,
+/// because the key may be meant for a node on the same machine that shares the file.
 pub fn join_by_server_key(command: &mut Command, file: &Merged) {
     let args = match command {
         Command::Server(args) => args.as_mut(),
@@ -39,22 +42,24 @@ pub fn join_by_server_key(command: &mut Command, file: &Merged) {
 
 /// Whether a new server is meant to join, given that its key `server` names another machine.
 fn means_to_join(args: &ServerArgs) -> bool {
+    // `server-token` sets the secret with which this server admits other machines, which suggests
+    // that it is the first server.
     if args.server_token.is_some() {
         return false;
     }
     match token(args) {
         // With `cluster-init` also set, k3s still joins, whereas release 0.5.0 created a cluster.
-        // That release supported only `K10` tokens, so those keep its behaviour, and a chosen
-        // secret gets that of k3s.
+        // That release supported only `K10` tokens. So with a `K10` token the server still creates
+        // a cluster, and with a chosen secret it joins, as in k3s.
         Some(token) => !args.cluster_init || !token.starts_with("K10"),
-        // The token file cannot be read, but may be written later. The server counts as joining,
-        // and fails to start until then.
+        // There is no token. A token file that cannot be read may be written later. If it is meant
+        // for this server, the server counts as joining, and fails to start until the file exists.
         None => !args.cluster_init && args.join_token_file.is_some() && !names_own_token(args),
     }
 }
 
-/// Whether `token-file` is the `node-token` that this server writes itself. The key is then meant
-/// for a node that shares the configuration file.
+/// Whether `token-file` is the `node-token` that this server writes itself. In that case,
+/// `token-file` is meant for a node that shares the configuration file.
 fn names_own_token(args: &ServerArgs) -> bool {
     args.join_token_file == Some(args.etc_dir.join("node-token"))
 }
@@ -64,7 +69,8 @@ pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result
     let Some(args) = server_args(command) else {
         return Ok(());
     };
-    // With `server`, the token may be that of a node on this machine, which shares the file.
+    // If the key `server` is set, the token may belong to a node on this machine that shares the
+    // file.
     let has_url = !args.join.is_empty() || file.get("server").is_some();
     if has_url || has_state(args) || args.cluster_init || args.server_token.is_some() {
         return Ok(());
@@ -91,7 +97,7 @@ fn token(args: &ServerArgs) -> Option<String> {
     Some(text.trim().to_owned())
 }
 
-/// Whether the key `server` names only other machines, and `join` names none.
+/// Whether the key `server` names only other machines, and the key `join` is not set.
 fn names_only_other_machines(server: &Setting, args: &ServerArgs) -> bool {
     let mut urls = urls(&server.value);
     urls.retain(|url| !url.is_empty());
@@ -139,6 +145,8 @@ pub fn warn(command: &Command, file: &Merged) {
     }
     let is_unused =
         |own: &ClusterSettings| own.disable_kube_proxy && own.pod_network != PodNetwork::Cni;
+    // `own` returns this server's settings without those that it inherits from the cluster.
+    // `locate` adds the file and line of the setting to the message.
     if args.cluster.own().as_ref().is_some_and(is_unused) {
         let message = file.locate("--disable-kube-proxy has no effect on the built-in network");
         Warning::notice(message, "remove it, or set \"pod-network: cni\"").until_restart();
@@ -165,7 +173,7 @@ pub(super) fn ignored_server<'a>(args: &ServerArgs, file: &'a Merged) -> Option<
     let is_suspect = if has_state(args) {
         // Playbooks for k3s add `server` to the first server once the others run, which is
         // harmless. The key is suspect only if the first start was with release 0.5.0 or earlier,
-        // because those ignored it and created a cluster.
+        // because those releases ignored the key and created a cluster.
         !args.cluster_init && is_from_early_release(&args.etc_dir)
     } else {
         !args.cluster_init || !names_own_token(args)
@@ -187,7 +195,8 @@ pub(super) fn ignored_bind_address(command: &Command, file: &Merged) -> Option<I
 
 fn warn_node(node: &NodeSettings, file: &Merged) {
     // `pod-encryption` is a server's setting, but also appears in a file that all machines share.
-    // In that case it is in effect and the node has a WireGuard key, so there is no warning.
+    // In that case the traffic is encrypted and the node has a WireGuard key, so there is no
+    // warning.
     let encryption = file
         .get("pod-encryption")
         .filter(|setting| setting.value == "wireguard");
@@ -247,8 +256,8 @@ fn is_this_server(url: &str, args: &ServerArgs) -> bool {
     is_local && url.port().is_none_or(|port| port == args.https_listen_port)
 }
 
-/// Whether `ip` belongs to this machine. Trying to bind to it would not tell, because the sysctl
-/// `ip_nonlocal_bind`, which is common with keepalived, allows any address.
+/// Whether `ip` belongs to this machine. Trying to bind to the address would not prove that,
+/// because the sysctl `ip_nonlocal_bind`, which is common with keepalived, allows any address.
 fn is_own_address(ip: IpAddr) -> bool {
     let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
     let mut addresses = interfaces.filter_map(|interface| {

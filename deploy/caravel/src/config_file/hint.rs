@@ -1,14 +1,15 @@
-//! Suggests a replacement for an unknown key or flag.
+//! Suggests a replacement for an unknown flag, or for an unknown key in the configuration file.
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, Command};
 use std::collections::BTreeSet;
 
-/// Keys of RKE2. They get a hint of their own, because they resemble Caravel keys with other
-/// meanings, which must not be suggested.
+/// Keys of RKE2's configuration file. They get a hint of their own, because the usual hint would
+/// suggest a Caravel key with a similar name but another meaning.
 const RKE2_KEYS: [&str; 4] = ["cni", "profile", "ingress-controller", "enable-servicelb"];
 
-fn known(cli: &Command) -> BTreeSet<&str> {
+/// The long flags of `caravel server`, `caravel node` and `caravel up`, which are also the keys.
+fn known_keys(cli: &Command) -> BTreeSet<&str> {
     super::daemons(cli)
         .flat_map(Command::get_arguments)
         .filter_map(Arg::get_long)
@@ -20,7 +21,7 @@ fn known(cli: &Command) -> BTreeSet<&str> {
 pub fn for_flag(cli: &Command, role: &str, error: &clap::Error) -> Option<String> {
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let key = flag.strip_prefix("--")?.split([' ', '=']).next()?;
-    let known = known(cli);
+    let known = known_keys(cli);
     let hint = match (error.kind(), key) {
         (ErrorKind::UnknownArgument, "join") => "a node joins a cluster with --server".to_owned(),
         (ErrorKind::UnknownArgument, _) if known.contains(key) => {
@@ -40,14 +41,16 @@ pub(super) fn for_unknown(cli: &Command, key: &str) -> String {
     if RKE2_KEYS.contains(&key) {
         return " (it is a key of RKE2, which neither k3s nor Caravel has)".to_owned();
     }
-    let known = known(cli);
-    let longer = known
+    let known = known_keys(cli);
+    let same_suffix = known
         .iter()
         .filter(|name| name.ends_with(&format!("-{key}")));
-    let longer: Vec<String> = longer.map(|name| format!("{name:?}")).collect();
-    if (1..=3).contains(&longer.len()) {
-        return format!(" (did you mean {}?)", longer.join(" or "));
+    let same_suffix: Vec<String> = same_suffix.map(|name| format!("{name:?}")).collect();
+    if (1..=3).contains(&same_suffix.len()) {
+        return format!(" (did you mean {}?)", same_suffix.join(" or "));
     }
+    // Suggest the closest key, if it is at most three edits away. The `bool` makes Caravel's key
+    // win a tie with a key of k3s.
     let own = known.iter().map(|name| (distance(name, key), false, *name));
     let of_k3s = super::k3s::keys().map(|name| (distance(name, key), true, name));
     match own.chain(of_k3s).min() {

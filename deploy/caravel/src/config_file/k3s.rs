@@ -1,8 +1,9 @@
 //! Translates k3s's settings to Caravel's, by the table in `docs/reference/k3s.md`.
 //!
-//! No setting is dropped silently. One that has no effect in Caravel produces a *notice*, which the
-//! daemon logs. One that Caravel cannot honour produces a *mistake*, an error that stops the start.
-//! A key is *foreign* if only k3s has it.
+//! No setting is dropped silently. A setting that has no effect in Caravel produces a *notice*,
+//! which the daemon logs. A setting that Caravel cannot honour produces a *mistake*, an error that
+//! keeps the daemon from starting. A key is *foreign* if only k3s has it. A `place` says where a
+//! setting was written, such as a file and line.
 
 mod fate;
 mod sources;
@@ -27,21 +28,22 @@ pub(super) fn keys() -> impl Iterator<Item = &'static str> {
 #[derive(Default)]
 pub(super) struct Translated {
     pub settings: Vec<Setting>,
-    /// Each is a message and its remedy.
+    /// Each notice is a message and its remedy.
     pub notices: Vec<(String, String)>,
     pub mistakes: Vec<String>,
 }
 
-/// Replaces the keys that only k3s has. A node skips the keys that are for servers, just as it
-/// skips Caravel's server keys.
+/// Replaces the foreign keys with Caravel's settings. A node skips the keys that are for servers,
+/// just as it skips Caravel's server keys.
 pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
     let is_on = |key: &str| {
         let setting = settings.iter().rfind(|setting| setting.key == key);
         setting.and_then(|setting| caravel_yaml::boolean(setting.value.as_str()?)) == Some(true)
     };
-    let (has_s3, has_plain_s3) = (is_on("etcd-s3"), is_on("etcd-s3-insecure"));
+    let (has_s3, is_s3_over_http) = (is_on("etcd-s3"), is_on("etcd-s3-insecure"));
     let mut translated = Translated::default();
     for mut setting in settings {
+        // The key's row in the table, if k3s has this key.
         let row = table::about(KEYS, &setting.key);
         if !is_foreign(&setting.key) {
             // Configuration templates, such as Ansible's, write an unset variable as an empty
@@ -62,12 +64,13 @@ pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
             continue;
         }
         if setting.key == "etcd-s3-endpoint"
-            && has_plain_s3
+            && is_s3_over_http
             && let Value::String(host) = &mut setting.value
             && !host.contains("://")
         {
             host.insert_str(0, "http://");
         }
+        // `judge` translates the key to settings, notices and mistakes.
         let mut outcomes = judge(&setting.key, &setting.value);
         if setting.key.starts_with("etcd-s3-") && !has_s3 && !outcomes.is_empty() {
             outcomes = vec![Outcome::Harmless {
@@ -80,7 +83,8 @@ pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
     translated
 }
 
-/// Whether the key's flag adds to the file's list, instead of replacing it.
+/// Whether this key's command-line flag adds to the list in the configuration file, instead of
+/// replacing that list. `Fate::Entries` marks a k3s key whose entries are translated one by one.
 pub(super) fn accumulates(key: &str) -> bool {
     key == "disable" || table::about(KEYS, key).is_some_and(|row| row.fate == Fate::Entries)
 }
@@ -111,6 +115,8 @@ impl Translated {
     fn add(&mut self, outcomes: Vec<Outcome>, place: &str) {
         for outcome in outcomes {
             match outcome {
+                // `is_extra` lets the translated setting repeat a key without counting as a
+                // duplicate.
                 Outcome::Set { key, value } => self.settings.push(Setting {
                     is_extra: true,
                     ..Setting::new(&key, value.into(), place)

@@ -5,7 +5,8 @@ use super::*;
 use clap::CommandFactory as _;
 
 /// Returns the command line after the file `text` is merged into `args`. `env` names the
-/// environment variables that are set.
+/// environment variables that are set. The file does not exist if `text` is empty or its path is
+/// `gone`.
 fn merged(args: &str, env: &[&str], text: &str) -> Result<String, String> {
     let args = std::iter::once("caravel")
         .chain(args.split_whitespace())
@@ -36,6 +37,8 @@ fn merged(args: &str, env: &[&str], text: &str) -> Result<String, String> {
 
 #[test]
 fn the_file_supplies_the_settings_that_no_flag_or_variable_sets() {
+    // The columns are the command line, the file, and the merged command line. A key that the
+    // command does not use is skipped.
     let cases = [
         ("server", "", "server"),
         ("version", "junk: 1", "version"),
@@ -132,6 +135,7 @@ fn errors_name_their_cause() {
     }
 }
 
+/// Parses `caravel DAEMON` with the configuration file `text`, which is named `c.yaml`.
 fn parsed(daemon: &str, text: &str) -> (crate::cli::Command, Merged) {
     let args = ["caravel", daemon, "--config=c.yaml"]
         .map(OsString::from)
@@ -199,7 +203,7 @@ fn lists_numbers_and_durations_keep_their_meaning() {
 }
 
 #[test]
-fn a_later_error_names_the_line_of_its_setting() {
+fn an_error_after_parsing_names_the_line_of_its_setting() {
     let (_, file) = parsed("server", "name: a\naudit-policy-file: /p");
     assert_eq!(
         file.locate("--audit-policy-file needs --audit-log-path, whatever its name"),
@@ -208,8 +212,9 @@ fn a_later_error_names_the_line_of_its_setting() {
 }
 
 #[test]
-fn a_key_without_a_hyphen_is_located_only_where_a_message_means_the_setting() {
+fn an_ordinary_word_in_an_error_is_not_mistaken_for_a_key() {
     let (_, file) = parsed("server", "name: a\ndisable: [ingress]");
+    // `locate` appends the file and line of each setting that a message names.
     for (message, is_located) in [
         ("disable is ingress in this server's configuration", true),
         ("disable the firewall", false),
@@ -219,54 +224,60 @@ fn a_key_without_a_hyphen_is_located_only_where_a_message_means_the_setting() {
     }
 }
 
+/// In k3s, the keys `server` and `token` make a server join an existing cluster. With those keys, a
+/// new server must not silently create a cluster of its own.
 #[test]
 fn k3s_join_keys_create_no_second_cluster() {
     let existing_data = tempfile::tempdir().unwrap();
     std::fs::create_dir(existing_data.path().join("db")).unwrap();
     std::fs::write(existing_data.path().join("db/guard"), "").unwrap();
-    let other = "server: https://192.0.2.77:6443\ntoken: secret";
+    let join_keys = "server: https://192.0.2.77:6443\ntoken: secret";
     let has_own_cluster = format!(
-        "{other}\nserver-data-dir: {}",
+        "{join_keys}\nserver-data-dir: {}",
         existing_data.path().display()
     );
+    // This server was interrupted while it created its own cluster.
     let interrupted = tempfile::tempdir().unwrap();
     std::fs::create_dir(interrupted.path().join("db")).unwrap();
     let interrupted = format!(
-        "{other}\nserver-token: a:b\nserver-data-dir: {}",
+        "{join_keys}\nserver-token: a:b\nserver-data-dir: {}",
         interrupted.path().display()
     );
+    // `node-token` in `etc-dir` is the token that this server itself writes, for a node on its
+    // machine.
     let own_token_file = "server: https://lb.test:6443\ntoken-file: /nonexistent/node-token";
     let token_file_not_yet_written =
         "server: https://lb.test:6443\ntoken-file: /nonexistent/secret";
-    // The columns are the daemon, its file, and whether a server joins another cluster, which is
-    // `None` if the file is refused. A token that begins with `K10` is from an existing cluster.
+    // The columns are the daemon, its file, and whether the daemon joins an existing cluster as a
+    // server. The last column is `None` if the file is refused. `up` runs a server and a node. A
+    // token that begins with `K10` is from an existing cluster.
     #[rustfmt::skip] // a table
     let cases = [
-        ("server", other, Some(true)),
-        ("up", other, Some(true)),
+        ("server", join_keys, Some(true)),
+        ("up", join_keys, Some(true)),
         ("up", "token: K10aa::server:b", None),
         ("server", "server: https://127.0.0.1:7443\ntoken: t", Some(true)),
-        ("node", other, Some(false)),
+        ("node", join_keys, Some(false)),
         ("up", "token: secret", Some(false)),
         ("up", "server: ''\ntoken: secret", Some(false)),
         ("server", "server: https://127.0.0.1:6443\ntoken: t", Some(false)),
         ("server", own_token_file, Some(false)),
         ("up", token_file_not_yet_written, Some(true)),
         ("up", &format!("{token_file_not_yet_written}\ncluster-init: true"), Some(false)),
-        ("server", &format!("{other}\ncluster-init: true"), Some(true)),
+        ("server", &format!("{join_keys}\ncluster-init: true"), Some(true)),
         ("server", "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true", Some(false)),
         ("server", &format!("{has_own_cluster}\ncluster-init: true"), Some(false)),
-        ("server", &format!("{other}\njoin: https://192.0.2.77:6443"), Some(true)),
+        ("server", &format!("{join_keys}\njoin: https://192.0.2.77:6443"), Some(true)),
         ("server", &has_own_cluster, Some(false)),
         ("server", &interrupted, Some(false)),
     ];
     for (daemon, text, expected) in cases {
-        let fresh = if text.contains("data-dir") {
+        let empty_data_dir = if text.contains("data-dir") {
             ""
         } else {
             "\nserver-data-dir: /nonexistent"
         };
-        let (mut command, file) = parsed(daemon, &format!("{text}{fresh}"));
+        let (mut command, file) = parsed(daemon, &format!("{text}{empty_data_dir}"));
         hazards::join_by_server_key(&mut command, &file);
         let joins = match &command {
             crate::cli::Command::Server(args) => !args.join.is_empty(),
@@ -296,16 +307,18 @@ fn a_bind_address_produces_a_notice_if_the_daemon_runs_a_node() {
 fn an_ignored_server_key_is_reported_unless_it_was_added_after_the_first_start() {
     let early = include_str!("../../../../tests/upgrade/formats/enrollment.json");
     let later = include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
-    // `enrollment` is the membership record that a server writes at its first start. `early` is
-    // from release 0.5.0 or before, which ignored the key `server` even at the first start.
-    for (enrollment, key, is_reported) in [
+    // `enrollment` is the membership record that a server writes at its first start. `early` is the
+    // record of release 0.5.0 or before, which ignored the key `server` even at the first start.
+    // `later` is the record of a newer release. With `None`, the server has never started.
+    for (enrollment, extra_line, is_reported) in [
         (None, "", true),
         (None, "cluster-init: true", true),
         (Some(later), "", false),
         (Some(early), "", true),
         (Some(early), "cluster-init: true", false),
     ] {
-        let text = format!("server: https://192.0.2.77\nserver-data-dir: /nonexistent\n{key}");
+        let text =
+            format!("server: https://192.0.2.77\nserver-data-dir: /nonexistent\n{extra_line}");
         let (crate::cli::Command::Server(mut args), file) = parsed("server", &text) else {
             panic!("the command is not a server");
         };
@@ -316,6 +329,6 @@ fn an_ignored_server_key_is_reported_unless_it_was_added_after_the_first_start()
             std::fs::write(etc.path().join("peer/server.json"), enrollment).unwrap();
         }
         let found = hazards::ignored_server(&args, &file);
-        assert_eq!(found.is_some(), is_reported, "{enrollment:?} {key}");
+        assert_eq!(found.is_some(), is_reported, "{enrollment:?} {extra_line}");
     }
 }

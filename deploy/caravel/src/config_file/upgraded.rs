@@ -1,8 +1,9 @@
 //! Decides whether the drop-in files in `config.yaml.d` and the `K3S_*` variables are read (ADR
 //! 99).
 //!
-//! Releases up to 0.5.0 ignored both. A machine that such a release installed may have stale ones,
-//! which must not take effect after an upgrade. It reads them only if its file sets [`KEY`].
+//! Releases up to 0.5.0 ignored both. A machine that such a release installed may have stale
+//! drop-ins or variables, which must not take effect after an upgrade. That machine reads them only
+//! if its main configuration file sets [`KEY`].
 
 use super::{Lookup, Setting};
 use caravel_bootstrap::joining;
@@ -14,7 +15,7 @@ use std::path::PathBuf;
 const KEY: &str = "read-k3s-sources";
 
 /// Returns whether drop-ins and `K3S_*` variables are read, and removes [`KEY`] from the `settings`
-/// of the main file. `given` returns the value of a flag or of its variable.
+/// of the main file. `given` returns the value of a flag or of its environment variable.
 pub(super) fn reads_k3s_sources(settings: &mut Vec<Setting>, given: Lookup<'_>) -> bool {
     let choice = text(settings, KEY).and_then(caravel_yaml::boolean);
     if let Some(choice) = choice {
@@ -27,6 +28,7 @@ pub(super) fn reads_k3s_sources(settings: &mut Vec<Setting>, given: Lookup<'_>) 
     };
     let etc_dir = directory("etc-dir", "/etc/caravel");
     let node_data_dir = directory("node-data-dir", "/var/lib/caravel/node");
+    // Releases up to 0.5.0 did not record `created_by` in a node's identity file.
     let identity = joining::stored(&joining::directory(&node_data_dir));
     let is_early_node = matches!(identity, Ok(Some(identity)) if identity.created_by.is_none());
     !is_early_node && !is_from_early_release(&etc_dir)
@@ -59,8 +61,9 @@ mod tests {
         let server = include_str!("../../../../tests/upgrade/formats/enrollment.json");
         let new_server =
             include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
-        // `file` holds the `state` that the first start left. Only the `new_*` states record the
-        // release that wrote them. `key` is a line of the main configuration file.
+        // Columns: a file that the machine's first start wrote, its contents, a line of the main
+        // configuration file, and whether drop-ins are read. Only the `new_*` contents record the
+        // release that wrote them.
         for (file, state, key, is_read) in [
             ("peer/other", "", "", true),
             ("peer/server.json", server, "", false),

@@ -1,5 +1,5 @@
-//! Turns the value of one key of the configuration file into flags, and checks each with the flag's
-//! own parser.
+//! Converts the value of one key of the configuration file into command-line flags, and checks each
+//! flag's value with the flag's own clap parser.
 
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;
@@ -10,7 +10,8 @@ use std::num::{IntErrorKind, ParseIntError};
 /// begins with the key, such as "must be a single value, not a list".
 pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, Vec<String>> {
     let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
-    // `yes` and `off` are booleans only for a flag that takes one: a node may be named `no`.
+    // `yes` and `off` are read as booleans only if the flag takes a boolean, because a node, for
+    // example, may be named `no`.
     let choices = arg.get_possible_values();
     let is_boolean = is_switch
         || choices
@@ -55,7 +56,8 @@ pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, 
             .collect(),
         None => texts.iter().map(String::as_str).collect(),
     };
-    // A stray comma adds nothing, but an empty value alone may mean "none".
+    // Drop the empty items that stray commas produce. A single empty value is kept, because it may
+    // mean "none".
     if delimiter.is_some() && items.len() > 1 {
         items.retain(|item| !item.is_empty());
     }
@@ -81,7 +83,8 @@ fn scalar(value: &Value) -> Option<String> {
     }
 }
 
-/// A flag that takes a number also takes YAML's other spellings of it, such as `0x10` and `1_000`.
+/// Converts YAML's other spellings of a number, such as `0x10` and `1_000`, to decimal if the flag
+/// accepts only the decimal form. Any other text is returned unchanged.
 fn decimal(arg: &Arg, text: &str) -> String {
     match caravel_yaml::from_str(text) {
         Ok(Value::Number(number))
@@ -116,6 +119,7 @@ fn parse_error(arg: &Arg, text: &str) -> Option<String> {
             Vec::from_iter(choices.iter().map(|choice| choice.get_name())).join(", ")
         ),
     };
+    // Flags with `hide_env_values` hold secrets, so the message omits their value.
     let shown = if arg.is_hide_env_values_set() {
         String::new()
     } else {

@@ -2,7 +2,8 @@
 //! with the Raft quorum. One candidate at a time holds the address.
 //!
 //! Each candidate also announces its cluster's *generation*, a number that rises when the cluster
-//! is restored or reset. A server of an older generation must give up the address.
+//! is restored or reset. A server that still runs the cluster as it was before has an older
+//! generation, and must give up the address.
 
 use caravel_network::announce::{Announcements, Delivery, announce};
 use caravel_network::links::Links;
@@ -16,9 +17,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How long a server stays a candidate after its last contact with the quorum. It is longer than a
-/// leader election, which must not move the address. It is short enough for another server to take
-/// the address over within three seconds of a failure.
+/// How long a server stays a candidate after its last contact with the quorum. The time is longer
+/// than a leader election, so that an election does not move the address. It is short enough for
+/// another server to take the address over within three seconds of a failure.
 const CONTACT_TIMEOUT: Duration = Duration::from_millis(1600);
 const TICK: Duration = Duration::from_millis(50);
 
@@ -51,6 +52,7 @@ async fn run_with_address(config: ServerConfig, shutdown: CancellationToken) -> 
         let message = format!(
             "api-address {address} is on no network segment of this machine, which therefore cannot hold it"
         );
+        // Show a warning and its remedy to administrators until the process restarts.
         caravel_exporter::warnings::Warning::notice(
             message,
             "choose an unused address of the servers' network",
@@ -67,14 +69,16 @@ async fn run_with_address(config: ServerConfig, shutdown: CancellationToken) -> 
         )),
         stop: stop.clone(),
     };
+    // The supervisor restarts this task if it fails, and lets it release the address at shutdown.
     let component = Component::restarting("api-address", candidate, Candidate::run).graceful();
     let statuses = config.components.clone();
     let server = async {
         let _stop = stop.clone().drop_guard();
         caravel_server::run(config, shutdown).await
     };
-    let (served, held) = tokio::join!(server, supervise(vec![component], &statuses, stop.clone()));
-    served.and(held.map_err(Into::into))
+    let (served, announced) =
+        tokio::join!(server, supervise(vec![component], &statuses, stop.clone()));
+    served.and(announced.map_err(Into::into))
 }
 
 #[derive(Clone)]
@@ -96,18 +100,22 @@ impl Candidate {
             max_contact_age,
             stop,
         } = self;
+        // `announce` elects a holder for each address in `wanted`, and publishes in `owned` the
+        // addresses that this server has won.
         let (wanted, owned) = (
             watch::Sender::<Announcements>::default(),
             watch::Sender::<BTreeSet<IpAddr>>::default(),
         );
-        let follow = async {
+        let update_candidacy = async {
             let mut holds = false;
             loop {
                 let last = *contact.borrow();
-                // `allowance` is the extra time that a high latency between the servers requires.
+                // `began` is the start of the last successful quorum read. `allowance` is the extra
+                // time that such a read needs if the latency between the servers is high.
                 let has_contact = last.is_some_and(|last| {
                     last.began.elapsed() < max_contact_age + last.allowance * 2
                 });
+                // `None` means that no other link is used if the address is on no local segment.
                 let addresses = has_contact.then_some((address, None)).into_iter().collect();
                 let new = Announcements {
                     addresses,
@@ -116,15 +124,16 @@ impl Candidate {
                 };
                 wanted.send_if_modified(|old| std::mem::replace(old, new.clone()) != new);
                 // Log when this server gains or loses the address.
-                if holds == owned.borrow().is_empty() {
-                    holds = !holds;
+                let holds_now = !owned.borrow().is_empty();
+                if holds != holds_now {
+                    holds = holds_now;
                     tracing::info!(%address, holds, "the API's address has moved");
                 }
                 tokio::time::sleep(TICK).await;
             }
         };
         tokio::select! {
-            () = follow => Ok(()),
+            () = update_candidacy => Ok(()),
             ended = announce(&name, Delivery::Local, wanted.subscribe(), &owned, stop.cancelled()) => Ok(ended?),
         }
     }

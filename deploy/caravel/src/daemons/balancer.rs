@@ -1,7 +1,8 @@
-//! `caravel balancer`: the node's local load balancer over the ready API servers, for the node daemon and for pods.
+//! `caravel balancer`: the node's local load balancer, through which the node daemon and pods reach
+//! the ready API servers.
 //!
-//! It is a separate process, so that pods reach the API while the node daemon restarts. The daemon
-//! writes the list of servers to a file ([`caravel_bootstrap::servers`]).
+//! It is a separate process, so that pods can still reach the API while the node daemon restarts.
+//! The daemon writes the list of servers to a file ([`caravel_bootstrap::servers`]).
 //!
 //! The [`Fence`] holds the ID of the node's cluster, and makes the load balancer refuse servers
 //! from before a restore or reset. [`pinned_cluster`] stores that ID across restarts.
@@ -22,11 +23,11 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the list of servers is read again.
 const SERVERS_PERIOD: Duration = Duration::from_secs(1);
-/// How often the CA is read again. This can be slow, because during a rotation the old CA still
-/// verifies the servers.
+/// How often the CA is read again. A long period is enough, because during a rotation the old CA
+/// still verifies the servers.
 const CA_PERIOD: Duration = Duration::from_secs(30);
-/// How long the process keeps serving its open connections once its replacement accepts the new
-/// ones.
+/// How long the process keeps serving its open connections after it is told to exit. Its
+/// replacement accepts the new connections in the meantime.
 pub const DRAIN: Duration = Duration::from_secs(60);
 
 /// The process's memory limit in bytes. It is several times what the maximum number of connections
@@ -37,6 +38,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     let ca = watch::Sender::new(read_ca(&args.kubeconfig)?);
     let list = watch::Sender::new(servers::read(&args.servers)?);
     let pinned = args.servers.with_file_name(pinned_cluster::FILE);
+    // The file in which this process reports its cluster ID and refused servers to the daemon.
     let status = OwnFiles(&args.kubeconfig).status();
     let fence = watch::Sender::new(Fence::default());
     fence.send_modify(|fence| fence.own = pinned_cluster::load(&pinned, &ca.borrow()));
@@ -61,6 +63,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
 
 /// Whether a program other than the load balancer is listening on `address`.
 pub fn is_port_taken(address: SocketAddr, run_dir: &Path) -> bool {
+    // The two files record the current load balancer, and a predecessor that is still draining.
     let is_running = |file| Process::load(&run_dir.join(file)).is_some();
     !["balancer.pid", "balancer.old"].into_iter().any(is_running)
         && std::net::TcpListener::bind(address)
@@ -73,6 +76,7 @@ fn read_ca(kubeconfig: &Path) -> anyhow::Result<String> {
     Ok(Kubeconfig::parse(&text)?.ca)
 }
 
+/// Calls `read` every `period`, and stores each changed result in `value`.
 async fn poll_into<T: PartialEq>(
     read: impl Fn() -> anyhow::Result<T>,
     value: &watch::Sender<T>,

@@ -1,14 +1,17 @@
 //! `caravel dns`: the node's DNS server. It is a *resident* process, which means that it outlives
-//! the node daemon. This file also has the task in that daemon that keeps it running.
+//! the node daemon. This file also has the node daemon's task that keeps the DNS process running.
 //!
 //! A new process (the *successor*) replaces the old one (the *predecessor*) in three steps, so that
 //! no query is lost:
 //!
 //! - The successor loads the cluster's Services and starts to listen.
-//! - The firewall rules, which redirect the pods' port 53, are pointed at its port.
+//! - The firewall rules, which redirect the pods' port 53, are pointed at the successor's port.
 //! - The predecessor exits.
 //!
 //! This also works for a predecessor of release 0.3.0, which listens on port 53 itself.
+//!
+//! The run directory has the PID of the newest process in `dns.pid`, and that of its predecessor in
+//! `dns.old`.
 
 use crate::cli::DnsArgs;
 use anyhow::Context as _;
@@ -80,13 +83,14 @@ async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow:
     let pid = std::process::id();
     loop {
         status.changed().await?;
-        let now = status.borrow_and_update().clone();
+        let current = status.borrow_and_update().clone();
         let predecessor = OwnFiles(&args.kubeconfig).predecessor();
-        if !now.is_listening || predecessor.is_some_and(|old| old.pid.unsigned_abs() == pid) {
+        // Write the file only while this process listens, and has not become a predecessor itself.
+        if !current.is_listening || predecessor.is_some_and(|old| old.pid.unsigned_abs() == pid) {
             continue;
         }
         let (namespace, name) = caravel_dns::CONFIG_MAP;
-        let of_settings = now
+        let in_settings = current
             .invalid_settings
             .iter()
             .take(MAX_PROBLEMS)
@@ -98,7 +102,7 @@ async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow:
                     format!("kubectl --namespace {namespace} edit configmap {name}"),
                 )
             });
-        let of_file = now
+        let in_resolv_conf = current
             .ignored_nameservers
             .iter()
             .take(MAX_PROBLEMS)
@@ -112,7 +116,7 @@ async fn publish(args: &DnsArgs, mut status: watch::Receiver<Status>) -> anyhow:
             pid,
             port: args.listen.first().map_or(0, SocketAddr::port),
             metrics_port: args.metrics.map_or(0, |address| address.port()),
-            problems: of_settings.chain(of_file).collect(),
+            problems: in_settings.chain(in_resolv_conf).collect(),
         };
         let written =
             caravel_host::files::replace_unflushed(&file, serde_json::to_vec(&serving)?, 0o644);
@@ -126,14 +130,15 @@ fn read(status: &Path) -> Option<Serving> {
     serde_json::from_slice(&std::fs::read(status).ok()?).ok()
 }
 
+/// Whether the newest DNS process wrote `serving`.
 fn is_newest(status: &Path, serving: &Serving) -> bool {
     Process::load(&status.with_extension("pid"))
         .is_some_and(|newest| newest.pid.unsigned_abs() == serving.pid)
 }
 
-/// Returns the ports that the firewall rules must route to: the predecessor's, until its successor
-/// listens. `predecessor` is a PID. `listening` has the content of `dns.status`, and whether the
-/// newest process wrote it.
+/// Returns the ports that the firewall rules must route to: the predecessor's ports until the
+/// successor listens, and then `wanted`. `predecessor` is a PID. `listening` has the content of
+/// `dns.status`, and whether the newest process wrote it.
 fn serving_ports(
     wanted: DnsPorts,
     predecessor: Option<u32>,
@@ -191,13 +196,15 @@ async fn supervise(
 ) -> std::convert::Infallible {
     if !is_enabled {
         resident.terminate();
-        // With DNS disabled, this supervises without starting a process, and never returns.
+        // The first closure says that no process is needed, so this starts none. It never returns.
         resident.run(|| false, || true).await;
     }
     let residents = &resident.residents;
     let file = resident.run_dir.join("dns.status");
     let mut problems = Vec::new();
     let mut warnings = Vec::new();
+    // `Resident::run` calls this after each of its checks. It also publishes the ports for the
+    // firewall rules, and turns the process's problems into warnings.
     let has_taken_over = move || {
         let serving = read(&file);
         let listening = serving
@@ -249,7 +256,7 @@ mod tests {
             ("a first start", None, None, 7000),
             ("an upgrade from 0.3.0", Some(4), None, 53),
             (
-                "the same after a rollback",
+                "an upgrade from 0.3.0, with a stale status from before a rollback",
                 Some(4),
                 Some((&serving, false)),
                 53,

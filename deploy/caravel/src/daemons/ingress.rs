@@ -1,5 +1,6 @@
 //! `caravel ingress`: the node's Ingress proxy. It is a *resident* process, which means that it
-//! outlives the node daemon. This file also has the task in that daemon that keeps it running.
+//! outlives the node daemon. This file also has the node daemon's task that keeps the proxy
+//! running.
 
 use crate::cli::IngressArgs;
 use anyhow::Context as _;
@@ -30,8 +31,8 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
         feed_socket: args.kubeconfig.with_file_name(caravel_endpoints::SOCKET),
         client: connect::multiplexed_client(&config, &config.servers[0])?,
     };
-    // This completes at a shutdown signal, with whether a newer proxy process is replacing this
-    // one.
+    // This future waits for a shutdown signal. It then returns whether a newer proxy process is
+    // replacing this one.
     let shutdown = async {
         caravel_bootstrap::signals::terminated().await;
         let newest = OwnFiles(&args.kubeconfig).newest();
@@ -40,7 +41,8 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     Box::pin(caravel_ingress::run(config, shutdown)).await
 }
 
-/// Keeps the proxy running while an Ingress needs it. The proxy exits by itself when none does.
+/// Keeps the proxy running while an Ingress needs it. The proxy exits by itself when no Ingress
+/// needs it.
 pub fn component(
     config: &NodeConfig,
     proxy_client: Config,
@@ -60,6 +62,8 @@ pub fn component(
         run_dir: config.run_dir.clone(),
         client: proxy_client,
         confinement: Confinement {
+            // Each input is a file of the node, and the name of its copy in the proxy's working
+            // directory.
             inputs: vec![(
                 config.network().bridge_addresses_file(),
                 caravel_ingress::BRIDGE_ADDRESSES,
@@ -78,7 +82,8 @@ pub fn component(
 async fn supervise((resident, client, node): (Arc<Resident>, kube::Client, String)) {
     let needed = AtomicBool::new(false);
     let mut was_excluded = false;
-    let follow = caravel_ingress::demand(&client, &node).for_each(|demand| {
+    // `demand` yields whether this node needs the proxy, whenever that changes.
+    let watch_demand = caravel_ingress::demand(&client, &node).for_each(|demand| {
         needed.store(demand == caravel_ingress::Demand::Needed, Ordering::Relaxed);
         let is_excluded = demand == caravel_ingress::Demand::Excluded;
         if is_excluded && !was_excluded {
@@ -88,8 +93,10 @@ async fn supervise((resident, client, node): (Arc<Resident>, kube::Client, Strin
         was_excluded = is_excluded;
         std::future::ready(())
     });
+    // `run` starts the proxy while the first closure is true. The second closure says that an old
+    // proxy process may be stopped without waiting for its replacement.
     tokio::select! {
-        () = follow => {}
+        () = watch_demand => {}
         never = resident.run(|| needed.load(Ordering::Relaxed), || true) => match never {},
     }
 }

@@ -1,5 +1,5 @@
-//! Decodes static pod manifests with the API server's defaulting and validation. This lives here
-//! because the node agent does not depend on that code.
+//! Decodes static pod manifests with the API server's defaulting and validation. The decoder is in
+//! this crate because the node agent's crate does not depend on the API server's code.
 
 use anyhow::{Context as _, bail};
 use caravel_api::Kind;
@@ -31,6 +31,7 @@ pub fn decode(bytes: &[u8]) -> anyhow::Result<Vec<Pod>> {
             _ => bail!("kind must be Pod or PodList"),
         }
     }
+    // Warn of duplicate keys, and of keys that YAML converts, such as `no` to `false`.
     let keys = caravel_yaml::check_keys_of_documents(bytes);
     for warning in keys.duplicate.iter().chain(&keys.converted) {
         let pod = pods.first().and_then(|pod| pod.metadata.name.as_deref());

@@ -8,16 +8,16 @@ use std::time::Duration;
 const TICK: Duration = Duration::from_millis(500);
 /// The number of ticks between reads of the limit, which can change while the server runs, as with
 /// `systemctl set-property`.
-const TICKS: usize = 20;
+const TICKS_PER_LIMIT_READ: usize = 20;
 
-/// jemalloc's options. Its default of four arenas for each core leaves more pages partly used.
+/// Limits jemalloc to one arena for each core. The default of four leaves more pages partly used.
 // SAFETY: jemalloc declares this weak symbol as a pointer to text that ends with a null byte.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static OPTIONS: &[u8; 16] = b"narenas_ratio:1\0";
 
-/// Publishes the memory limit, by which the server sizes its buffer pools and caches. Also returns
-/// freed memory to the kernel: every 10 s, or at every tick while more than a third of the limit is
-/// in use. Runs until the process exits.
+/// Keeps reading the memory limit, and passes it to `caravel_host`, so that the server sizes its
+/// buffer pools and caches by that limit. Also returns freed memory to the kernel: every 10 s, or
+/// at every tick while more than a third of the limit is in use. Runs until the process exits.
 pub fn follow_limit() {
     let read = |path: &Path| std::fs::read_to_string(path).ok();
     let mut total = usize::MAX;
@@ -30,7 +30,7 @@ pub fn follow_limit() {
                 total >> 20
             );
         }
-        for _ in 0..TICKS {
+        for _ in 0..TICKS_PER_LIMIT_READ {
             std::thread::sleep(TICK);
             let status = read(Path::new("/proc/self/status")).unwrap_or_default();
             if field_bytes(&status, "RssAnon:").is_some_and(|used| used > total / 3) {
@@ -50,12 +50,13 @@ fn purge() {
     unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), null_mut(), null_mut(), null_mut(), 0) };
 }
 
-/// The value of a line such as `MemTotal: 1024 kB`.
+/// The value, in bytes, of a line such as `MemTotal: 1024 kB`.
 fn field_bytes(text: &str, name: &str) -> Option<usize> {
     let value = text.lines().find_map(|line| line.strip_prefix(name))?;
     Some(value.split_whitespace().next()?.parse::<usize>().ok()? << 10)
 }
 
+/// The lowest of the machine's memory and the memory limits of this process's cgroups, in bytes.
 fn limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
     let mut lowest = field_bytes(&read(Path::new("/proc/meminfo"))?, "MemTotal:")?;
     let cgroups = read(Path::new("/proc/self/cgroup")).unwrap_or_default();
@@ -63,6 +64,7 @@ fn limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
         .lines()
         .filter_map(|line| line.split_once(':')?.1.split_once(":/"));
     for (controllers, own) in hierarchies {
+        // The line for cgroup v2 names no controllers.
         let (root, files): (_, &[_]) = match controllers {
             "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
             "memory" => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
@@ -98,8 +100,8 @@ mod tests {
 
     #[test]
     fn the_lowest_limit_of_the_machine_and_the_cgroups_applies() {
-        // The columns are the text of /proc/self/cgroup, a file below /sys/fs/cgroup, its content,
-        // and the expected limit. The machine has 4096 bytes.
+        // The columns are the text of /proc/self/cgroup, a file below /sys/fs/cgroup, that file's
+        // content, and the expected limit. The machine has 4096 bytes.
         #[rustfmt::skip]
         let cases = [
             ("0::/a/b", "a/b/memory.max", "max\n", 4096),

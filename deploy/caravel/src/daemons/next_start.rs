@@ -1,4 +1,5 @@
-//! Checks for `caravel doctor` whether this daemon's next start would succeed (ADR 71).
+//! Checks whether this daemon's next start would succeed, so that `caravel doctor` can report a
+//! problem (ADR 71).
 //!
 //! The check runs the binary on disk in a new process, as the next start would. It therefore has no
 //! side effects on the running daemon.
@@ -13,11 +14,13 @@ use tokio::sync::Mutex;
 /// The check's timeout. It is shorter than the 5 seconds that `doctor` waits for a daemon.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
+/// Registers the check, which then runs each time that the daemon's warnings are requested.
 pub fn check_on_request() {
     warnings::check_on_request(|| Box::pin(warning()));
 }
 
 async fn warning() -> Option<Warning> {
+    // In the messages, "its" refers to the daemon, which `doctor` names beside the warning.
     let Ok(result) = tokio::time::timeout(TIMEOUT, check()).await else {
         return Some(Warning::notice(
             "the check of its next start timed out",
@@ -39,7 +42,9 @@ async fn warning() -> Option<Warning> {
 async fn check() -> anyhow::Result<()> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
     let _guard = ONE_AT_A_TIME.lock().await;
+    // Only this process can check the datastore's files, because it holds their lock.
     caravel_host::blocking(caravel_server::preflight::check_open_store)?;
+    // The path of this binary, which an upgrade may have replaced.
     let program = caravel_lab::daemon::program()?;
     let mut command = tokio::process::Command::new(&program);
     command.args(["--log=off", "upgrade", "preflight", "--"]);

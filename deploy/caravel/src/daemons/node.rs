@@ -3,7 +3,8 @@
 //!
 //! The node's *identity* is the certificates and cluster settings that it gets when it joins. A
 //! *component* is a supervised task of this daemon. A *resident* is a helper process that outlives
-//! the daemon, such as the DNS server or the node's local API load balancer.
+//! the daemon, such as the DNS server or the node's local API load balancer. A `Drain` stops the
+//! node's pods when the machine shuts down.
 
 pub mod inputs;
 mod offline;
@@ -47,8 +48,8 @@ pub async fn run(mut args: NodeArgs, state: DaemonState) -> anyhow::Result<()> {
     );
     tokio::select! {
         result = join_and_run(args.settings, &args.server, token, drain, &state, shutdown.clone()) => result,
-        // Exit even if the start is stuck and ignores `shutdown`. A running daemon exits before
-        // this.
+        // Exit even if the start is stuck and ignores `shutdown`. A daemon that has finished
+        // starting exits before this deadline.
         () = shutdown_deadline(shutdown) => Ok(()),
     }
 }
@@ -89,7 +90,7 @@ pub async fn join_and_run(
         route,
     } = inputs::read(&settings, servers).await?;
     let external_ips = &settings.node_external_ip;
-    let first = address;
+    let initial_address = address;
     let joining = Joining {
         node: &name,
         addresses: [&[address, IpAddr::from([127, 0, 0, 1])], &external_ips[..]].concat(),
@@ -121,16 +122,17 @@ pub async fn join_and_run(
         };
         let ranges = identity.cluster_cidr.parse::<Cidrs>().ok();
         // In a dual-stack cluster, the address of the other IP family is detected unless it is set.
-        let detects = settings.node_ip.len() < 2
+        let detects_second_ip = settings.node_ip.len() < 2
             && ranges.is_some_and(|ranges| ranges.of(Family::of(address).other()).is_some());
+        // With `false`, `lasting` finds a non-temporary address of the other family.
         let second_ip = (settings.node_ip.get(1).copied())
-            .or(lasting(address, false).await.filter(|_| detects));
+            .or(lasting(address, false).await.filter(|_| detects_second_ip));
         let address_watch = AddressWatch {
             address,
             second_ip,
             detects_address: settings.node_ip.is_empty(),
-            detects_second_ip: detects,
-            first,
+            detects_second_ip,
+            first: initial_address,
             interface: settings.node_interface.clone(),
             route: route.clone(),
             reload,
@@ -151,16 +153,16 @@ pub async fn join_and_run(
         config.daemon = state.clone();
         let stop = shutdown.child_token();
         let mut running = Box::pin(run_as(&settings, config, &identity, stop.clone()));
-        let next = async {
+        let next_reload = async {
             match reloads.recv().await {
                 // A daemon that is stopping its pods is not interrupted.
                 Some(reload) if !drain.is_requested() => Ok(reload),
                 _ => std::future::pending().await,
             }
         };
-        let next = tokio::select! {
+        let next_reload = tokio::select! {
             result = &mut running => return result,
-            next = beside(triggers, &state.statuses, next) => next?,
+            reload = beside(triggers, &state.statuses, next_reload) => reload?,
         };
         stop.cancel();
         if let Err(error) = running.await {
@@ -171,7 +173,7 @@ pub async fn join_and_run(
         }
         // The certificates and the address may both have changed, so a second reload is applied
         // too.
-        for reload in std::iter::once(next).chain(reloads.try_recv()) {
+        for reload in std::iter::once(next_reload).chain(reloads.try_recv()) {
             match reload {
                 Reload::Identity(new) => identity = *new,
                 Reload::Address(new) => address = new,
@@ -223,15 +225,17 @@ async fn run_as(
     if config.node_ips().any(|ip| ip.is_ipv6()) {
         config.listen.set_ip(Family::V6.unspecified());
     }
+    // Create the node's directories, and restrict their permissions.
     caravel_agent::close_directories(&config)?;
     let servers = Servers::open(&tls, &config.client.servers);
-    let direct = std::mem::replace(
+    let direct_servers = std::mem::replace(
         &mut config.client.servers,
         vec![format!("https://{balancer_address}")],
     );
     let (client, port) = (config.client.clone(), config.listen.port());
     let balancer = balancer(&config, balancer_address, &servers);
     let balancer_status = config.run_dir.join("balancer.status");
+    // The DNS server and the Ingress proxy use the node's credential unless they have their own.
     let [dns_client, ingress_client] = match services {
         Some(own) => [own.dns, own.ingress].map(|pair| Config {
             credential: pair.credential(),
@@ -241,13 +245,13 @@ async fn run_as(
     };
     if crate::daemons::balancer::is_port_taken(balancer_address, &config.run_dir) {
         // Bypass the load balancer, so that the node can still report why it is not Ready.
-        config.client.servers = direct;
+        config.client.servers = direct_servers;
     }
     if !has_offline_cache {
         offline::delete_cache(&config.data_dir);
     }
-    // This must follow `delete_cache`. It removes partly written files, and `delete_cache` needs to
-    // see a partly written cache to know that there is a key to delete.
+    // Remove partly written files only now. `delete_cache` must see even a partly written offline
+    // cache, to know that the cache's encryption key has to be deleted.
     caravel_agent::remove_leftovers(&config.data_dir);
     let parts = Parts {
         agent: config,
@@ -255,6 +259,7 @@ async fn run_as(
         ingress: ingress_client,
         limits: limits.clone(),
     };
+    // This file pins the node to its cluster's ID.
     let pinned = servers.cluster_file();
     let mut components = vec![balancer];
     components.extend(servers.components(&client, port, balancer_status));
@@ -330,6 +335,7 @@ fn balancer(config: &NodeConfig, balancer_address: SocketAddr, servers: &Servers
         grace: DRAIN + Duration::from_secs(5),
     };
     Component::restarting("api-balancer", Arc::new(resident), |resident| async move {
+        // The process is always needed, and takes over from its predecessor at once.
         resident.run(|| true, || true).await
     })
 }

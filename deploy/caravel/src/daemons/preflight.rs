@@ -1,4 +1,4 @@
-//! Checks whether a daemon would start, by running the steps of its start that change nothing.
+//! Checks whether a daemon would start, by running those start-up steps that change nothing.
 //! `install`, `doctor` and `upgrade apply` use this (ADR 71).
 
 use crate::cli::Command;
@@ -36,8 +36,10 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use std::path::Path;
 
+    /// A file's relative path and its content.
     type File<'a> = (&'a str, &'a str);
 
+    /// A file whose presence means that the server already has a datastore.
     const STORE: File = ("server/db/guard", "");
     const KEY: File = ("etc/keys/store-1.key", "0123456789abcdef0123456789abcdef");
     const IDENTITY: File = (
@@ -73,7 +75,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_reason_of_a_failing_start_is_found() {
+    async fn the_check_reports_why_a_daemon_would_not_start() {
+        // A token file as a Windows editor saves it.
         let saved = format!("\u{feff}{}\r\n", token());
         // The columns are the command line, the existing files, and a part of the error, if any.
         #[rustfmt::skip] // a table

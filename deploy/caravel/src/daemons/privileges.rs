@@ -1,4 +1,5 @@
-//! Decides which privileges each daemon keeps, and drops the others before the process starts a thread (ADR 45).
+//! Decides which privileges each daemon keeps, and drops all other privileges before the process
+//! starts a thread (ADR 45).
 
 use crate::cli::{Command, ConfinementArgs, ServerArgs};
 use anyhow::Context as _;
@@ -14,8 +15,9 @@ const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 /// The CPU shares that `kubepods` gets for each allocatable CPU.
 const SHARES_PER_CPU: u64 = 1024;
 
-/// Drops the privileges that `command` does not need. The node daemon, also within `caravel up`,
-/// keeps all of them, because it cannot give a container a privilege that it lacks.
+/// Drops the privileges that `command` does not need. The node daemon keeps all privileges, even
+/// when it runs within `caravel up`, because it can give a container only privileges that it has
+/// itself.
 pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
     let tcp = |address: &SocketAddr| (*address, Type::STREAM);
     match command {
@@ -38,8 +40,8 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
         ),
         Command::Ingress(args) => {
             if OwnFiles(&args.kubeconfig).predecessor().is_some() {
-                // This proxy is replacing an older process. With this sysctl, the connections that
-                // are queued on the old listeners migrate to ours when those close (Linux 5.14 and
+                // This proxy is replacing an older process. When the old listeners close, this
+                // sysctl moves their queued connections to the new listeners (Linux 5.14 and
                 // later).
                 _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
             }
@@ -57,8 +59,8 @@ fn server_capabilities(args: &ServerArgs) -> Vec<Capability> {
     keep.extend(capability_to_bind([args.https_listen_port, args.peer_port]));
     let data_dir = &args.server_data_dir;
     // Holding the API's virtual IP needs network capabilities, and a server may inherit
-    // `--api-address` from its cluster. A server that is about to join cannot know that yet, so it
-    // keeps them, and restarts once it knows.
+    // `--api-address` from its cluster. A server that is about to join does not know the cluster's
+    // settings yet, so it keeps the capabilities, and restarts once it has the settings.
     let may_inherit = caravel_server::settings::cached_api_address(data_dir).is_some()
         || (!args.join.is_empty() && caravel_server::is_first_join(data_dir, &args.etc_dir));
     if args.cluster.api_address().is_some() || may_inherit {
@@ -77,8 +79,8 @@ fn capability_to_bind(ports: impl IntoIterator<Item = u16>) -> Option<Capability
         .then_some(Capability::CAP_NET_BIND_SERVICE)
 }
 
-/// Confines a helper process of the node, such as the DNS server. It enters its cgroup, creates the
-/// sockets for `listeners`, and switches to an unprivileged user.
+/// Confines a helper process of the node, such as the DNS server. The process enters its cgroup,
+/// creates the sockets for `listeners`, and switches to an unprivileged user.
 pub(super) fn confine(
     service: Service,
     args: &ConfinementArgs,
@@ -86,15 +88,16 @@ pub(super) fn confine(
     also_keep: Option<Capability>,
 ) -> anyhow::Result<()> {
     raise_open_files();
-    // A node daemon of an earlier release passes no cgroup, and only root can read its files, so
-    // the process stays unconfined.
+    // A node daemon of an earlier release passes no cgroup. Only root can read the files that such
+    // a daemon writes for its helpers, so this process stays unconfined.
     let Some(cgroup) = &args.cgroup else {
         return Ok(());
     };
     if let Err(error) = enter_cgroup(cgroup, args.memory_limit) {
         tracing::warn!(?service, %error, "the cgroup's limits are not all in force");
     }
-    // With the OOM score inherited from the node daemon, the kernel would kill pods first.
+    // This process has inherited the node daemon's low OOM score. With that score, the kernel would
+    // kill pods before this process.
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "0") {
         tracing::warn!(?service, %error, "cannot set the OOM score");
     }
@@ -117,7 +120,7 @@ pub(super) fn confine(
 fn enter_cgroup(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> {
     let hierarchy = Hierarchy::detect();
     hierarchy.create_leaf(cgroup)?;
-    let limited = hierarchy.limit(
+    let limit_result = hierarchy.limit(
         cgroup,
         &Resources {
             memory_limit,
@@ -126,9 +129,9 @@ fn enter_cgroup(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> 
     );
     // Together, the node's helper processes get the same CPU weight as all pods.
     let cpu_shares = Some(caravel_host::cores() as u64 * SHARES_PER_CPU);
-    let services = cgroup.rsplit_once('/').map_or(cgroup, |(parent, _)| parent);
-    let weighed = hierarchy.limit(
-        services,
+    let helpers_cgroup = cgroup.rsplit_once('/').map_or(cgroup, |(parent, _)| parent);
+    let weight_result = hierarchy.limit(
+        helpers_cgroup,
         &Resources {
             cpu_shares,
             ..Resources::default()
@@ -136,12 +139,12 @@ fn enter_cgroup(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> 
     );
     hierarchy
         .attach(cgroup, std::process::id())
-        .and(limited)
-        .and(weighed)
+        .and(limit_result)
+        .and(weight_result)
 }
 
-/// Raises the soft limit of open files. A proxy needs two for each connection, and a shell's usual
-/// limit is 1,024.
+/// Raises the soft limit of open files. A proxy needs two descriptors for each connection, and a
+/// shell's usual limit is 1,024.
 fn raise_open_files() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
@@ -168,6 +171,7 @@ mod tests {
             else {
                 unreachable!()
             };
+            // Skip the two capabilities that a server always keeps.
             assert_eq!(format!("{:?}", &server_capabilities(&args)[2..]), expected);
         }
     }

@@ -8,13 +8,15 @@ use caravel_server::ServerConfig;
 use std::net::SocketAddr;
 use tokio_util::sync::CancellationToken;
 
+/// Runs the server until `end` completes. If the server's detected address changes, the program
+/// restarts.
 pub async fn run(
     args: ServerArgs,
     end: impl Future<Output = ()> + Send + 'static,
 ) -> anyhow::Result<()> {
-    let detects = detects_address(&args);
+    let is_address_detected = detects_address(&args);
     let config = start_config(args)?;
-    let detected = detects.then_some(config.advertise);
+    let detected = is_address_detected.then_some(config.advertise);
     let shutdown = CancellationToken::new();
     signals::cancel_after(end, shutdown.clone());
     let server = crate::daemons::api_address::run_server(config, shutdown.clone());
@@ -37,7 +39,8 @@ fn agent_token(args: &ServerArgs) -> anyhow::Result<Option<String>> {
     )
 }
 
-/// As [`config`], but `agent-token-file` must be readable, and so must `token-file` if the server has yet to join.
+/// Like [`config`], but fails if `agent-token-file` is unreadable. It also fails if `token-file` is
+/// unreadable and the server has not joined the cluster yet.
 pub fn start_config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
     agent_token(&args)?;
     let token = join_token(&args);
@@ -54,6 +57,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
     let advertise = match args.advertise_address {
         Some(address) => address,
         None if !args.bind_address.is_unspecified() => args.bind_address,
+        // The cause of the error completes this sentence.
         None => own_address(None).context("--advertise-address is not given, and")?,
     };
     let join_token = join_token(&args).ok().flatten();
@@ -95,6 +99,8 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
         datastore_quota: args.datastore_quota,
         ..ServerConfig::default()
     };
+    // Apply the cluster-wide flags that were given, and take the other cluster-wide settings from
+    // the cache.
     let config = config.inheriting(&args.cluster.given)?;
     config.check()?;
     let dns = config.dns_ip();

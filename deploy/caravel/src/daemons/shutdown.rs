@@ -1,7 +1,8 @@
-//! Distinguishes a shutdown of the machine from a stop of the daemon. Only the first stops pods.
+//! Distinguishes a shutdown of the machine from a stop of the daemon. Only a shutdown of the
+//! machine stops the pods.
 //!
-//! systemd sends SIGTERM for both, so its state is queried. Other init systems, and `caravel lab`,
-//! send SIGPWR for a shutdown.
+//! systemd sends SIGTERM for both, so the daemon asks systemd whether the system is stopping. Other
+//! init systems, and the test clusters of `caravel lab`, send SIGPWR for a shutdown.
 
 use caravel_agent::Drain;
 use caravel_bootstrap::signals;
@@ -14,8 +15,8 @@ const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that the daemon needs to exit after its pods' grace period.
 const EXIT_TIME: Duration = Duration::from_secs(30);
 
-/// Returns when the daemon should exit. If the machine is shutting down, it first stops the node's
-/// pods.
+/// Returns when the daemon should exit. If the machine is shutting down, `drain` is first run to
+/// stop the node's pods.
 pub async fn requested(drain: Drain) {
     let machine_stops = tokio::select! {
         signal = signals::terminated_by() => signal == Signal::SIGPWR || systemd_is_stopping().await,

@@ -30,8 +30,8 @@ pub enum Report {
 #[derive(Default, Serialize, Deserialize)]
 pub struct Status {
     pub is_serving: bool,
-    /// The cluster-wide settings for which the server's own configuration differs from the
-    /// cluster's, with the cluster's values.
+    /// The cluster-wide settings that override a different value in this server's own
+    /// configuration, each with the cluster's value.
     pub overruled: caravel_server::settings::Values,
     /// The node's state. It is `None` until the API has accepted a Node status from this process.
     pub node: Option<NodeStatus>,
@@ -47,8 +47,8 @@ pub struct NodeStatus {
     pub taints: Vec<Taint>,
 }
 
-/// Decodes taints with `caravel_codec`, because a derived decoder would duplicate its code in the
-/// binary.
+/// Decodes taints with `caravel_codec`, which is in the binary anyway. Using `Taint`'s serde
+/// implementation would add a second decoder.
 fn taints<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Taint>, D::Error> {
     let values = Vec::<serde_json::Value>::deserialize(deserializer)?;
     let taints: Result<_, _> = values.iter().map(caravel_codec::from_value).collect();
@@ -71,7 +71,7 @@ impl From<Node> for NodeStatus {
 }
 
 /// Returns the path of the socket on which `caravel install` listens. Only root can create or reach
-/// it.
+/// the socket.
 pub fn socket_path(role: &str) -> PathBuf {
     format!("/run/caravel/install-{role}.sock").into()
 }
@@ -81,9 +81,9 @@ fn installer() -> MutexGuard<'static, Option<UnixDatagram>> {
     INSTALLER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Connects to a waiting `caravel install`, and returns whether there is one. Call it before the
-/// configuration is read. `install` writes the file before it listens, so a process that has
-/// connected is sure to read the new file.
+/// Connects to a waiting `caravel install`, and returns whether there is one. Call this before the
+/// configuration file is read. `install` writes that file before it listens, so a process that has
+/// connected is sure to read the new configuration.
 pub fn connect(role: &str) -> bool {
     let socket = UnixDatagram::unbound().and_then(|socket| {
         socket.set_nonblocking(true)?;
@@ -127,8 +127,7 @@ pub async fn during<T>(state: &caravel_agent::DaemonState, daemon: impl Future<O
     }
 }
 
-/// Forwards logged warnings and errors to the installer. They explain what a slow start is waiting
-/// for.
+/// Forwards logged warnings and errors to the installer, so that the user sees why a start is slow.
 pub struct LogLayer;
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for LogLayer {

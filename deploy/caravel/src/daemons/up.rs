@@ -1,5 +1,5 @@
-//! `caravel up`: runs a server and a node on this machine, in one process. The node joins like any
-//! other, with a token.
+//! `caravel up`: runs a server and a node on this machine, in one process. The node joins with a
+//! token, like any other node.
 
 use crate::cli::UpArgs;
 use crate::{daemons::node, daemons::server};
@@ -21,11 +21,16 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 /// Builds the server's configuration, including the settings that follow from the node's flags.
 pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::ServerConfig> {
     let mut args = args.clone();
-    let detects = server::detects_address(&args.server);
-    if let Some(name) = args.node.node_interface.as_deref().filter(|_| detects) {
+    let is_address_detected = server::detects_address(&args.server);
+    if let Some(name) = args
+        .node
+        .node_interface
+        .as_deref()
+        .filter(|_| is_address_detected)
+    {
         // The address must be of the cluster's primary IP family, which this server may inherit
-        // from the cluster. Only a complete configuration shows that family, and building one needs
-        // an address. So it is first built with a provisional address.
+        // from the cluster. That family is known only once the configuration is built, and building
+        // it needs an address. So the configuration is first built with a provisional address.
         args.server.advertise_address = Some(of_interface(name, false).await?);
         let services = server::config(args.server.clone())?.cluster.service_cidr;
         let address = of_interface(name, services.primary().addr().is_ipv6()).await?;
@@ -39,6 +44,7 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
         args.server.bind_address = Ipv6Addr::UNSPECIFIED.into();
     }
     let mut config = server::start_config(args.server)?;
+    // Tell the server that this machine also runs a node.
     config.node_beside = true;
     Ok(config)
 }
@@ -52,15 +58,17 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
         Warning::notice(message, remedy).until_restart();
     }
     let interface = args.node.node_interface.clone();
-    let own = args.server.cluster.own();
+    // The embedded registry must be on both in this server's own flags and in the cluster's
+    // settings, which may be inherited from other servers.
+    let own_settings = args.server.cluster.own();
     args.node.embedded_registry =
-        own.is_some_and(|own| own.embedded_registry) && config.cluster.embedded_registry;
+        own_settings.is_some_and(|own| own.embedded_registry) && config.cluster.embedded_registry;
     let (kubeconfig, url, token_file) = (
         config.kubeconfig_path(),
         config.node_url(),
         config.node_token_path(),
     );
-    let own = config.local_url();
+    let local_url = config.local_url();
     let shutdown = CancellationToken::new();
     // The server stays up while the node stops its pods.
     let drain = Drain::new(args.node.shutdown_grace_period);
@@ -70,15 +78,16 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     );
     let node = async {
         let token = tokio::select! {
-            token = server_and_token(&kubeconfig, &own, &token_file) => token?,
+            token = server_and_token(&kubeconfig, &local_url, &token_file) => token?,
             () = shutdown.cancelled() => return Ok(()),
         };
         tracing::info!("kubectl --kubeconfig {} get nodes", kubeconfig.display());
         let name = node::inputs::name(&args.node)?;
         let identity = caravel_bootstrap::joining::identity_file(&args.node.node_data_dir);
+        // This background task labels the Node as a control-plane node.
         let label = Component::restarting(
             "control-plane-label",
-            (kubeconfig, own, name, identity),
+            (kubeconfig, local_url, name, identity),
             |(kubeconfig, server, node, identity)| async move {
                 Box::pin(control_plane_label::run(
                     &kubeconfig,
@@ -98,6 +107,7 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
             &state,
             shutdown.clone(),
         ));
+        // Supervise the labelling task while the node runs.
         node::beside(vec![label.auxiliary()], &state.statuses, node).await
     };
     // If the server or the node exits, the other shuts down too.
@@ -121,6 +131,7 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
         server.context("the server")?;
         node.context("the node")
     };
+    // Run both, and restart the program if the detected address changes.
     caravel_bootstrap::address::restart_on_move(
         detected,
         interface.as_deref(),
@@ -141,12 +152,12 @@ fn other_than_node_ip(detected: Option<IpAddr>, node_ips: &[IpAddr]) -> Option<S
     ))
 }
 
-/// Waits until this machine's server responds at the URL `own`, and then reads the join token that
-/// the server has written to the file `token`.
-async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow::Result<JoinToken> {
+/// Waits until this machine's server responds at `url`, and then reads the join token that the
+/// server has written to the file `token`.
+async fn server_and_token(kubeconfig: &Path, url: &str, token: &Path) -> anyhow::Result<JoinToken> {
     let cause = tokio::sync::watch::Sender::new("it has not responded".to_owned());
     let wait = async {
-        while let Err(error) = ready(kubeconfig, own).await {
+        while let Err(error) = ready(kubeconfig, url).await {
             cause.send_replace(describe(&error));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -163,10 +174,10 @@ async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow:
     text.parse().with_context(|| format!("{}", token.display()))
 }
 
-/// Checks that this machine's own server, at the URL `own`, responds.
-async fn ready(path: &Path, own: &str) -> anyhow::Result<()> {
+/// Checks that this machine's own server, at `url`, responds.
+async fn ready(path: &Path, url: &str) -> anyhow::Result<()> {
     let kubeconfig = Kubeconfig::parse(&std::fs::read_to_string(path)?)?;
-    connect::connect(&kubeconfig.at(own).config())
+    connect::connect(&kubeconfig.at(url).config())
         .await?
         .apiserver_version()
         .await?;

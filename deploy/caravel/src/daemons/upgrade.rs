@@ -1,8 +1,8 @@
 //! Connects a server or node daemon to `caravel upgrade apply`.
 //!
-//! The daemon accepts a new binary, and shuts down to run it *on trial*. The old process then
-//! becomes a *supervisor*: it runs the new binary as its child, and starts the old one again unless
-//! the upgrade is confirmed in time.
+//! The daemon accepts a new binary, and shuts down so that the new binary can run *on trial*. The
+//! old process then becomes a *supervisor*: it runs the new binary as its child, and starts the old
+//! binary again unless the upgrade is confirmed in time.
 
 use crate::cli::Command;
 use anyhow::Context as _;
@@ -34,6 +34,7 @@ pub fn start(command: &Command) -> anyhow::Result<Option<&'static Installer>> {
         daemon,
         installed,
         disabled: flags.disable_remote_upgrade,
+        // The newest format of Raft log entries that this binary supports.
         level: caravel_store::Level::HIGHEST.0,
     })))
 }
@@ -44,7 +45,8 @@ pub async fn run(
     installer: &Installer,
     daemon: impl Future<Output = anyhow::Result<ExitCode>>,
 ) -> anyhow::Result<ExitCode> {
-    // These are the children from before this process last executed a binary. They must be reaped.
+    // Child processes that were started before this process last called `exec` must still be reaped
+    // when they exit.
     let inherited = caravel_upgrade::children::inherited();
     let daemon = async {
         let reap = async {
@@ -62,7 +64,8 @@ pub async fn run(
         _ = signals::received() => return daemon.await,
         result = &mut daemon => result,
     };
-    // There is an order only if the daemon has shut down for an upgrade.
+    // The order is the request to run a new binary. It exists only if the daemon has shut down for
+    // an upgrade.
     let Some(order) = installer.order() else {
         return result;
     };
@@ -70,6 +73,7 @@ pub async fn run(
         tracing::warn!("shutting down for an upgrade: {}", describe(&error));
     }
     tracing::info!("starting the new binary on trial");
+    // `execute` replaces this process, so it returns only on failure.
     Err(order.execute()).context("start the new binary's supervisor")
 }
 

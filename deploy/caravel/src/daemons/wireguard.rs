@@ -1,6 +1,6 @@
 //! `caravel wireguard`: the process that encrypts pod traffic. It is a *resident* process, which
-//! means that it outlives the node daemon. This file also has the task in that daemon that keeps it
-//! running.
+//! means that it outlives the node daemon. This file also has the node daemon's task that keeps the
+//! process running.
 
 use crate::cli::WireGuardArgs;
 use anyhow::Context as _;
@@ -24,6 +24,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs the WireGuard process, which uses its own threads and no async runtime.
 pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
+    // The kubeconfig is not read. Its path only locates the process's working directory.
     let files = OwnFiles(&args.kubeconfig);
     let [config_file, key_file] = [CONFIG, KEY].map(|name| args.kubeconfig.with_file_name(name));
     let read = |file| std::fs::read_to_string(file).with_context(|| format!("read {file:?}"));
@@ -42,6 +43,7 @@ pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
     let service = caravel_wireguard::Service::open(config, key)
         .with_context(|| format!("start WireGuard on UDP port {port} (--wireguard-port)"))?;
     let keep = (implementation == Implementation::Kernel).then_some(Capability::CAP_NET_ADMIN);
+    // Enter the process's cgroup and drop root privileges, except for the capability in `keep`.
     super::privileges::confine(Service::WireGuard, &args.confinement, Vec::new(), keep)?;
     tracing::info!(
         ?implementation,
@@ -53,7 +55,8 @@ pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
         .context("WireGuard")
 }
 
-/// Keeps the process running while the daemon has a configuration for it. It exits by itself when there is none.
+/// Returns the daemon's task that keeps the WireGuard process running while its configuration file
+/// exists. The process exits by itself when that file is removed.
 pub fn component(config: &NodeConfig) -> Component {
     let config_file = config.network().wireguard_config_file();
     let resident = Resident {
@@ -61,8 +64,8 @@ pub fn component(config: &NodeConfig) -> Component {
         arguments: Box::new(Vec::new),
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
-        // The process does not use the API. It gets a constant dummy configuration, so that it is
-        // not replaced when the node's certificates change.
+        // The process does not use the API. Its client configuration is a constant dummy, so that
+        // the process is not replaced when the node's certificates change.
         client: Config {
             servers: vec!["https://127.0.0.1".to_owned()],
             ca: String::new(),
@@ -82,6 +85,9 @@ pub fn component(config: &NodeConfig) -> Component {
     };
     let inputs = (Arc::new(resident), config_file);
     Component::restarting("wireguard", inputs, |(resident, config_file)| async move {
-        resident.run(|| config_file.exists(), || true).await
+        let is_needed = || config_file.exists();
+        // The daemon need not keep a replaced process running until the new one is ready.
+        let has_taken_over = || true;
+        resident.run(is_needed, has_taken_over).await
     })
 }

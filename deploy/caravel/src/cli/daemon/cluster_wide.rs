@@ -19,8 +19,8 @@ use std::net::IpAddr;
 /// The unparsed values of the cluster-wide flags that were set explicitly. A parsed value would not
 /// show whether the user set it or it is the default.
 ///
-/// It must be the first field of the struct that contains it, because clap removes each value from
-/// the matches as it fills a field.
+/// This type must be the first field of any struct that contains it, because clap removes each
+/// value from the matches as it fills a field.
 #[derive(Clone, Debug)]
 pub struct ClusterArgs {
     pub given: Values,
@@ -42,6 +42,7 @@ impl FromArgMatches for ClusterArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = matches.ids().filter_map(|id| {
             let name = id.as_str().replace('_', "-");
+            // Skip the flags that are not cluster-wide, for which `default_of` returns `None`.
             default_of(&name)?;
             if matches.value_source(id.as_str())? == ValueSource::DefaultValue {
                 return None;
@@ -78,8 +79,8 @@ pub struct NetworkArgs {
 }
 
 impl NetworkArgs {
-    /// Returns the node's explicit values, completed with those in `inherited`. That holds the
-    /// servers' values, as `NAME=VALUE` pairs separated by spaces.
+    /// Returns the node's explicit values, completed with the values in `inherited`. `inherited`
+    /// holds the servers' values, as `NAME=VALUE` pairs separated by spaces.
     pub fn resolve(&self, inherited: &str) -> Result<ClusterSettings, InvalidValue> {
         let pairs = inherited.split(' ').filter_map(|pair| pair.split_once('='));
         let mut values: Values = pairs
@@ -87,8 +88,8 @@ impl NetworkArgs {
             .collect();
         values.extend(self.given.clone());
         let mut settings = ClusterSettings::from_values(&values)?;
-        // Caravel's built-in pod network needs its own Service proxy. A node that uses it therefore
-        // ignores an inherited `disable-kube-proxy`.
+        // Caravel's built-in pod network needs its own Service proxy. A node that uses that network
+        // therefore ignores an inherited `disable-kube-proxy`.
         if settings.pod_network != PodNetwork::Cni && !self.given.contains_key("disable-kube-proxy")
         {
             settings.disable_kube_proxy = false;
@@ -162,9 +163,9 @@ fn flag(setting: &Declaration) -> Arg {
     }
 }
 
-/// Marks as explicitly set the configuration file's keys that turn a setting off, so that the
-/// setting is not inherited. clap never sees those keys, because `false`, `[]` and `null` produce
-/// no flag.
+/// Handles the keys of the configuration file that turn a setting off. clap never sees those keys,
+/// because `false`, `[]` and `null` produce no flag. This function records the setting's default as
+/// an explicit value, so that the setting is not inherited.
 pub fn add_keys(command: &mut Command, keys: &[Setting]) {
     let (server, node) = match command {
         Command::Server(args) => (Some(&mut args.cluster), None),
@@ -177,12 +178,14 @@ pub fn add_keys(command: &mut Command, keys: &[Setting]) {
     };
     let mut defaults = Values::new();
     for Setting { key, value, .. } in keys {
+        // `null` turns a setting off only if the setting's default is empty.
         if let Some(default) = default_of(key)
             && (default.is_empty() || !value.is_null())
         {
             defaults.insert(key.clone(), default);
         }
     }
+    // A value that is already given takes precedence over the default.
     let add = |given: &mut Values, mut defaults: Values| {
         defaults.append(given);
         *given = defaults;
@@ -203,8 +206,8 @@ mod tests {
     use caravel_server::ServerConfig;
     use clap::Parser as _;
 
-    /// A server's data directory with cached cluster settings. Each setting of release 0.5.0 has a
-    /// value there that differs from its default.
+    /// A server's data directory with cached cluster settings. In that cache, each of the 24
+    /// settings of release 0.5.0 has a value that differs from its default.
     const CACHED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/upgrade/settings");
 
     fn config(data_dir: &str, flags: &[String]) -> ServerConfig {

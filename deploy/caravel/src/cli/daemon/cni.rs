@@ -37,8 +37,9 @@ impl CniArgs {
         }
     }
 
-    /// Validates the flags before the node knows the settings that it inherits from the servers. It
-    /// assumes `pod-network=cni`, with which every other setting is allowed.
+    /// Validates the flags before the node knows the settings that it inherits from the servers.
+    /// The check pretends that the node inherits `pod-network=cni`, because that value allows every
+    /// other setting.
     pub fn check(&self) -> anyhow::Result<()> {
         self.config(&self.network.resolve("pod-network=cni")?)
             .map(drop)

@@ -18,9 +18,10 @@ pub struct DnsPortArgs {
 }
 
 impl DnsPortArgs {
-    /// Returns the DNS server's ports, and refuses a collision with each other or with
-    /// `balancer_port`. All three are on the cluster DNS address, where two processes could bind
-    /// the same port without an error.
+    /// Returns the DNS server's two ports. They must differ from each other and from
+    /// `balancer_port`, because all three are on the cluster DNS address, where two processes could
+    /// bind the same port without an error. Neither may equal the standard port of the other:
+    /// `DNS_PORT` (53) or `DNS_METRICS_PORT` (9153).
     pub fn ports(&self, balancer_port: u16) -> anyhow::Result<DnsPorts> {
         let (dns, metrics) = (self.dns_port, self.dns_metrics_port);
         anyhow::ensure!(

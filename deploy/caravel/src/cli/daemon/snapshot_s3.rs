@@ -93,8 +93,8 @@ impl S3Args {
         Ok(Some(config))
     }
 
-    /// Returns the S3 settings for a `caravel snapshot` command, or `None` if `s3` says that it was
-    /// run without `--s3`.
+    /// Returns the S3 settings for a `caravel snapshot` command, or `None` if `s3`, the value of
+    /// the flag `--s3`, is false.
     pub fn if_selected(self, s3: bool) -> anyhow::Result<Option<S3Config>> {
         if !s3 {
             return Ok(None);

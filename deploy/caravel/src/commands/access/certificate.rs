@@ -1,9 +1,10 @@
 //! `caravel certificate`: lists the cluster's certificates with their expiry, and rotates the CA,
 //! the service account token key and the keys for encryption at rest.
 //!
-//! The gRPC API calls encryption at rest *sealing*. Its keys are numbered. For each server it
-//! reports the `key` that encrypts new data, all keys that the server `holds`, and whether it is
-//! still `resealing`, which means re-encrypting older data.
+//! The gRPC API calls encryption at rest *sealing*. The encryption keys are numbered. For each
+//! server (*member*), the API reports the `key` that encrypts new data, all keys that the server
+//! `holds`, and whether the server is still `resealing`, which means re-encrypting older data.
+//! `next` is a new key that is being distributed, or 0.
 
 mod ca;
 mod revoke;
@@ -86,19 +87,21 @@ async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<(
     let deadline = Instant::now() + ROTATION_TIMEOUT;
     let mut last_printed = String::new();
     loop {
-        let now = match sealing(client).await {
+        let pending = match sealing(client).await {
             Ok(sealing) => progress(&sealing, key),
             Err(error) => Some(describe(&error)),
         };
-        let Some(now) = now else { return Ok(()) };
+        let Some(pending) = pending else {
+            return Ok(());
+        };
         if Instant::now() > deadline {
             bail!(
-                "the rotation has not finished: {now}. It continues in the background; `caravel certificate keys` shows its progress"
+                "the rotation has not finished: {pending}. It continues in the background; `caravel certificate keys` shows its progress"
             );
         }
-        if now != last_printed {
-            eprintln!("{now}");
-            last_printed = now;
+        if pending != last_printed {
+            eprintln!("{pending}");
+            last_printed = pending;
         }
         sleep(POLL).await;
     }

@@ -20,11 +20,13 @@ const DEADLINE: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
 pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
+    // `files` is the admin's kubeconfig, merged from its files.
     let files = load::files(&args.admin)?;
     if args.server.is_none() && args.user.is_none() {
         print!("{}", minify::minify(files.to_yaml())?);
         return Ok(());
     }
+    // Take the current context without running its exec credential plugin, if it has one.
     let mut kubeconfig = files.without_plugins()?;
     if let Some(user) = &args.user {
         let admin = files.authenticate()?;
@@ -36,7 +38,7 @@ pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
             issued.with_context(|| format!("request a certificate for {user:?}"))?;
         kubeconfig.user.clone_from(user);
     }
-    let original = kubeconfig.server.clone();
+    let original_server = kubeconfig.server.clone();
     if let Some(server) = &args.server {
         kubeconfig.server.clone_from(server);
     }
@@ -55,10 +57,11 @@ pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
             kubeconfig.server
         ),
         Some(host)
-            if args.server.is_some() && lacks_name(&original, host, &kubeconfig.ca).await =>
+            if args.server.is_some()
+                && lacks_name(&original_server, host, &kubeconfig.ca).await =>
         {
             eprintln!(
-                "warning: the certificate of the server at {original} is not valid for {host}. To use that name for it, add the name to tls-san and restart the server"
+                "warning: the certificate of the server at {original_server} is not valid for {host}. To use that name for it, add the name to tls-san and restart the server"
             )
         }
         Some(_) => {}

@@ -1,5 +1,5 @@
-//! `caravel token`: manages Caravel's join tokens, which the cluster stores hashed in Secrets, and
-//! kubeadm's bootstrap tokens.
+//! `caravel token`: manages two kinds of tokens, Caravel's own join tokens and kubeadm's bootstrap
+//! tokens. The cluster stores both in Secrets, and a join token only as a hash.
 
 mod kubeadm;
 
@@ -99,6 +99,7 @@ fn row(secret: &Secret) -> Option<String> {
 }
 
 fn check_description(description: &str) -> anyhow::Result<()> {
+    // `DESCRIPTION` is the maximum length in bytes.
     ensure!(
         description.len() <= DESCRIPTION,
         "--description has {} bytes, at most {DESCRIPTION} are kept",
@@ -124,7 +125,8 @@ async fn with_timeout<T>(
     }
 }
 
-/// Creates a join token in the cluster of this kubeconfig. With a `ttl` of zero it never expires.
+/// Creates a join token in the cluster that `admin` selects. With a `ttl` of zero, the token never
+/// expires.
 pub async fn make(
     admin: &AdminArgs,
     scope: Scope,
@@ -156,6 +158,7 @@ pub async fn admin_api(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, Api<Sec
 async fn admin_client(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, kube::Client)> {
     let kubeconfig = crate::commands::access::kubeconfig::load::context(admin)?;
     let config = kubeconfig.config();
+    // `answering` returns the URL of the first server that responds.
     let client = connect::client(&config, &grpc::answering(&config).await?)?;
     Ok((kubeconfig, client))
 }

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
     let kubeconfig = load::with_ca(&args.admin)?;
+    // `--what-if` predicts the impact of a machine's failure. An empty name means each machine.
     if let Some(machine) = args.what_if.as_deref() {
         let report =
             what_if::request(&kubeconfig, Some(machine).filter(|name| !name.is_empty())).await?;

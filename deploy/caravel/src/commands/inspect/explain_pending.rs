@@ -70,6 +70,7 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
         list::<DeviceClass>(&client, &mut objects).await?;
         list::<DeviceTaintRule>(&client, &mut objects).await?;
     }
+    // Default topology spread constraints select a pod's peers through its Services and its owner.
     if config
         .profile(&pod)
         .is_some_and(|profile| profile.args.default_spread.is_some())
@@ -131,6 +132,7 @@ fn text(report: &Report) -> String {
             );
         }
     }
+    // `plain` escapes control characters.
     lines
         .iter()
         .map(|line| plain(line))

@@ -1,5 +1,5 @@
 //! `caravel logs`: searches the logs of running and deleted pods through the API server. Control
-//! characters in the logs are escaped, so that they cannot affect the terminal.
+//! characters in the logs are escaped (by `plain`), so that they cannot affect the terminal.
 
 mod follow;
 mod positions;
@@ -28,6 +28,7 @@ pub async fn run(args: LogsArgs) -> Result<ExitCode> {
         client,
         namespace,
         args: &args,
+        // The search is not restricted to one node or namespace.
         only: None,
     };
     let started = Instant::now();
@@ -47,6 +48,7 @@ pub async fn run(args: LogsArgs) -> Result<ExitCode> {
             eprintln!("No lines found in namespace {}.", plain(namespace));
         }
     }
+    // `gaps` has a warning for each node or namespace whose lines are missing.
     let gaps = matches.gaps();
     for warning in matches
         .truncated
@@ -56,6 +58,7 @@ pub async fn run(args: LogsArgs) -> Result<ExitCode> {
     {
         warn(warning);
     }
+    // `Limit::Lines` is the user's own `--tail`, so reaching it is not a failure.
     let hit_search_limit =
         (matches.truncated).is_some_and(|truncated| truncated.limit != Limit::Lines);
     if hit_search_limit || !gaps.is_empty() {
@@ -104,6 +107,7 @@ fn escape_json(json: &str) -> String {
     escaped
 }
 
+/// The warning for a search that stopped at a limit.
 fn truncation(truncated: Truncated) -> String {
     let cause = match truncated.limit {
         Limit::Lines => "more lines match than --tail allows",

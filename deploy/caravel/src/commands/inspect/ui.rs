@@ -35,9 +35,9 @@ pub async fn run(args: UiArgs) -> Result<()> {
     version.with_context(|| format!("connect to {}", kubeconfig.server))?;
 
     let balancer = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
-    // The load balancer can verify a server only by the cluster's CA and the server's address. It
-    // is bypassed if the kubeconfig asks for another kind of verification.
-    let (server, balanced) = if session.has_custom_verification() {
+    // The load balancer can verify a server only by the cluster's CA and the server's address. The
+    // load balancer is bypassed if the kubeconfig asks for another kind of verification.
+    let (server, balanced_servers) = if session.has_custom_verification() {
         (kubeconfig.server.clone(), Vec::new())
     } else {
         (
@@ -46,10 +46,11 @@ pub async fn run(args: UiArgs) -> Result<()> {
         )
     };
     let client = connect::client(&config, &server)?;
-    let first = kubeconfig.clone();
-    let connect = move || {
+    let original = kubeconfig.clone();
+    // The relay calls this to reload the kubeconfig, and so renew its credentials.
+    let reconnect = move || {
         Ok(connect::client(
-            &load::again(&args.admin, &first)?.config(),
+            &load::again(&args.admin, &original)?.config(),
             &server,
         )?)
     };
@@ -60,21 +61,22 @@ pub async fn run(args: UiArgs) -> Result<()> {
     let listener = listener.with_context(|| format!("listen on 127.0.0.1:{port}"))?;
     let (address, relay) = (
         listener.local_addr()?,
-        Arc::new(Relay::new(client, Box::new(connect), cluster)),
+        Arc::new(Relay::new(client, Box::new(reconnect), cluster)),
     );
 
+    // The relay serves only a browser that presents this secret key.
     println!("http://{address}/ui/#key={}", relay.key());
     eprintln!(
         "Whoever opens this link on this machine acts as {}. Press Ctrl-C to stop.",
         kubeconfig.user
     );
-    // The browser gets a one-time ticket instead of the key, because other users can read its
-    // command line.
+    // The browser gets a one-time ticket instead of the key, because other users can read the
+    // browser's command line.
     if args.no_browser || !open(&format!("http://{address}/ui/#ticket={}", relay.ticket())) {
         let port = address.port();
         eprintln!("From another computer, first run: ssh -L {port}:127.0.0.1:{port} THIS-MACHINE");
     }
-    let (_servers, servers) = tokio::sync::watch::channel(balanced);
+    let (_servers, servers) = tokio::sync::watch::channel(balanced_servers);
     tokio::select! {
         () = caravel_client::balance::run(vec![balancer], servers, config.ca.clone(), CancellationToken::new()) => {}
         () = listener::serve(listener, relay) => {}

@@ -8,23 +8,28 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// Runs the checks and prints their results. The other arguments come from the configuration file:
-/// `data` is the node's data directory, `daemon` is the command that a daemon would run with, and
-/// `configuration` has the file's errors, one on each line.
+/// `data` is the node's data directory, `daemon` is the subcommand and flags that this machine's
+/// daemon would run with, and `configuration` has the file's errors, one on each line.
 pub async fn run(
     args: &CheckArgs,
     data: anyhow::Result<PathBuf>,
     daemon: Option<crate::cli::Command>,
     configuration: Result<(), String>,
 ) -> anyhow::Result<ExitCode> {
+    // `all` runs the checks of the machine that need no configuration.
     let mut findings = all();
     if let Err(mistakes) = &configuration {
         let remedy = "correct it: a daemon would not start";
+        let is_ok = false;
+        let is_required = true;
         findings.extend(
             mistakes
                 .lines()
-                .map(|mistake| finding("configuration", false, true, mistake, remedy)),
+                .map(|mistake| finding("configuration", is_ok, is_required, mistake, remedy)),
         );
     }
+    // Run a test container in the data directory, unless the directory is unknown because of an
+    // error that is already reported.
     if configuration.is_ok() || data.is_ok() {
         findings.extend(container(data).await);
     }
@@ -48,6 +53,7 @@ pub async fn run(
                 } else if check.required {
                     "MISSING"
                 } else if network::NAMES.contains(&check.name) {
+                    // A failed network check is only a warning.
                     "WARNING"
                 } else {
                     "absent"

@@ -1,4 +1,4 @@
-//! `caravel image`: manages this node's image store, also while the node daemon runs.
+//! `caravel image`: manages this node's image store, even while the node daemon is running.
 
 use anyhow::Context;
 

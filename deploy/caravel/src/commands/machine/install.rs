@@ -1,9 +1,10 @@
-//! `caravel install`: sets this machine up as a server, a node or both, and prints the command that joins the next one.
+//! `caravel install`: sets this machine up as a server, a node or both, and prints the command that
+//! joins another machine to the cluster.
 //!
-//! The steps are planned before the first one runs, and `--dry-run` prints them. The flags are
-//! appended to the configuration file. Existing settings are never replaced, except for the join
-//! settings of a daemon that has not joined yet. The command reports success only once the started
-//! daemon says that it is running. It is idempotent.
+//! The steps are planned before the first one runs, and `--dry-run` prints them. The daemon's flags
+//! are appended to the configuration file as settings. Existing settings are never replaced, except
+//! for the join settings of a daemon that has not joined yet. `install` is idempotent, and reports
+//! success only once the started daemon says that it is running.
 //!
 //! A [`Part`] is the machine's role: `server`, `node`, or `up` for both.
 
@@ -135,6 +136,7 @@ fn plan(
         return steps;
     }
     let flag = config_flag(config);
+    // A packaged unit is enough only if it runs this binary with the default configuration file.
     if !machine.packaged || !flag.is_empty() || program != Path::new(PACKAGED_PROGRAM) {
         steps.push(InstallAction::Write {
             path: Path::new(UNITS).join(part.unit()),
@@ -158,8 +160,8 @@ fn plan(
 
 /// Returns the path of the configuration file, and the settings to save in it.
 fn requested(part: Part) -> anyhow::Result<(PathBuf, settings::Mapping)> {
-    // Without `install`, `--dry-run` and `--`, this is the daemon's own command line. Global flags
-    // may be in any position.
+    // Removing `install`, `--dry-run` and `--` from this process's arguments gives the daemon's
+    // command line. `install` is searched for, because global flags may precede it.
     let mut words =
         Vec::from_iter(std::env::args_os().filter(|word| word != "--dry-run" && word != "--"));
     if let Some(position) = words.iter().position(|word| word == "install") {
@@ -173,6 +175,7 @@ fn requested(part: Part) -> anyhow::Result<(PathBuf, settings::Mapping)> {
         .or_else(|| config_file::k3s_file(&lookup, &|_| None));
     let config = PathBuf::from(config.as_deref().unwrap_or(config_file::DEFAULT));
     given.retain(|key, _| key != "config");
+    // Also save the settings from k3s's environment variables, unless a flag overrides them.
     if config_file::reads_k3s_variables(&config) {
         let variables = config_file::k3s::variables(&lookup, &|key| given.contains_key(key));
         given.extend(
@@ -202,25 +205,29 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         // there.
         std::env::set_current_dir("/")?;
     }
+    // These are three texts of the configuration file. `base` is `before` without the join settings
+    // that the flags replace, and `after` is `base` with the flags appended.
     let before = read_config(config)?;
     let base = settings::without_earlier_join(&before, given);
     let after = settings::added(&base, given, config)?;
+    // The daemon's parsed command, with the new settings.
     let daemon = settings::starting(command, &after, config)?;
     existing::check_cluster(&daemon, &settings::new_in(&before, given)).await?;
     if machine.systemd {
         existing::check_role(args.part)?;
     }
+    // The same command with the old settings, if that daemon has joined a cluster.
     let earlier = settings::daemon(command, &before, config)
         .ok()
         .filter(settings::has_joined);
     let is_running = earlier.is_some() && machine.systemd && existing::is_installed(args.part);
+    // A machine has the directory `peer`, with its Raft certificate, only once it is a server.
     let is_new_server =
         matches!(&daemon, Command::Up(args) if !args.server.etc_dir.join("peer").exists());
-    // Once a daemon has joined, its join settings must not be replaced either. The exception is a
-    // node that becomes a server, because that needs a new token.
+    // Once a daemon has joined, its join settings must not be replaced. The exception is a node
+    // that becomes a server, because a server needs a different token.
     if settings::has_joined(&daemon) && !is_new_server {
-        // This call only checks. Unlike `base`, `before` still has the old join settings, so it
-        // fails if one of them differs.
+        // The result is unused. The call fails if a flag differs from a join setting in `before`.
         settings::added(&before, given, config)?;
     }
     let server = Box::pin(preflight::check(&daemon)).await?;
@@ -236,6 +243,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         println!("(nothing was done)");
         return Ok(ExitCode::SUCCESS);
     }
+    // With systemd, the last step restarts the daemon. It must wait until the listener is bound.
     let restart = steps.pop_if(|_| machine.systemd);
     steps.iter().try_for_each(perform)?;
     let Some(restart) = restart else {
@@ -249,6 +257,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     };
     let timeout = verify::timeout(&daemon);
+    // The started daemon reports its status to this listener.
     let listener = Listener::bind(args.part)?;
     perform(&restart)?;
     let expected = Expected {
@@ -276,6 +285,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
             anyhow::bail!("{error}. The previous configuration was restored");
         }
         Err(error) => {
+            // If the daemon's error names one of the given settings, remove that setting again.
             let kept = settings::without_refused(given, &error.to_string());
             let corrected = settings::added(&base, &kept, config)?;
             anyhow::ensure!(
@@ -345,6 +355,7 @@ fn write_config(path: &Path, text: &str) -> InstallAction {
 /// needed.
 fn proxy_step() -> anyhow::Result<Option<InstallAction>> {
     let variable = |name: &str| std::env::var(name).ok();
+    // Do not even read the file if the shell has no proxy variable to save.
     if proxy::added("", variable).is_none() {
         return Ok(None);
     }
@@ -452,6 +463,7 @@ mod tests {
     fn a_step_writes_only_its_own_file() {
         let dir = tempfile::tempdir().unwrap();
         let [neighbour, to, path] = ["a.part", "a", "a.yaml"].map(|name| dir.path().join(name));
+        // `a.part` looks like a temporary file for `a` or `a.yaml`, and must not be overwritten.
         fs::write(&neighbour, "theirs").unwrap();
         let from = path.clone();
         execute(&InstallAction::Write {

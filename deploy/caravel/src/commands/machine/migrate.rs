@@ -26,7 +26,7 @@ pub async fn run(args: MigrateArgs, config: &Path) -> Result<ExitCode> {
     );
     let config = &std::path::absolute(config)?;
     let load_journal = || Journal::load()?.context("no migration is in progress on this machine");
-    let is_done = match &args.command {
+    let has_succeeded = match &args.command {
         Some(MigrateCommand::Check) => {
             ensure!(
                 Journal::load()?.is_none_or(|journal| is_unconfirmed(&journal)),
@@ -49,17 +49,18 @@ pub async fn run(args: MigrateArgs, config: &Path) -> Result<ExitCode> {
             Box::pin(forward::run(&args, config)).await?
         }
     };
-    Ok(ExitCode::from(u8::from(!is_done)))
+    Ok(ExitCode::from(u8::from(!has_succeeded)))
 }
 
-/// Whether an earlier run exited at the confirmation prompt, before any step was done. Its journal
-/// exists only to keep the join tokens that it had already printed.
+/// Whether an earlier run exited at the confirmation prompt, before any step was done. That run's
+/// journal exists only to keep the join tokens that the run had already printed.
 fn is_unconfirmed(journal: &Journal) -> bool {
     matches!(journal.direction, Direction::Forward) && journal.done.is_empty()
 }
 
-/// Polls until `pending` returns `None`, and shows its text as progress meanwhile. There is no
-/// deadline, because the wait may be for a person to run the command on the other machines.
+/// Polls until `pending` returns `None`, and meanwhile shows the text that it returns as progress.
+/// There is no deadline, because the wait may be for a person to run the command on the other
+/// machines.
 async fn wait(mut pending: impl AsyncFnMut() -> Result<Option<String>>) -> Result<()> {
     let mut progress = Progress::begin();
     while let Some(text) = pending().await? {
@@ -73,6 +74,7 @@ fn waiting_for(names: &[&str]) -> Option<String> {
     (!names.is_empty()).then(|| format!("waiting for {}", names.join(", ")))
 }
 
+/// Prints the lines with their control characters escaped.
 fn print_lines(lines: impl IntoIterator<Item = impl AsRef<str>>) {
     for line in lines {
         println!("{}", plain(line.as_ref()));
@@ -88,7 +90,7 @@ fn read_config(path: &Path) -> Result<String> {
 }
 
 fn write_config(path: &Path, text: &str) -> Result<()> {
-    // The file may hold a join token.
+    // Only root may read the file, because it may hold a join token.
     caravel_host::files::replace(path, text, 0o600)
         .with_context(|| format!("write {}", path.display()))
 }

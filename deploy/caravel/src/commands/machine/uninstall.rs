@@ -1,4 +1,8 @@
-//! `caravel uninstall`: removes Caravel from this machine, but no file that Caravel did not create. Prompts before it deletes data.
+//! `caravel uninstall`: removes Caravel from this machine, and keeps every file that Caravel did
+//! not create. The command prompts before it deletes data.
+//!
+//! An [`Owned`] is a file name pattern below a directory, which matches only files that Caravel
+//! creates. The module `owned` lists these patterns.
 //!
 //! Processes that could restart others are stopped first. The command is idempotent, and resumes an
 //! interrupted run. The test clusters of `caravel lab` are not affected, because their processes
@@ -34,7 +38,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The configuration keys that locate the installation. An error in any other key does not prevent
-/// its removal.
+/// uninstalling.
 const KEYS: [&str; 8] = [
     "bridge",
     "cgroup-parent",
@@ -84,14 +88,14 @@ impl InstallPaths {
         })
     }
 
-    /// The node's files, except the data of its volumes: images, containers, and pods' directories
-    /// and logs.
+    /// The node's files: images, containers, and pods' directories and logs. The data of volumes is
+    /// not included.
     fn node_files(&self) -> Vec<Owned> {
         let mut all = owned::below(KUBELET, owned::KUBELET);
         all.extend(owned::below(POD_LOGS, owned::POD_LOGS));
         // Another kubelet on this machine would name its pod directories the same way, so only the
-        // pods that Caravel recorded may match. `pods` lists all of them. The other two directories
-        // cover the pods of release 0.2.0.
+        // pods that Caravel recorded may match. The node's directory `pods` records every pod.
+        // `network` and `sandboxes` cover the pods that release 0.2.0 started.
         for owned in &mut all {
             owned.pod_records = vec![
                 self.node.join("pods"),
@@ -124,6 +128,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
 pub async fn shut_down(config: &Path) -> anyhow::Result<()> {
     let nodes = daemons(&["node", "up"]);
     for node in &nodes {
+        // SIGPWR tells the daemon that the machine is shutting down.
         node.signal(nix::libc::SIGPWR)?;
     }
     // Poll often, so that the unit is disabled before systemd restarts the daemon that has exited.
@@ -152,8 +157,8 @@ async fn uninstall(
         nix::unistd::geteuid().is_root(),
         "uninstalling needs root privileges: run it as root"
     );
-    let places = InstallPaths::read(config)?;
-    let (mut to_remove, data) = (places.node_files(), places.data());
+    let install_paths = InstallPaths::read(config)?;
+    let (mut to_remove, data) = (install_paths.node_files(), install_paths.data());
     let loses_data = !args.keep_data && data.iter().any(|owned| !owned.paths().is_empty());
     if !args.keep_data {
         to_remove.extend(data);
@@ -167,15 +172,18 @@ async fn uninstall(
         println!("nothing was done");
         return Ok(ExitCode::FAILURE);
     }
+    // The marker file `COPIED` shows that `caravel install`, and not the user, copied the binary to
+    // `PROGRAM`.
     let copied = config.with_file_name(COPIED).exists();
     let installed = stop_units()?;
-    stop_processes(&places, is_revert)?;
-    remove_cni(&places).await;
+    stop_processes(&install_paths, is_revert)?;
+    remove_cni(&install_paths).await;
     // List the paths again: the daemon may have created more while the prompt was open.
     let paths: Vec<PathBuf> = to_remove.iter().flat_map(Owned::paths).collect();
     unmount_below(&paths)?;
-    remove_cgroups(&places)?;
-    caravel_network::leave(&places.bridge, dns_address(&places.node)).await?;
+    remove_cgroups(&install_paths)?;
+    // Remove the bridge, the routes and the nftables rules.
+    caravel_network::leave(&install_paths.bridge, dns_address(&install_paths.node)).await?;
     for path in &paths {
         remove(path)?;
     }
@@ -185,7 +193,7 @@ async fn uninstall(
         remove(&config.with_file_name(COPIED))?;
     }
     caravel_upgrade::installer::remove_uploads(Path::new(PROGRAM))?;
-    remove_leftovers(&places, &to_remove);
+    remove_leftovers(&install_paths, &to_remove);
     print_kept(&to_remove);
     println!("Caravel was removed from this machine");
     Ok(ExitCode::SUCCESS)
@@ -207,39 +215,39 @@ fn print_removals(to_remove: &[Owned]) {
 }
 
 /// Stops the daemons first, and then the containers and their shims.
-fn stop_processes(places: &InstallPaths, is_revert: bool) -> anyhow::Result<()> {
-    end(&daemons(&["server", "node", "up"]), STOP_TIMEOUT)?;
-    end(
+fn stop_processes(install_paths: &InstallPaths, is_revert: bool) -> anyhow::Result<()> {
+    terminate(&daemons(&["server", "node", "up"]), STOP_TIMEOUT)?;
+    terminate(
         &daemons(&["dns", "ingress", "balancer", "wireguard"]),
         Duration::from_secs(2),
     )?;
     // A fencing enforcer gets time to exit cleanly. SIGKILL would leave its hardware watchdog
     // armed, which would then reset the machine.
-    end(
+    terminate(
         &daemons(&[caravel_fencing::enforcer::COMMAND]),
         STOP_TIMEOUT,
     )?;
     if is_revert {
         // If the daemon had crashed, its containers are still running, so they get SIGTERM here.
         // Any that remain are killed below.
-        let pids = cgroups::processes(&places.pods).into_iter();
+        let pids = cgroups::processes(&install_paths.pods).into_iter();
         let left = Vec::from_iter(pids.filter_map(Process::of));
-        _ = end(&left, STOP_TIMEOUT);
+        _ = terminate(&left, STOP_TIMEOUT);
     }
-    cgroups::kill_all(&places.pods, STOP_TIMEOUT)?;
-    end(&shims(), Duration::from_secs(2))
+    cgroups::kill_all(&install_paths.pods, STOP_TIMEOUT)?;
+    terminate(&shims(), Duration::from_secs(2))
 }
 
 /// Detaches the pods from their CNI networks, and removes the built-in plugin.
-async fn remove_cni(places: &InstallPaths) {
-    let records = places.node.join(caravel_cni::DIRECTORY);
-    for error in caravel_cni::Attachments::open(places.cni.clone(), records)
+async fn remove_cni(install_paths: &InstallPaths) {
+    let records = install_paths.node.join(caravel_cni::DIRECTORY);
+    for error in caravel_cni::Attachments::open(install_paths.cni.clone(), records)
         .delete_all()
         .await
     {
         println!("a CNI plugin may keep a pod's address: {error}");
     }
-    caravel_cni::builtin::uninstall(&places.cni);
+    caravel_cni::builtin::uninstall(&install_paths.cni);
 }
 
 fn unmount_below(paths: &[PathBuf]) -> anyhow::Result<()> {
@@ -250,19 +258,20 @@ fn unmount_below(paths: &[PathBuf]) -> anyhow::Result<()> {
             .iter()
             .any(|path| point.starts_with(path) && point != path)
     };
+    // The closure selects the mounts to keep.
     mounts::detach_below_but(Path::new("/"), |point| !inside(point))?;
     Ok(())
 }
 
-fn remove_cgroups(places: &InstallPaths) -> anyhow::Result<()> {
-    cgroups::remove(&places.pods)?;
-    cgroups::remove(&places.services)?;
-    cgroups::remove(&places.enforcers)?;
+fn remove_cgroups(install_paths: &InstallPaths) -> anyhow::Result<()> {
+    cgroups::remove(&install_paths.pods)?;
+    cgroups::remove(&install_paths.services)?;
+    cgroups::remove(&install_paths.enforcers)?;
     // The client process of a shared volume may still be flushing its writes, so it is not killed.
-    if cgroups::remove(&places.clients).is_err() {
+    if cgroups::remove(&install_paths.clients).is_err() {
         println!("a client of a shared volume still waits for its servers");
     }
-    if places.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
+    if install_paths.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
         for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
             let _ = fs::remove_dir(directory);
         }
@@ -271,8 +280,8 @@ fn remove_cgroups(places: &InstallPaths) -> anyhow::Result<()> {
 }
 
 /// Removes the plugin sockets, and the directories that are now empty. Failures are ignored.
-fn remove_leftovers(places: &InstallPaths, to_remove: &[Owned]) {
-    let _ = fs::remove_dir(places.etc.join("static-pods"));
+fn remove_leftovers(install_paths: &InstallPaths, to_remove: &[Owned]) {
+    let _ = fs::remove_dir(install_paths.etc.join("static-pods"));
     for name in caravel_agent::PLUGIN_SOCKETS {
         let _ = fs::remove_file(Path::new(KUBELET).join(name));
     }
@@ -316,7 +325,7 @@ pub fn confirmed(loses_data: bool) -> anyhow::Result<bool> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-/// Disables the units, removes those that `caravel install` wrote, and returns whether there were
+/// Disables the units, removes those that `caravel install` wrote, and returns whether it removed
 /// any. Units from a package are left to the package manager.
 fn stop_units() -> anyhow::Result<bool> {
     let mounts = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
@@ -387,19 +396,19 @@ fn shims() -> Vec<Process> {
 }
 
 /// Sends SIGTERM, and then SIGKILL to the processes that are still running after `timeout`.
-fn end(processes: &[Process], timeout: Duration) -> anyhow::Result<()> {
+fn terminate(processes: &[Process], timeout: Duration) -> anyhow::Result<()> {
     for process in processes {
         process.signal(nix::libc::SIGTERM)?;
     }
-    let end = Instant::now() + timeout;
+    let deadline = Instant::now() + timeout;
     while processes.iter().any(Process::is_alive) {
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             for process in processes {
                 process.signal(nix::libc::SIGKILL)?;
             }
-            let gone = Instant::now() + Duration::from_secs(5);
+            let kill_deadline = Instant::now() + Duration::from_secs(5);
             while processes.iter().any(Process::is_alive) {
-                anyhow::ensure!(Instant::now() < gone, "a process did not exit");
+                anyhow::ensure!(Instant::now() < kill_deadline, "a process did not exit");
                 std::thread::sleep(Duration::from_millis(20));
             }
             return Ok(());
@@ -446,7 +455,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_mistake_in_a_path_prevents_the_removal() {
+    fn configuration_errors_are_ignored_except_in_the_keys_for_paths() {
+        // Columns: the configuration file, and the node's data directory or the end of the error.
         for (text, expected) in [
             (
                 "max_pods: 1\r\nmtu: abc\r\nnode-data-dir: /srv/a b\r\n",

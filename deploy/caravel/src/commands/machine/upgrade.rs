@@ -1,4 +1,4 @@
-//! `caravel upgrade`: dispatches its commands, and runs the check.
+//! `caravel upgrade`: dispatches its subcommands, and implements `upgrade check`.
 
 mod apply;
 pub mod configuration;
@@ -14,6 +14,8 @@ pub async fn run(command: UpgradeCommand, config_file: &Path) -> anyhow::Result<
     match command {
         UpgradeCommand::Check { admin, output } => run_check(&admin, output, config_file).await,
         UpgradeCommand::Apply(args) => Box::pin(apply::run(args)).await,
+        // A running daemon calls this on a new binary, to check that the binary accepts the
+        // daemon's command line and configuration.
         UpgradeCommand::Preflight { arguments } => {
             Box::pin(configuration::of_daemon(arguments)).await?;
             println!("{}", env!("CARGO_PKG_VERSION"));

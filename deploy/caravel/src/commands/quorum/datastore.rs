@@ -1,4 +1,5 @@
-//! `caravel datastore`: lists and deletes the objects of a stopped server, and salvages its damaged log.
+//! `caravel datastore`: lists and deletes the objects of a stopped server, and salvages a datastore
+//! whose Raft log is damaged.
 
 use crate::cli::{DatastoreCommand, ServerArgs};
 use caravel_server::ServerConfig;
@@ -74,6 +75,7 @@ fn execute(command: DatastoreCommand) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Prints the writes that a salvage could not keep.
 fn print_loss(loss: &Loss) {
     let first = loss.revision + 1;
     match loss.entries {
@@ -84,6 +86,7 @@ fn print_loss(loss: &Loss) {
             loss.unreadable
         ),
     }
+    // The guard file records the end of the log outside the database.
     if !loss.is_exact {
         println!(
             "the end of the log is unknown without its guard file, so later entries may be lost"
@@ -92,6 +95,8 @@ fn print_loss(loss: &Loss) {
     for key in &loss.keys {
         println!("lost a write to {}", key.escape_debug());
     }
+    // Some changes of the lost entries may have reached the stored objects. `ahead` lists the
+    // objects that are known to have such a change.
     if loss.is_partial {
         println!(
             "objects were being written, so some of the lost changes, also deletions, may have taken effect"
@@ -102,6 +107,7 @@ fn print_loss(loss: &Loss) {
     }
 }
 
+/// `old` is the directory that the previous datastore was moved to, if any.
 fn print_next_steps(old: Option<PathBuf>, is_reset: bool) {
     if let Some(old) = old {
         println!("the old datastore is now {}", old.display());

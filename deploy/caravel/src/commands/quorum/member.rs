@@ -1,4 +1,5 @@
-//! `caravel member`: lists and changes the members of the Raft cluster through its gRPC service.
+//! `caravel member`: lists and changes the members of the Raft cluster through the servers' gRPC
+//! service. `refused` converts a gRPC status into an error for the user.
 
 use crate::cli::{AdminArgs, MemberCommand, Output};
 pub use crate::commands::access::kubeconfig::load::context as kubeconfig;
@@ -30,7 +31,10 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
             let (kubeconfig, mut client) = connect(&admin).await?;
             let token = token::make(&admin, Scope::Server, ttl_hours, "for a new server").await?;
             let members = members(&mut client).await?;
-            let urls: Vec<&str> = voters(&members).map(|one| one.api_url.as_str()).collect();
+            let urls: Vec<&str> = voters(&members)
+                .map(|voter| voter.api_url.as_str())
+                .collect();
+            // Prefer the URL that all servers share, then the voters' URLs, then the kubeconfig's.
             let urls = match urls.is_empty() {
                 _ if !members.shared_url.is_empty() => members.shared_url.clone(),
                 true => kubeconfig.server.clone(),
@@ -74,6 +78,7 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
             let (_, mut client) = connect(&admin).await?;
             let to = match server {
                 Some(server) => find(&members(&mut client).await?, &server)?,
+                // With the ID 0, the leader chooses its successor.
                 None => 0,
             };
             let response = client
@@ -133,7 +138,7 @@ fn table(members: &MembersResponse) -> String {
         "ID", "NAME", "ROLE", "LEADER", "PEERS", "LAG", "ANSWERED"
     );
     for member in &members.members {
-        let known = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
+        let or_dash = |value: Option<String>| value.unwrap_or_else(|| "-".to_owned());
         text.push_str(&format!(
             "{:<4} {:<16} {:<8} {:<7} {:<22} {:<8} {:<10} {}\n",
             member.id,
@@ -145,8 +150,8 @@ fn table(members: &MembersResponse) -> String {
                 ""
             },
             member.peer_address,
-            known(member.lag.map(|lag| lag.to_string())),
-            known(member.silent_ms.map(ago)),
+            or_dash(member.lag.map(|lag| lag.to_string())),
+            or_dash(member.silent_ms.map(ago)),
             member.api_url,
         ));
     }
@@ -185,7 +190,8 @@ fn document(members: &MembersResponse) -> serde_json::Value {
 
 /// Returns the cluster-wide flags to put in a join command. If the cluster passes its settings on
 /// to new servers, most flags are unnecessary. The `FIXED` ones are included anyway, because the
-/// new server may run release 0.4.0, which inherits nothing, and they cannot be corrected later.
+/// new server may run release 0.4.0, which inherits no settings, and these three settings cannot be
+/// corrected later.
 fn shared_flags(members: &MembersResponse) -> String {
     const FIXED: [&str; 3] = ["--cluster-cidr=", "--service-cidr=", "--cluster-domain="];
     let is_fixed = |flag: &str| FIXED.iter().any(|name| flag.starts_with(name));

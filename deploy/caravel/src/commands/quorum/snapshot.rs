@@ -1,7 +1,8 @@
 //! `caravel snapshot`: saves, lists, verifies and restores backups of the datastore.
 //!
-//! A snapshot is *proven* once it has been restored to a temporary directory and the result has
-//! been opened. Its *head* is the header with its cluster, revision and time.
+//! A snapshot is *proven* once it has been restored to a temporary directory and the restored
+//! datastore has been opened. A snapshot's *head* is its header, which has the cluster ID, the
+//! revision and the time.
 
 use crate::cli::{AdminArgs, Output, SnapshotCommand};
 use crate::commands::progress::{self, Progress, mib};
@@ -43,14 +44,14 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 let stored = Box::pin(Remote::open(&bucket)?.list()).await?;
                 match output {
                     Output::Table => print!("{}", s3_table(&stored)),
-                    Output::Json => println!("{:#}", s3_document(&bucket, &stored)),
+                    Output::Json => println!("{:#}", s3_json_output(&bucket, &stored)),
                 }
                 return Ok(());
             }
             let found = backups::list(&dir)?;
             match output {
                 Output::Table => print!("{}", table(&found)),
-                Output::Json => println!("{:#}", document(&found)),
+                Output::Json => println!("{:#}", json_output(&found)),
             }
         }
         SnapshotCommand::Verify {
@@ -70,7 +71,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                     "warning: the snapshot is intact ({summary}), but not proven, because {reason}. Set TMPDIR to a writable directory with more space"
                 ),
             }
-            // Scripts match this line.
+            // Scripts match this line. "whole" means that the snapshot is intact.
             if !std::io::stdout().is_terminal() {
                 println!("whole: {summary}");
             }
@@ -106,7 +107,8 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the path of the local file, or of a download from S3 that is deleted on drop.
+/// Returns the path of the snapshot `file`. With a `bucket`, the snapshot is first downloaded from
+/// S3 to a temporary file, which is deleted when the result is dropped.
 async fn fetch(
     file: PathBuf,
     bucket: Option<S3Config>,
@@ -120,7 +122,7 @@ async fn fetch(
     Ok(Box::new(Box::pin(remote.download(&name)).await?))
 }
 
-/// Saves a snapshot to `file`, or under its usual name in the current directory.
+/// Saves a snapshot to `file`, or under a generated name in the current directory.
 pub async fn save_to(
     admin: &AdminArgs,
     file: Option<PathBuf>,
@@ -143,6 +145,7 @@ async fn save(
     let info = first.info.context("the server sent no snapshot header")?;
     let path = file.unwrap_or_else(|| backups::file_name(&head(&info)).into());
     let writing = || format!("write {}", path.display());
+    // Remove the temporary files that interrupted saves have left in the target's directory.
     caravel_host::files::remove_abandoned(&path.with_file_name("."));
     let mut out = caravel_host::files::Replacement::new(&path, 0o600).with_context(writing)?;
     let (mut bytes, mut progress) = (0, Progress::begin());
@@ -150,6 +153,7 @@ async fn save(
     loop {
         out.write_all(&piece).with_context(writing)?;
         bytes += piece.len();
+        // `about_bytes` is the server's estimate of the total size.
         progress.at(|| {
             let (objects, revision) = (info.objects, info.revision);
             let amount = progress::of(bytes as u64, info.about_bytes.max(bytes as u64));
@@ -238,7 +242,7 @@ fn table(found: &[backups::BackupFile]) -> String {
     text
 }
 
-fn document(found: &[backups::BackupFile]) -> serde_json::Value {
+fn json_output(found: &[backups::BackupFile]) -> serde_json::Value {
     let all = found.iter().map(|file| {
         let failure = match &file.proof {
             Proof::Failed(reason) => Some(reason),
@@ -264,7 +268,7 @@ fn s3_table(stored: &[Stored]) -> String {
     text
 }
 
-fn s3_document(bucket: &S3Config, stored: &[Stored]) -> serde_json::Value {
+fn s3_json_output(bucket: &S3Config, stored: &[Stored]) -> serde_json::Value {
     let all = stored.iter().map(|Stored { name, bytes }| {
         json!({
             "path": bucket.url(&name.to_string()),

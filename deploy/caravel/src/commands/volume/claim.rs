@@ -1,6 +1,7 @@
-//! Finds a PersistentVolumeClaim's local volume, and starts, follows and cancels its operations. An
-//! *operation* is a backup, verification, restore or move, or a listing of backups. It is stored in
-//! an annotation of the PersistentVolume, where the servers pick it up and report its progress.
+//! Finds a PersistentVolumeClaim's local volume, and starts, follows and cancels operations on that
+//! volume. An *operation* is a backup, verification, restore or move, or a listing of backups. The
+//! CLI requests an operation by writing it to an annotation of the PersistentVolume. The servers
+//! carry it out, and report its progress in the same annotation.
 
 use crate::cli::ClaimArgs;
 use crate::commands::progress::Progress;
@@ -36,6 +37,7 @@ pub(super) struct Claim {
     pub is_moving: bool,
 }
 
+/// Awaits an API request, with a timeout.
 pub(super) fn call<T>(
     request: impl Future<Output = kube::Result<T>>,
 ) -> impl Future<Output = Result<T>> {
@@ -148,7 +150,8 @@ impl Claim {
             .collect())
     }
 
-    /// Like `kubectl drain`, refuses to delete a pod that nothing replaces.
+    /// Like `kubectl drain`, fails if a pod that uses the volume has no controller to replace it,
+    /// unless `force` is set.
     pub async fn check_pods(&self, force: bool) -> Result<()> {
         for pod in users(&self.client, &self.namespace, &self.name).await? {
             let is_managed = pod
@@ -168,11 +171,12 @@ impl Claim {
 
     /// Starts the operation unless the same one is already running, and waits for it to succeed.
     pub async fn perform(&self, request: Request, node: &str) -> Result<Operation> {
+        // A listing has an annotation of its own, and all other operations share one.
         let key = request.annotation();
         let is_ready = self.ready_nodes().await?.iter().any(|ready| ready == node);
         let started = self.update(key, |active| match active {
-            // A running backup may have captured the data before this command began, so a new one
-            // is started in its place.
+            // A running backup or listing is replaced instead of joined. A backup may have captured
+            // the data before this command began.
             Some(active) if !matches!(active.request, Request::Backup | Request::List) => {
                 ensure!(
                     active.request == request && active.node == node,
@@ -220,6 +224,8 @@ impl Claim {
     pub async fn cancel(&self) -> Result<Operation> {
         let cancelled = self.update(OPERATION, |active| {
             let active = active.context("no operation is running on this volume")?;
+            // A restore or a move first makes a `copy`, and then switches the volume to it.
+            // `source` is the volume's location before the switch.
             let message = match (&active.source, &active.copy) {
                 (Some((node, path)), _) => format!("cancelled after the switch to {}; the previous data may remain on {node} in {path}", active.node),
                 (None, Some(copy)) => format!("cancelled; the volume is unchanged, and an unused copy remains on {} in {}", active.node, copy.path),

@@ -1,8 +1,8 @@
 //! `caravel volume recover`: lists the PersistentVolumeClaims that have backups in a restic
 //! repository, and restores the selected ones, one at a time.
 //!
-//! Listing needs no cluster. Names and tags come from the repository, so control characters in them
-//! are escaped.
+//! Listing needs no cluster. Names and tags come from the repository, which `Source` reads, so
+//! `plain` escapes the control characters in them.
 
 mod choice;
 mod cluster;
@@ -25,6 +25,8 @@ pub(super) async fn run(args: &RecoverArgs) -> Result<String> {
     let mut source = Source::open(args)?;
     let claims = choice::selected(source.claims().await?, &args.claims)?;
     if let Some(first) = claims.first() {
+        // The password file may end in white space. Try on one claim whether that is part of the
+        // password.
         source.choose_password(first).await;
     }
     if args.claims.is_empty() && !args.all {
@@ -84,6 +86,8 @@ fn list(claims: &[StoredClaim]) -> Result<String> {
             "A size with ~ is derived from the data, because its backup records neither a size nor a class."
         );
     }
+    // Warn of each claim whose backups are unreadable, or for which a restore could not choose a
+    // backup without `--backup`.
     for StoredClaim { name, backups } in claims {
         match backups
             .as_ref()
@@ -110,6 +114,7 @@ fn row(name: &ObjectName, backup: &Backup) -> [String; 8] {
         name.namespace.clone(),
         name.name.clone(),
         format!("{mark}{}", choice::size(backup)),
+        // Cut the class to the longest valid name.
         format!("{:.253}", backup.class.as_deref().unwrap_or("<default>")),
         mib(backup.bytes),
         time::since(backup.time, time::now()),

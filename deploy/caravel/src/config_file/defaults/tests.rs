@@ -1,9 +1,9 @@
-//! Tests which kubeconfig and which default paths each command gets.
+//! Tests which kubeconfig and which default paths `apply` adds to each command line.
 
 use super::*;
 use clap::CommandFactory as _;
 
-const SERVER: &str = "/etc/caravel/kubeconfig.yaml";
+const SERVER_KUBECONFIG: &str = "/etc/caravel/kubeconfig.yaml";
 const HOME: &str = "/home/.kube/config";
 
 /// Makes clap ignore environment variables, so that a KUBECONFIG in the test's own environment has
@@ -33,20 +33,52 @@ fn added(line: &str, config: &str, readable: &[&str]) -> String {
 }
 
 #[test]
-fn root_on_a_server_gets_the_kubeconfig_of_that_server() {
-    let moved = "write-kubeconfig: /k";
+fn the_local_servers_kubeconfig_is_preferred_unless_a_context_is_named() {
+    // `/d/db` is a server's datastore. If the user can read it, the machine counts as a server.
+    // `write-kubeconfig` changes where the server writes its kubeconfig.
+    let custom_path = "write-kubeconfig: /k";
     for (line, config, readable, expected) in [
-        ("doctor", "", &[SERVER, HOME][..], SERVER),
+        (
+            "doctor",
+            "",
+            &[SERVER_KUBECONFIG, HOME][..],
+            SERVER_KUBECONFIG,
+        ),
         ("doctor", "", &[HOME], HOME),
-        ("doctor", "", &[], SERVER),
-        ("doctor", "server-data-dir: /d", &["/d/db", HOME], SERVER),
-        ("doctor", "[broken", &[SERVER], SERVER),
-        ("logs --context a", "", &[SERVER, HOME], HOME),
-        ("logs --context=", "", &[SERVER, HOME], SERVER),
-        ("logs --context a", "", &[SERVER], SERVER),
-        ("member list", moved, &["/k", HOME], "/k"),
-        ("member list", moved, &["/k", SERVER], SERVER),
-        ("--config c member list", moved, &["/k", SERVER], "/k"),
+        ("doctor", "", &[], SERVER_KUBECONFIG),
+        (
+            "doctor",
+            "server-data-dir: /d",
+            &["/d/db", HOME],
+            SERVER_KUBECONFIG,
+        ),
+        ("doctor", "[broken", &[SERVER_KUBECONFIG], SERVER_KUBECONFIG),
+        ("logs --context a", "", &[SERVER_KUBECONFIG, HOME], HOME),
+        (
+            "logs --context=",
+            "",
+            &[SERVER_KUBECONFIG, HOME],
+            SERVER_KUBECONFIG,
+        ),
+        (
+            "logs --context a",
+            "",
+            &[SERVER_KUBECONFIG],
+            SERVER_KUBECONFIG,
+        ),
+        ("member list", custom_path, &["/k", HOME], "/k"),
+        (
+            "member list",
+            custom_path,
+            &["/k", SERVER_KUBECONFIG],
+            SERVER_KUBECONFIG,
+        ),
+        (
+            "--config c member list",
+            custom_path,
+            &["/k", SERVER_KUBECONFIG],
+            "/k",
+        ),
         ("ui", "etc-dir: /e", &[], "/e/kubeconfig.yaml"),
     ] {
         assert_eq!(

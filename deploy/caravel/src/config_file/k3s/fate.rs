@@ -1,9 +1,10 @@
 //! Translates one key of k3s's configuration, by the table in `docs/reference/k3s.md`.
 //!
 //! Each row of the table gives a key its *fate*: it is kept, mapped or converted to a Caravel key,
-//! ignored as harmless, or refused. Some keys hold *entries* of the form `name=value`, which are
-//! looked up in turn, in the part of the table whose *scope* is that key. For example,
-//! `kubelet-arg: max-pods=250` looks up `max-pods` in the scope `kubelet-arg`.
+//! ignored as harmless, or refused. Some keys hold *entries* of the form `name=value`, which have
+//! rows of their own. The *scope* of an entry's row is the key that holds the entry, and the scope
+//! of the keys' own rows is `KEYS`. For example, `kubelet-arg: max-pods=250` looks up `max-pods` in
+//! the scope `kubelet-arg`.
 
 use super::table::{self, Fate, KEYS};
 use caravel_api::cron::Schedule;
@@ -36,24 +37,27 @@ pub fn judge(key: &str, value: &Value) -> Vec<Outcome> {
     }
 }
 
-/// Translates the key or entry `name` by its row in `scope`. `parent` is the subject of the key or
-/// entry that contains it, and is empty for a key.
+/// Translates the key or entry `name` by its row in `scope`. `parent` is the subject of the
+/// enclosing key or entry, and is empty for a top-level key.
 pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<Outcome> {
-    let Some((row, matched)) = table::find(scope, name, value) else {
+    // `row_value` is set if the row is about one specific value, as in `name=value`.
+    let Some((row, row_value)) = table::find(scope, name, value) else {
         return Vec::new();
     };
     let is_off = value.is_empty() || caravel_yaml::boolean(value) == Some(false);
-    if scope == KEYS && is_off && matched.is_none() {
+    if scope == KEYS && is_off && row_value.is_none() {
         return Vec::new();
     }
-    let shown = matched.map(|value| format!("={value}")).unwrap_or_default();
+    let shown = row_value
+        .map(|value| format!("={value}"))
+        .unwrap_or_default();
     let subject = format!("{parent} {name}{shown}").trim_start().to_owned();
     let text = row.text.to_owned();
     match (row.fate, name) {
         (Fate::Same, _) => vec![set(name, value)],
         (Fate::Mapped, _) => {
-            let (key, fixed) = row.target();
-            vec![set(key, fixed.unwrap_or(value))]
+            let (key, fixed_value) = row.target();
+            vec![set(key, fixed_value.unwrap_or(value))]
         }
         (Fate::Entries, _) => {
             // Each value of a key such as `kubelet-arg` is one entry, even if it has commas. Only
@@ -75,8 +79,8 @@ pub(super) fn apply(scope: &str, parent: &str, name: &str, value: &str) -> Vec<O
                 vec![Outcome::Refused { subject, remedy }]
             }
         },
-        // The other converted keys, such as `etcd-s3`, only change the meaning of further keys.
-        // `super::translate` handles that.
+        // The remaining converted keys, such as `etcd-s3`, set nothing themselves. They change the
+        // meaning of other keys, which `super::translate` handles.
         (Fate::Converted, _) => Vec::new(),
         (Fate::Harmless, _) => vec![Outcome::Harmless {
             subject,
@@ -108,8 +112,8 @@ fn split(entry: &str) -> (&str, &str) {
 fn kubelet_file(subject: &str, path: &str) -> anyhow::Result<Vec<Outcome>> {
     let text = caravel_yaml::read_file(path)?;
     let mut fields: Map<String, Value> = caravel_yaml::from_str(&text)?;
-    // A field named `config` is dropped too. It is not valid, and could make the file include
-    // itself.
+    // Drop null fields and the type fields. Also drop `config`, which is not a valid field and
+    // could make the file include itself.
     fields.retain(|name, value| {
         !value.is_null() && !["apiVersion", "kind", "config"].contains(&name.as_str())
     });

@@ -1,6 +1,7 @@
 //! Collects the settings that are given as k3s's command-line flags and `K3S_*` environment
 //! variables. They are later translated like keys of k3s's configuration file, by the table in
-//! `docs/reference/k3s.md`.
+//! `docs/reference/k3s.md`. The table's `ALIASES` rows map each variable and short flag to a key,
+//! the row's `target`.
 
 use super::fate::{self, is_foreign};
 use super::table::{self, ALIASES};
@@ -9,8 +10,9 @@ use clap::Command;
 use serde_json::Value;
 use std::ffi::OsString;
 
-/// Removes the flags that only k3s would accept from `args`, and returns them as one setting for each key. Short flags
-/// become long ones. `at` is the position of the name of `daemon`.
+/// Removes from `args` the flags that only k3s would accept, and returns them as one setting for
+/// each key. Short flags become long ones. `daemon` is the subcommand that is being run, and `at`
+/// is the position of its name in `args`.
 pub(in crate::config_file) fn take_flags(
     args: &mut Vec<OsString>,
     at: usize,
@@ -23,11 +25,14 @@ pub(in crate::config_file) fn take_flags(
             args.push(word);
             continue;
         };
-        // A daemon has no positional arguments, so the next word is a flag or this one's value.
+        // A daemon has no positional arguments, so the next word is another flag or this flag's
+        // value.
         let next = words.peek().and_then(|next| next.to_str());
         let next = next.filter(|next| inline.is_none() && !next.starts_with('-'));
         let has_next = next.is_some();
         let value = inline.or(next).unwrap_or("true").to_owned();
+        // These need translation: `--disable` of a component that only k3s has, a Boolean flag with
+        // `=VALUE`, and a flag that only k3s has (`is_foreign`).
         let needs_translation = match flag(daemon, key) {
             Some(_) if key == "disable" => value.split(',').any(|item| !unneeded(item).is_empty()),
             Some(arg) => inline.is_some() && !arg.get_action().takes_values(),
@@ -44,6 +49,7 @@ pub(in crate::config_file) fn take_flags(
         match taken.iter_mut().find(|setting| setting.key == key) {
             Some(earlier) => earlier.append(value.into()),
             None => taken.push(Setting {
+                // This lets the setting repeat a key without being reported as a duplicate.
                 is_extra: true,
                 ..Setting::new(key, value.into(), "the command line")
             }),
@@ -68,8 +74,8 @@ fn long_flag<'a>(word: &'a str, daemon: &Command) -> Option<(&'a str, Option<&'a
     Some((if is_join { "join" } else { key }, inline))
 }
 
-/// Returns the notice for a `component` in `disable` that k3s has and Caravel does not. The result
-/// is empty for any other component.
+/// If k3s has `component` and Caravel does not, returns the notice that disabling it is
+/// unnecessary. The result is empty for any other component.
 pub(super) fn unneeded(component: &str) -> Vec<fate::Outcome> {
     let mut outcomes = fate::apply("disable", "disable", component.trim(), "");
     outcomes.retain(|outcome| matches!(outcome, fate::Outcome::Harmless { .. }));
@@ -77,8 +83,8 @@ pub(super) fn unneeded(component: &str) -> Vec<fate::Outcome> {
 }
 
 /// Returns the settings of the `K3S_*` variables, except for keys that `is_set` reports as already
-/// set. A token and its file count as one key, and so do `cluster-init` and `join`.
-/// `K3S_CONFIG_FILE` is left to the caller.
+/// set. A key and its `-file` variant, such as `token` and `token-file`, count as one key.
+/// `cluster-init` is skipped if `join` is set. `K3S_CONFIG_FILE` is left to the caller.
 pub fn variables(
     lookup: &dyn Fn(&str) -> Option<String>,
     is_set: &dyn Fn(&str) -> bool,
@@ -86,10 +92,10 @@ pub fn variables(
     let mut settings: Vec<Setting> = Vec::new();
     for row in table::rows(ALIASES) {
         let key = row.target().0;
-        let secret = key.trim_end_matches("-file");
+        let base_key = key.trim_end_matches("-file");
         let is_taken = |key: &str| is_set(key) || settings.iter().any(|setting| setting.key == key);
         let is_excluded = key == "config" || (key == "cluster-init" && is_set("join"));
-        if is_excluded || is_taken(secret) || is_taken(&format!("{secret}-file")) {
+        if is_excluded || is_taken(base_key) || is_taken(&format!("{base_key}-file")) {
             continue;
         }
         let names = row.patterns.iter().filter(|name| name.starts_with("K3S_"));

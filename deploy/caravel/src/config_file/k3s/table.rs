@@ -1,17 +1,18 @@
 //! Parses the table that says how each setting of k3s is translated. The table is read from the
 //! manual's page `docs/reference/k3s.md`, so the manual and the program cannot disagree.
 //!
-//! A row has patterns, a [`Fate`] and a text. A pattern is `name`, `name=value` or `prefix*`. A
-//! row's *scopes* are the names in backticks in its heading. For example, the rows in the scope
-//! `kubelet-arg` match the entries of that key. Rows under a heading without such a name match the
-//! keys of the configuration file.
+//! A row has patterns, a [`Fate`] (how the setting is handled) and a text. A pattern is `name`,
+//! `name=value` or `prefix*`. A row's *scopes* are the names in backticks in the heading above it.
+//! For example, the rows in the scope `kubelet-arg` match the entries in the value of the key
+//! `kubelet-arg`. If the heading has no name in backticks, its rows match the keys of the
+//! configuration file.
 
 use std::sync::LazyLock;
 
 const PAGE: &str = include_str!("../../../../../docs/reference/k3s.md");
 /// The scope of the configuration file's keys.
 pub(super) const KEYS: &str = "";
-/// The scope of variables and short flags, which are other names of keys.
+/// The scope of environment variables and short flags, which are aliases of configuration keys.
 pub(super) const ALIASES: &str = "K3S_*";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,7 +23,8 @@ pub(super) enum Fate {
     Mapped,
     /// The setting is translated by code of its own.
     Converted,
-    /// The value consists of entries, each of which has a row in the scope of that name.
+    /// The setting's value is a list of entries. Each entry has a row in the scope that is named
+    /// after the setting.
     Entries,
     /// The setting has no effect, for the reason in the row's text.
     Harmless,
@@ -89,7 +91,7 @@ pub(super) fn rows(scope: &str) -> impl Iterator<Item = &'static Row> {
 }
 
 /// Returns the first row that matches `name` and `value`. If the matching pattern is `name=value`,
-/// its value is returned too.
+/// the pattern's value is returned too.
 pub(super) fn find(
     scope: &str,
     name: &str,

@@ -1,5 +1,10 @@
-//! Tests the translation of k3s's settings to Caravel's flags. The *table* is that in
-//! `docs/reference/k3s.md`, and a row's *fate* says how its setting is translated.
+//! Tests the translation of k3s's settings to Caravel's flags. The translation is defined by the
+//! table in `docs/reference/k3s.md`.
+//!
+//! A row's *fate* says how its setting is translated. Its *scope* says where the setting appears:
+//! as a key of the configuration file (`KEYS`), as an environment variable or short flag
+//! (`ALIASES`), or as an entry in the value of a key such as `kubelet-arg`. `about(scope, name)`
+//! finds the row of a setting.
 
 use super::table::{ALIASES, Fate, KEYS, ROWS, about};
 use super::variables;
@@ -44,9 +49,11 @@ fn the_table_agrees_with_the_flags() {
                     about(KEYS, target).is_some() || ["config", "cluster-reset"].contains(&target)
                 }
                 Fate::Same => scope == "disable" || name.ends_with('*') || is_caravel_flag(name),
+                // A key that is also a flag of Caravel must have the fate `Same`.
                 _ if scope == KEYS && is_caravel_flag(name) => false,
                 Fate::Mapped => is_caravel_flag(target),
-                // An entry without a row would be dropped silently.
+                // The key's scope needs a catch-all row, or an unknown entry would be dropped
+                // silently.
                 Fate::Entries => about(name, "unknown").is_some(),
                 _ => !row.text.is_empty(),
             };
@@ -76,6 +83,7 @@ fn keys_become_their_equivalents() {
     for (text, expected) in cases {
         assert_eq!(flags("up", text), expected, "{text}");
     }
+    // A node ignores the keys that only servers use, even those that a server would refuse.
     assert_eq!(
         flags("node", "flannel-backend: ipsec\ndatastore-endpoint: x"),
         ""
@@ -86,6 +94,7 @@ fn keys_become_their_equivalents() {
 fn flags_become_their_equivalents_and_override_the_file() {
     #[rustfmt::skip] // a table
     let cases = [
+        // The columns are the command line, the configuration file, and the resulting flags.
         ("up --flannel-backend none --secrets-encryption -t secret", "flannel-backend: vxlan", "--pod-network=cni --token secret"),
         ("up -s=https://a:6443 -v 2", "", "--join=https://a:6443"),
         ("node -s https://a:6443 --pod-max-pids -1", "", "--server https://a:6443 --pod-max-pids -1"),
@@ -118,6 +127,7 @@ fn unsupported_settings_are_refused_by_name_without_their_secrets() {
     ];
     for (text, subject) in cases {
         let error = merged("up", text).unwrap_err();
+        // `c:1` is the configuration file's name and line.
         let start = format!("c:1: k3s's {subject} is not supported: ");
         assert!(
             error.starts_with(&start) && !error.contains("hunter2"),
@@ -165,6 +175,7 @@ fn any_other_source_overrides_a_k3s_variable() {
         "K3S_CLUSTER_RESET" => Some("false".to_owned()),
         _ => None,
     };
+    // `token-file` and `join` are already set. They override `K3S_TOKEN` and `K3S_CLUSTER_INIT`.
     let settings = variables(&lookup, &|key| key == "token-file" || key == "join");
     let keys = Vec::from_iter(settings.iter().map(|setting| setting.key.as_str()));
     assert_eq!(keys, ["server", "agent-token"]);

@@ -1,6 +1,6 @@
 //! Reads and validates a node's start-up inputs, and changes nothing. A node that has joined has a
-//! stored *identity*: its name, its certificates and the servers' URLs. It then no longer needs the
-//! hostname, `--server` or the token.
+//! stored *identity*: its name, its certificates and the servers' URLs. Such a node no longer needs
+//! the hostname, `--server` or the token.
 
 use crate::cli::{NodeArgs, NodeSettings};
 use crate::daemons::join_token;
@@ -19,7 +19,7 @@ pub struct Inputs {
     pub name: String,
     pub address: IpAddr,
     /// The URL of a server. The node's address is detected as the source address of the route to
-    /// it.
+    /// that server.
     pub route: Option<String>,
 }
 
@@ -63,8 +63,8 @@ pub fn name(settings: &NodeSettings) -> anyhow::Result<String> {
     Ok(identity.node)
 }
 
-/// Reads the join token. A node that has already joined needs it only if its certificate is
-/// refused, so it may start without a valid one.
+/// Reads the join token. A node that has already joined needs the token only if its certificate is
+/// refused, so it may start without a valid token.
 pub fn token(args: &NodeArgs) -> anyhow::Result<Option<JoinToken>> {
     let text = join_token::read(args.token.as_deref(), args.token_file.as_deref());
     let token =
@@ -106,6 +106,7 @@ fn validate(settings: &NodeSettings) -> anyhow::Result<()> {
     let eviction = settings.eviction.clone().into_policy()?;
     preflight::check_reservation(&reserved(settings), &eviction, KUBELET_DIR.as_ref())?;
     caravel_images::Registries::load(&settings.registries)?;
+    // This fails if a state file in the data directory is unreadable or damaged.
     Ok(preflight::check_records(&settings.node_data_dir)?)
 }
 
@@ -128,8 +129,8 @@ pub fn sysctls(settings: &NodeSettings) -> anyhow::Result<Sysctls> {
     Sysctls::allowing(&settings.allowed_unsafe_sysctls).context("--allowed-unsafe-sysctls")
 }
 
-/// Returns a stored server URL whose route has a source address that the node's certificate is
-/// valid for. Detecting the address by that route keeps it unchanged.
+/// Returns a stored server URL that this machine reaches from an address in the node's serving
+/// certificate. If the node's address is detected from that URL, it stays the same as before.
 fn stored_route(identity: &Identity) -> Option<String> {
     let keeps_address = |url: &&String| {
         own_address(socket_of(url))

@@ -2,9 +2,12 @@
 //! node agent to switch between the two (ADR 55). The *recorder* keeps a copy of the API objects
 //! that the node's pods need. While the node is offline, a local API server serves that copy.
 //!
-//! The cache is used only if no server responds at the start. A node that has synchronized with a
-//! server does not switch to it in a later outage, because the cache lacks the Service endpoints on
-//! other nodes, which may still work.
+//! The cache is used only if no server responds at the start. Once a node has synchronized with a
+//! server, it does not switch to the cache in a later outage. The cache lacks the Service endpoints
+//! on other nodes, and those endpoints may still work.
+//!
+//! [`Parts`] configures and runs the node's three API clients: the agent, the DNS server and the
+//! Ingress proxy. A [`Snapshot`] is the content of the cache.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,16 +29,17 @@ use tokio_util::sync::CancellationToken;
 use super::{Parts, beside};
 
 /// How long to wait for a server after a boot. Static pods wait longer than this before they start
-/// without a server, so they get the environment variables of Services from the cache.
+/// without a server. So the cache is in use by then, and they get the environment variables of
+/// Services from it.
 const WAIT_AT_BOOT: Duration = Duration::from_secs(8);
-/// How long to wait for a server after a restart of only the daemon. It is long because the
-/// existing firewall rules still reach pods on other nodes, which the cache does not.
+/// How long to wait for a server after a restart of only the daemon. The wait is long because the
+/// existing firewall rules still route to pods on other nodes. Rules from the cache would not.
 const WAIT_AFTER_RESTART: Duration = Duration::from_secs(300);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
-/// A marker file in the run directory, which a reboot removes. It exists while the node's firewall
-/// rules were built from a server's data and not from the cache.
-const SYNCED: &str = "offline-cache.synced";
+/// A marker file in the run directory, which a reboot clears. The file exists if the node's current
+/// firewall rules were built from a server's data, and not from the cache.
+const SYNCED_MARKER: &str = "offline-cache.synced";
 
 fn cache_file(data_dir: &Path) -> CacheFile {
     CacheFile {
@@ -55,7 +59,9 @@ pub(super) fn delete_cache(data_dir: &Path) {
 struct Switch {
     parts: Parts,
     file: CacheFile,
+    /// Reads the identity of the node's cluster, so that another cluster's cache is never used.
     cluster: Arc<dyn Fn() -> Option<Cluster> + Send + Sync>,
+    /// The client that checks whether a server is reachable.
     probe: kube::Client,
     synced_marker: PathBuf,
     /// The thread that runs the cache's recorder and the local API server.
@@ -76,7 +82,7 @@ pub(super) async fn run(
         file: cache_file(&config.data_dir),
         cluster: Arc::new(move || pinned_cluster::load(&pinned, &ca)),
         probe: connect::client(&config.client, &config.client.servers[0])?,
-        synced_marker: config.run_dir.join(SYNCED),
+        synced_marker: config.run_dir.join(SYNCED_MARKER),
         thread: Arc::new(DedicatedThread::start("offline-cache").context("start a thread")?),
         shutdown: shutdown.clone(),
         parts,
@@ -104,10 +110,11 @@ impl Switch {
     /// the servers became unreachable before the first synchronization finished.
     async fn run_online(&self) -> anyhow::Result<Option<Snapshot>> {
         let stop = self.shutdown.child_token();
+        // The recorder publishes its snapshot here, from the first synchronization on.
         let (sender, mut synced) = watch::channel(None::<Snapshot>);
-        let recorded = synced.clone();
+        let latest_snapshot = synced.clone();
         let lookup = move |resource: &str, namespace: &str, name: &str| {
-            recorded
+            latest_snapshot
                 .borrow()
                 .as_ref()?
                 .lookup(resource, namespace, name)
@@ -127,13 +134,15 @@ impl Switch {
                 thread.run(caravel_supervisor::monitored(recorder.run(stop)))
             },
         );
+        // The recorder gets time to finish at shutdown, and does not affect the node's readiness.
         let recording = vec![recording.graceful().auxiliary()];
         let max_wait = if self.synced_marker.exists() {
             WAIT_AFTER_RESTART
         } else {
             WAIT_AT_BOOT
         };
-        let lost = async {
+        // Completes with the cache once no server has responded for `max_wait`.
+        let cache_after_outage = async {
             loop {
                 sleep(WAIT_AT_BOOT).await;
                 if timeout(max_wait, self.until_reachable()).await.is_err() {
@@ -145,26 +154,27 @@ impl Switch {
                 None => std::future::pending().await,
             }
         };
+        // Whichever comes first decides: the first synchronization, or an outage.
         let fallback = async {
             tokio::select! {
                 true = async { synced.wait_for(Option::is_some).await.is_ok() } => {
                     drop(std::fs::write(&self.synced_marker, ""));
                     None
                 }
-                snapshot = lost => {
-                    self.reload(&stop).await;
+                snapshot = cache_after_outage => {
+                    self.restart_agent(&stop).await;
                     Some(snapshot)
                 }
             }
         };
         let mut parts = self.parts.clone();
         parts.agent.offline = OfflineMode::Standby(CachedObjects(Arc::new(lookup)));
-        let (result, recorded, cache) = tokio::join!(
+        let (result, recorder_result, cache) = tokio::join!(
             Box::pin(parts.run(stop.clone())),
             supervise(recording, &self.config().daemon.statuses, stop.clone()),
             stop.run_until_cancelled(fallback)
         );
-        recorded?;
+        recorder_result?;
         result.map(|()| cache.flatten())
     }
 
@@ -186,24 +196,26 @@ impl Switch {
         let until_online = async {
             self.until_reachable().await;
             tracing::info!("a server is reachable: leaving the offline cache");
-            self.reload(&stop).await;
+            self.restart_agent(&stop).await;
             std::future::pending().await
         };
+        // `beside` supervises the local server for as long as the node runs.
         tokio::select! {
             result = beside(server, &self.config().daemon.statuses, Box::pin(parts.run(stop.clone()))) => result,
             never = until_online => never,
         }
     }
 
-    /// Stops the agent so that it restarts, unless the node is already stopping its pods for a
-    /// shutdown.
-    async fn reload(&self, stop: &CancellationToken) {
+    /// Stops the agent, so that it restarts in the other mode. If the node is already stopping its
+    /// pods for a shutdown, this never returns.
+    async fn restart_agent(&self, stop: &CancellationToken) {
         if self.config().drain.is_requested() {
             std::future::pending::<()>().await;
         }
         stop.cancel();
     }
 
+    /// Returns the cache, if there is one and no server responds within `max_wait`.
     async fn cache_unless_reachable(&self, max_wait: Duration) -> Option<Snapshot> {
         let snapshot = self.load().await?;
         let is_reachable = timeout(max_wait, self.until_reachable()).await.is_ok();

@@ -1,5 +1,8 @@
 //! Two supervised tasks that make the node daemon restart its agent within the same process: one
 //! when the node gets new certificates, and one when its IP address changes.
+//!
+//! Each task sends one [`Reload`] and returns. The tasks are `finite`, so returning is not a
+//! failure, and `auxiliary`, so their health does not affect the node's readiness.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -14,7 +17,9 @@ use tokio::sync::mpsc::Sender;
 use super::inputs::socket_of;
 
 pub(super) enum Reload {
+    /// Restart with these certificates and keys.
     Identity(Box<Identity>),
+    /// Restart with this primary IP address.
     Address(IpAddr),
 }
 
@@ -25,6 +30,7 @@ pub(super) struct CertificateRotation {
     pub external_ips: Vec<IpAddr>,
     pub servers: Vec<String>,
     pub token: Option<JoinToken>,
+    /// The port of the node's load balancer for the API servers.
     pub balancer_port: u16,
     pub reload: Sender<Reload>,
 }
@@ -51,6 +57,7 @@ impl CertificateRotation {
     async fn run(self, old: Identity) {
         let renewal = self.renewal();
         let new = tokio::select! {
+            // The node's DNS server and Ingress proxy have received their own certificates.
             new = Box::pin(renewal.when_services_are_signed(&old)) => new,
             new = Box::pin(renewal.when_outdated(&old, self.balancer_port)) => new,
         };
@@ -64,13 +71,13 @@ pub(super) struct AddressWatch {
     pub second_ip: Option<IpAddr>,
     /// Whether `address` was detected rather than configured. Only a detected address is watched.
     pub detects_address: bool,
-    /// The same for `second_ip`, a dual-stack node's address of the other IP family.
+    /// Whether `second_ip`, a dual-stack node's address of the other IP family, was detected.
     pub detects_second_ip: bool,
     /// The address with which the process started.
     pub first: IpAddr,
     pub interface: Option<String>,
     /// The URL of a server. The node's address is detected as the source address of the route to
-    /// it.
+    /// that server.
     pub route: Option<String>,
     pub reload: Sender<Reload>,
 }
@@ -84,8 +91,15 @@ impl AddressWatch {
 
     async fn run(self) {
         // `socket_of` may block on a DNS lookup.
-        let towards = || caravel_host::blocking(|| self.route.as_deref().and_then(socket_of));
-        let moved = moved(self.address, self.first, self.interface.as_deref(), towards);
+        let server_address =
+            || caravel_host::blocking(|| self.route.as_deref().and_then(socket_of));
+        // `moved` and `second_moved` wait until the primary or the second address changes.
+        let moved = moved(
+            self.address,
+            self.first,
+            self.interface.as_deref(),
+            server_address,
+        );
         let address = tokio::select! {
             () = second_moved(self.address, self.second_ip), if self.detects_second_ip => self.address,
             address = moved, if self.detects_address => address,

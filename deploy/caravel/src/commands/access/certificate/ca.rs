@@ -1,6 +1,7 @@
 //! `caravel certificate rotate-ca` and `caravel certificate ca`: the two steps of a CA rotation,
 //! and its progress. The first step adds a new CA, and `--finish` drops the old one. A [`CaHolder`]
-//! is the rotation state of one server or node.
+//! is the rotation state of one server or node. `plain` escapes control characters in text that
+//! comes from a server.
 
 use crate::cli::{AdminArgs, Output};
 use crate::commands::quorum::member::{self, refused};
@@ -20,6 +21,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most servers and nodes that a progress line lists by name.
 const MAX_NAMES: usize = 5;
 
+/// Runs one step of the rotation, and then waits up to `wait` seconds for the servers and nodes to
+/// complete it.
 pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> anyhow::Result<()> {
     let (_, mut client) = member::connect(admin).await?;
     let done = match finish {
@@ -46,11 +49,11 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
     let mut last_printed = String::new();
     loop {
         let status = status(admin).await;
-        let now = match &status {
+        let progress = match &status {
             Ok(status) => pending(status, finish),
             Err(error) => Some(describe(error)),
         };
-        let Some(now) = now else {
+        let Some(progress) = progress else {
             let mut nodes = status.iter().flat_map(|status| &status.nodes);
             if nodes.any(|node| node.state() == State::MustRejoin) {
                 eprintln!(
@@ -62,12 +65,12 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
         };
         if Instant::now() > deadline {
             bail!(
-                "still {now}. They follow when they can; `caravel certificate ca` shows the progress"
+                "still {progress}. They follow when they can; `caravel certificate ca` shows the progress"
             );
         }
-        if now != last_printed {
-            eprintln!("{now}");
-            last_printed = now;
+        if progress != last_printed {
+            eprintln!("{progress}");
+            last_printed = progress;
         }
         sleep(POLL).await;
     }
@@ -82,8 +85,8 @@ pub async fn show(admin: &AdminArgs, output: Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fetches the rotation's status over a new connection, because a server may fail and the
-/// kubeconfig is rewritten during a rotation.
+/// Fetches the rotation's status over a new connection, because during a rotation the kubeconfig is
+/// rewritten, and a server may fail.
 async fn status(admin: &AdminArgs) -> anyhow::Result<CaStatusResponse> {
     let (_, mut client) = member::connect(admin).await?;
     let response = timeout(RESPONSE_TIMEOUT, client.ca_status(CaStatusRequest {})).await?;

@@ -36,10 +36,10 @@ mod tests {
 
     #[test]
     fn only_the_current_context_remains() {
-        let one = "current-context: a # mine\ncontexts: [{name: a, context: {cluster: c, user: dev}}]\nclusters: [{name: c}]\nusers: [{name: dev}]\n";
-        assert_eq!(minify(one.to_owned()).unwrap(), one);
-        let several = one.replace(": [", ": [{name: admin}, ");
+        let single = "current-context: a # mine\ncontexts: [{name: a, context: {cluster: c, user: dev}}]\nclusters: [{name: c}]\nusers: [{name: dev}]\n";
+        assert_eq!(minify(single.to_owned()).unwrap(), single);
+        let several = single.replace(": [", ": [{name: admin}, ");
         let parse = |text: &str| caravel_yaml::from_str::<Value>(text).unwrap();
-        assert_eq!(parse(&minify(several).unwrap()), parse(one));
+        assert_eq!(parse(&minify(several).unwrap()), parse(single));
     }
 }

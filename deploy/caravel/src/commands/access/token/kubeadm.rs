@@ -33,6 +33,7 @@ pub(super) async fn join_command(
         .await?
         .context("store the bootstrap token")?;
 
+    // `CLUSTER_INFO` is the namespace and the name of the ConfigMap `kube-public/cluster-info`.
     let config_maps = Api::<ConfigMap>::namespaced(client, CLUSTER_INFO.0);
     let signed = tokio::time::timeout(TIMEOUT, Box::pin(signed_kubeconfig(&config_maps, id)));
     let timeout_message = "the servers have not signed the ConfigMap kube-public/cluster-info: upgrade all of them, and run `caravel doctor`";
@@ -45,7 +46,8 @@ pub(super) async fn join_command(
     });
     if command.is_err() {
         let (name, params) = (bootstrap_token::secret_name(id), DeleteParams::default());
-        // Delete the unused token. It was never printed, so it does no harm if that fails.
+        // Delete the unused token. A failure to delete it is harmless, because the token was never
+        // printed.
         _ = with_timeout(secrets.delete(&name, &params)).await;
     }
     command
@@ -71,6 +73,7 @@ fn command(token: &str, kubeconfig: &str) -> Option<String> {
     let documents = caravel_yaml::documents_to_json(kubeconfig.as_bytes(), &|_| true).ok()?;
     let document: serde_json::Value = serde_json::from_slice(documents.first()?).ok()?;
     let cluster = &document["clusters"][0]["cluster"];
+    // The address is printed to a terminal, so `plain` escapes its control characters.
     let address = plain(cluster["server"].as_str()?.strip_prefix("https://")?);
     let ca = cluster["certificate-authority-data"].as_str()?;
     let ca = base64::engine::general_purpose::STANDARD.decode(ca).ok()?;

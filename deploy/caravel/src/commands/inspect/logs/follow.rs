@@ -1,4 +1,5 @@
-//! `caravel logs --follow`: repeats the search over the time since the last one.
+//! `caravel logs --follow`: repeats the log search, each time over the period since the previous
+//! search.
 //!
 //! Compared with one log stream for each container, repeated searches need no further permission,
 //! are filtered on the nodes, and also find short-lived pods.
@@ -33,19 +34,23 @@ pub async fn run(
 ) -> Result<()> {
     let args = search.args;
     let mut kubeconfig = kubeconfig.clone();
+    // Remembers how far each container's log was printed, so that no line is printed twice.
     let mut positions = Positions::default();
     // Maps each node or namespace whose lines are missing to the time when its outage began.
     let mut outages = BTreeMap::new();
+    // The time from which the current search looked for lines.
     let mut since = started;
     // Lines up to this time were cut off by `--tail`, and must not be printed after an outage.
-    let before_tail = matches.truncated.map(|truncated| truncated.until);
+    let tail_cutoff = matches.truncated.map(|truncated| truncated.until);
     let mut lines: Vec<Entry> = Vec::new();
+    // The user asked for the limit on lines, so only the other limits deserve a warning.
     if let Some(truncated) = matches.truncated
         && truncated.limit != Limit::Lines
     {
         warn(&truncation(truncated));
     }
     loop {
+        // A gap is a source whose lines are missing from this search.
         for (source, warning) in matches.gaps() {
             outages.entry(source).or_insert_with(|| {
                 warn(&warning);
@@ -85,8 +90,9 @@ pub async fn run(
                     truncated.until
                 ));
             }
-            lines.extend(positions.catch_up(missed.lines, before_tail, Instant::now()));
+            lines.extend(positions.catch_up(missed.lines, tail_cutoff, Instant::now()));
         }
+        // Warn if the search was truncated before it reached back to the lines already printed.
         if let Some(truncated) = matches.truncated
             && positions.has_gap(&matches)
         {

@@ -36,7 +36,8 @@ pub struct Positions {
 }
 
 impl Positions {
-    /// Whether the search was truncated before it reached back to the lines already seen.
+    /// Whether lines are missing between the earlier searches and this one. A search with too many
+    /// matches is *truncated*: it drops its oldest lines, up to the time `truncated.until`.
     pub fn has_gap(&self, matches: &Matches) -> bool {
         matches.truncated.map(|truncated| truncated.until) > self.newest.max(self.skipped_until)
     }
@@ -48,6 +49,8 @@ impl Positions {
         self.skipped_until = self
             .skipped_until
             .max(matches.truncated.map(|truncated| truncated.until));
+        // Forget the logs that were last printed long before any time that a search reaches back
+        // to.
         self.printed
             .retain(|_, (_, at)| now.duration_since(*at) < 2 * MAX_AGE);
         lines
@@ -55,8 +58,9 @@ impl Positions {
 
     /// Returns those of `lines` that are later than `after` and were not returned before.
     ///
-    /// This is also called for the lines that a node or namespace missed during an outage. It must
-    /// then ignore `skipped_until`, which other searches may have advanced in the meantime.
+    /// This is also called for the lines that earlier searches missed while a node or namespace was
+    /// unavailable. That is why it takes `after` and ignores `skipped_until`, which other searches
+    /// may have advanced in the meantime.
     pub fn catch_up(
         &mut self,
         mut lines: Vec<Entry>,
@@ -116,8 +120,8 @@ mod tests {
 
     #[test]
     fn overlapping_searches_print_each_line_once() {
-        // `first` and `second` are the lines that two searches find. The first is limited to
-        // `tail`.
+        // `first` and `second` are the lines that two searches find. The first search is limited to
+        // its last `tail` lines.
         for (case, tail, first, second, expected) in [
             ("an overlap", 9, "a1 a2", "a2 a3", "a1 a2 a3"),
             ("equal lines", 9, "a1 a1", "a1 a1 a1", "a1 a1 a1"),
@@ -136,7 +140,7 @@ mod tests {
                 "b2 a3 b4",
             ),
             (
-                "the tail splits equal times",
+                "the tail starts between two lines with the same time",
                 1,
                 "a1 a1",
                 "a1 a1 a2",
@@ -153,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn only_dropped_new_lines_are_a_gap() {
+    fn truncation_is_a_gap_only_if_it_drops_unprinted_lines() {
         let mut positions = Positions::default();
         positions.advance(matches("a1 a2", 9), Instant::now());
         assert!(!positions.has_gap(&matches("a1 a2 a3 a4", 2)));

@@ -1,4 +1,5 @@
-//! Runs one log search in a namespace, or one in each namespace, and merges the results by time.
+//! Sends the log searches of `caravel logs`. The server searches one namespace per request, so
+//! `--all-namespaces` sends several requests, whose results are merged by time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -13,11 +14,12 @@ use serde::Serialize;
 use crate::cli::logs::{LogsArgs, Target};
 
 /// How many namespaces are searched concurrently. A server allows each user four searches at once,
-/// so this leaves two for another `caravel logs` of that user.
+/// so two remain for another `caravel logs` of the same user.
 const NAMESPACES_AT_ONCE: usize = 2;
 /// The timeout of a request. It is longer than the server's own timeout of 45 seconds.
 const DEADLINE: Duration = Duration::from_secs(60);
-/// Successive searches overlap by this much, for slow requests and for nodes whose clocks are behind.
+/// The successive searches of `--follow` overlap by this much. Otherwise a slow request, or a node
+/// whose clock is behind, could make them miss lines.
 const OVERLAP: Duration = Duration::from_secs(10);
 /// How far [`Window::Since`] reaches back at most.
 pub const MAX_AGE: Duration = Duration::from_secs(3600);
@@ -55,8 +57,8 @@ pub struct Entry {
     pub line: Line,
 }
 
-/// A namespace or a node, whose lines can be missing from a search: the namespace may be forbidden,
-/// and the node unreachable.
+/// A namespace or a node. The lines of either can be missing from a search, because the namespace
+/// is forbidden or the node is unreachable.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     Namespace(String),
@@ -100,6 +102,7 @@ impl Matches {
             limit: Limit::Lines,
             until: entry.line.time,
         });
+        // Keep the newest of the three truncations. Only the lines after it are complete.
         self.truncated =
             Truncated::later(Truncated::later(self.truncated, results.truncated), dropped);
         self.failed_nodes.extend(results.failed_nodes);
@@ -132,8 +135,8 @@ pub struct Search<'a> {
     pub client: kube::Client,
     pub namespace: &'a str,
     pub args: &'a LogsArgs,
-    /// If set, only this source is searched, so that the lines of others do not count towards the
-    /// limits. `--follow` uses that to fetch the lines that it missed from one source.
+    /// If set, only this source is searched, so that the lines of other sources do not count
+    /// towards the limits. `--follow` sets this to fetch the lines that it missed from one source.
     pub only: Option<Source>,
 }
 
@@ -189,6 +192,7 @@ impl Search<'_> {
         serde_json::from_str(&json).map_err(|_| SearchError::OldServer)
     }
 
+    /// The most lines to return.
     fn limit(&self, window: Window) -> usize {
         match window {
             Window::Requested => usize::try_from(self.args.tail).unwrap_or(MAX_LINES),
@@ -242,6 +246,7 @@ async fn response<T>(request: impl Future<Output = kube::Result<T>>) -> Result<T
             kube::Error::Api(status) => {
                 let resource = status.details.as_ref().map(|details| details.kind.as_str());
                 match (status.code, resource) {
+                    // An older server takes the placeholder `ALL_PODS` for the name of a pod.
                     (404, Some("pods")) => SearchError::OldServer,
                     (404, Some("nodes")) => SearchError::NodeNotFound(status.message),
                     (404, Some("namespaces")) => SearchError::NamespaceNotFound(status.message),

@@ -14,6 +14,7 @@ macro_rules! embed {
             name: $name,
             content_type: $content_type,
             gzip: include_bytes!(concat!("../../../../../../ui/dist/", $name, ".gz")),
+            // The uncompressed content is computed on first use.
             plain: OnceLock::new(),
         }
     };
@@ -30,6 +31,8 @@ pub static FILES: [UiFile; 5] = [
 pub fn config() -> UiConfig {
     UiConfig {
         files: &FILES,
+        // `servers` reports the state of the cluster's servers. `doctor` runs the checks of
+        // `caravel doctor`. `diagnosis` does so too, but also checks all API objects.
         servers: Some(|kubeconfig| {
             async move { doctor::machines::quorum::report(&read(&kubeconfig)?).await }.boxed()
         }),
@@ -46,7 +49,7 @@ pub fn config() -> UiConfig {
     }
 }
 
-/// Reads a kubeconfig without running its exec plugins, which a daemon must never do.
+/// Reads a kubeconfig without running its exec plugins. A daemon must never run them.
 fn read(path: &Path) -> Result<Kubeconfig, KubeconfigError> {
     Files::read(path, None)?.without_plugins()
 }

@@ -1,5 +1,6 @@
-//! Accepts the browser's connections to `caravel ui`. Each is served by a task, which exits when
-//! the connection closes or the command exits.
+//! Accepts the browser's connections to `caravel ui`. Each connection is served by a task, which
+//! exits when the connection closes or the command exits. The [`Relay`] forwards the requests to
+//! the cluster.
 
 use super::relay::{Relay, Tunnel};
 use hyper::server::conn::http1;
@@ -11,7 +12,7 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-/// This leaves room for ordinary requests beside the 255 WebSockets that a browser opens at most.
+/// A browser opens at most 255 WebSockets. This limit leaves room for ordinary requests as well.
 const MAX_CONNECTIONS: usize = 400;
 
 pub(super) async fn serve(listener: TcpListener, relay: Arc<Relay>) {
@@ -34,6 +35,8 @@ pub(super) async fn serve(listener: TcpListener, relay: Arc<Relay>) {
 async fn connection(stream: TcpStream, relay: Arc<Relay>) {
     // Keystrokes in the UI's terminal must not be delayed.
     stream.set_nodelay(true).ok();
+    // If a request upgrades the connection to a WebSocket, its tunnel to the API server is stored
+    // here, and runs once hyper has handed over the connection.
     let tunnel: Mutex<Option<Tunnel>> = Mutex::default();
     let service = service_fn(|request| async {
         let (response, upgraded) = relay.answer(request).await;

@@ -1,7 +1,8 @@
 //! Relays the browser's requests to the cluster for `caravel ui`, and adds the kubeconfig's
 //! credentials. A request must carry the *key*, a random secret that is generated for each run.
 //!
-//! Other users of the machine and other web sites can connect to the port too. Without the key they get the UI's files only.
+//! Other users of the machine and other web sites can connect to the relay's port too. Without the
+//! key, they get only the UI's static files.
 
 use super::embedded::FILES;
 use base64::Engine as _;
@@ -38,16 +39,16 @@ type Connect = Box<dyn Fn() -> anyhow::Result<kube::Client> + Send + Sync>;
 pub(super) struct Relay {
     connect: Connect,
     client: RwLock<kube::Client>,
-    /// The name that the UI shows, since the browser sees only a loopback address.
+    /// The cluster's name, for the UI to show, since the browser sees only a loopback address.
     cluster: String,
     key: String,
-    /// A one-time secret that the browser exchanges for the key. The browser is started with this
-    /// instead of the key, because any user can read its command line.
+    /// A one-time secret that the browser exchanges for the key. The browser is started with the
+    /// ticket instead of the key, because any user can read the browser's command line.
     ticket: String,
     is_redeemed: AtomicBool,
 }
 
-/// Both ends of a WebSocket.
+/// The two ends of a relayed WebSocket: the browser's and the API server's.
 pub(super) struct Tunnel(OnUpgrade, OnUpgrade);
 
 impl Tunnel {
@@ -126,6 +127,7 @@ impl Relay {
                 relayed = relayed.header(name, value);
             }
         }
+        // Forward the WebSocket subprotocols, except the subprotocol that carries the key.
         let others: Vec<&str> = protocols(&head.headers)
             .filter(|protocol| !protocol.starts_with(TOKEN_PROTOCOL))
             .collect();

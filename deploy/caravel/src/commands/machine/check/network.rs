@@ -26,27 +26,31 @@ const RANGES: &str = "address ranges";
 
 pub struct Outcome {
     pub name: &'static str,
+    /// What the check has found, as text for the user.
     pub found: String,
     /// How to fix the problem, or `None` if the check passed.
     pub remedy: Option<String>,
 }
 
-/// Runs the network checks for a machine that will run `daemon`. Returns nothing if there is no
-/// daemon with a node; another check reports an invalid configuration file.
+/// Runs the network checks for a machine that will run `daemon`. Returns nothing if the daemon
+/// runs no node, or if `daemon` is `None`. Another check reports an invalid configuration file.
 pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
     let (node, server) = match &daemon {
         Some(Command::Node(args)) => (&args.settings, None),
         Some(Command::Up(args)) => (&args.node, Some(&args.server)),
         _ => return Vec::new(),
     };
-    let own = server.and_then(|server| server.cluster.own());
-    let own = own.unwrap_or_default();
+    // The cluster settings in this machine's own configuration, if it is a server.
+    let configured = server.and_then(|server| server.cluster.own());
+    let configured = configured.unwrap_or_default();
+    // A node that has joined a cluster has stored that cluster's settings in its identity.
     let identity = joining::stored(&joining::directory(&node.node_data_dir));
     let identity = identity.ok().flatten();
     let inherited = identity.as_ref().map_or("", |identity| &identity.network);
     let network = node.cni.network.resolve(inherited).unwrap_or_default();
     let joined = identity.as_ref().and_then(joined_ranges);
-    let [pods, services] = joined.unwrap_or([own.cluster_cidr, own.service_cidr]);
+    let [pods, services] = joined.unwrap_or([configured.cluster_cidr, configured.service_cidr]);
+    // The traffic that the firewall must allow. The DNS server has the tenth Service address.
     let needs = Needs {
         pods,
         bridge: node.bridge.clone(),
@@ -55,10 +59,10 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
     };
     // The pod ranges are skipped with a CNI plugin, because its routes cannot be distinguished from
     // the host's.
-    let own = pods
+    let pod_ranges = pods
         .iter()
         .filter(|_| network.pod_network != PodNetwork::Cni);
-    let ranges: Vec<IpNet> = own.chain(services.iter()).collect();
+    let ranges: Vec<IpNet> = pod_ranges.chain(services.iter()).collect();
     let mut all = vec![
         ports(node, &needs),
         firewall(&needs),
@@ -117,12 +121,12 @@ fn joined_ranges(identity: &Identity) -> Option<[Cidrs; 2]> {
 
 fn ports(node: &NodeSettings, needs: &Needs) -> Outcome {
     let open = listeners::read(&BTreeSet::new()).ports(&[needs.dns, Ipv4Addr::LOCALHOST.into()]);
-    let runs = |command: &str| {
+    let is_running = |command: &str| {
         Process::load(&Path::new("/run/caravel").join(format!("{command}.pid"))).is_some()
     };
     // Each row has a port, its setting, and the Caravel process that may be listening on it. The
-    // kubelet port belongs to the node daemon, which has no PID file. The API load balancer's is
-    // used instead, because that is the first process that the daemon starts.
+    // kubelet port belongs to the node daemon, which has no PID file. The API load balancer's PID
+    // file is used instead, because the load balancer is the first process that the daemon starts.
     let wanted = [
         (Port::udp(node.dns.dns_port), "dns-port", "dns"),
         (Port::tcp(node.dns.dns_port), "dns-port", "dns"),
@@ -136,7 +140,7 @@ fn ports(node: &NodeSettings, needs: &Needs) -> Outcome {
     ];
     let taken = wanted
         .iter()
-        .filter(|(port, _, owner)| open.contains(port) && !runs(owner));
+        .filter(|(port, _, owner)| open.contains(port) && !is_running(owner));
     let (ports, mut keys): (Vec<String>, Vec<&str>) =
         taken.map(|(port, key, _)| (port.to_string(), *key)).unzip();
     keys.dedup();
@@ -156,6 +160,7 @@ fn ports(node: &NodeSettings, needs: &Needs) -> Outcome {
 }
 
 fn firewall(needs: &Needs) -> Outcome {
+    // The commands that would open the firewall, if it probably blocks pods.
     let remedy = firewall::suspects(needs);
     let found = match remedy {
         Some(_) => format!(

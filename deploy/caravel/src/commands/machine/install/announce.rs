@@ -1,10 +1,12 @@
-//! Prints the result of an installation, and the command that joins the next machine.
+//! Prints the result of an installation, and the command that joins the next machine. `plain`
+//! escapes the control characters in text that the daemon has reported.
 
 use crate::cli::Command;
 use crate::daemons::start_report::{NodeStatus, Status};
 use caravel_diagnostics::plain::plain;
 use caravel_server::ServerConfig;
 
+/// Reports that the installed daemon is running. `server` is `None` if the machine is only a node.
 pub fn running(daemon: &Command, server: Option<&ServerConfig>, status: &Status) {
     for warning in &status.warnings {
         eprintln!(

@@ -62,7 +62,7 @@ pub fn check_role(part: Part) -> Result<(), Conflict> {
 }
 
 /// Refuses settings that would join or create a cluster other than this machine's. `new` holds the
-/// settings that this run adds to the file.
+/// settings that this installation adds to the configuration file.
 pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()> {
     let (server, node) = match daemon {
         Command::Server(args) => (Some(args.as_ref()), None),
@@ -87,8 +87,9 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
     let is_new = ["server", "join", "token", "token-file"]
         .iter()
         .any(|key| new.contains_key(*key));
-    // Join settings left from the first start may name a removed server or a rotated CA, so they
-    // are checked only if there is a token and a server is listening.
+    // Join settings that are left from the first start may name a removed server or a rotated CA.
+    // Such old settings are checked only if they include a token and one of their servers is
+    // listening.
     if !is_new && (token.is_none() || !is_any_listening(urls).await) {
         return Ok(());
     }
@@ -96,8 +97,8 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
         let is_pinned = token
             .as_ref()
             .is_some_and(|token| certificate::hashes(&ca).contains(&token.ca_hash));
-        // A token with another CA hash may only predate a rotation of the CA. So the servers are
-        // also asked for their certificates.
+        // A token with a different CA hash may still belong to this cluster, if the CA was rotated.
+        // So also check whether this machine's CA signed the certificate of one of the servers.
         if !is_pinned && !has_signed_any(ca, urls).await {
             return Err(Conflict::OtherCluster.into());
         }
@@ -124,8 +125,9 @@ pub fn join_settings(daemon: &Command) -> (&[String], Option<JoinToken>) {
     )
 }
 
-/// Returns the CA of the server's cluster. Returns `None` for a server without a datastore, which
-/// will join again, and for a restored one, which has no CA file until it starts.
+/// Returns the CA of the server's cluster. Returns `None` if the server has no datastore, and so
+/// will join again. Also returns `None` for a server that was restored from a backup, which has no
+/// CA file until it starts.
 fn server_ca(args: &ServerArgs) -> Option<String> {
     let ca = std::fs::read_to_string(args.etc_dir.join("peer/ca.pem"));
     ca.ok().filter(|_| has_datastore(&args.server_data_dir))

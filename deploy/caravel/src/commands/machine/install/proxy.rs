@@ -1,11 +1,12 @@
-//! Copies the HTTP proxy variables of `caravel install` into the environment file of Caravel's
-//! systemd units, because a unit does not inherit them.
+//! Copies the HTTP proxy variables from the environment of `caravel install` into the environment
+//! file of Caravel's systemd units, because a unit does not inherit that environment.
 
 /// The units' `EnvironmentFile`.
 pub const FILE: &str = "/etc/default/caravel";
 
-/// Appends to the file's text the proxy variables that it does not set yet, except SOCKS proxies.
-/// Returns `None` if there is nothing to add.
+/// Returns the file's text, `before`, with the proxy variables appended that the file does not set
+/// yet. `variable` reads an environment variable. SOCKS proxies are skipped. Returns `None` if
+/// there is nothing to add.
 pub fn added(before: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let mut lines = String::new();
     for name in caravel_http::PROXY_VARIABLES {

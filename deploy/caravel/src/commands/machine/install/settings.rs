@@ -14,8 +14,8 @@ use std::path::Path;
 pub type Mapping = Map<String, Value>;
 
 /// The settings that may be wrong after a failed first join, and that a second `install` may
-/// therefore replace. Each key is paired with another key for the same setting, which is removed
-/// along with it. A key without such an alternative is paired with itself.
+/// therefore replace. The second key of a pair is an alternative way to give the same setting, and
+/// is removed together with the first. A key without an alternative is paired with itself.
 const JOIN_KEYS: [(&str, &str); 8] = [
     ("server", "server"),
     ("join", "join"),
@@ -29,13 +29,13 @@ const JOIN_KEYS: [(&str, &str); 8] = [
 
 /// Returns the daemon that a command line runs, if any: `server`, `node` or `up`.
 pub fn role(words: &[OsString]) -> Option<&'static str> {
-    let is_value_next = |word: &OsString| {
+    let takes_value = |word: &OsString| {
         ["--config", "--log", "--worker-threads"]
             .iter()
             .any(|flag| word == flag)
     };
     let is_command = |pair: &&[OsString]| {
-        !is_value_next(&pair[0]) && !pair[1].as_encoded_bytes().starts_with(b"-")
+        !takes_value(&pair[0]) && !pair[1].as_encoded_bytes().starts_with(b"-")
     };
     let command = &words.windows(2).find(is_command)?[1];
     ["server", "node", "up"]
@@ -44,7 +44,7 @@ pub fn role(words: &[OsString]) -> Option<&'static str> {
 }
 
 /// Collects the settings from the command line `words` of `caravel <command>`. Settings from
-/// environment variables are included, because a systemd unit does not inherit those.
+/// environment variables are included, because the systemd unit will not inherit the environment.
 pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
     let cli = Cli::command();
     let mut words = words.to_vec();
@@ -95,6 +95,7 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
 /// Returns a flag's value as the file stores it. Paths become absolute, because systemd starts the
 /// daemon in `/`.
 fn saved(arg: &Arg, text: &str) -> anyhow::Result<Value> {
+    // This one flag may have the form `ISSUER_URL=PATH`. The prefix is then kept as it is.
     let (prefix, path) = if arg.get_id() == "ui_oidc_client_secret_file" {
         let issuer = text.find('=').filter(|_| text.starts_with("https://"));
         text.split_at(issuer.map_or(0, |end| end + 1))
@@ -118,7 +119,8 @@ fn saved(arg: &Arg, text: &str) -> anyhow::Result<Value> {
     Ok(format!("{prefix}{}", absolute.display()).into())
 }
 
-/// Removes from the file's text the join settings for which `settings` has a different value.
+/// Removes from `before`, the configuration file's text, the join settings for which `settings` has
+/// a different value.
 pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
     let Ok(mut expected) = caravel_yaml::from_str::<Mapping>(before) else {
         return before.to_owned();
@@ -142,8 +144,8 @@ pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
         !dropping
     });
     let text: String = kept.collect();
-    // If removing lines did not give the expected mapping, the file is left unchanged, and `added`
-    // reports the conflict.
+    // If removing lines did not give the expected mapping, the text is left unchanged. The function
+    // `added` then reports the conflict.
     match caravel_yaml::from_str(&text) == Ok(expected) {
         true => text,
         false => before.to_owned(),
@@ -241,12 +243,16 @@ fn parse(
     let cli = Cli::command();
     let from = format!("--config={}", path.display());
     let words = vec!["caravel".into(), from.into(), command.into()];
+    // The two closures say that no environment variable is set, and that the file contains
+    // `config`.
     let file = config_file::merge(words, &cli, &|_| false, &|_| Ok(config.to_owned()))?;
     let matches = cli.try_get_matches_from(&file.args);
     let matches =
         matches.map_err(|error| anyhow::anyhow!("{}: {}", path.display(), file.explain(&error)))?;
     let mut command = Cli::from_arg_matches(&matches)?.command;
+    // Keys that turn a setting off produce no flag for clap, so mark them as explicitly set.
     crate::cli::daemon::cluster_wide::add_keys(&mut command, &file.settings);
+    // As in k3s, a server may join with the key `server` instead of `join`.
     config_file::hazards::join_by_server_key(&mut command, &file);
     Ok((command, file))
 }
@@ -255,7 +261,7 @@ fn parse(
 mod tests {
     use super::*;
 
-    fn set(before: &str, flags: &[&str]) -> Result<String, String> {
+    fn config_with_flags(before: &str, flags: &[&str]) -> Result<String, String> {
         let words = Vec::from_iter(
             ["caravel", "server"]
                 .iter()
@@ -281,7 +287,7 @@ mod tests {
             ),
             ("name: a\n", &["--name=a"], "name: a\n"),
         ] {
-            let text = set(before, flags).unwrap();
+            let text = config_with_flags(before, flags).unwrap();
             let lines = |text: &str| {
                 let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
                 lines.sort();
@@ -291,16 +297,20 @@ mod tests {
             assert!(text.starts_with(before));
         }
         assert!(
-            set("name: b\n", &["--name=a"])
+            config_with_flags("name: b\n", &["--name=a"])
                 .unwrap_err()
                 .contains("already sets a different name")
         );
         assert!(
-            set("{name: b}", &["--peer-port=1"])
+            config_with_flags("{name: b}", &["--peer-port=1"])
                 .unwrap_err()
                 .contains("KEY: VALUE")
         );
-        assert!(set("", &["--nonsense"]).unwrap_err().contains("--nonsense"));
+        assert!(
+            config_with_flags("", &["--nonsense"])
+                .unwrap_err()
+                .contains("--nonsense")
+        );
     }
 
     #[test]
@@ -348,13 +358,14 @@ mod tests {
     fn a_setting_that_the_daemon_refuses_is_not_kept() {
         let text = "cluster-cidr: 10.50.0.0/16\npeer-port: 2381\n";
         let (_, file) = parse("server", text, Path::new("c.yaml")).unwrap();
+        // `locate` adds to an error where each setting that it mentions is set.
         let error = file.locate("the cluster has another cluster-cidr");
         let kept = without_refused(&caravel_yaml::from_str(text).unwrap(), &error);
         assert_eq!(Vec::from_iter(kept.keys()), ["peer-port"]);
     }
 
     #[test]
-    fn a_second_try_replaces_only_the_join_settings_that_it_gives() {
+    fn a_second_install_removes_only_the_join_settings_that_it_replaces() {
         let given =
             json!({"token": "new", "server": ["https://b"], "mtu": 1, "node-interface": "eth1"});
         for (before, kept) in [
@@ -393,7 +404,7 @@ mod tests {
 
     #[test]
     fn the_daemon_reads_what_was_written() {
-        let text = set("", &["--https-listen-port=8443", "--tls-san=x"]).unwrap();
+        let text = config_with_flags("", &["--https-listen-port=8443", "--tls-san=x"]).unwrap();
         let Command::Server(args) = daemon("server", &text, Path::new("c.yaml")).unwrap() else {
             panic!("another command");
         };

@@ -1,6 +1,6 @@
 //! Lets `caravel install` verify the daemon that it has started. The daemon sends reports to a Unix
-//! socket, and this reads them until the daemon runs with the requested settings or fails. A
-//! [`Part`] is the machine's role: `server`, `node`, or `up` for both.
+//! socket, and this module reads the reports until the daemon runs with the requested settings or
+//! fails. A [`Part`] is the machine's role: `server`, `node`, or `up` for both.
 
 use super::existing::join_settings;
 use super::settings::{Mapping, has_joined};
@@ -22,11 +22,11 @@ use tokio::net::UnixDatagram;
 /// installed.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The timeout of a first join with a *chosen secret*: a token that the administrator made up in
-/// advance. All machines can then be installed at once, so the cluster may not exist yet. k3s's
-/// installer waits for it too.
+/// advance. With such a token, all machines can be installed at once, so the cluster may not exist
+/// yet. k3s's installer also waits for the cluster in this case.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The daemon's warnings are printed only once its start has taken this long. If it starts sooner,
-/// they were transient.
+/// The daemon's warnings are printed only once its start has taken this long. If the daemon is up
+/// sooner, the warnings were transient.
 const QUIET: Duration = Duration::from_secs(3);
 /// How long the daemon must keep running before it counts as started, because its last start-up
 /// steps may still fail.
@@ -72,6 +72,7 @@ pub fn timeout(daemon: &Command) -> Duration {
 pub struct Expected<'a> {
     pub part: Part,
     pub config: &'a Path,
+    /// The settings that the user has requested, by their keys in the configuration file.
     pub given: &'a Mapping,
     /// The taints that this run adds to the configuration.
     pub taints: &'a [Taint],
@@ -99,6 +100,7 @@ impl Expected<'_> {
             && (status.node.is_some() || self.part == Part::Server)
     }
 
+    /// Fails if the status shows that a requested label, setting or taint is not in effect.
     fn check_applied(&self, status: &Status) -> Result<(), StartError> {
         for warning in &status.warnings {
             if warning.message.starts_with(NODE_LABEL) && self.given.contains_key("node-label") {
@@ -108,7 +110,8 @@ impl Expected<'_> {
                 )));
             }
         }
-        // These are the settings for which the server uses the cluster's value instead of its own.
+        // `overruled` has the settings for which the server uses the cluster's value instead of its
+        // own.
         for (key, value) in &status.overruled {
             if self.given.contains_key(key) {
                 let reason = format!("the cluster's {key} is {value:?}");
@@ -226,6 +229,7 @@ mod tests {
 
     #[test]
     fn only_a_first_join_with_a_chosen_secret_waits_for_its_cluster() {
+        // A token in the `K10` format includes the CA's hash, so it comes from an existing cluster.
         let full = format!("server: https://a\ntoken: K10{}::id:secret", "a".repeat(64));
         for (command, text, expected) in [
             ("node", "server: https://a\ntoken: secret", CLUSTER_TIMEOUT),

@@ -9,9 +9,10 @@ use caravel_migration::journal::Journal;
 use caravel_migration::settings::Mapping;
 use std::path::Path;
 
-/// The comment that precedes the added settings. A file that has it is not extended again, because
-/// the user may have corrected the settings after a failed start.
+/// The comment that precedes the added settings. A file that has this comment is not extended
+/// again, because the user may have corrected the settings after a failed start.
 pub const MARKER: &str = "# `caravel migrate` has added the settings below.\n";
+/// The keys that say which cluster to join.
 const JOIN: [&str; 3] = ["join", "server", "token"];
 
 /// Returns the text of the configuration file at `path`, with the migration's settings added.
@@ -33,11 +34,12 @@ fn extended(text: &str, settings: &Mapping, path: &Path) -> Result<String> {
         !own.contains_key(key) || key == "node-name" || JOIN.contains(&key.as_str())
     });
     let separator = if text.is_empty() { "" } else { "\n" };
+    // `added` fails if the file has a different value for one of the remaining settings.
     added(&format!("{text}{separator}{MARKER}"), &settings, path)
 }
 
 /// Replaces the join URL and token of `before` with those of `after`, in the settings that the
-/// migration has added. Returns `None` if it has not added any yet.
+/// migration has added. Returns `None` if the migration has not added any settings yet.
 pub fn rejoined(text: &str, before: &Mapping, after: &Mapping) -> Option<String> {
     let (own, migrated) = text.split_once(MARKER)?;
     let mut migrated = migrated.to_owned();

@@ -9,7 +9,7 @@ use caravel_migration::machine::service;
 use caravel_migration::steps::Step;
 use std::path::Path;
 
-/// Returns whether the old installation was deleted.
+/// Returns whether the old installation was deleted. `yes` skips the confirmation prompt.
 pub async fn run(mut journal: Journal, yes: bool, config: &Path) -> Result<bool> {
     ensure!(
         journal.done.contains(&Step::StartCaravel)
@@ -22,6 +22,7 @@ pub async fn run(mut journal: Journal, yes: bool, config: &Path) -> Result<bool>
         "This deletes the old cluster's datastore, keys and manifests, so that it cannot be reverted to:"
     );
     print_lines(paths.iter().map(|path| format!("    {}", path.display())));
+    // The prompt omits its general warning of data loss, because the paths were just listed.
     if !yes && !confirmed(false)? {
         println!("nothing was done");
         return Ok(false);

@@ -1,14 +1,16 @@
 //! `caravel migrate`: performs the steps of the migration from k3s or kubeadm that this machine has
-//! not completed yet. The [`Journal`] is a file that records the completed ones.
+//! not completed yet. The [`Journal`] is a file that records the completed steps. A *survey* is
+//! the set of checks that precede the migration.
 //!
-//! - The *first server* is the one on which the user began. It *freezes* the old cluster with an
-//!   admission policy that denies writes, exports the objects, and writes them to Caravel's
-//!   datastore.
+//! - The *first server* is the server on which the user began. It *freezes* the old cluster by
+//!   making an admission policy deny all writes. It then exports the objects, and writes them to
+//!   Caravel's datastore.
 //! - Each server *announces* its phase in an annotation of that policy: `Ready` when it waits for
 //!   the export, and `Released` when it knows that the export is complete. Deleting the policy
 //!   cancels the migration.
-//! - While neither API is running, a machine whose old containers have stopped says so on the ports
-//!   that it has freed. That response is a [`Proof`], and a [`Witness`] serves it.
+//! - For a while, neither the old API server nor Caravel's is running. A server whose old
+//!   containers have stopped then runs a [`Witness`], a small listener on the old API's port. The
+//!   witness responds with a [`Proof`] that the old installation has stopped.
 
 use super::survey::{self, Import, Survey};
 use super::{
@@ -36,12 +38,13 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 
+/// The temporary file through which each image is copied.
 const ARCHIVE: &str = "/var/lib/caravel/migrated-image.tar";
 /// How long the old API must fail to respond before a server concludes that the other old servers
 /// have stopped.
 const SILENCE: Duration = Duration::from_secs(10);
-/// How long a server keeps running after all have announced `Released`. The others need that time
-/// to read the last announcement, before the old cluster loses its quorum.
+/// How long a server keeps running after all servers have announced `Released`. The other servers
+/// need that time to read the last announcement, before the old cluster loses its quorum.
 const LINGER: Duration = Duration::from_secs(1);
 const CANCELLED: &str =
     "the migration was cancelled on another server: run `caravel migrate revert` here too";
@@ -54,6 +57,7 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
     let mut journal = match Journal::load()? {
         Some(journal) => {
             let journal = Box::pin(resume(journal, args, config)).await?;
+            // If the earlier run exited at the confirmation prompt, repeat the checks.
             if journal.role == Role::FirstServer && is_unconfirmed(&journal) {
                 let survey = Box::pin(survey::run(args, config)).await?;
                 survey.print();
@@ -111,6 +115,7 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<bool> {
 
 fn confirm_restart() -> Result<bool> {
     print!("Every pod will be restarted. ");
+    // `false` omits the warning about data loss.
     confirmed(false)
 }
 
@@ -134,7 +139,7 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
     );
     if journal.role == Role::FirstServer && !journal.done.contains(&Step::Release) {
         // Stop if this migration was cancelled and another server has begun a new one. The other
-        // servers would otherwise mistake this server's outdated export for that of the new
+        // servers would otherwise mistake this server's outdated export for the export of the new
         // migration.
         let api = old_api(&journal)?;
         ensure!(
@@ -145,6 +150,7 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
     if !journal.done.contains(&Step::StartCaravel) {
         let before = journal.settings.clone();
         survey::set_join(&mut journal, args);
+        // If the configuration file was already written, update its join URL and token too.
         if let Some(text) = config_text::rejoined(&read_config(config)?, &before, &journal.settings)
         {
             write_config(config, &text)?;
@@ -154,7 +160,8 @@ async fn resume(mut journal: Journal, args: &MigrateArgs, config: &Path) -> Resu
 }
 
 /// On the first server, announces the migration in the old cluster, and creates the join tokens.
-/// The journal's `founding` keeps them and the new CA until they are written to the datastore.
+/// The journal's `founding` keeps the tokens and the new CA until they are written to the
+/// datastore.
 async fn begin(survey: Survey) -> Result<Journal> {
     let mut journal = survey.journal;
     let Some(authority) = survey
@@ -223,9 +230,9 @@ async fn perform(step: Step, journal: &mut Journal, config: &Path) -> Result<()>
                 let is_up = proof::is_caravel(&journal.url, &journal.old_ca).await;
                 Ok((!is_up).then(|| format!("waiting for {}", journal.url)))
             }));
-            // A server has stopped its old installation by now, and tells the first server so while
-            // it waits. A node has not stopped yet. Its `api_urls` are empty, so its witness serves
-            // nothing.
+            // If this machine is a server, it has stopped its old installation by now, and its
+            // witness tells the first server so. If it is only a node, it has not stopped yet. A
+            // node's `api_urls` are empty, so its witness serves nothing.
             let witness = Witness::of_old_stop(&journal.cluster.api_urls).await;
             witness.during(waiting).await
         }
@@ -318,8 +325,8 @@ async fn import_images(journal: &Journal, config: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Announces that this server is `Ready`. The first server then waits until all servers are, and
-/// the others wait until the first has exported the objects.
+/// Announces that this server is `Ready`. The first server then waits until all servers are
+/// `Ready`. The other servers wait until the first server has exported the objects.
 async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     wait(
@@ -328,6 +335,8 @@ async fn await_servers(step: Step, journal: &Journal) -> Result<()> {
                 Ok(waiting_for(&progress.behind(servers, Phase::Ready)))
             }
             Ok(progress) => {
+                // `behind` lists the servers that have not reached a phase. The export is complete
+                // as soon as any server has announced `Released`.
                 let is_exported = progress.behind(servers, Phase::Released).len() < servers.len();
                 Ok((!is_exported).then(|| "waiting for the first server".to_owned()))
             }
@@ -385,8 +394,8 @@ async fn export_and_import(api: &Api, journal: &mut Journal, config: &Path) -> R
     Ok(())
 }
 
-/// Announces `Released`, and waits until all servers have. A server that stopped any earlier could
-/// take away the quorum that the others need to learn of the export.
+/// Announces `Released`, and waits until all servers have done so. If a server stopped any earlier,
+/// the old cluster could lose its quorum before the other servers have learned of the export.
 async fn release(journal: &Journal) -> Result<()> {
     let (api, servers) = (old_api(journal)?, &journal.cluster.servers);
     let mut last_response = Instant::now();

@@ -3,10 +3,10 @@
 //! saved state of this machine's migration.
 //!
 //! The old cluster must not start while Caravel's containers may still run on any machine. No API
-//! is up at that point, so each machine responds on its freed API and kubelet ports that its
-//! containers have stopped. That response is a [`Proof`], and a [`Witness`] serves it. The last
-//! step *unfreezes* the old cluster: it removes the admission policy that has denied writes since
-//! the migration.
+//! server is up at that point. Instead, each machine runs a small server, the [`Witness`], on the
+//! API and kubelet ports that Caravel has freed. The witness's response is a [`Proof`] that the
+//! machine's containers have stopped. The last step *unfreezes* the old cluster: it removes the
+//! admission policy that has denied writes since the migration.
 
 use super::{print_lines, read_config, wait, waiting_for, write_config};
 use crate::commands::machine::uninstall::{self, confirmed};
@@ -24,7 +24,8 @@ use std::path::Path;
 
 const KUBECONFIG: &str = "/etc/caravel/kubeconfig.yaml";
 
-/// Returns whether this machine runs the old installation again.
+/// Returns whether this machine runs the old installation again. `skip` names the machines not to
+/// wait for, and `yes` skips the confirmation.
 pub async fn run(mut journal: Journal, skip: &[String], yes: bool, config: &Path) -> Result<bool> {
     let mut done = match &journal.direction {
         Direction::Finishing => {
@@ -45,7 +46,8 @@ pub async fn run(mut journal: Journal, skip: &[String], yes: bool, config: &Path
                 "This returns to {}. Run it on every machine that has begun to move.",
                 journal.installation.name()
             );
-            if !yes && !confirmed(false)? {
+            let loses_data = false;
+            if !yes && !confirmed(loses_data)? {
                 println!("nothing was done");
                 return Ok(false);
             }
@@ -75,13 +77,20 @@ pub async fn run(mut journal: Journal, skip: &[String], yes: bool, config: &Path
 /// Prints the changes since the migration, which the old cluster will not have. Also records the
 /// machines that have joined since then, so that the revert waits for them too.
 async fn list_changes(journal: &mut Journal) {
-    let now = volumes::names(Path::new(CARAVEL_STORAGE));
-    for name in journal.volumes.iter().filter(|name| !now.contains(name)) {
+    let current_volumes = volumes::names(Path::new(CARAVEL_STORAGE));
+    for name in journal
+        .volumes
+        .iter()
+        .filter(|name| !current_volumes.contains(name))
+    {
         print_lines([format!(
             "The volume {name} was deleted, and does not return."
         )]);
     }
-    for name in now.iter().filter(|name| !journal.volumes.contains(name)) {
+    for name in current_volumes
+        .iter()
+        .filter(|name| !journal.volumes.contains(name))
+    {
         print_lines([format!(
             "The volume {name} is new, and stays in {}.",
             CARAVEL_STORAGE
@@ -102,6 +111,7 @@ async fn list_changes(journal: &mut Journal) {
     let exported = async { anyhow::Ok(export(&Api::open(kubeconfig)?).await?) };
     match Box::pin(exported).await {
         Ok(export) => {
+            // `listeners` maps the URL of each API server and kubelet to its machine.
             journal.cluster.listeners.extend(export.listeners());
             let changes = changes::since(&journal.cluster.inventory, &export.objects);
             println!(
@@ -141,10 +151,13 @@ async fn perform(
             }
         }
         RevertStep::StartOld => {
+            // An interrupted migration may have left a containerd running, which would keep k3s
+            // from starting its own.
             containers::kill_own_containerd(&journal.installation);
             service::enable(&journal.installation).await
         }
         RevertStep::Unfreeze => {
+            // `wait` polls the closure until it returns `None`, and shows its text meanwhile.
             wait(async || {
                 // k3s writes its kubeconfig again when it starts.
                 let api = Api::open(&journal.installation.admin_kubeconfig);
@@ -183,13 +196,16 @@ async fn await_machines(journal: &Journal, skip: &[String]) -> Result<()> {
     })
     .await?;
     if cluster.servers.len() > 1 {
-        // Keep serving this server's proof, so that the other servers can probe it once more. The
-        // old API may have no quorum until they have started too.
+        // Keep serving this server's proof, so that the other servers can fetch it once more. They
+        // cannot rely on this server's old API instead, because that may have no quorum until they
+        // have started too.
         tokio::time::sleep(proof::TIMEOUT * 2).await;
     }
     Ok(())
 }
 
+/// Gives the volumes and the pods' directories back to the old installation, renames Caravel's
+/// datastore, and restores the earlier configuration file.
 fn return_files(journal: &Journal, config: &Path) -> Result<()> {
     if let Some(storage) = &journal.installation.storage {
         volumes::rename_all(&journal.volumes, Path::new(CARAVEL_STORAGE), storage)?;

@@ -1,5 +1,6 @@
-//! The checks before `caravel migrate`. They read the old k3s or kubeadm installation and its
-//! cluster, and report what would block or change in a migration. Nothing is modified.
+//! Runs the checks that precede `caravel migrate`. They read the old k3s or kubeadm installation
+//! and its cluster, and report what would block a migration and what it would change. Nothing is
+//! modified.
 
 use super::{config_text, print_lines, read_config};
 use crate::cli::{Cli, Command, MigrateArgs};
@@ -53,7 +54,7 @@ impl Import {
         let mut records = Vec::new();
         for object in &selection.kept {
             match caravel_server::import::records(object.plural(), &object.json) {
-                Ok(own) => records.extend(own),
+                Ok(object_records) => records.extend(object_records),
                 Err(error) => {
                     let subject = format!("{object}: {}", describe(&error));
                     report.add(
@@ -79,10 +80,11 @@ impl Import {
 }
 
 pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
-    let (mut installation, old) = installation::detect()?;
+    let (mut installation, old_settings) = installation::detect()?;
     if args.server.is_some() && installation.storage.is_some() {
-        // k3s puts local volumes below the servers' `data-dir` on every node, so this machine's own
-        // setting does not count.
+        // This machine joins an existing server. On every node, k3s puts local volumes below the
+        // `data-dir` that the servers are configured with, so this machine's own `data-dir` is
+        // irrelevant.
         installation.storage = Some(
             args.storage_dir
                 .clone()
@@ -94,10 +96,10 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
         .context("read the kubelet's credentials")?;
     let mut report = Report::default();
     machine::findings::check(&installation, &mut report).await?;
-    for (setting, remedy) in old.omitted {
+    for (setting, remedy) in old_settings.omitted {
         report.add(Section::Warning, setting, remedy);
     }
-    let mut keys = old.keys;
+    let mut keys = old_settings.keys;
     keys.insert("node-name".into(), node.as_str().into());
     let (mut import, mut authority, mut nodes) = (None, None, 0);
     if installation.is_server {
@@ -105,8 +107,8 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
         let api = Api::open(&installation.admin_kubeconfig)?;
         let export = export(&api).await.context("read the old cluster")?;
         nodes = export.nodes();
-        let found = import.insert(Import::of(export, &installation, &mut report));
-        found
+        let imported = import.insert(Import::of(export, &installation, &mut report));
+        imported
             .selection
             .add_settings(installation.distribution, &mut keys);
         match credentials::authority(&installation, &api, &mut report).await {
@@ -135,7 +137,7 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
         url: String::new(),
         config_before,
         settings: keys,
-        environment: old.environment,
+        environment: old_settings.environment,
         cluster: Cluster::default(),
         founding: None,
         volumes: Vec::new(),
@@ -153,7 +155,7 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
             match error.downcast_ref::<FileError>() {
                 Some(FileError::Mistakes(mistakes)) => {
                     for mistake in mistakes {
-                        report.add(Section::Blocker, without_place(mistake), &message);
+                        report.add(Section::Blocker, without_location(mistake), &message);
                     }
                 }
                 _ => report.add(Section::Blocker, describe(&error), &message),
@@ -180,15 +182,16 @@ pub async fn run(args: &MigrateArgs, config: &Path) -> Result<Survey> {
     })
 }
 
-/// Removes the leading `FILE:LINE: ` from a message about a setting. That line would mislead,
+/// Removes the leading `FILE:LINE: ` from a message about a setting. That location would mislead,
 /// because the settings have not been written to the file yet.
-fn without_place(message: &str) -> &str {
+fn without_location(message: &str) -> &str {
     message
         .split_once(": ")
         .filter(|(place, _)| place.starts_with('/'))
         .map_or(message, |(_, rest)| rest)
 }
 
+/// Adds the URL and token of the server to join to the new settings, if the user gave them.
 pub fn set_join(journal: &mut Journal, args: &MigrateArgs) {
     if let (Some(url), Some(token)) = (&args.server, &args.token) {
         let key = if journal.role == Role::Node {
@@ -204,6 +207,7 @@ pub fn set_join(journal: &mut Journal, args: &MigrateArgs) {
     }
 }
 
+/// The subcommand that runs the daemon: `caravel node`, or `caravel up` for a server with a node.
 pub fn daemon_name(journal: &Journal) -> &'static str {
     if journal.role == Role::Node {
         "node"
@@ -212,8 +216,8 @@ pub fn daemon_name(journal: &Journal) -> &'static str {
     }
 }
 
-/// Returns the parsed command that the daemon will run with, and its server's configuration if it
-/// has a server.
+/// Returns the parsed command that the daemon will run with. On a server, it also returns the
+/// server's configuration.
 pub async fn daemon(journal: &Journal, config: &Path) -> Result<(Command, Option<ServerConfig>)> {
     let daemon = settings::starting(
         daemon_name(journal),
@@ -239,11 +243,12 @@ async fn check_settings(
         format!("--config={}", config.display()).into(),
         daemon_name(journal).into(),
     ];
+    // Parse `text` as the configuration file, as if no environment variable were set.
     let file = config_file::merge(words, &Cli::command(), &|_| false, &|_| Ok(text.clone()))?;
     for (message, _) in &file.notices {
         report.add(
             Section::Warning,
-            without_place(message),
+            without_location(message),
             "These settings have no effect on Caravel.",
         );
     }

@@ -10,7 +10,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The node's files, below `node-data-dir`. Archives in `images/` are the user's, except for those
-/// that `caravel lab` put there.
+/// that `caravel lab`, the tool for test clusters, put there.
 pub(super) const NODE: &[&str] = &[
     ".caravel-*.part",
     "cni/.caravel-*.part",
@@ -72,7 +72,7 @@ pub(super) const SERVER: &[&str] = &[
     "snapshots/caravel-*.snapshot.part",
 ];
 /// The keys and the configuration, below `etc-dir`. The configuration file is last, because an
-/// interrupted uninstall needs it to find the rest.
+/// interrupted uninstall needs it to find the remaining files when it is run again.
 pub(super) const ETC: &[&str] = &[
     "keys/.caravel-*.part",
     "keys/current",
@@ -96,12 +96,13 @@ pub(super) const ETC: &[&str] = &[
     "config.yaml.reverted",
 ];
 
-/// One pattern below one directory. Only its last component has wildcards.
+/// One pattern below one directory. Only the last path component of a pattern may have wildcards.
 pub(super) struct Owned {
     pub root: PathBuf,
     pub pattern: &'static str,
-    /// Directories that list Caravel's pods by UID. If this is not empty, an entry matches only if
-    /// one of them lists its pod.
+    /// Directories that have an entry for each of Caravel's pods, named after the pod's UID. If
+    /// this list is not empty, a file matches only if its name ends in a UID that one of these
+    /// directories has.
     pub pod_records: Vec<PathBuf>,
 }
 
@@ -142,7 +143,7 @@ impl Owned {
         self.pod_records.is_empty() || self.pod_records.iter().any(has)
     }
 
-    /// Removes the directories of the pattern, and the root, where they are empty.
+    /// Removes the pattern's parent directories and the root, if they are empty.
     pub fn remove_empty_directories(&self) {
         for directory in Path::new(self.pattern).ancestors().skip(1) {
             let _ = fs::remove_dir(self.root.join(directory));

@@ -1,8 +1,8 @@
 //! `caravel upgrade apply`: upgrades every machine through the API (ADR 57). [`run`] lists the steps.
 //!
 //! A machine first runs the new binary *on trial*, and rolls back unless this command confirms it
-//! in time. The command stores no state: each run queries the machines for the binary that they
-//! run, so running it again resumes.
+//! in time. The command stores no state: it asks each machine which binary that machine is
+//! running. Repeating an interrupted command therefore resumes the upgrade.
 
 mod client;
 mod distribute;
@@ -33,6 +33,7 @@ const INTERRUPTED: &str = "interrupted. Run the same command again to resume, an
 struct Upgrade {
     args: ApplyArgs,
     client: Client,
+    /// The new binaries, one for each architecture.
     programs: Programs,
     progress: RefCell<Progress>,
 }
@@ -52,8 +53,9 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
     let pending = plan.pending();
     if !pending.is_empty() {
         confirm(&args, pending.len())?;
-        // Never overwrite the snapshot of an interrupted run. It was taken before any machine was
-        // upgraded, so it is the only one that the old binary can certainly restore.
+        // Never overwrite the datastore snapshot of an interrupted run. It was taken before any
+        // machine was upgraded, so it is the only one that the old binary can certainly restore.
+        // If the file exists, the new snapshot gets the default name instead.
         let mut file = args.snapshot.clone();
         if let Some(earlier) = file.take_if(|file| file.exists()) {
             println!("{} exists, and is kept", earlier.display());
@@ -67,6 +69,7 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
             programs,
             progress: RefCell::new(Progress::begin()),
         };
+        // Upload the new binary to every machine before any is restarted.
         let distributed = distribute::to_all(&upgrade, &pending).await;
         distributed.context("no machine was restarted")?;
         tokio::select! {

@@ -1,4 +1,5 @@
-//! Checks that this program's daemons accept the machine's configuration file, and the files that it names.
+//! Checks that the daemons of this release would accept the machine's configuration file, and the
+//! files that the configuration refers to.
 
 use crate::cli::{Cli, Command, NodeSettings, ServerArgs};
 use crate::config_file;
@@ -7,9 +8,9 @@ use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 use std::path::Path;
 
-/// Checks the file for `up`, `node` and `server`, because the file does not say which daemon reads
-/// it. An invalid value is an error if any of the three rejects it. A missing key is an error only
-/// if all three need it.
+/// Checks the file as each of the daemons `up`, `node` and `server` would read it, because the file
+/// does not say which daemon it is for. A value is an error if any of the three daemons rejects it.
+/// A missing key is an error only if all three daemons need that key.
 pub fn check(path: &Path) -> Result<(), String> {
     mistakes(path).map_err(|lines| lines.replace('\n', "; "))
 }
@@ -32,7 +33,10 @@ pub fn mistakes(path: &Path) -> Result<(), String> {
             }
             read => read,
         };
-        let merged = config_file::merge(args.collect(), &Cli::command(), &|_| false, &read);
+        // `merge` inserts the file's settings into the arguments as flags. The result's `locate`
+        // and `explain` add the file and line of a setting to an error message.
+        let is_in_environment = |_: &str| false;
+        let merged = config_file::merge(args.collect(), &Cli::command(), &is_in_environment, &read);
         let merged = merged.map_err(|error| match error {
             config_file::FileError::Mistakes(mistakes) => mistakes.join("\n"),
             other => describe(&anyhow::Error::from(other)),
@@ -59,6 +63,9 @@ pub async fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
     };
     let cli = Cli::try_parse_from(&merged.args);
     let mut cli = cli.map_err(|error| anyhow::anyhow!(merged.explain(&error)))?;
+    // Apply the same steps as at the daemon's start: note the keys that turn a setting off, treat
+    // the k3s key `server` as `join`, and refuse a new server that has a cluster's token but no URL
+    // to join.
     crate::cli::daemon::cluster_wide::add_keys(&mut cli.command, &merged.settings);
     config_file::hazards::join_by_server_key(&mut cli.command, &merged);
     config_file::hazards::refuse_second_cluster(&cli.command, &merged)?;

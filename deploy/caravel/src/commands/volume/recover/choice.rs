@@ -22,7 +22,7 @@ pub(super) const FINISHED: &str = "finished";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
-    /// The claim has no volume, or the empty one that an interrupted recovery gave it.
+    /// The claim has no volume, or has the empty volume that an interrupted recovery created.
     Empty,
     Restoring,
     Restored,
@@ -51,8 +51,8 @@ pub(super) fn selected(
     Ok(claims)
 }
 
-/// Returns the newest backup of each volume; a claim that was re-created has several. `backups`
-/// must be sorted newest first.
+/// Returns the newest backup of each volume. A claim that was re-created has had several volumes.
+/// `backups` must be sorted newest first.
 pub(super) fn newest_of_each_volume(backups: &[Backup]) -> Vec<&Backup> {
     let mut seen = BTreeSet::new();
     let newest = backups
@@ -62,8 +62,8 @@ pub(super) fn newest_of_each_volume(backups: &[Backup]) -> Vec<&Backup> {
 }
 
 /// Returns the backup with this ID, or else the newest. A claim that was re-created has backups of
-/// several volumes. If the newest volume has less than half the data of an earlier one, it may be
-/// an empty replacement, so this fails and the user must choose.
+/// several volumes. If the newest volume has less than half the data of an earlier one, the newest
+/// volume may be an empty replacement, so this fails and the user must choose.
 pub(super) fn backup<'a>(backups: &'a [Backup], id: Option<&str>) -> Result<&'a Backup> {
     if let Some(id) = id {
         // restic's full ID begins with the short one.
@@ -98,8 +98,8 @@ pub(super) fn size(backup: &Backup) -> String {
 }
 
 /// Returns the recovery state of a claim whose volume is `volume`. A restore or a move puts the
-/// data in a new directory. So one of them has happened if the volume's path is no longer the one
-/// that it was provisioned with.
+/// data in a new directory. So if the volume's path differs from the path at provisioning, the
+/// volume has been restored, or moved to another node.
 pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> State {
     let name = volume.metadata.name();
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
@@ -128,8 +128,8 @@ pub(super) fn is_provisioned_for(claim: &PersistentVolumeClaim, volume: &str) ->
 }
 
 /// Chooses the node for a restored volume. It prefers, in this order, a node with room for `bytes`,
-/// one with few volumes of the namespace (so that replicas are kept apart), and the one with the
-/// smallest total size of volumes.
+/// a node with few volumes of the namespace (so that replicas are kept apart), and the node with
+/// the smallest total size of volumes.
 pub(super) fn node<'a>(
     nodes: &'a [Node],
     volumes: &[PersistentVolume],
@@ -143,6 +143,8 @@ pub(super) fn node<'a>(
         let disks = annotation(&node.metadata, FREE_SPACE)
             .and_then(|text| serde_json::from_str::<Disks>(text).ok());
         let reported = disks.and_then(|disks| disks.get(&node_path).copied());
+        // A node that reports nothing is assumed to have room. An inner `None` means that the
+        // volumes' directory is missing or not writable.
         let lacks_room =
             reported.is_some_and(|disk| disk.is_none_or(|disk| disk.available < bytes));
         let local = volumes
@@ -327,8 +329,8 @@ mod tests {
                 "spec": {"capacity": {"storage": size}, "claimRef": {"namespace": namespace, "name": "x"}}});
             serde_json::from_value::<PersistentVolume>(volume).unwrap()
         };
-        // `volumes` has the node, namespace and size of each existing volume. The new one is in
-        // "own".
+        // `volumes` has the node, namespace and size of each existing volume. The new volume is in
+        // the namespace "own".
         for (volumes, bytes, expected) in [
             (vec![], 1, "small"),
             (vec![("large", "own", "1")], 11, "large"),

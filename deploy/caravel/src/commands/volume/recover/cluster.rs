@@ -4,6 +4,9 @@
 //!
 //! It never changes an existing Secret, the repository that a StorageClass already names, or a
 //! volume that the recovery did not create.
+//!
+//! The claim's annotation `RECOVERY` records the progress: `STARTED` or `FINISHED`. The function
+//! `call` awaits an API request with a timeout.
 
 use super::choice::{self, FINISHED, RECOVERY, STARTED, State};
 use super::source::Source;
@@ -39,6 +42,7 @@ const OCCUPIED: &str = "the claim already has a volume, which was left alone. To
 pub(super) struct Cluster<'a> {
     client: kube::Client,
     args: &'a RecoverArgs,
+    /// The backup repository, with the Secret that gives access to it.
     source: &'a Source,
 }
 
@@ -80,6 +84,7 @@ impl<'a> Cluster<'a> {
                 report(name, "already restored");
                 return Ok(Recovered::Earlier);
             }
+            // An earlier run was interrupted, and this run repeats the restore.
             State::Restoring => {}
             State::Empty => {
                 existing
@@ -108,6 +113,7 @@ impl<'a> Cluster<'a> {
             }
             None => Box::pin(self.create(name, &class, backup, &node)).await?,
         };
+        // Find the claim's volume. A claim without one gets an empty volume on `node`.
         let bound = Box::pin(Claim::bind(self.client.clone(), name.clone(), Some(&node))).await?;
         ensure!(
             choice::is_provisioned_for(&claim, &bound.volume),
@@ -132,8 +138,8 @@ impl<'a> Cluster<'a> {
         Ok(Recovered::Now)
     }
 
-    /// Fails if `--size` or `--class` differs from an existing claim, because they apply only to a
-    /// new one.
+    /// Fails if `--size` or `--class` differs from an existing claim, because these options apply
+    /// only when a claim is created.
     fn check_options(&self, claim: &PersistentVolumeClaim) -> Result<()> {
         let RecoverArgs { size, class, .. } = &self.args;
         ensure!(
@@ -181,6 +187,7 @@ impl<'a> Cluster<'a> {
         Ok(class.clone())
     }
 
+    /// Returns the node for the restored volume: the one that `--to` names, or else a suitable one.
     async fn node(
         &self,
         claim: &ObjectName,
@@ -219,6 +226,7 @@ impl<'a> Cluster<'a> {
             secret: secret_name.to_owned(),
             ..self.source.policy.clone()
         };
+        // The Secret may have existed already. It must then give the same repository password.
         ensure!(
             claim_repository(&policy, &stored, claim)?.password
                 == claim_repository(&policy, &secret, claim)?.password,
@@ -301,6 +309,7 @@ async fn patch<K: Resource + Codec>(api: &Api<K>, name: &str, metadata: Value) -
     call(api.patch(name, &PatchParams::default(), &Patch::Merge(&patch))).await
 }
 
+/// Prints each line of `text` after the claim's name, with control characters escaped.
 fn report(claim: &ObjectName, text: &str) {
     for line in text.lines() {
         println!("{claim}: {}", plain(line));

@@ -1,4 +1,4 @@
-//! Reads a repository's password from a file, a variable or the terminal.
+//! Reads a backup repository's password from a file, an environment variable or the terminal.
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
@@ -11,8 +11,9 @@ const MAX_BYTES: u64 = 1 << 20;
 
 pub(super) struct Password {
     pub text: String,
-    /// The file's untrimmed content, if it differs from `text` by a byte order mark or white space.
-    /// A Secret that was created from the file would have kept those.
+    /// The file's content with only its trailing newlines removed, if that differs from `text`. A
+    /// Secret that was created from the file kept any byte order mark and white space, so the
+    /// repository may use this form of the password.
     pub exact: Option<String>,
 }
 
@@ -37,7 +38,8 @@ impl Password {
         Ok(password)
     }
 
-    /// Like restic, accepts UTF-16, and drops a byte order mark and the white space at both ends.
+    /// Parses a password file as restic does: accepts UTF-16, and drops a byte order mark and the
+    /// white space at both ends.
     fn of_file(bytes: &[u8]) -> Result<Self> {
         let text = caravel_yaml::decode(bytes)?.trim().to_owned();
         let exact = str::from_utf8(bytes).ok();
@@ -70,7 +72,7 @@ fn prompt() -> Result<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_file_is_read_as_restic_reads_it_and_as_a_secret_stores_it() {
+    fn a_file_yields_a_trimmed_and_an_untrimmed_password() {
         for (bytes, exact) in [
             (&b"a b\n"[..], None),
             (b"a b\r\n", Some("a b\r")),

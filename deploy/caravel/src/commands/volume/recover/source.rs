@@ -1,6 +1,6 @@
-//! Reads a backup repository for `caravel volume recover`, directly from this machine. The
-//! repository is a directory or an S3 bucket, with one restic repository for each
-//! `NAMESPACE/CLAIM`. Nothing is locked or written there.
+//! Reads a backup repository for `caravel volume recover`, directly from this machine. The backup
+//! repository is a directory or an S3 bucket. Each folder `NAMESPACE/CLAIM` in it holds restic's
+//! data for one PersistentVolumeClaim. Nothing is locked or written there.
 
 use super::password::Password;
 use crate::cli::RecoverArgs;
@@ -53,6 +53,8 @@ pub(super) struct StoredClaim {
 
 impl Source {
     pub fn open(args: &RecoverArgs) -> Result<Self> {
+        // A cluster reads its backup policy from a StorageClass's annotations, so build such a
+        // class to parse the repository in the same way.
         let mut class = StorageClass {
             provisioner: LOCAL_PATH.to_owned(),
             ..StorageClass::default()
@@ -103,9 +105,9 @@ impl Source {
         })
     }
 
-    /// Switches to the password file's untrimmed content if the trimmed one does not open the
-    /// claim's backups but the untrimmed one does. A Secret that was created from the file kept its
-    /// white space.
+    /// Tries the trimmed password on the claim's backups, and switches to the password file's
+    /// untrimmed content if only that opens them. The lost cluster's Secret may have been created
+    /// from the file, including the file's white space.
     pub async fn choose_password(&mut self, claim: &ObjectName) {
         let Some(exact) = self.exact_password.take() else {
             return;
@@ -125,6 +127,7 @@ impl Source {
     pub async fn claims(&self) -> Result<Vec<ObjectName>> {
         let mut claims = Vec::new();
         let mut namespaces = self.folders("").await?;
+        // The validators return a list of errors.
         namespaces.retain(|namespace| dns_label(namespace).is_empty());
         for namespace in namespaces {
             let mut names = self.folders(&format!("{namespace}/")).await?;
@@ -205,7 +208,8 @@ impl Source {
         let errors = format!("{:.600}", errors.trim().replace('\n', "; "));
         ensure!(output.status.success(), "restic failed: {errors}");
         if !errors.is_empty() {
-            // restic skips a snapshot that it cannot load, and that may be the newest.
+            // restic skips a snapshot that it cannot load, and the skipped snapshot may be the
+            // newest. `plain` escapes control characters.
             eprintln!("{claim}: restic warns: {}", plain(&errors));
         }
         let mut lines = output.stdout.split(|byte| *byte == b'\n');

@@ -1,5 +1,6 @@
 //! Sends the requests of `caravel upgrade apply` through any server that is up. Every server can
-//! forward them to any server or node.
+//! forward them to any server or node. The `Status` that a call returns is the upgrade state of the
+//! target machine.
 
 use crate::commands::quorum::member;
 use anyhow::Context as _;
@@ -39,7 +40,7 @@ pub enum Failure {
 pub struct Client {
     config: Config,
     clients: Vec<kube::Client>,
-    /// The index of the server that last responded.
+    /// The index in `clients` of the server that last responded.
     current: Cell<usize>,
 }
 
@@ -47,8 +48,9 @@ impl Client {
     pub async fn connect(kubeconfig: &Kubeconfig) -> anyhow::Result<Self> {
         let mut config = kubeconfig.config();
         for member in members(&config).await?.members {
+            let is_voter_or_learner = caravel_diagnostics::member::is_there(&member);
             if !member.api_url.is_empty()
-                && caravel_diagnostics::member::is_there(&member)
+                && is_voter_or_learner
                 && !config.servers.contains(&member.api_url)
             {
                 config.servers.push(member.api_url);
@@ -88,8 +90,8 @@ impl Client {
             CALL_TIMEOUT
         };
         let first = self.current.get();
-        // The failure with the lowest rank is reported. A server's response about the machine is
-        // more useful than the reason why another server is down.
+        // Each failure has a rank, and the lowest is reported: 0 if a server could not reach the
+        // target machine, 1 if a server lacks this API, and 2 if a server itself did not respond.
         let mut failures = Vec::new();
         for index in (first..self.clients.len()).chain(0..first) {
             let sent = send(&self.clients[index], call, &uri, body);
@@ -159,6 +161,7 @@ fn interpret(code: u16, body: &[u8]) -> Result<Status, Failure> {
     }
 }
 
+/// Returns the error message in `body`, shortened and with its control characters escaped.
 fn message(body: &[u8]) -> String {
     let status = serde_json::from_slice::<kube::core::Status>(body);
     let text = status.map_or_else(

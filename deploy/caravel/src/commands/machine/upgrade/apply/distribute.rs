@@ -1,5 +1,5 @@
-//! Uploads the new binary of an upgrade to the machines, and has each verify it, before any of them
-//! restarts.
+//! Uploads the new binary of an upgrade to all machines, and has each machine verify the binary,
+//! before any machine restarts.
 
 use super::Upgrade;
 use super::client::Failure;
@@ -39,8 +39,8 @@ pub async fn to_all(upgrade: &Upgrade, machines: &[&Machine]) -> anyhow::Result<
     Ok(())
 }
 
-/// Uploads the part of the binary that the machine does not have yet. `advance` is called with each
-/// number of bytes that the machine has received.
+/// Uploads the part of the binary that the machine does not have yet. `advance` reports progress,
+/// and is called with the size of each part that the machine has received.
 pub async fn to_one(
     upgrade: &Upgrade,
     machine: &Machine,
@@ -49,10 +49,12 @@ pub async fn to_one(
     let program = upgrade.programs.for_architecture(machine.architecture())?;
     let (checksum, size) = (&program.checksum, program.size);
     let status = call(upgrade, machine, Call::Status, &[]).await?;
+    // The machine already runs this binary.
     if status.sha256 == checksum.as_str() {
         advance(size);
         return Ok(());
     }
+    // An interrupted upload of the same binary is resumed.
     let mut upload = status
         .upload
         .filter(|upload| upload.sha256 == checksum.as_str());
@@ -70,7 +72,7 @@ pub async fn to_one(
         call(upgrade, machine, part, &chunk).await?;
         advance(chunk.len() as u64);
     }
-    // An upload has a version only once the machine has verified it.
+    // The machine reports an upload's version only once it has verified the upload.
     if upload
         .as_ref()
         .is_none_or(|upload| upload.version.is_none())

@@ -1,8 +1,10 @@
 //! Decides what `caravel upgrade apply` does with each machine. Does no I/O.
 //!
 //! A machine is *on trial* while it runs a new binary that has not been confirmed yet, and would
-//! roll back after a timeout. An *obstacle* is a reason why it cannot accept a binary. The obstacle
-//! is `intended` if remote upgrades are disabled or a package manager owns the binary.
+//! roll back after a timeout. An *obstacle* is a reason why a machine cannot accept a binary. The
+//! obstacle is `intended` if remote upgrades are disabled or a package manager owns the binary.
+//!
+//! Text that comes from a machine is printed through `plain`, which escapes control characters.
 
 use super::client::Daemon;
 use caravel_diagnostics::plain::plain;
@@ -21,6 +23,7 @@ pub struct Machine {
     pub name: String,
     /// The Raft member ID, if the machine is a server.
     pub server: Option<u64>,
+    /// The Node's name, if the machine is a node.
     pub node: Option<String>,
     /// Whether the node was Ready before the upgrade. If not, it need not be Ready afterwards,
     /// because the upgrade may be part of its repair.
@@ -32,6 +35,7 @@ pub struct Machine {
 #[derive(Debug, PartialEq, Eq)]
 enum Action {
     Upgrade,
+    /// The machine already runs the target binary.
     Current,
     Skip(String),
     /// The node waits for a skipped server, because a node must not be newer than a server.
@@ -107,6 +111,7 @@ fn decide(machine: &Machine, target: &Target, skipped: &[String]) -> Action {
     };
     let checksum = target.checksums.get(status.architecture.as_str());
     match (checksum == Some(&status.sha256), &status.obstacle) {
+        // The machine runs the target binary, but an interrupted run has not confirmed it.
         (true, _) if status.on_trial => Action::Upgrade,
         (true, _) => Action::Current,
         _ if status.on_trial => Action::Blocked("it has another binary on trial".to_owned()),
@@ -129,7 +134,7 @@ impl Plan {
             version: target.version.clone(),
             machines: decided.collect(),
         };
-        if plan.old_server().is_some() {
+        if plan.skipped_old_server().is_some() {
             for (machine, action) in &mut plan.machines {
                 if machine.server.is_none() && *action == Action::Upgrade {
                     *action = Action::Wait;
@@ -140,7 +145,7 @@ impl Plan {
     }
 
     /// Returns a skipped server that does not run the target release.
-    fn old_server(&self) -> Option<&Machine> {
+    fn skipped_old_server(&self) -> Option<&Machine> {
         let mut skipped = self.with(|action| matches!(action, Action::Skip(_)));
         skipped.find(|machine| machine.server.is_some() && !machine.runs(&self.version))
     }
@@ -196,7 +201,7 @@ impl Plan {
     /// Returns the command's last line of output, or an error if the upgrade needs another step.
     pub fn summary(&self) -> anyhow::Result<String> {
         let version = &self.version;
-        if let Some(server) = self.old_server()
+        if let Some(server) = self.skipped_old_server()
             && self.with(|action| *action == Action::Wait).next().is_some()
         {
             anyhow::bail!(
@@ -254,8 +259,8 @@ mod tests {
             version: "2.0".to_owned(),
             checksums: [("x86_64", "new".to_owned())].into(),
         };
-        // The columns are the server, the node, their expected actions, and whether the command
-        // succeeds.
+        // The columns are the traits of a server and of a node, their expected actions, and whether
+        // the command succeeds.
         #[rustfmt::skip]
         let cases = [
             ("", "", "Upgrade Upgrade", true),

@@ -1,5 +1,5 @@
 //! The new binaries that the user passes to `caravel upgrade apply`, one for each architecture. The
-//! one for this machine's architecture is also run here, to perform `caravel upgrade check`.
+//! binary for this machine's architecture is also run locally, to perform `caravel upgrade check`.
 
 use super::plan::Target;
 use crate::cli::AdminArgs;
@@ -32,6 +32,8 @@ pub struct Programs {
 }
 
 impl Program {
+    /// Opens and validates a binary, and returns it with its architecture. `expected` has the
+    /// checksums from `--sha256`. If there are none, any checksum is accepted.
     fn open(path: &Path, expected: &[Checksum]) -> anyhow::Result<(&'static str, Self)> {
         let metadata = path.metadata()?;
         anyhow::ensure!(metadata.is_file(), "it is not a regular file");
@@ -40,7 +42,7 @@ impl Program {
         let mut head = [0; 64];
         let read = file.read_at(&mut head, 0)?;
         let architecture = program::architecture(&head[..read]);
-        let architecture = architecture.map_err(|what| anyhow::anyhow!("it {what}"))?;
+        let architecture = architecture.map_err(|problem| anyhow::anyhow!("it {problem}"))?;
         let checksum = Checksum::of(path)?;
         anyhow::ensure!(
             expected.is_empty() || expected.contains(&checksum),
@@ -90,6 +92,7 @@ impl Programs {
         found.context("no file is for its architecture")
     }
 
+    /// Returns the version and the checksums that the machines should have after the upgrade.
     pub fn target(&self) -> Target {
         let programs = self.by_architecture.iter();
         Target {

@@ -1,8 +1,8 @@
-//! Restarts one machine with the new binary.
+//! Restarts one machine's daemon with the new binary, as a step of `caravel upgrade apply`.
 //!
 //! The binary first runs *on trial*: the machine rolls back to its old binary unless the trial is
-//! confirmed in time. While a server reports `must_lead`, it cannot be confirmed, because it has
-//! yet to show that the new binary works as the Raft leader.
+//! confirmed in time. While a server's status has the flag `must_lead`, its trial cannot be
+//! confirmed, because the server has yet to show that the new binary works as the Raft leader.
 //!
 //! ```text
 //! Start -> Wait (until healthy for 5 s) -> Confirm -> Wait (until installed) -> Done
@@ -18,7 +18,7 @@ use caravel_upgrade::protocol::{Call, Status};
 use std::time::{Duration, Instant};
 
 const POLL: Duration = Duration::from_millis(250);
-/// How long the new program must work before it is confirmed.
+/// How long the new binary must be healthy before its trial is confirmed.
 const SETTLE: Duration = Duration::from_secs(5);
 /// Time added to the trial's timeout for a rollback: two shutdowns, and the old binary's start.
 const ROLLBACK: Duration = Duration::from_secs(120);
@@ -32,9 +32,9 @@ enum Step {
     RolledBack,
 }
 
-/// Decides the next step. `checksum` is that of the new binary. `old` is the instance ID from
-/// before the restart; a daemon picks a new one at each start. `working` is how long the new binary
-/// has been healthy, if it is.
+/// Decides the next step. `checksum` is that of the new binary. `old` is the daemon's instance ID
+/// from before the restart; a daemon picks a new ID at each start. `working` is how long the new
+/// binary has been healthy, or `None` if it is not healthy.
 fn next(status: &Status, checksum: &str, old: &str, working: Option<Duration>) -> Step {
     match working {
         _ if status.sha256 != checksum && status.instance == old => Step::Start,
@@ -50,7 +50,8 @@ fn next(status: &Status, checksum: &str, old: &str, working: Option<Duration>) -
 pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow::Result<()> {
     let program = upgrade.programs.for_architecture(machine.architecture())?;
     let (checksum, timeout) = (&program.checksum, upgrade.args.timeout);
-    // The machine may have restarted since the upload, and lost the uploaded binary.
+    // The machine may have restarted since the upload, and lost the uploaded binary. Upload
+    // whatever it lacks.
     distribute::to_one(upgrade, machine, &|_| ()).await?;
     let call = async |call| upgrade.client.call(machine.daemon(), &call, &[]).await;
     let mut deadline = Instant::now() + timeout + ROLLBACK;
@@ -97,8 +98,8 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
                 continue;
             }
         };
-        // Other failures are ignored, because a daemon that accepts the call may exit before it
-        // responds.
+        // Only a refusal is an error. Other failures are ignored, because a daemon that accepts the
+        // call may exit before it responds.
         if let Err(failure @ (Failure::Refused(_) | Failure::Forbidden(_))) = sent {
             return Err(failure.into());
         }
@@ -126,15 +127,16 @@ async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> 
     if machine.was_ready && !status.node_ready {
         return Some("not Ready, or its containers, DNS or proxies do not start".to_owned());
     }
-    // If the machine is a server too, `status` came from the server, so its node is called as well.
+    // If the machine is a server too, `status` came from the server, so the node is asked for its
+    // status separately.
     machine.server?;
     let status = upgrade.client.call(Daemon::Node(node), &Call::Status, &[]);
     status.await.err().map(|failure| failure.to_string())
 }
 
 /// Waits until all voters respond and none is on trial, so that the quorum survives a restart.
-/// Returns the index in `servers` of the one to restart next: one on trial, else a follower, else
-/// the leader.
+/// Returns the index in `servers` of the server to restart next: a follower if there is one, or
+/// else the leader. A server that is already on trial is returned at once, without waiting.
 pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Result<usize> {
     if let Some(index) = servers.iter().position(|server| server.is_on_trial()) {
         return Ok(index);
@@ -186,7 +188,9 @@ mod tests {
 
     #[test]
     fn a_program_is_confirmed_only_after_it_has_worked_for_a_while() {
-        // `instance` names the daemon's start. "first" is the one before the restart.
+        // Each case has the running binary, the daemon's instance ID, whether it is on trial, how
+        // long it has been healthy, and the next step. The instance ID before the restart is
+        // "first".
         for (program, instance, on_trial, working, expected) in [
             ("old", "first", false, None, Step::Start),
             ("new", "second", true, None, Step::Wait),

@@ -13,10 +13,11 @@ use kube::api::ListParams;
 const CONCURRENCY: usize = 32;
 const PAGE_SIZE: u32 = 500;
 
-/// Returns the followers, then the leader, then the nodes by name. A process that is both a server
-/// and a node counts as one machine.
+/// Returns the machines in this order: the followers, the leader, and then the nodes, sorted by
+/// name. A process that is both a server and a node counts as one machine.
 pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec<Machine>> {
     let mut members = client.members().await?;
+    // Keep only the current voters and learners.
     members.members.retain(is_there);
     members
         .members
@@ -34,6 +35,7 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
     let nodes = nodes(client).await.context("list the nodes")?;
     let (total, mut progress) = (nodes.len(), Progress::begin());
     let inspected = nodes.into_iter().map(async |(name, is_ready, is_caravel)| {
+        // A skipped node is not queried, so it has no status and no error message.
         let status = if skipped.contains(&name) {
             Err(String::new())
         } else if !is_caravel {
@@ -49,8 +51,9 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
             inspect(client, Daemon::Node(&name)).await?
         };
         // A node is *on trial* if an interrupted upgrade left it running a binary that is not
-        // confirmed yet. That binary may be the reason why it is not Ready, so it is treated as if
-        // it had been Ready, and must become so again.
+        // confirmed yet. That binary may be the reason why the node is not Ready. The node is
+        // therefore treated as if it had been Ready, so the upgrade requires it to become Ready
+        // again.
         let was_ready = is_ready || status.as_ref().is_ok_and(|status| status.on_trial);
         anyhow::Ok(Machine {
             status,
@@ -88,6 +91,8 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
     Ok(machines)
 }
 
+/// Requests a daemon's status. The outer error, for a forbidden request, aborts the command. The
+/// inner error concerns only this daemon.
 async fn inspect(client: &Client, daemon: Daemon<'_>) -> anyhow::Result<Result<Status, String>> {
     match client.call(daemon, &Call::Inspect, &[]).await {
         Err(failure @ Failure::Forbidden(_)) => Err(failure.into()),
