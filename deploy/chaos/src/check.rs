@@ -2,8 +2,8 @@
 //! the application works. The check runs on this machine, or on a node that does not have the
 //! fault.
 //!
-//! The cluster is a *lab*: all its hosts are Linux namespaces on this machine. Its [`Record`] lists
-//! them, and its [`Layout`] locates their files. A [`Step`] is one fault on one host.
+//! The cluster is a *lab*: all its hosts are Linux namespaces on this machine. A [`Record`] lists
+//! the hosts, and a [`Layout`] locates their files. A [`Step`] is one fault on one host.
 
 mod command;
 mod request;
@@ -25,8 +25,8 @@ use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
 use url::Url;
 
-/// The maximum number of requests in flight. Requests overlap, so that one that hangs does not keep
-/// the next ones from starting. Commands run one at a time.
+/// The maximum number of requests in flight. Requests overlap, so that a hanging request does not
+/// delay the following requests. Commands run one at a time.
 const MAX_OPEN_REQUESTS: usize = 256;
 
 /// A Ready node that this machine can reach.
@@ -118,14 +118,14 @@ impl Checker {
         }
     }
 
-    /// Runs checks forever, and passes each one's start, duration and error to `record`, in the
-    /// order of their starts. `faulty_host` returns the name of the host that has a fault at the
-    /// moment, or an empty string.
+    /// Runs checks forever, and passes each check's start time, duration and error to `on_result`,
+    /// in the order in which the checks started. `faulty_host` returns the name of the host that
+    /// has a fault at the moment, or an empty string.
     pub async fn repeat<'a>(
         &self,
         nodes: &Nodes,
         faulty_host: impl Fn() -> &'a str,
-        record: impl Fn(Instant, Duration, Option<String>),
+        on_result: impl Fn(Instant, Duration, Option<String>),
     ) -> Infallible {
         let limit = match self.method {
             Method::Request(..) => MAX_OPEN_REQUESTS,
@@ -140,7 +140,7 @@ impl Checker {
                     open.push_back(self.timed(nodes, check_number, faulty_host()));
                     check_number += 1;
                 }
-                Some((start, duration, error)) = open.next() => record(start, duration, error),
+                Some((start, duration, error)) = open.next() => on_result(start, duration, error),
             }
         }
     }

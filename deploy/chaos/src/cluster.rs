@@ -19,7 +19,9 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Cluster {
+    /// The paths of the lab's files.
     layout: Layout,
+    /// The lab's hosts and their addresses.
     record: Record,
     pub kubeconfig: Kubeconfig,
     /// The client is dropped after an error, because its connections may lead to a dead server.
@@ -69,7 +71,7 @@ impl Cluster {
             Ok((nodes.items, pods.items, warnings.items))
         });
         let leader = async {
-            // With a single server, the leader cannot change.
+            // Skip the query if there is no second server, because the leader then cannot change.
             self.record.servers().nth(1)?;
             status::leader(&self.layout, &self.record, LEADER_TIMEOUT).await
         };
@@ -127,8 +129,9 @@ impl Cluster {
         .await
     }
 
-    /// Whether the daemon of `host` works again. The Ready condition does not show that, because it
-    /// stays true during a short fault. So a node must have renewed its Lease after `since`.
+    /// Whether the daemon of `host` works again. A server must pass `/readyz`, and a node must have
+    /// renewed its Lease after `since`. The Node's Ready condition would not do, because it stays
+    /// true during a short fault.
     pub async fn is_back(&self, host: &Host, since: Timestamp) -> bool {
         if host.role == Role::Server && self.is_ready(host).await.is_none() {
             return false;

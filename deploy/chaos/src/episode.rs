@@ -1,10 +1,12 @@
 //! Runs one *episode* of a chaos test: one fault on one host of the *lab*, the cluster on this
 //! machine. A [`Step`] names the fault and the host.
 //!
-//! A *check* is a request or command of the user's that shows whether the application works. Checks
-//! are *steady* once they have passed for two seconds. An episode waits for steady checks, injects
-//! the fault, keeps it in place for a while, repairs it, and waits for the lab to *settle*, which
-//! is to recover. Meanwhile the checks are repeated, and the cluster's state is read every second.
+//! A *check* is a request or command, given by the user, that shows whether the application works.
+//! Checks are *steady* once they have passed for two seconds. An episode waits for steady checks,
+//! injects the fault, keeps it in place for a while, repairs it, and waits for the lab to *settle*
+//! (recover). Meanwhile the checks are repeated, and the cluster's state is read every second. A
+//! [`Recording`] collects these results for the episode's report. Times are seconds since the start
+//! of the run.
 
 use crate::check::{Checker, Nodes};
 use crate::cluster::Cluster;
@@ -35,12 +37,15 @@ const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_SECONDS: f64 = 10.0;
 /// `RestartSec` of the daemons' systemd units.
 const RESTART_SECONDS: f64 = 2.0;
-/// The longest that the first fault waits for starting pods once the checks pass.
+/// Before the first fault, the run waits up to this long for pods that are still starting, even if
+/// the checks already pass.
 const START_SECONDS: f64 = 20.0;
 
 /// What all episodes of a run share.
 pub(crate) struct Runner<'a> {
+    /// The paths of the lab's files.
     pub layout: &'a Layout,
+    /// The lab's description: its hosts and addresses.
     pub record: &'a Record,
     pub options: &'a Options,
     pub cluster: &'a Cluster,
@@ -55,7 +60,8 @@ impl Runner<'_> {
         self.start.elapsed().as_secs_f64()
     }
 
-    /// Prints progress. A closed standard error must not prevent a repair.
+    /// Prints progress. Write errors are ignored, because a closed standard error must not prevent
+    /// a fault's repair.
     pub fn print_progress(&self, text: &str) {
         let _ = writeln!(std::io::stderr(), "[{:5.1} s] {}", self.now(), plain(text));
     }
@@ -69,6 +75,7 @@ impl Runner<'_> {
 
     pub async fn episode(&self, step: &Step, is_first: bool) -> anyhow::Result<Episode> {
         let snapshot = self.or_interrupt(self.cluster.snapshot()).await??;
+        // The checks are sent to these nodes in turn.
         let nodes = Nodes::new(self.record, &snapshot, step);
         let recording = Mutex::new(Recording::new(&step.host.name, snapshot));
         let faulty_host = || {
@@ -78,13 +85,13 @@ impl Runner<'_> {
                 ""
             }
         };
-        let record = |start: Instant, duration: Duration, error: Option<String>| {
+        let record_check = |start: Instant, duration: Duration, error: Option<String>| {
             let at = start.duration_since(self.start).as_secs_f64();
             recording.lock().check(at, duration.as_secs_f64(), error);
         };
         let unsettled = tokio::select! {
             result = Box::pin(self.inject_and_repair(step, &recording, is_first)) => result?,
-            never = Box::pin(self.checker.repeat(&nodes, faulty_host, record)) => match never {},
+            never = Box::pin(self.checker.repeat(&nodes, faulty_host, record_check)) => match never {},
             never = Box::pin(self.observe(&recording)) => match never {},
         };
         let recording = std::mem::take(&mut *recording.lock());
@@ -100,8 +107,8 @@ impl Runner<'_> {
         }
     }
 
-    /// Injects the fault, repairs it, and waits for the lab to settle. Returns the reason if it did
-    /// not. The fault is repaired even after an error or an interruption.
+    /// Injects the fault, repairs it, and waits for the lab to settle. Returns the reason if the
+    /// lab did not settle. The fault is repaired even after an error or an interruption.
     async fn inject_and_repair(
         &self,
         step: &Step,
@@ -110,6 +117,8 @@ impl Runner<'_> {
     ) -> anyhow::Result<Option<String>> {
         self.await_baseline(recording, is_first).await?;
         let name = step.host.name.as_str();
+        // Ask `caravel doctor --what-if` what the host's failure will do, to compare that with the
+        // result.
         let request = Box::pin(what_if::request(&self.cluster.kubeconfig, Some(name)));
         let prediction = match self.or_interrupt(request).await? {
             Ok(report) => Prediction::new(report, name, &recording.lock().cluster),
@@ -134,8 +143,8 @@ impl Runner<'_> {
             .await
     }
 
-    /// Waits until the checks are steady. It fails after a few seconds without that, unless pods
-    /// are still starting.
+    /// Waits until the checks are steady. Fails if they do not become steady within a few seconds.
+    /// That time is extended while pods are still starting.
     async fn await_baseline(
         &self,
         recording: &Mutex<Recording>,
@@ -162,8 +171,8 @@ impl Runner<'_> {
         }
     }
 
-    /// Keeps the fault in place for the duration that the user chose. By default, that depends on
-    /// when the cluster reacts, by marking the node NotReady or by finishing its drain.
+    /// Keeps the fault in place for the duration that the user chose. The default duration depends
+    /// on when the cluster reacts, by marking the node NotReady or by finishing the node's drain.
     async fn hold(&self, step: &Step, recording: &Mutex<Recording>) -> anyhow::Result<()> {
         let begun = self.now();
         let (mut reaction, mut reported_at, mut restarted_at) = (Reaction::Awaited, 0.0, 0.0);
@@ -184,6 +193,8 @@ impl Runner<'_> {
                 ));
             }
             self.or_interrupt(sleep(TICK)).await?;
+            // Keep the host short of memory or disk space, if that is the fault. If the shortage
+            // makes the daemon exit, restart it as systemd would.
             self.injector.sustain(step).await?;
             if elapsed - restarted_at >= RESTART_SECONDS && self.injector.revive(step).await {
                 restarted_at = elapsed;
@@ -196,7 +207,8 @@ impl Runner<'_> {
         }
     }
 
-    /// For a drain, evicts the node's pods until it is dropped. For other faults, it does nothing.
+    /// For a drain, keeps evicting the node's pods until this future is dropped. For other faults,
+    /// it does nothing.
     async fn drain(&self, step: &Step, recording: &Mutex<Recording>) -> Infallible {
         if step.fault != Fault::Drain {
             std::future::pending::<!>().await;

@@ -6,13 +6,14 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The shortest default duration of a fault. It exceeds the 12 s without a quorum after which nodes
-/// stop the pods that use fencing, so that a test shows that effect.
+/// The shortest default duration of a fault. After 12 s without a quorum, nodes stop the pods that
+/// use fencing. This duration is longer, so that a test shows that effect.
 const SHORTEST: f64 = 15.0;
 /// The longest wait for the cluster's [`Reaction`]. By default, a node without heartbeats is
 /// NotReady after 50 s.
 pub(crate) const LONGEST: f64 = 70.0;
-/// The time for which a fault outlasts the cluster's reaction, so that the checks show its effect.
+/// The time for which a fault outlasts the cluster's reaction, so that the test's checks see the
+/// effect of the reaction.
 const AFTERMATH: f64 = 3.0;
 /// The default duration of a memory or disk shortage. A node under pressure evicts one pod every 10
 /// s, so this leaves time for several evictions.
@@ -42,15 +43,17 @@ pub enum Fault {
 }
 
 /// Whether the cluster has reacted to a fault, by marking the node NotReady or by finishing its
-/// drain. A fault lasts until then by default.
+/// drain. By default, a fault lasts until the cluster has reacted.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Reaction {
     NotExpected,
     Awaited,
+    /// The cluster reacted this many seconds after the fault began.
     SeenAfter(f64),
 }
 
 impl Fault {
+    /// Whether the fault can be injected on `host`. `record` describes the test cluster.
     pub(crate) fn applies_to(self, record: &Record, host: &Host) -> bool {
         match self {
             Self::PowerOff | Self::Isolate => true,

@@ -1,9 +1,9 @@
 //! Injects the faults of a chaos test into the hosts of a *lab*, a cluster whose hosts are Linux
 //! namespaces on this machine, and repairs them.
 //!
-//! A fault is written to a file of its host, the *journal*, before it is injected. The file is
-//! removed after the repair. Every repair is idempotent, so if a test is killed, the next test or
-//! `caravel lab heal` can repair what it has left.
+//! Before a fault is injected into a host, it is recorded in that host's *journal* file. The file
+//! is removed after the repair. Every repair is idempotent, so if a test is killed, the next test
+//! or `caravel lab heal` can repair the faults that remain.
 
 use crate::cluster::Cluster;
 use crate::fault::Fault;
@@ -29,7 +29,9 @@ struct Journal {
 
 /// The exclusive right to inject and repair the faults of a lab.
 pub struct Injector {
+    /// The paths of the lab's files.
     layout: Layout,
+    /// The description of the lab's hosts and networks.
     record: Record,
     _lock: Flock<File>,
 }
@@ -53,7 +55,7 @@ impl Injector {
         self.layout.host(&host.name).join("fault.json")
     }
 
-    /// Runs `work` off the async workers, so that the checks go on meanwhile.
+    /// Runs `work` off the async workers, so that the test's health checks continue meanwhile.
     async fn on_host(
         &self,
         host: &Host,
@@ -106,8 +108,8 @@ impl Injector {
         .await
     }
 
-    /// Keeps the host short of memory or disk space as its usage changes. It is called often while
-    /// the fault lasts.
+    /// Keeps the host short of memory or disk space as its usage changes. Call this method often
+    /// while the fault lasts.
     pub(crate) async fn sustain(&self, step: &Step) -> anyhow::Result<()> {
         let fault = step.fault;
         self.on_host(&step.host, move |layout, record, host| match fault {
@@ -119,7 +121,7 @@ impl Injector {
     }
 
     /// Restarts the daemon if it has exited for lack of memory or disk space, as a service manager
-    /// would. Returns whether it had exited.
+    /// would. Returns whether the daemon had exited.
     pub(crate) async fn revive(&self, step: &Step) -> bool {
         let has_exited =
             step.fault.is_shortage() && daemon::running(&self.layout, &step.host).is_none();
@@ -160,7 +162,7 @@ impl Injector {
         self.on_host(host, move |layout, record, host| {
             match journal.fault {
                 // Powering off deletes the host's namespaces and creates new ones. If the test was
-                // killed in between, repeating it creates them.
+                // killed in between, powering off again creates the missing namespaces.
                 Fault::PowerOff if isolation::is_off(layout, host) => {
                     reboot::power_off(layout, record, host)?
                 }

@@ -24,22 +24,27 @@ pub struct Selection {
     pub faults: Vec<Fault>,
     /// If this is empty, all running servers and nodes are selected.
     pub hosts: Vec<String>,
+    /// If set, the order of the faults is shuffled with this seed.
     pub seed: Option<u64>,
+    /// The number of faults to inject. `None` injects each selected fault on each host once.
     pub rounds: Option<usize>,
 }
 
 #[derive(Clone, Debug)]
 pub struct Options {
     pub check: Check,
+    /// The time between two checks.
     pub interval: Duration,
     /// The time after which an unfinished check counts as failed.
     pub timeout: Duration,
     pub selection: Selection,
     /// How long each fault lasts. `None` selects each fault's default.
     pub duration: Option<Duration>,
-    /// The time that the checks and the cluster get to recover after a repair.
+    /// The time that the checks and the cluster get to recover after a fault has been removed.
     pub settle: Duration,
+    /// The round-trip time of the fault `slow-link`.
     pub round_trip_ms: u64,
+    /// The packet loss of the fault `lossy-link`.
     pub loss_percent: f64,
     pub thresholds: Thresholds,
 }
@@ -48,7 +53,8 @@ impl Options {
     /// Fails if a value is out of range for a test that injects `steps` faults.
     pub(crate) fn validate(&self, steps: usize) -> anyhow::Result<()> {
         let (interval, settle) = (self.interval.as_secs_f64(), self.settle.as_secs_f64());
-        let duration = self.duration.map_or(LONGEST, |held| held.as_secs_f64());
+        // Without `--duration`, assume `LONGEST`, the longest wait for the cluster's reaction.
+        let duration = self.duration.map_or(LONGEST, |given| given.as_secs_f64());
         let round_trip = self.round_trip_ms as f64;
         for (flag, value, range, words) in [
             ("--interval", interval, 0.02..=10.0, "20ms to 10s"),
@@ -84,10 +90,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_out_of_range_are_named() {
+    fn the_error_names_the_flag_that_is_out_of_range() {
         type Change = fn(&mut Options);
         // Columns: the change to the default options, the number of faults, and the first word of
-        // the expected error.
+        // the expected error. The last case makes too many checks.
         let cases: [(Change, usize, &str); 7] = [
             (|_| {}, 1000, ""),
             (|options| options.interval = Duration::ZERO, 1, "--interval"),

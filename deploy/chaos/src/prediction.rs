@@ -1,5 +1,6 @@
 //! Compares what `caravel doctor --what-if` predicted for a host's failure with what happened while
-//! a chaos test injected a fault there.
+//! a chaos test injected a fault on that host. A [`Snapshot`] is the state of the cluster's pods at
+//! one moment.
 
 use crate::snapshot::{Phase, PodState, Snapshot};
 use caravel_health::Reference;
@@ -12,22 +13,24 @@ pub struct Prediction {
     pub impacts: Vec<Impact>,
 }
 
+/// The predicted outcome for one object, and what was observed.
 #[derive(Debug, Serialize)]
 pub struct Impact {
     pub outcome: Outcome,
     pub about: Reference,
     pub detail: String,
-    /// This is `None` for a server, a claim, and a pod whose controller is not built in.
+    /// This is `None` if the object is not a workload with pods, as for a server, a
+    /// PersistentVolumeClaim, or a pod whose controller is not built in.
     pub observed: Option<Observed>,
 }
 
-/// What happened to a workload while the fault was held.
+/// What happened to a workload while the fault lasted.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Observed {
-    /// The fewest ready pods that it had on the other hosts.
+    /// The fewest ready pods that the workload had on the other hosts.
     pub ready_elsewhere: usize,
-    /// The time at which a new pod was first ready on another host.
+    /// The seconds from the injection until a new pod was first ready on another host.
     pub replaced_after_seconds: Option<f64>,
     /// Whether a new pod was left without a node.
     pub unschedulable: bool,
@@ -63,7 +66,8 @@ impl Prediction {
         }
     }
 
-    /// Takes account of the snapshot `now`, which is from `seconds` after the injection.
+    /// Updates the observations from the snapshot `now`, which was taken `seconds` after the fault
+    /// was injected on `host`. `before` is a snapshot from before the fault.
     pub(crate) fn observe(&mut self, host: &str, before: &Snapshot, now: &Snapshot, seconds: f64) {
         for impact in &mut self.impacts {
             let Some(observed) = &mut impact.observed else {
@@ -92,7 +96,7 @@ impl Impact {
         format!("{} {}{slash}{}", about.kind, about.namespace, about.name)
     }
 
-    /// Says what happened, given the time for which the API was unavailable.
+    /// Says what happened, given the seconds for which the API was unavailable.
     pub(crate) fn happened(&self, api_outage: f64) -> String {
         let Some(observed) = &self.observed else {
             return match self.outcome {
@@ -142,8 +146,9 @@ mod tests {
 
     #[test]
     fn a_workload_is_followed_through_the_fault() {
-        // `|` separates the states of successive seconds. `a@n` is a ready pod on the node `n`,
-        // which has the fault, and `:PHASE` gives a pod another phase.
+        // `|` separates the snapshots of successive seconds. `a@n` is the ready pod `a` on the node
+        // `n`, and `:PHASE` gives a pod another phase. A name without `@` is a node. The fault is
+        // on the node `n`.
         for (snapshots, expected) in [
             (
                 "a@n b@m | a@n b@m",

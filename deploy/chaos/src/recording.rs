@@ -1,10 +1,12 @@
 //! Collects what happens during one *episode* of a chaos test, which is one fault on one host, and
 //! turns it into the episode's report.
 //!
-//! It receives the results of *checks*, the requests or commands that show whether the application
-//! works, and *snapshots* of the cluster's nodes and pods. The changes between snapshots form the
-//! *timeline*. Times are seconds on the caller's clock, until [`Recording::finish`] counts them
-//! from the fault's injection.
+//! A [`Recording`] receives two kinds of input. A *check* is a request or command that shows
+//! whether the application works, and its result is a `Sample`. A *snapshot* is the state of the
+//! cluster's nodes and pods. The changes between snapshots form the *timeline*.
+//!
+//! The caller passes times as seconds on its own clock. In the timeline and in the report, times
+//! are seconds since the fault's injection.
 
 use crate::changes::{changes, new_warnings};
 use crate::fault::{Fault, Reaction};
@@ -33,10 +35,13 @@ pub(crate) struct Recording {
     /// The time at which the latest snapshot was requested.
     observed: f64,
     api_down_since: Option<f64>,
+    /// The total duration of the API outages that have ended.
     api_outage: f64,
     host: String,
+    /// The times at which the fault was injected and repaired.
     injected: Option<f64>,
     repaired: Option<f64>,
+    /// The impact that `caravel doctor --what-if` predicted, which is compared with the snapshots.
     prediction: Prediction,
     timeline: Vec<Entry>,
     omitted_entries: usize,
@@ -62,13 +67,15 @@ impl Recording {
         }
     }
 
-    /// Adds a check. Checks must arrive in the order of their starts.
+    /// Adds a check that started at `at` and took `seconds`. Checks must be added in the order in
+    /// which they started.
     pub fn check(&mut self, at: f64, seconds: f64, error: Option<String>) {
         let error = error.as_deref().map(shortened);
         self.samples.push(Sample { at, seconds, error });
     }
 
     /// Adds the result of a request for a snapshot, which was made at `at` and ended at `end`.
+    /// `None` means that the request failed.
     pub fn observe(&mut self, at: f64, end: f64, snapshot: Option<Snapshot>) {
         let Some(mut snapshot) = snapshot else {
             if self.api_down_since.is_none() {
@@ -97,7 +104,7 @@ impl Recording {
         self.observed = at;
     }
 
-    /// Adds a line to the timeline, which starts with the injection.
+    /// Adds a line to the timeline. Lines from before the injection are dropped.
     pub fn note(&mut self, at: f64, text: &str) {
         self.add_line(at, text, Repeats::Keep);
     }
@@ -139,6 +146,7 @@ impl Recording {
     /// or its drain has finished.
     pub fn reaction(&self, fault: Fault) -> Reaction {
         let is_seen = match self.cluster.nodes.get(&self.host) {
+            // Such a fault keeps the node from renewing its Lease.
             Some(node) if fault.silences_daemon() => !node.is_ready,
             Some(_) if fault == Fault::Drain => self.cluster.to_drain(&self.host).is_empty(),
             _ => return Reaction::NotExpected,
@@ -207,6 +215,7 @@ impl Recording {
             sample.at = rounded(sample.at - injected);
             sample.seconds = rounded(sample.seconds);
         }
+        // Add a line for each burst of failed checks.
         for (at, text) in bursts(&self.samples) {
             self.note(at + injected, &text);
         }
@@ -260,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_episode_counts_from_the_injection() {
+    fn the_times_in_a_report_are_relative_to_the_injection() {
         // `parse` takes the names of nodes, with `:down` after a NotReady one.
         let mut recording = Recording::new("n", parse("n m:down"));
         recording.observe(98.0, 98.0, Some(parse("n m")));
@@ -274,6 +283,7 @@ mod tests {
         assert_eq!(recording.reaction(Fault::Kill), Reaction::SeenAfter(3.0));
         assert_eq!(recording.reaction(Fault::Memory), Reaction::NotExpected);
         recording.repair(104.0);
+        // No snapshot has been requested since time 104, which is reported as an unavailable API.
         assert_eq!(
             recording.unsettled(104.0).unwrap(),
             "the API is unavailable"
@@ -298,6 +308,7 @@ mod tests {
             .timeline
             .iter()
             .map(|entry| format!("{} {}", entry.at, entry.text));
+        // Each line starts with its time in seconds since the injection.
         let expected = [
             "0 the fault is injected",
             "1 2 checks fail within 1.0 s: refused",

@@ -22,12 +22,13 @@ use serde::Serialize;
 pub struct Report {
     /// Whether every selected fault was injected, and the application survived each.
     pub passed: bool,
-    /// The reason if the run ended without a verdict, as after an interruption.
+    /// Why the run ended without a verdict, if it did. For example, it may have been interrupted.
     pub error: Option<String>,
     /// A description of the check.
     pub check: String,
     pub seed: Option<u64>,
     pub thresholds: Thresholds,
+    /// The duration of the whole run.
     pub seconds: f64,
     pub faults: Vec<Episode>,
     pub skipped: Vec<Skipped>,
@@ -47,12 +48,16 @@ pub struct Episode {
     #[serde(flatten)]
     pub statistics: Statistics,
     pub repaired_after_seconds: f64,
-    /// The time from the injection until the cluster had recovered, or the wait for that timed out.
+    /// The time from the injection until the cluster had recovered, or until the test gave up
+    /// waiting for the recovery.
     pub seconds: f64,
     pub api_unavailable_seconds: f64,
+    /// The impact that was predicted, before the fault, for a failure of this host.
     pub prediction: Prediction,
     pub timeline: Vec<Entry>,
+    /// The number of entries that were left out of `timeline`.
     pub omitted_entries: usize,
+    /// The results of the individual checks.
     pub samples: Vec<Sample>,
 }
 

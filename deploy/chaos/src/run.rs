@@ -18,7 +18,8 @@ use std::io::Write as _;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// Calls `finished` after each episode. After `interrupt`, it repairs the present fault and returns.
+/// Runs the test, and calls `finished` after each episode. If `interrupt` is cancelled, the current
+/// fault is repaired and the run ends.
 ///
 /// # Errors
 /// Fails if the run cannot begin. A later error is returned in [`Report::error`].
@@ -29,6 +30,7 @@ pub async fn run(
     finished: impl Fn(&Episode),
 ) -> anyhow::Result<Report> {
     let start = Instant::now();
+    // The `Record` describes the lab's hosts, and the `Layout` gives the paths of the lab's files.
     let (record, injector) = (Record::load(layout)?, Injector::lock(layout)?);
     let cluster = Cluster::new(layout, &record)?;
     heal(&record, &injector, &cluster, options, interrupt).await?;
@@ -64,7 +66,8 @@ pub async fn run(
             index + 1,
             steps.len()
         ));
-        match Box::pin(runner.episode(step, index == 0)).await {
+        let is_first = index == 0;
+        match Box::pin(runner.episode(step, is_first)).await {
             Ok(episode) => {
                 finished(&episode);
                 report.faults.push(episode);
@@ -89,8 +92,8 @@ pub async fn run(
     Ok(report)
 }
 
-/// Repairs the faults that a killed earlier run has left, and waits until the daemons of those
-/// hosts work again.
+/// Repairs the faults that an earlier run left because it was killed, and waits until the daemons
+/// of the affected hosts work again.
 async fn heal(
     record: &Record,
     injector: &Injector,
@@ -103,9 +106,9 @@ async fn heal(
             std::io::stderr(),
             "repaired the fault {fault} of {name}, which an earlier run left"
         );
-        let (host, repaired) = (record.host(&name)?, caravel_host::clock::machine_now());
+        let (host, repaired_at) = (record.host(&name)?, caravel_host::clock::machine_now());
         let begun = Instant::now();
-        while !cluster.is_back(host, repaired).await && !interrupt.is_cancelled() {
+        while !cluster.is_back(host, repaired_at).await && !interrupt.is_cancelled() {
             anyhow::ensure!(
                 begun.elapsed() < options.settle,
                 "the daemon of {name} is not back"

@@ -1,5 +1,5 @@
-//! Decides which faults a chaos test injects into which hosts, and in which order. The hosts are
-//! those of a *lab*, a cluster on this machine, and its [`Record`] lists them.
+//! Decides which faults a chaos test injects into which hosts, and in which order. The test runs in
+//! a *lab*, which is a cluster on this machine. The lab's [`Record`] lists its hosts.
 
 use crate::fault::Fault;
 use crate::options::Selection;
@@ -15,8 +15,8 @@ pub(crate) struct Step {
     pub host: Host,
 }
 
-/// Lists each selected fault on each selected host. A seed shuffles that list. `rounds` is the
-/// total number of steps, for which the list is shortened or repeated.
+/// Returns a step for each selected fault on each selected host, shuffled if `selection.seed` is
+/// set. If `selection.rounds` is set, the list is shortened or repeated to that number of steps.
 pub(crate) fn schedule(
     record: &Record,
     selection: &Selection,
@@ -81,7 +81,8 @@ fn faults(record: &Record, selection: &Selection) -> anyhow::Result<Vec<Fault>> 
     Ok(selection.faults.clone())
 }
 
-/// The generator SplitMix64. It is written out so that a seed means the same in every release.
+/// The random number generator SplitMix64. It is implemented here, and not taken from a library, so
+/// that a seed gives the same order in every release.
 fn split_mix(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mixed = (*state ^ (*state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -20,8 +20,9 @@ pub(crate) struct Snapshot {
     pub nodes: BTreeMap<String, NodeState>,
     /// The pods, by their UIDs.
     pub pods: BTreeMap<String, PodState>,
-    /// The text of each warning event, by its UID and version.
+    /// The text of each warning event, by its UID and resource version.
     pub warnings: BTreeMap<String, String>,
+    /// The name of the server that is the leader.
     pub leader: Option<String>,
 }
 
@@ -104,7 +105,7 @@ impl Snapshot {
             }
         }
         let unready = self.unready();
-        // This finds a pod only if more pods are unready than before.
+        // Indexing by the earlier count returns a pod only if more pods are unready than before.
         let pod = unready.get(before.unready().len())?;
         Some(format!(
             "the pod {}/{} is not ready",
@@ -192,8 +193,9 @@ fn warning(event: &Event) -> (String, String) {
 }
 
 /// Builds a snapshot from a list of words. `n` is a Ready node, `n:down` a NotReady one, and
-/// `n:TAINT` a tainted one. `a@n` is a ready pod of the Deployment `default/web` on the node `n`,
-/// and `a@n:PHASE` is one in another phase.
+/// `n:TAINT` a tainted one. `a@n` is the ready pod `a` of the Deployment `default/web` on the node
+/// `n`, and `a@` has no node. A pod may have the suffix `:starting`, `:pending` or `:terminating`.
+/// Any other suffix is the reason for which it failed.
 #[cfg(test)]
 pub(crate) fn parse(text: &str) -> Snapshot {
     let mut snapshot = Snapshot::default();
@@ -254,8 +256,9 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_belongs_to_the_workload_that_a_prediction_names() {
+    fn a_pods_workload_is_its_deployment_or_its_controller_or_itself() {
         for (kind, name, expected) in [
+            // Columns: the kind and name of the pod's controller, and the expected workload.
             ("ReplicaSet", "web-abc", "Deployment web"),
             ("ReplicaSet", "web", "ReplicaSet web"),
             ("StatefulSet", "db-abc", "StatefulSet db-abc"),

@@ -17,6 +17,7 @@ const STALL: f64 = 1.0;
 pub struct Sample {
     /// The time at which the check started.
     pub at: f64,
+    /// How long the check took.
     pub seconds: f64,
     /// The reason, if the check failed.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -29,7 +30,8 @@ pub struct Statistics {
     pub checks: usize,
     pub failed_checks: usize,
     pub longest_gap_seconds: f64,
-    /// The time from the injection until the end of the last gap, or `None` if that never ended.
+    /// The time from the injection until the end of the last gap, or `None` if that gap never
+    /// ended.
     pub recovery_seconds: Option<f64>,
 }
 
@@ -45,7 +47,8 @@ pub(crate) fn rounded(seconds: f64) -> f64 {
 }
 
 impl Statistics {
-    /// `samples` are in the order of their starts. Those that ended before the injection do not count.
+    /// Summarizes `samples`, which are ordered by their start times. Those that ended before the
+    /// injection are not counted. `end` is the time at which the observation ended.
     pub(crate) fn of(samples: &[Sample], end: f64) -> Self {
         let mut statistics = Self::default();
         let (mut gap_start, mut recovery) = (None, 0.0_f64);
@@ -74,12 +77,13 @@ impl Statistics {
     }
 }
 
-/// Returns the starts and ends of the periods in which a check hung before it passed, while no other passed.
+/// Returns the starts and ends of the periods in which a check hung, and no other check passed.
+/// Only checks that passed in the end are considered.
 fn stalls(samples: &[Sample]) -> Vec<(f64, f64)> {
     let mut passed = Vec::from_iter(samples.iter().filter(|sample| sample.error.is_none()));
     passed.sort_by(|one, other| one.end().total_cmp(&other.end()));
     let before = passed.iter().filter(|sample| sample.end() < 0.0);
-    let usual = before.map(|sample| sample.seconds).fold(0.0, f64::max);
+    let slowest_before = before.map(|sample| sample.seconds).fold(0.0, f64::max);
     let mut last_end = f64::MIN;
     let periods = passed.iter().map(|sample| {
         let start = sample
@@ -88,11 +92,12 @@ fn stalls(samples: &[Sample]) -> Vec<(f64, f64)> {
         (start, sample.end())
     });
     periods
-        .filter(|(start, end)| end - start > usual + STALL)
+        .filter(|(start, end)| end - start > slowest_before + STALL)
         .collect()
 }
 
-/// Describes each burst of failed checks, with its start and its first error.
+/// Returns the start time and a description of each burst of failed checks. The description has the
+/// burst's first error.
 pub(crate) fn bursts(samples: &[Sample]) -> Vec<(f64, String)> {
     let is_counted = |sample: &&Sample| sample.error.is_some() && sample.end() >= 0.0;
     let failed = Vec::from_iter(samples.iter().filter(is_counted));

@@ -23,8 +23,9 @@ impl Drop for Group {
     }
 }
 
-/// Succeeds if the command does. `unaffected` is a node without the fault, which the command can
-/// use through its environment. The caller sets the timeout.
+/// Succeeds if the command does. `layout` has the paths of the test cluster. `unaffected` is a node
+/// without the injected fault, whose name and address are passed in the command's environment. The
+/// caller sets the timeout.
 pub(super) async fn run(
     words: &[OsString],
     layout: &Layout,

@@ -11,8 +11,9 @@ use std::net::{IpAddr, SocketAddr};
 use tokio::net::TcpSocket;
 use url::{Position, Url};
 
-/// Connects to `address`. If `from` names a host of the test cluster, the connection starts in that
-/// host's network namespace, and otherwise in this machine's. The caller sets the timeout.
+/// Connects to `address`. If `from` names a host of the test cluster `layout`, the connection
+/// starts in that host's network namespace. Otherwise it starts in the current one. The caller sets
+/// the timeout.
 pub(super) async fn get(
     url: &Url,
     layout: &Layout,

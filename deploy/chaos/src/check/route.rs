@@ -1,6 +1,6 @@
-//! Decides where a chaos test sends the requests that check a URL. The cluster is a *lab*: all its
-//! hosts are Linux namespaces on this machine, and its [`Record`] lists them. No name is looked up
-//! in DNS, and no request leaves this machine.
+//! Decides where a chaos test sends the requests with which it checks that a URL still works. The
+//! cluster is a *lab*: all its hosts are Linux namespaces on this machine, and its [`Record`] lists
+//! them. No name is looked up in DNS, and no request leaves this machine.
 
 use super::Node;
 use anyhow::{Context as _, bail, ensure};
@@ -18,7 +18,7 @@ pub(super) enum Route {
     Address(IpAddr),
     /// This machine connects to the nodes in turn, for a node port or an Ingress.
     Nodes,
-    /// The nodes that do not have the fault connect to a Service's cluster IP.
+    /// The nodes into which no fault is injected connect to a Service's cluster IP.
     Service(IpAddr),
 }
 
@@ -78,7 +78,7 @@ impl Route {
     }
 
     /// Returns the name of the node to connect from, or `None` for this machine, and the address to
-    /// connect to. `unaffected` is a node without the fault, and `responding` is one that a load
+    /// connect to. `unaffected` is a node without the fault, and `responding` is a node that a load
     /// balancer with health checks would use.
     pub fn source_and_target<'a>(
         &self,

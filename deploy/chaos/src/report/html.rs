@@ -37,7 +37,7 @@ fn class(passed: bool) -> &'static str {
     if passed { "passed" } else { "failed" }
 }
 
-/// A table without rows is left out.
+/// Renders a table, or nothing if there are no rows.
 fn table<const N: usize>(
     class: &str,
     columns: [&str; N],

@@ -1,4 +1,5 @@
-//! Renders a chaos test's report as JUnit XML, with a test case for each fault on each host.
+//! Renders a chaos test's report as JUnit XML, with a test case for each fault on each host. An
+//! `Episode` is the result of one such fault.
 
 use super::markup::escape;
 use super::{Episode, Report, text};
@@ -7,7 +8,8 @@ const SUITE: &str = "caravel lab chaos";
 
 pub fn document(report: &Report) -> String {
     let mut cases = Vec::from_iter(report.faults.iter().map(case));
-    // An error that ended the test is reported on the first fault that did not complete.
+    // An error that ended the test is reported on the first of the faults that did not complete,
+    // which are in `report.skipped`.
     let mut error = report.error.as_deref();
     let errors = usize::from(error.is_some());
     for step in &report.skipped {

@@ -1,5 +1,6 @@
-//! Plots one fault of a chaos test as SVG. A *check* is a request or command that is repeated to
-//! show whether the application works. The plot has the duration of each passed check, a bar for
+//! Plots one `Episode` of a chaos test as SVG: the time from a fault's injection to the recovery. A
+//! *check* is a request or command that is repeated to show whether the application works, and a
+//! `sample` is the result of one check. The plot has the duration of each passed check, a bar for
 //! each failed one, and a mark for each logged event. Checks that fall into the same column of
 //! pixels are drawn once, so the image's size is bounded.
 

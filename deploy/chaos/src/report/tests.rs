@@ -6,8 +6,9 @@ use crate::statistics::samples;
 
 const HOSTILE: &str = "<script>\"&'\u{1b}[2J\u{ffff}]]>";
 
-/// The result of a power-off on `host`. `pattern` has one application check for each second from -2
-/// s on: `.` passes, and `x` fails.
+/// Builds an *episode*, the result of one fault, for a power-off of `host`. `pattern` has one
+/// character for each check of the application: `.` passes, and `x` fails. There is one check a
+/// second, starting two seconds before the fault.
 fn episode(host: &str, pattern: &str) -> Episode {
     let mut samples = samples(pattern);
     for error in samples
@@ -78,6 +79,7 @@ fn junit_counts_agree_with_its_cases() {
     let text = junit::document(&report());
     let document = roxmltree::Document::parse(&text).unwrap();
     let suite = document.root_element().first_element_child().unwrap();
+    // The error that interrupted the run is reported on the first of the two skipped faults.
     for (attribute, tag, expected) in [
         ("tests", "testcase", 4),
         ("failures", "failure", 1),
@@ -98,12 +100,12 @@ fn the_page_is_well_formed_and_escapes_markup() {
         (count(&document, "svg"), count(&document, "script")),
         (2, 0)
     );
-    // Two bars are failed checks, and the legend of each of the two plots has one more.
+    // The class marks the two failed checks, and one entry in the legend of each of the two plots.
     assert_eq!(text.matches("class=\"bad\"").count(), 2 + 2);
 }
 
 #[test]
-fn a_plot_does_not_grow_with_its_checks() {
+fn the_size_of_a_plot_is_bounded_however_many_checks_it_shows() {
     let svg = plot::svg(&episode("node-1", &".x".repeat(50_000)));
     assert!(svg.len() < 200_000, "{}", svg.len());
 }

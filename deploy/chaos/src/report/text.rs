@@ -4,7 +4,8 @@
 use super::{COLUMNS, Episode, Report};
 use caravel_diagnostics::plain::plain;
 
-/// An episode's figures, its prediction and its timeline.
+/// Renders an episode: its measurements, the impact that was predicted before the fault beside the
+/// observed impact, and its timeline.
 pub fn episode(episode: &Episode) -> String {
     let [_, _, result, failed, gap, recovery, predicted] = episode.cells();
     let mut lines = vec![
@@ -60,6 +61,7 @@ pub fn summary(report: &Report) -> String {
     joined(&lines)
 }
 
+/// Joins the lines. `plain` escapes their control characters.
 fn joined(lines: &[String]) -> String {
     Vec::from_iter(lines.iter().map(|line| plain(line))).join("\n") + "\n"
 }
