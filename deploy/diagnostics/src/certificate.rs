@@ -1,6 +1,6 @@
-//! Reads the validity periods of the cluster's certificates. Those of the CA and the user are in
-//! the kubeconfig, and a server's comes from a TLS handshake with it. For a node, a server reports
-//! the certificate that the node presented to it.
+//! Reads the validity periods of the cluster's certificates. The certificates of the CA and the
+//! user are in the kubeconfig. A server's certificate is read in a TLS handshake. For a node, a
+//! server reports the validity of the certificate that it saw when it connected to the node.
 
 use crate::member;
 use crate::node_route::{self, Route};
@@ -22,13 +22,15 @@ use tokio::time::timeout;
 
 /// The timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout for a node that sends heartbeats. It is longer than the timeout with which a server
-/// connects to the node, so that the server's error is reported instead of a plain timeout.
+/// The timeout for querying a node that sends heartbeats. It is longer than the timeout with which
+/// a server connects to the node, so that the server's error is reported instead of a plain
+/// timeout.
 const LIVE_NODE_TIMEOUT: Duration = Duration::from_secs(11);
 const NODES_AT_ONCE: usize = 64;
 /// The kubelet port.
-const NODE_PORT: u16 = 10250;
-/// Identifies the CA in JSON output. It must not change, because scripts match it.
+const KUBELET_PORT: u16 = 10250;
+/// The CA's value of `whose`, which appears in JSON output. It must not change, because scripts
+/// match it.
 const CA: &str = "the cluster's authority";
 
 /// A certificate's validity period, in Unix time.
@@ -79,6 +81,7 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
             Ok(response) => {
                 let members = response.into_inner().members.into_iter();
                 urls.extend(
+                    // `is_there` selects the current servers: voters and learners.
                     members
                         .filter(member::is_there)
                         .map(|member| (member.name, member.api_url)),
@@ -141,9 +144,9 @@ pub async fn of_nodes(
 }
 
 /// Returns the validity of the certificate that the node presents to a server. The request goes
-/// through a server because, from this machine, the node's private address may belong to another
-/// host. If the server's release does not report the certificate, this connects to the node
-/// directly.
+/// through a server because, on this machine's network, the node's private address may belong to
+/// another host. If the server is of an older release that does not report the certificate, this
+/// function connects to the node directly.
 async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, SpanError> {
     let address = address(node).ok_or(SpanError::NoAddress)?;
     let max_wait = if caravel_net::node::is_alive(node) {
@@ -158,7 +161,7 @@ async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, S
             ..
         })) => Ok(Span { from, until }),
         Ok(Some(Route::Failed(why))) => Err(SpanError::Server(why)),
-        Ok(None) => at(address, NODE_PORT, ca).await,
+        Ok(None) => at(address, KUBELET_PORT, ca).await,
         Err(_) => Err(SpanError::Timeout(max_wait)),
     }
 }
@@ -186,7 +189,8 @@ pub async fn of_url(url: &str, ca: &str) -> Result<Span, SpanError> {
     at(address.ip(), address.port(), ca).await
 }
 
-/// Returns the validity of the certificate presented at an address. It must be signed by `ca`.
+/// Returns the validity of the certificate presented at an address. The certificate must be signed
+/// by `ca`.
 pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, SpanError> {
     let result = timeout(
         HANDSHAKE_TIMEOUT,
@@ -200,13 +204,14 @@ pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, SpanError> {
     }
 }
 
-/// Whether the server at `url` has a certificate that is not valid for `host`. False if that cannot be found out.
+/// Whether the server at `url` has a certificate that is not valid for `host`. Returns false if
+/// the handshake fails for any other reason.
 pub async fn lacks_name(url: &str, host: &str, ca: &str) -> bool {
     let handshake = async {
         let url = url::Url::parse(url)?;
-        let own = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let url_host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-        handshake_with((own, url.port().unwrap_or(443)), name, ca).await
+        handshake_with((url_host, url.port().unwrap_or(443)), name, ca).await
     };
     let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, handshake).await else {
         return false;

@@ -2,7 +2,7 @@
 //! remedy for each thing that is missing.
 //!
 //! The tests run in temporary namespaces and leave nothing behind. The one exception is that on
-//! cgroup v2, the controllers that they enable in the root cgroup stay enabled.
+//! cgroup v2, the controllers that the tests enable in the root cgroup stay enabled.
 
 mod controllers;
 mod link;
@@ -148,7 +148,7 @@ pub fn all() -> Vec<Finding> {
         ));
         findings.push(nftables());
     }
-    for (name, needed, remedy) in [
+    for (name, required, remedy) in [
         ("nft", true, "install the package nftables"),
         (
             "ip",
@@ -165,7 +165,7 @@ pub fn all() -> Vec<Finding> {
         findings.push(finding(
             name,
             path.is_some(),
-            needed,
+            required,
             path.as_deref().unwrap_or("not in PATH"),
             remedy,
         ));
@@ -225,7 +225,8 @@ fn cgroups() -> Finding {
     )
 }
 
-/// Reports the SELinux mode, if the kernel has SELinux. It never keeps pods from running.
+/// Reports the SELinux mode, if the kernel has SELinux. This check never fails, because SELinux
+/// never keeps pods from running.
 fn selinux() -> Option<Finding> {
     let mode = match fs::read_to_string("/sys/fs/selinux/enforce").ok()?.trim() {
         "1" => "enforcing",
@@ -235,6 +236,7 @@ fn selinux() -> Option<Finding> {
     Some(finding("selinux", true, false, &found, ""))
 }
 
+/// Whether the kernel supports this type of file system, after loading its module if necessary.
 fn filesystem(name: &str) -> bool {
     let listed = || {
         fs::read_to_string("/proc/filesystems")
@@ -302,6 +304,7 @@ fn in_namespace(work: impl FnOnce() -> bool + Send) -> bool {
     })
 }
 
+/// Looks a program up in `PATH`.
 fn program(name: &str) -> Option<String> {
     let path = std::env::var("PATH").unwrap_or_default();
     path.split(':')

@@ -2,8 +2,8 @@
 //! writes support bundles.
 //!
 //! It queries the servers, the Kubernetes API and this machine, and changes nothing unless
-//! `--network` is given. The module `findings` evaluates the facts without I/O. No secret is
-//! requested, and text that looks like one is redacted from a bundle.
+//! `--network` is given. The module `findings` evaluates the facts without I/O. The doctor requests
+//! no secrets, and redacts text that looks like a secret from a bundle.
 
 mod bundle;
 mod facts;
@@ -30,13 +30,16 @@ pub struct Diagnosis {
     findings: Vec<Finding>,
     /// Descriptions of what was checked, for the output.
     checked: Vec<String>,
+    /// The "what if" report: the predicted impact of each machine's failure.
     prediction: Option<failure::Report>,
 }
 
 impl Diagnosis {
-    /// Examines the cluster and this machine. With `probe_image`, also tests the network from pods of that image.
+    /// Examines the cluster and this machine. With `probe_image`, it also tests the pod network by
+    /// starting pods with that image.
     pub async fn of(kubeconfig: &Kubeconfig, probe_image: Option<&str>) -> Diagnosis {
         let mut facts = facts::gather(kubeconfig).await;
+        // These are the requirements for running pods that this machine does not meet.
         facts.lacking = facts::lacking();
         Box::pin(Self::from_facts(kubeconfig, facts, probe_image)).await
     }
@@ -55,6 +58,7 @@ impl Diagnosis {
         let (mut findings, components) = examine(kubeconfig, &facts).await;
         let mut checked = checked(&facts);
         let mut prediction = None;
+        // The remaining checks need the Kubernetes API, which works if the nodes could be listed.
         if facts.nodes.is_ok() {
             checked.extend(Box::pin(resources::objects::check(kubeconfig, &mut findings)).await);
             let report = what_if::request(kubeconfig, None)
@@ -63,6 +67,7 @@ impl Diagnosis {
                     machines: Vec::new(),
                     incomplete: [describe(&error)].into(),
                 });
+            // Report the objects that are affected by machines that are already down.
             findings.extend(what_if::stranded(&report));
             prediction = Some(report);
             if let Some(image) = probe_image {
@@ -120,7 +125,8 @@ impl Diagnosis {
 }
 
 /// Returns the report of `caravel doctor -o json` for the web UI. It omits the checks of this
-/// machine's kernel, and those of objects, which depend on the viewer's permissions.
+/// machine's kernel. It also omits the checks of API objects, which the viewer may not be allowed
+/// to list.
 pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
     let facts = facts::gather(kubeconfig).await;
     let (findings, components) = examine(kubeconfig, &facts).await;
@@ -129,12 +135,13 @@ pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
 
 async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>, Components) {
     let mut findings = findings::findings(facts);
-    // Clock findings come first, since a wrong clock may cause the others.
+    // Clock findings come first, since a wrong clock may cause the other findings.
     let clocks = Box::pin(machines::clocks::findings(kubeconfig, facts)).await;
     findings.splice(..0, clocks);
     let mut components = Components::default();
     if facts.nodes.is_ok() {
         components = Box::pin(Components::gather(kubeconfig, facts)).await;
+        // The argument names the leader, if another server could take over from it.
         findings.extend(components.findings(facts.replaceable_leader()));
         findings.extend(resources::unsupported::findings(kubeconfig).await);
         findings.extend(resources::add_ons::findings(kubeconfig).await);
@@ -157,7 +164,8 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>
     (findings, components)
 }
 
-/// Describes what [`examine`] has checked, which depends on the requests that succeeded.
+/// Describes what [`examine`] has checked, which depends on whether the Raft members and the
+/// nodes could be listed.
 fn checked(facts: &facts::Facts) -> Vec<String> {
     let mut checked = Vec::new();
     if facts.members.is_ok() {
@@ -191,6 +199,7 @@ fn table(
             Severity::Warning => "warning",
             Severity::Notice => "notice",
         };
+        // `plain` escapes control characters.
         let (code, message) = (finding.code, plain(&finding.message));
         text.push_str(&format!("{word:<8} {code:<22} {message}\n"));
         if !finding.remedy.is_empty() {
@@ -207,24 +216,24 @@ fn table(
             .filter(|finding| finding.severity == severity)
             .count()
     };
-    let mut seen = format!(
+    let mut scope = format!(
         "{} server(s) and {} node(s) checked",
         facts.servers.len(),
         facts.nodes.as_ref().map_or(0, Vec::len)
     );
     if components.count() > 0 {
-        seen += &format!(
+        scope += &format!(
             ", with {} components (`-o json` lists them)",
             components.count()
         );
     }
     text.push_str(
         &match (count(Severity::Problem), count(Severity::Warning)) {
-            (0, 0) => format!("nothing is wrong: {seen}\n"),
-            (0, warnings) => format!("{warnings} warning(s): {seen}\n"),
-            (problems, 0) => format!("{problems} problem(s): {seen}\n"),
+            (0, 0) => format!("nothing is wrong: {scope}\n"),
+            (0, warnings) => format!("{warnings} warning(s): {scope}\n"),
+            (problems, 0) => format!("{problems} problem(s): {scope}\n"),
             (problems, warnings) => {
-                format!("{problems} problem(s) and {warnings} warning(s): {seen}\n")
+                format!("{problems} problem(s) and {warnings} warning(s): {scope}\n")
             }
         },
     );

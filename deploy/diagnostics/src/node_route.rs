@@ -1,6 +1,6 @@
-//! Finds out how a server reaches a node, by a request to the API server's node proxy. A server
-//! connects either directly, or through a *tunnel* that the node has opened to it, as from behind
-//! NAT.
+//! Finds out how a server reaches a node, by sending a request through the server's node proxy. A
+//! server connects either directly or through a *tunnel*. A node opens a tunnel to the server if it
+//! cannot be reached directly, for example because it is behind NAT.
 
 use caravel_apiserver::DIAL_ERROR;
 use caravel_tunnel::protocol::{ROUTE, VALIDITY};
@@ -10,19 +10,20 @@ use std::time::Duration;
 /// The request's timeout. It is longer than the timeout with which a server connects to a node, so
 /// that the server's error is received.
 const TIMEOUT: Duration = Duration::from_secs(12);
-const MAX_ERROR: usize = 16 << 10;
+const MAX_ERROR_BYTES: usize = 16 << 10;
 
 pub(crate) enum Route {
     Reached {
         is_tunnelled: bool,
-        /// The validity period of the node's certificate, in Unix time.
+        /// The validity period of the node's certificate, as its start and end in Unix seconds.
         validity: (i64, i64),
     },
+    /// The server could not connect to the node, for this reason.
     Failed(String),
 }
 
-/// Returns the route to `node`, or `None` if the server does not report it. Servers of earlier
-/// releases do not.
+/// Returns the route to `node`, or `None` if the request fails or the server reports no route.
+/// Servers of earlier releases never report a route.
 pub(crate) async fn of(client: &kube::Client, node: &str) -> Option<Route> {
     let exchange = async {
         let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"));
@@ -36,7 +37,7 @@ pub(crate) async fn of(client: &kube::Client, node: &str) -> Option<Route> {
                 validity: (from.parse().ok()?, until.parse().ok()?),
             });
         }
-        let body = Limited::new(body, MAX_ERROR).collect().await.ok()?;
+        let body = Limited::new(body, MAX_ERROR_BYTES).collect().await.ok()?;
         let status: serde_json::Value = serde_json::from_slice(&body.to_bytes()).ok()?;
         let (_, cause) = (status["message"].as_str()?).split_once(DIAL_ERROR)?;
         Some(Route::Failed(cause.to_owned()))

@@ -3,8 +3,7 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 
-/// Escapes the control characters in `text`: a line break becomes `\n`, and the escape character
-/// `\u{1b}`.
+/// Escapes the control characters in `text`: a line break becomes `\n`, and ESC becomes `\u{1b}`.
 pub fn plain(text: &str) -> Cow<'_, str> {
     if !text.chars().any(char::is_control) {
         return Cow::Borrowed(text);

@@ -1,5 +1,5 @@
 //! `caravel upgrade check`: checks whether a running cluster can be upgraded to this binary's
-//! release, and lists what would change. It changes nothing.
+//! release, and lists what would change. The check does not modify the cluster.
 
 mod changes;
 mod cluster;
@@ -19,13 +19,17 @@ pub use report::{Report, Severity};
 /// Adds the cluster's blockers and warnings to `report`.
 pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Result<()> {
     let mut config = kubeconfig.config();
+    // Send all requests to the first server that responds.
     config.servers = vec![grpc::answering(&config).await?];
     let facts = cluster::observe(&config).await?;
+    // Report the problems of the servers.
     cluster::judge(&facts, report);
     let client = connect::client(&config, &config.servers[0])?;
     let served = discovery::served(&client).await?;
-    let nodes = objects::nodes(&client, report).await?;
-    let oldest = facts.versions().chain(nodes).min();
+    let oldest_node_version = objects::nodes(&client, report).await?;
+    let oldest = facts.versions().chain(oldest_node_version).min();
+    // Find the releases whose changes the upgrade applies. The version alone does not identify a
+    // build, so the gRPC methods and the resources that the servers lack are considered too.
     let releases = release::after(oldest, facts.lacks_calls, |resource_type| {
         served.has(resource_type)
     });
@@ -34,6 +38,8 @@ pub async fn check(kubeconfig: &Kubeconfig, report: &mut Report) -> anyhow::Resu
             "it runs an earlier build of this release, so some of the changes may already apply";
         report.add(Severity::Warning, "earlier-build", "cluster", why);
     }
+    // Report the changes that affect every cluster, the resources that are no longer served, and
+    // then the affected objects and templates.
     general::report(&releases, report);
     discovery::removed(&client, &served, report).await?;
     objects::check(&client, &served, &releases, report).await?;

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use super::{Finding, finding};
 
+/// Each controller's name, with the label of its finding.
 const CONTROLLERS: [(&str, &str); 5] = [
     ("cpu", "cgroup cpu"),
     ("memory", "cgroup memory"),
@@ -12,8 +13,8 @@ const CONTROLLERS: [(&str, &str); 5] = [
     ("cpuset", "cgroup cpuset"),
     ("devices", "cgroup devices"),
 ];
-/// The locations of `cmdline.txt`, newest first, because Raspberry Pi OS 12 leaves a stub at the
-/// old path.
+/// The locations of `cmdline.txt`, with those of the newest systems first. The order matters,
+/// because Raspberry Pi OS 12 leaves a stub at the old path.
 const CMDLINE_FILES: [&str; 3] = [
     "boot/firmware/current/cmdline.txt",
     "boot/firmware/cmdline.txt",
@@ -26,7 +27,8 @@ pub(super) fn findings(root: &Path) -> Vec<Finding> {
     let check = |(name, label)| {
         let enabled = is_enabled(root, name);
         let found = if enabled { "yes" } else { "not enabled" };
-        finding(label, enabled, name != "cpuset", found, &remedy(root, name))
+        let is_required = name != "cpuset";
+        finding(label, enabled, is_required, found, &remedy(root, name))
     };
     CONTROLLERS.map(check).into()
 }
@@ -36,6 +38,7 @@ fn read(root: &Path, path: &str) -> String {
 }
 
 fn is_enabled(root: &Path, name: &str) -> bool {
+    // The fourth column of /proc/cgroups says whether the controller is enabled.
     let v1 = read(root, "proc/cgroups").lines().any(|line| {
         let mut words = line.split_whitespace();
         words.next() == Some(name) && words.nth(2) == Some("1")

@@ -9,6 +9,7 @@ use nix::sys::socket::{
 };
 
 const IFLA_VXLAN_ID: u16 = 1;
+/// The size of a netlink message's header (`nlmsghdr`).
 const HEADER: usize = 16;
 
 /// Creates a link of type `kind`. The kernel chooses its name, and loads the module for that type.
@@ -25,6 +26,7 @@ pub fn create(kind: &str) -> nix::Result<()> {
         &((HEADER + body.len()) as u32).to_ne_bytes()[..],
         &libc::RTM_NEWLINK.to_ne_bytes(),
         &(flags as u16).to_ne_bytes(),
+        // The sequence number and the port ID.
         &[0; 8],
         &body,
     ];
@@ -35,7 +37,8 @@ pub fn create(kind: &str) -> nix::Result<()> {
         SockProtocol::NetlinkRoute,
     )?;
     send(kernel.as_raw_fd(), &request.concat(), MsgFlags::empty())?;
-    // The kernel has responded by the time that `send` returns.
+    // The kernel has responded by the time that `send` returns. The response is a header, followed
+    // by 0 or a negative errno.
     let mut response = [0; HEADER + 4];
     recv(kernel.as_raw_fd(), &mut response, MsgFlags::MSG_DONTWAIT)?;
     let [.., a, b, c, d] = response;

@@ -22,8 +22,8 @@ const MAX_LINES: &str = "5000";
 /// The maximum number of objects of one kind in a bundle.
 const MAX_OBJECTS: usize = 5000;
 
-/// The API requests: the file in the bundle, the path, and the fields kept of each object. With no
-/// fields, the whole response is kept.
+/// The API requests. Each row has the file name in the bundle, the request's path, and the fields
+/// to keep of each object. If no fields are listed, the whole response is kept.
 const REQUESTS: &[(&str, &str, &[&str])] = &[
     ("version.json", "/version", &[]),
     ("readyz.txt", "/readyz?verbose", &[]),
@@ -107,7 +107,7 @@ fn pack(file: &Path, files: &[(String, String)]) -> std::io::Result<()> {
         .write(true)
         .mode(0o600)
         .open(file)?;
-    // The mode above applies only to a new file. A device such as /dev/stdout keeps its own.
+    // The mode above applies only to a new file. A device such as /dev/stdout keeps its mode.
     if out.metadata()?.is_file() {
         out.set_permissions(fs::Permissions::from_mode(0o600))?;
     }
@@ -144,8 +144,8 @@ async fn fetch(client: &kube::Client, path: &str, kept: &[&str]) -> String {
     }
 }
 
-/// Reduces each object of `list` to its name, its timestamps and the `kept` fields, which leaves
-/// out user-supplied values.
+/// Reduces each object of `list` to its name, its timestamps and the `kept` fields. This omits
+/// user-supplied values, such as annotations and environment variables.
 fn reduced(list: &Value, kept: &[&str]) -> Value {
     let items = list["items"].as_array().map_or(&[][..], Vec::as_slice);
     let reduced = items.iter().take(MAX_OBJECTS).map(|item| {

@@ -29,6 +29,7 @@ pub struct Server {
     /// How far the server's clock is ahead of this machine's, and the margin of error, in
     /// milliseconds.
     pub skew: Option<(i64, i64)>,
+    /// The validity period of the server's serving certificate.
     pub certificate: Result<Span, String>,
 }
 
@@ -44,11 +45,11 @@ pub struct NodeFacts {
     pub version: String,
     /// Whether the node runs Caravel, and not a *stock* (upstream) kubelet.
     pub is_caravel: bool,
-    /// Whether a Caravel node's `pod-network` is `cni`.
+    /// Whether the node uses CNI plugins instead of Caravel's built-in pod network.
     pub uses_cni: bool,
     /// How many milliseconds the node's clock is ahead of the servers', according to the last
-    /// renewal of its Lease. It is accurate to a second, and a slow renewal makes the clock seem
-    /// further behind.
+    /// renewal of its Lease. The value is accurate to a second. Network delay in the renewal
+    /// lowers it.
     pub ahead_ms: Option<i64>,
     pub certificate: Result<Span, String>,
 }
@@ -88,9 +89,11 @@ pub struct Facts {
     pub members: Result<Vec<Member>, MembersError>,
     pub servers: Vec<Server>,
     pub nodes: Result<Vec<NodeFacts>, String>,
-    /// The certificates in the kubeconfig: the CA's and the administrator's.
+    /// The validity periods of the kubeconfig's CA certificate and client certificate, each with
+    /// the name of its owner.
     pub certificates: Vec<(String, Result<Span, String>)>,
-    /// This machine's unmet requirements, with their remedies. Empty if it was not checked.
+    /// This machine's unmet requirements, with their remedies. Empty if the machine was not
+    /// checked.
     pub lacking: Vec<(String, String)>,
 }
 
@@ -115,6 +118,7 @@ pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersErr
         Ok(members) => members,
         Err(_) => Err(MembersError::TimedOut),
     };
+    // `is_there` selects the voters and learners.
     let current = members.iter().flatten().filter(|one| member::is_there(one));
     let servers = join_all(current.map(|member| server(kubeconfig, member))).await;
     (members, servers)
@@ -279,8 +283,8 @@ fn one_node(
     }
 }
 
-/// Returns this machine's unmet requirements. Only root can check them, and an administrator's
-/// workstation need not run pods.
+/// Returns this machine's unmet requirements. The list is empty unless the caller is root. Other
+/// users cannot run the checks, and may be on a workstation that need not run pods.
 pub fn lacking() -> Vec<(String, String)> {
     if !nix::unistd::geteuid().is_root() {
         return Vec::new();

@@ -1,5 +1,5 @@
-//! Derives the findings of `caravel doctor`, problems with their remedies, from the facts that were
-//! gathered about the servers and nodes. Does no I/O.
+//! Derives the findings of `caravel doctor` from the facts that were gathered about the servers and
+//! nodes. A *finding* is a problem with its remedy. This module does no I/O.
 //!
 //! The servers are the members of a Raft cluster. A *stock* kubelet is the upstream one, on a node
 //! that does not run Caravel.
@@ -19,8 +19,8 @@ const EXPIRES_SOON: i64 = 30 * 86_400;
 const LIFETIME_DIVISOR: i64 = 5;
 /// The tolerated clock skew, in milliseconds.
 const MAX_SKEW_MS: i64 = 1_000;
-/// The tolerated skew of a node, in milliseconds. Its clock is known only to a second, and a Lease
-/// renewal may take ten seconds to arrive.
+/// The tolerated skew of a node, in milliseconds. A node's time is read from its Lease. It is known
+/// only to a second, and a Lease renewal may take ten seconds to arrive.
 const NODE_AHEAD: i64 = MAX_SKEW_MS + 1_000;
 const NODE_BEHIND: i64 = MAX_SKEW_MS + 10_000;
 /// The age in seconds at which the newest snapshot is reported as old.
@@ -173,8 +173,8 @@ fn voters(facts: &Facts) -> (usize, usize) {
     (reachable.count(), voters.count())
 }
 
-/// Returns the member ID that replaced `server`, if its machine lost its disk and joined again.
-/// That is a member with the same URL and a higher ID, since IDs only grow.
+/// Returns the ID of the member that replaced `server`, if the machine lost its disk and joined
+/// again. The replacement is a member with the same URL and a higher ID, since IDs only grow.
 fn successor(facts: &Facts, server: &Server) -> Option<u64> {
     let later = facts.servers.iter().map(|other| &other.member);
     later
@@ -186,8 +186,8 @@ fn successor(facts: &Facts, server: &Server) -> Option<u64> {
 const START_SERVER: &str = "run `systemctl start caravel-server` on that machine (caravel for `caravel up`; in a lab: `caravel lab start`). If its address has changed, correct or remove advertise-address in its config.yaml and restart it";
 
 fn servers(facts: &Facts, found: &mut Findings) {
-    let silent = unreachable_servers(facts, found);
-    alarms(facts, &silent, found);
+    let unreachable = unreachable_servers(facts, found);
+    alarms(facts, &unreachable, found);
 }
 
 /// Reports the servers that were replaced or do not respond, and returns their IDs.
@@ -199,7 +199,7 @@ fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
     for server in &facts.servers {
         if let Some(new_id) = successor(facts, server) {
             unreachable.insert(server.member.id);
-            let counts = match server.member.role() {
+            let voter_note = match server.member.role() {
                 Role::Voter => ", and counts as an unreachable voter",
                 _ => "",
             };
@@ -207,7 +207,7 @@ fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
                 "server-replaced",
                 &server.member.name,
                 format!(
-                    "{} was replaced: its machine joined again as server {new_id}. The old ID is still a member{counts}",
+                    "{} was replaced: its machine joined again as server {new_id}. The old ID is still a member{voter_note}",
                     named(server)
                 ),
                 format!("`caravel member remove {}`", server.member.id),
@@ -267,7 +267,7 @@ fn alarms(facts: &Facts, unreachable: &BTreeSet<u64>, found: &mut Findings) {
                 .map_or_else(|| member.to_string(), |server| server.member.name.clone()),
         };
         let (severity, code, remedy) = match alarm.kind() {
-            // These were reported above in more detail.
+            // `quorum` and `unreachable_servers` have reported these two in more detail.
             Kind::NoQuorum => continue,
             Kind::MemberSilent if unreachable.contains(&member) => continue,
             Kind::MemberSilent => (
@@ -464,7 +464,8 @@ fn nodes(facts: &Facts, found: &mut Findings) {
 }
 
 fn certificates(facts: &Facts, found: &mut Findings) {
-    let own = facts.certificates.iter().map(|(whose, span)| {
+    // A `span` is a certificate's validity period.
+    let in_kubeconfig = facts.certificates.iter().map(|(whose, span)| {
         (
             whose.clone(),
             span,
@@ -495,7 +496,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
         };
         (format!("node {}", node.name), &node.certificate, remedy)
     });
-    for (whose, span, remedy) in own.chain(servers).chain(nodes) {
+    for (whose, span, remedy) in in_kubeconfig.chain(servers).chain(nodes) {
         let name = display_name(&whose);
         match span {
             Ok(span) if is_overdue(span, facts.now) => {
@@ -528,11 +529,11 @@ fn is_overdue(span: &Span, now: i64) -> bool {
 }
 
 fn backups(facts: &Facts, found: &mut Findings) {
-    let mut seen = facts
+    let mut healths = facts
         .servers
         .iter()
         .filter_map(|server| server.health.as_ref().ok());
-    let Some(health) = seen.next() else { return };
+    let Some(health) = healths.next() else { return };
     let now = u64::try_from(facts.now).unwrap_or(0);
     let message = match &health.last_snapshot {
         None => {

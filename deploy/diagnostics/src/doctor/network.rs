@@ -1,7 +1,8 @@
 //! `caravel doctor --network`: tests the pod network. It runs an HTTP server pod and a client pod
 //! on every Ready node, in a namespace that it deletes afterwards.
 //!
-//! Clients report through their termination message, which arrives even where the kubelet's port is blocked.
+//! Each client pod reports its results in its termination message, which reaches the API even if
+//! the kubelet's port is blocked.
 
 mod paths;
 mod pods;
@@ -84,6 +85,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         PostParams::default(),
     );
     let accounts = Api::<ServiceAccount>::namespaced(client.clone(), namespace);
+    // Pods cannot be created until the new namespace has its default ServiceAccount.
     while accounts.get_opt("default").await?.is_none() {
         tokio::time::sleep(POLL).await;
     }
@@ -104,6 +106,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
     let clients = wait_for_pods(&api, "client", RUN_TIMEOUT, |pod| {
         pods::report(pod).is_some()
     });
+    // While the clients run, check that the API server can reach each node's kubelet port.
     let name_if_unreachable = async |node: &String| {
         let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"))
             .body(Vec::new())
@@ -117,6 +120,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         .collect::<Vec<_>>();
     let (clients, unreachable) = tokio::join!(clients, unreachable);
     let clients = clients?;
+    // Fetch the WireGuard status of each node that has published a key.
     let wireguard = async |(name, node): (&String, &Node)| {
         node.metadata
             .annotations
@@ -136,7 +140,8 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         .map(wireguard)
         .buffered(32);
     let wireguard = wireguard.filter_map(std::future::ready).collect().await;
-    // A node that the API server cannot connect to, as behind NAT, opens a tunnel to it instead.
+    // A node that the API server cannot connect to, as behind NAT, opens a tunnel to the API server
+    // instead. Find those nodes.
     let tunnelled = async |name: &String| match node_route::of(client, name).await? {
         Route::Reached { is_tunnelled, .. } => is_tunnelled.then(|| name.clone()),
         Route::Failed(_) => None,
@@ -159,6 +164,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
             .filter(|entry| pods::report(entry.1).is_none()),
     );
     Ok(Observed {
+        // `obstacle` explains why a pod did not start or finish.
         stuck: stuck
             .map(|(node, pod)| (node.clone(), pods::obstacle(pod)))
             .collect(),

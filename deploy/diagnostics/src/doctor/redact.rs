@@ -1,4 +1,4 @@
-//! Redacts text that looks like a secret from a support bundle.
+//! Redacts anything in a support bundle that looks like a secret.
 //!
 //! This is a second line of defence, since Secrets, ConfigMaps and pod specs are never put into a
 //! bundle.
@@ -16,7 +16,8 @@ const SECRET_PREFIXES: &[&str] = &[
     "secret=",
 ];
 
-/// `text` without private keys, join tokens, bearer tokens and what follows words like `password=`.
+/// Returns `text` without private keys, join tokens, bearer tokens, and the values after prefixes
+/// such as `password=`.
 pub fn redact(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut in_key = false;
@@ -42,17 +43,18 @@ fn redact_line(line: &str) -> String {
         let rest = &lower[at..];
         if let Some(word) = SECRET_PREFIXES.iter().find(|word| rest.starts_with(**word)) {
             let after = &line[at + word.len()..];
-            let (quote, value) = quoted_value(after).unwrap_or_else(|| (0, value_length(after)));
-            out.push_str(&line[at..at + word.len() + quote]);
-            at += word.len() + quote;
-            if value > 0 {
+            let (quote_len, value_len) =
+                quoted_value(after).unwrap_or_else(|| (0, value_length(after)));
+            out.push_str(&line[at..at + word.len() + quote_len]);
+            at += word.len() + quote_len;
+            if value_len > 0 {
                 out.push_str(REDACTED);
             }
-            at += value;
+            at += value_len;
             continue;
         }
-        let begins = at == 0 || !line.as_bytes()[at - 1].is_ascii_alphanumeric();
-        if begins && let Some(length) = token_length(&line[at..]) {
+        let is_word_start = at == 0 || !line.as_bytes()[at - 1].is_ascii_alphanumeric();
+        if is_word_start && let Some(length) = token_length(&line[at..]) {
             out.push_str(REDACTED);
             at += length;
             continue;
@@ -79,7 +81,8 @@ fn quoted_value(text: &str) -> Option<(usize, usize)> {
         .find_map(|quote| Some((quote.len(), text.strip_prefix(quote)?.find(quote)?)))
 }
 
-/// If `text` starts with what looks like a JWT or a join token, returns the length of that.
+/// If `text` starts with what looks like a JWT (`eyJ...`) or a join token (`K10...`), returns the
+/// token's length.
 fn token_length(text: &str) -> Option<usize> {
     let word = || &text[..value_length(text)];
     let is_token = (text.starts_with("eyJ") && word().matches('.').count() == 2)

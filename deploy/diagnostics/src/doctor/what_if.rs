@@ -1,5 +1,7 @@
 //! Requests and prints the API server's prediction of the impact of each machine's failure, for
 //! `caravel doctor --what-if`. The web UI's node page shows the same prediction.
+//!
+//! `plain` escapes the control characters in text that comes from the cluster.
 
 use super::findings::{Finding, Severity};
 use super::resources::objects::{self, qualified};
@@ -7,10 +9,10 @@ use crate::plain::plain;
 use caravel_client::Kubeconfig;
 use caravel_health::failure::{Impact, MachineReport, Outcome, Report};
 
-/// An older server ignores `report` and lists Nodes. The label selector matches no Node, which
-/// keeps that response small.
+/// An older server ignores the parameter `report`, and lists Nodes instead. The label selector
+/// matches no Node, which keeps that response small.
 const PATH: &str = "/api/v1/nodes?report=failure&labelSelector=caravel.io%2Fnone";
-const SUMMARIZED: usize = 10;
+const MAX_SUMMARIZED_MACHINES: usize = 10;
 const MAX_FINDINGS: usize = 100;
 
 /// Requests the prediction for `machine`, or for every machine.
@@ -70,7 +72,8 @@ fn incomplete_lines(report: &Report) -> String {
     Vec::from_iter(lines).concat()
 }
 
-/// Returns a line for each of the machines whose failure would have the worst outcome.
+/// Returns one line for each machine whose failure would have an impact, the worst first, for at
+/// most `MAX_SUMMARIZED_MACHINES` machines.
 pub(super) fn summary(report: &Report) -> String {
     let mut machines = Vec::from_iter(
         report
@@ -78,9 +81,14 @@ pub(super) fn summary(report: &Report) -> String {
             .iter()
             .filter(|machine| !machine.impacts.is_empty()),
     );
+    // A machine's impacts are sorted with the worst first, and worse outcomes compare as less.
     machines.sort_by_key(|machine| machine.impacts[0].outcome);
-    let mut lines = String::from_iter(machines.into_iter().take(SUMMARIZED).map(headline))
-        + &incomplete_lines(report);
+    let mut lines = String::from_iter(
+        machines
+            .into_iter()
+            .take(MAX_SUMMARIZED_MACHINES)
+            .map(headline),
+    ) + &incomplete_lines(report);
     lines += "`caravel doctor --what-if` has the details for each machine";
     Vec::from_iter(lines.lines().map(|line| format!("outlook  {line}\n"))).concat()
 }
@@ -90,6 +98,7 @@ pub(super) fn summary(report: &Report) -> String {
 pub(super) fn stranded(report: &Report) -> impl Iterator<Item = Finding> {
     let failed = report.machines.iter().filter(|machine| machine.is_down);
     let findings = failed.flat_map(|machine| {
+        // Skip the loss of the quorum, and the harmless impacts, which have no severity.
         let impacts = machine
             .impacts
             .iter()

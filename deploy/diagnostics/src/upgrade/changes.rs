@@ -9,7 +9,8 @@ use serde_json::Value;
 use std::path::Path;
 
 /// A change of behaviour: the release, the kind, a predicate for the affected objects, and a
-/// description. The kind `Pod` includes pod templates.
+/// description. The kind `Pod` includes pod templates. The description is printed after the name of
+/// an affected object, so "it" and "its" refer to that object.
 pub type Change = (&'static str, &'static str, fn(&Value) -> bool, &'static str);
 
 pub const CHANGES: &[Change] = &[
@@ -24,6 +25,7 @@ pub const CHANGES: &[Change] = &[
         },
         "its Pod Security labels apply to new pods",
     ),
+    // A node deletes a mirror pod for which it has no static pod manifest.
     (
         "0.2.0",
         "Pod",
@@ -74,6 +76,7 @@ pub const CHANGES: &[Change] = &[
         },
         "its pods may use only the Secrets that it lists",
     ),
+    // A LoadBalancer Service that had no address is now served on the addresses of the nodes.
     (
         "0.3.0",
         "Service",
@@ -96,6 +99,7 @@ pub const CHANGES: &[Change] = &[
         |pod| containers(pod).any(adds_and_drops_all),
         "a container that adds and drops ALL gets no capabilities when it next starts",
     ),
+    // A host port is now reachable on 127.0.0.1 too.
     (
         "0.3.0",
         "Pod",
@@ -120,6 +124,8 @@ pub const CHANGES: &[Change] = &[
         is_static_with_converted_key,
         "an unquoted key such as y, no or on in its manifest becomes true or false, which replaces the static pod: quote it",
     ),
+    // Such a pod bypasses the scheduler, but its node now checks each volume's node affinity
+    // itself.
     (
         "0.3.0",
         "Pod",
@@ -156,6 +162,7 @@ pub const CHANGES: &[Change] = &[
         |pod| items(&pod["spec"]["volumes"]).any(contains_cri_socket),
         "its hostPath volume gets the node's CRI socket, with which root controls every container there, even if it is read-only",
     ),
+    // A node now refuses to start a second pod that uses a ReadWriteOncePod claim.
     (
         "0.4.0",
         "PersistentVolumeClaim",
@@ -177,24 +184,31 @@ pub const CHANGES: &[Change] = &[
         },
         "its annotations for ingress-nginx take effect",
     ),
+    // Node ports and load balancers are now served on 127.0.0.1 too. A load balancer that has no
+    // address from a pool is also served on each node's other private addresses.
     (
         "0.4.0",
         "Service",
         |service| matches!(text(service, "/spec/type"), "NodePort" | "LoadBalancer"),
         "it is also served on 127.0.0.1, and a load balancer without a pool on the nodes' other private addresses",
     ),
+    // An external IP is not served if it is in the pod or Service range, or on a port that a node
+    // or an older Service already uses.
     (
         "0.4.0",
         "Service",
         |service| service["spec"]["externalIPs"][0].is_string(),
         "its externalIPs take no address of the pod or Service ranges, and no port of a node or an earlier Service",
     ),
+    // Session affinity is now tracked separately for each address and port of a Service.
     (
         "0.4.0",
         "Service",
         |service| service["spec"]["sessionAffinity"] == "ClientIP",
         "session affinity holds for one address and port",
     ),
+    // A wildcard host, or a rule without a host, reserves the hosts that it covers. Other
+    // namespaces cannot add rules for those hosts later.
     (
         "0.4.0",
         "Ingress",
@@ -207,6 +221,7 @@ pub const CHANGES: &[Change] = &[
         |policy| policy["spec"]["policyTypes"][0].is_null(),
         "it has no policyTypes, and is enforced with the default ones",
     ),
+    // The proxy variables are the server's environment variables such as `HTTPS_PROXY`.
     (
         "0.4.0",
         "MutatingWebhookConfiguration",
@@ -361,8 +376,8 @@ fn bypasses_scheduler_with_claim(pod: &Value) -> bool {
         && items(&pod["spec"]["volumes"]).any(|volume| volume["persistentVolumeClaim"].is_object())
 }
 
-/// Whether a user added this NoExecute taint. Built-in taints are excluded, because a node that has
-/// one is already reported as not Ready.
+/// Whether a user added this NoExecute taint. Built-in taints are excluded, because a node with a
+/// built-in NoExecute taint is already reported as not Ready.
 fn is_custom_no_execute(taint: &Value) -> bool {
     taint["effect"] == "NoExecute" && !text(taint, "/key").starts_with("node.kubernetes.io/")
 }
@@ -423,8 +438,8 @@ mod tests {
             let count = |object| {
                 CHANGES
                     .iter()
-                    .filter(|(since, of, applies, _)| {
-                        (*since, *of) == (release, kind) && applies(object)
+                    .filter(|(since, changed_kind, applies, _)| {
+                        (*since, *changed_kind) == (release, kind) && applies(object)
                     })
                     .count()
             };

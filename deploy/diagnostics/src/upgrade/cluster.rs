@@ -25,7 +25,8 @@ const SILENT_MS: u64 = 3000;
 const RECENT_BACKUP_HOURS: u64 = 24;
 const MAX_SKEW_DAYS: u64 = 30;
 /// The start of 2025 in Unix time. An earlier time means that a server's clock was never set. Such
-/// a server takes the time from the other servers when it starts, so it does not count as skewed.
+/// a server takes the time from the other servers when it starts, so its clock does not count as
+/// skewed.
 const CLOCK_IS_SET: u64 = 1_735_689_600;
 
 #[derive(Debug, Default)]
@@ -72,6 +73,7 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
             in_contact.insert(member.name.clone());
         }
     }
+    // Only voters and learners are current servers.
     let servers = members.members.into_iter().filter(member::is_there);
     let servers = servers.map(async |member| {
         if member.id == connected.id {
@@ -88,6 +90,7 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
         (member.name, health.await.map_err(|error| describe(&error)))
     });
     let servers = join_all(servers).await;
+    // Check for a rotation of the key for encryption at rest (the RPC `sealing`), and of the CA.
     // Errors are ignored: a release without the RPC has no such rotation, and any other failure
     // shows in the servers' health.
     let keys = call(client.sealing(SealingRequest {})).await;
@@ -96,6 +99,7 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
     Ok(Facts {
         servers,
         in_contact,
+        // Either a new key is being distributed, or a server is still re-encrypting its records.
         rotates_key: keys
             .is_ok_and(|keys| keys.next > 0 || keys.members.iter().any(|member| member.resealing)),
         lacks_calls: (ca.as_ref()).is_err_and(|status| status.code() == tonic::Code::Unimplemented),
@@ -126,6 +130,7 @@ pub fn judge(facts: &Facts, report: &mut Report) {
         }
     }
     let mut add = |severity, code, why: &str| report.add(severity, code, "cluster", why);
+    // `Level::told` maps 0, which releases without levels report, to the first level.
     let level = Level::told(
         facts
             .healths()
@@ -134,8 +139,9 @@ pub fn judge(facts: &Facts, report: &mut Report) {
             .unwrap_or(0),
     );
     if level > Level::HIGHEST {
-        let most = Level::HIGHEST;
-        let why = format!("the datastore is of level {level}, and this binary reads up to {most}");
+        let highest = Level::HIGHEST;
+        let why =
+            format!("the datastore is of level {level}, and this binary reads up to {highest}");
         add(Blocker, "datastore-level", &why);
     } else if level < Level::HIGHEST {
         let why = "once all servers are upgraded, the datastore switches to a format that the running release cannot read";
@@ -178,8 +184,10 @@ pub fn judge(facts: &Facts, report: &mut Report) {
     let saved = facts
         .healths()
         .filter_map(|health| health.last_snapshot.as_ref());
-    let age = now.zip(saved.map(|snapshot| snapshot.created).max());
-    if age.is_none_or(|(now, saved)| now.saturating_sub(saved) > RECENT_BACKUP_HOURS * 3600) {
+    let now_and_saved = now.zip(saved.map(|snapshot| snapshot.created).max());
+    if now_and_saved
+        .is_none_or(|(now, saved)| now.saturating_sub(saved) > RECENT_BACKUP_HOURS * 3600)
+    {
         let why = format!(
             "no snapshot was saved in the last {RECENT_BACKUP_HOURS} hours: run `caravel snapshot save` with the running release"
         );
@@ -201,7 +209,7 @@ mod tests {
     use caravel_rpc::cluster::v1::{Alarm, SavedSnapshot};
 
     #[test]
-    fn a_clock_that_is_months_off_blocks_unless_it_is_not_set() {
+    fn a_clock_skew_of_months_blocks_the_upgrade_but_an_unset_clock_does_not() {
         let (today, day) = (CLOCK_IS_SET + 100 * 86_400, 86_400);
         for (other, blocked) in [
             (today + day, false),

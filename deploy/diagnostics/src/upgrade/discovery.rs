@@ -83,9 +83,11 @@ pub async fn each(
     Ok(())
 }
 
-/// A list of all objects of a kind.
+/// A paginated list of all objects of a kind.
 pub struct Pages {
+    /// The path and query of the first page.
     first: String,
+    /// The path and query of the next page, or `None` after the last page.
     next: Option<String>,
 }
 
@@ -125,7 +127,8 @@ pub async fn served(client: &kube::Client) -> anyhow::Result<Served> {
         .map(|entry| text(entry, "/groupVersion"))
         .chain(["v1"])
     {
-        // Metrics are computed and never stored, and their resource lists change with the metrics.
+        // Skip the metrics APIs. They store no objects, and their lists of resources change with
+        // the available metrics.
         if kinds::split_api_version(version)
             .0
             .ends_with("metrics.k8s.io")
@@ -151,7 +154,7 @@ pub async fn served(client: &kube::Client) -> anyhow::Result<Served> {
     Ok(served)
 }
 
-/// Reports the resources that this program does not serve, and the CRDs that built-in kinds replace.
+/// Reports the resources that this binary does not serve, and the CRDs that built-in kinds replace.
 pub async fn removed(
     client: &kube::Client,
     served: &Served,
@@ -244,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_resource_stays_if_the_program_or_an_extension_serves_it() {
+    fn a_resource_is_not_reported_as_removed_if_this_binary_or_an_extension_serves_it() {
         // Columns: the API version and resource that the cluster serves, what backs it (a CRD, or
         // an aggregated or local APIService), and the codes of the expected findings.
         let cases: [(_, _, _, &[&str]); 7] = [

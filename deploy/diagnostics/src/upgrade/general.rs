@@ -3,7 +3,11 @@
 
 use super::report::{Report, Severity};
 
-/// Each entry is a release, and the message about its new behaviour.
+/// Each entry is a release, and the message that tells the user about its new behaviour. Hyphenated
+/// words such as `datastore-quota` are Caravel's settings, except that `trusted-address` is a node
+/// label and `auth-url` is an Ingress annotation. An "access rule" is an Ingress annotation that
+/// restricts access, and an "open" Ingress rule has no such annotation. A node's "bridge address"
+/// is its own address in its pod CIDR.
 const GENERAL: &[(&str, &str)] = &[
     (
         "0.4.0",

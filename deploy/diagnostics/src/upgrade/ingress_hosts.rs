@@ -24,12 +24,15 @@ enum Effect {
 pub struct IngressHosts(BTreeMap<(String, String), BTreeSet<(Effect, String)>>);
 
 impl IngressHosts {
+    /// Records an Ingress. `subject` is the name by which the report refers to it.
     pub fn add(&mut self, subject: &str, object: &Value) {
         let Some(ingress) = caravel_codec::from_value(object).ok().filter(is_ours) else {
             return;
         };
         let namespace = text(object, "/metadata/namespace");
         let annotations = ingress.metadata.annotations.unwrap_or_default();
+        // `closes_hosts` means that the access rule denies the whole host. On a canary, annotations
+        // for the whole host are ignored.
         let effect = match Options::of_other_controllers(namespace, &annotations) {
             options if options.closes_hosts && options.canary().is_none() => Effect::DeniesAll,
             options if options == Options::default() => Effect::None,
@@ -37,6 +40,7 @@ impl IngressHosts {
         };
         let rules = &object["spec"]["rules"];
         let hosts = items(rules).map(|rule| text(rule, "/host"));
+        // An Ingress without rules, like a rule without a host, applies to every host.
         for host in hosts.chain(rules[0].is_null().then_some("")) {
             let host = if host.is_empty() { "*" } else { host };
             let ingresses = self.0.entry((namespace.to_owned(), host.to_owned()));
@@ -44,8 +48,8 @@ impl IngressHosts {
         }
     }
 
-    /// Returns each affected Ingress with a message. An Ingress whose own annotations have the same
-    /// effect is left out, because another check already reports it for those.
+    /// Returns each affected Ingress with a message. The Ingresses that themselves have the host's
+    /// strongest effect are left out, because another check already reports their annotations.
     pub fn changes(&self) -> Vec<(&str, String)> {
         let mut changes = Vec::new();
         for ((_, host), ingresses) in &self.0 {

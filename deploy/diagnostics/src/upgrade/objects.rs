@@ -54,7 +54,8 @@ pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result
     Ok(oldest)
 }
 
-/// Checks every stored object except Events. `releases` are those that the upgrade applies.
+/// Checks every stored object except Events. `served` lists the resources of the running cluster.
+/// `releases` are the releases whose changes take effect with this upgrade.
 pub async fn check(
     client: &kube::Client,
     served: &Served,
@@ -113,6 +114,8 @@ pub async fn check(
 /// Reports each Node whose pod CIDR is inside another Node's.
 fn report_nested(mut pod_cidrs: Vec<(Cidrs, String)>, report: &mut Report) {
     pod_cidrs.sort_by_key(|(range, _)| range.primary().trunc());
+    // After sorting, a nested range follows the range that contains it. `dedup_by` compares each
+    // range with the last range that was not nested.
     pod_cidrs.dedup_by(|(inner, node), (outer, owner)| {
         let is_nested = outer.primary().contains(&inner.primary());
         if is_nested {
@@ -123,6 +126,8 @@ fn report_nested(mut pod_cidrs: Vec<(Cidrs, String)>, report: &mut Report) {
     });
 }
 
+/// Describes each way in which `object` behaves differently after the upgrade. `fields` are the
+/// fields that `releases` begin to enforce.
 fn changes(
     resource_type: &ResourceType,
     object: &Value,
@@ -132,8 +137,8 @@ fn changes(
     if releases.is_empty() || is_from_template(object) {
         return Vec::new();
     }
-    // A workload is checked twice: its pod template against the rules for pods, and the object
-    // itself against those for its kind. A CronJob is checked as its Job template.
+    // A workload is checked twice: its pod template is checked against the rules for pods, and the
+    // object itself against the rules for its kind. A CronJob is checked as its Job template.
     let pod = support::pod_in(resource_type).and_then(|pointer| object.pointer(pointer));
     let (kind, part) = pod.map_or((resource_type.kind.as_str(), object), |pod| ("Pod", pod));
     let mut found = Vec::new();
@@ -146,8 +151,8 @@ fn changes(
         kind => (kind, object),
     };
     let rules = [CHANGES, release_0_5::CHANGES, release_0_6::CHANGES];
-    for (release, of, applies, effect) in rules.into_iter().flatten() {
-        let is_affected = |(kind, part): (&str, &Value)| *of == kind && applies(part);
+    for (release, rule_kind, applies, effect) in rules.into_iter().flatten() {
+        let is_affected = |(kind, part): (&str, &Value)| *rule_kind == kind && applies(part);
         if releases.contains(release) && (is_affected((kind, part)) || is_affected(as_workload)) {
             found.push((*effect).to_owned());
         }
@@ -184,7 +189,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn changes_depend_on_the_releases_between() {
+    fn only_changes_of_the_releases_that_the_upgrade_applies_are_reported() {
         let pod =
             json!({"spec": {"hostUsers": false, "volumes": [{"emptyDir": {"sizeLimit": "1Mi"}}]}});
         let mut owned = pod.clone();

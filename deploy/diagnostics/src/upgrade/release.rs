@@ -1,5 +1,5 @@
-//! Parses Caravel's versions, and finds the releases that an upgrade of a running cluster to this
-//! binary would apply.
+//! Parses Caravel's versions, and lists the releases whose changes a running cluster would get by
+//! upgrading to this binary.
 
 use caravel_api::ResourceType;
 use caravel_api::kinds::KINDS;
@@ -11,6 +11,7 @@ const RELEASES: &[&str] = &["0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0"];
 pub struct Version(u32, u32, u32);
 
 impl Version {
+    /// The version of this binary.
     pub fn own() -> Self {
         Self::parse(env!("CARGO_PKG_VERSION")).unwrap_or_default()
     }
@@ -32,8 +33,8 @@ impl std::fmt::Display for Version {
 }
 
 /// Returns the releases whose changes the oldest server or node does not have yet. `lacks_calls`
-/// says whether the servers lack an RPC that this binary has, and `is_served` whether they serve a
-/// resource.
+/// says whether the servers lack an RPC that this binary has, and `is_served` says whether they
+/// serve a resource.
 pub fn after(
     oldest: Option<Version>,
     lacks_calls: bool,
@@ -55,8 +56,9 @@ fn lacking(oldest: Version, has_runtime_classes: bool, has_whole_api: bool) -> V
         // Release 0.2.0 reports its version as 0.1.0. It can be recognized because it serves
         // RuntimeClasses.
         Version(0, 1, 0) if has_runtime_classes => release > Version(0, 2, 0),
-        // A development build already has this release's version number. If it lacks a part of this
-        // binary's API, it may lack this release's changes too.
+        // The cluster may run an earlier development build with the same version number as this
+        // binary. If the cluster lacks a part of this binary's API, it may lack this release's
+        // changes too.
         _ if oldest == Version::own() && !has_whole_api => release >= oldest,
         _ => release > oldest,
     };

@@ -1,7 +1,7 @@
 //! The behaviour changes of release 0.5.0 that `caravel upgrade check` can detect on a single
 //! object. Each [`Change`] is the release, a kind, a predicate for the affected objects, and the
 //! message for the user. The kind `Pod` includes pod templates, and `Job` the templates of
-//! CronJobs.
+//! CronJobs. A message is printed next to an affected object, so "it" normally means that object.
 
 use super::changes::{Change, containers};
 use super::discovery::{items, text};
@@ -32,12 +32,15 @@ pub const CHANGES: &[Change] = &[
         RELEASE,
         "Ingress",
         has_new_annotation,
+        // To close a host is to deny all requests for it. The budget limits how much of the proxy's
+        // memory a namespace's Ingresses may use.
         "the built-in controller applies more of its annotations of ingress-nginx, and a snippet that it understands no longer closes the host. Snippets and aliases take more of the namespace's budget: if that is nearly spent, another Ingress may stop being served",
     ),
     (
         RELEASE,
         "Ingress",
         has_path_that_needs_normalizing,
+        // For example, `/%61` is another spelling of `/a`.
         "the built-in controller compares its paths in normal form, so they also match other spellings, and conflict with them",
     ),
     (
@@ -89,6 +92,7 @@ pub const CHANGES: &[Change] = &[
             text(set, "/spec/updateStrategy/type") == "RollingUpdate"
                 && set["spec"]["updateStrategy"]["rollingUpdate"].is_null()
         },
+        // Earlier releases could recreate such a set's pods from the old template for ever.
         "a rollout that recreates pods from the old template continues with the new one",
     ),
     (
@@ -105,7 +109,8 @@ pub const CHANGES: &[Change] = &[
     (
         RELEASE,
         "DaemonSet",
-        surges_with_delay,
+        has_surge_and_min_ready_seconds,
+        // With `maxSurge` and `minReadySeconds`, earlier releases updated only the first node.
         "a rollout that has stopped at its first node continues",
     ),
     (
@@ -124,12 +129,14 @@ pub const CHANGES: &[Change] = &[
         RELEASE,
         "HorizontalPodAutoscaler",
         |autoscaler| autoscaler["spec"]["minReplicas"] == 0,
+        // To wake the target is to scale it up from zero when a request for it arrives.
         "a memory metric no longer keeps it from scaling to zero, nor does a CPU metric if requests can wake its target",
     ),
     (
         RELEASE,
         "HorizontalPodAutoscaler",
         |autoscaler| autoscaler["spec"]["maxReplicas"].as_u64() > Some(1),
+        // A request is abandoned if its client gives up waiting.
         "scaling in removes idle pods first, and abandoned requests and unready pods no longer lower its replica count",
     ),
     (
@@ -142,6 +149,7 @@ pub const CHANGES: &[Change] = &[
         RELEASE,
         "CustomResourceDefinition",
         |crd| crd["metadata"]["name"] == "ipaddresspools.metallb.io",
+        // The last "it" is MetalLB, whose installation this CRD reveals.
         "the built-in load balancer serves Services until MetalLB assigns them addresses, and while it has no pool",
     ),
     (
@@ -211,7 +219,7 @@ fn has_empty_selector(constraint: &Value) -> bool {
             .is_none_or(serde_json::Map::is_empty)
 }
 
-fn surges_with_delay(set: &Value) -> bool {
+fn has_surge_and_min_ready_seconds(set: &Value) -> bool {
     let surge = &set["spec"]["updateStrategy"]["rollingUpdate"]["maxSurge"];
     set["spec"]["minReadySeconds"].as_u64() > Some(0)
         && !surge.is_null()
@@ -219,11 +227,13 @@ fn surges_with_delay(set: &Value) -> bool {
         && *surge != "0%"
 }
 
+/// Whether the Ingress has an annotation of ingress-nginx that this release begins to apply.
 fn has_new_annotation(ingress: &Value) -> bool {
     let value = |name: &str| {
         ingress["metadata"]["annotations"][format!("nginx.ingress.kubernetes.io/{name}")].as_str()
     };
-    let has_bare_host = items(&ingress["spec"]["rules"]).any(|rule| rule["http"].is_null());
+    let has_host_without_paths =
+        items(&ingress["spec"]["rules"]).any(|rule| rule["http"].is_null());
     let redirects = [
         "permanent-redirect",
         "temporal-redirect",
@@ -231,7 +241,7 @@ fn has_new_annotation(ingress: &Value) -> bool {
         "app-root",
     ];
     NEW_ANNOTATIONS.iter().any(|name| value(name).is_some())
-        || has_bare_host && redirects.iter().any(|name| value(name).is_some())
+        || has_host_without_paths && redirects.iter().any(|name| value(name).is_some())
         || value("proxy-request-buffering") == Some("on")
         || value("upstream-vhost").is_some_and(|host| host.contains('$'))
 }
@@ -254,7 +264,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn each_rule_tells_an_affected_object_from_a_similar_one() {
+    fn each_predicate_matches_an_affected_object_but_not_a_similar_one() {
         #[rustfmt::skip] // a table, in the order of the rules
         let cases: [_; CHANGES.len()] = [
             (json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/ssl-passthrough": "true"}}}), json!({"metadata": {"annotations": {"nginx.ingress.kubernetes.io/app-root": "/a"}}})),

@@ -1,5 +1,7 @@
 //! The changes of behaviour in release 0.6.0 that `caravel upgrade check` can detect on a single
-//! stored object. A rule for the kind `Pod` also applies to pod templates.
+//! stored object. Each [`Change`] is the release, a kind, a predicate for the affected objects, and
+//! the message for the user. A message is printed next to an affected object, so "it" means that
+//! object. The kind `Pod` includes pod templates.
 
 use super::changes::{Change, containers, has_annotation, has_limit};
 use super::discovery::{items, text};
@@ -85,6 +87,8 @@ pub const CHANGES: &[Change] = &[
         RELEASE,
         "Ingress",
         names_host_without_paths,
+        // If this Ingress names a host but gives it no paths, Ingresses of other namespaces could
+        // serve that host before. Now only the namespaces in the annotation `shared-with` can.
         "other namespaces' wildcards, rules without a host and default backends no longer serve a host that it names without paths, unless ingress.caravel.io/shared-with lists them",
     ),
     (
@@ -112,8 +116,9 @@ fn rules(ingress: &Value) -> impl Iterator<Item = &Value> {
     items(&ingress["spec"]["rules"])
 }
 
-/// A mount path may be relative to the container's root. One that reaches `/proc` through a symlink
-/// in the image cannot be detected here.
+/// Whether the mount covers a part of `/proc` that may not be replaced. A mount path may be
+/// relative to the container's root. A path that reaches `/proc` through a symlink in the image is
+/// missed.
 fn is_over_proc(mount: &Value) -> bool {
     let path = Path::new("/").join(text(mount, "/mountPath"));
     path.strip_prefix("/proc").is_ok_and(|file| {
@@ -136,7 +141,8 @@ fn needs_api_objects(pod: &Value) -> bool {
         || volumes(pod).any(|volume| volume["csi"].is_object() || has_trust_bundle(volume))
 }
 
-/// One entry of `mountOptions` may hold several options, separated by commas.
+/// Whether an entry of `mountOptions` restricts the mount. One entry may hold several options,
+/// separated by commas.
 fn is_restriction(entry: &Value) -> bool {
     let mut options = entry.as_str().unwrap_or_default().split(',');
     options.any(|option| matches!(option.trim(), "ro" | "noexec" | "nosuid" | "nodev"))
@@ -181,12 +187,12 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn each_rule_tells_an_affected_object_from_a_similar_one() {
+    fn each_predicate_matches_an_affected_object_but_not_a_similar_one() {
         let mounting = |mount| json!({"spec": {"initContainers": [{"volumeMounts": [mount]}]}});
         let annotated = |key: &str, value| json!({"metadata": {"annotations": {key: value}}});
         let entry_points = format!("{TRAEFIK}router.entrypoints");
-        // Each row has an object that the rule must name, and a similar one that it must not.
-        #[rustfmt::skip] // a table, in the order of the rules
+        // Each row has an object that the predicate must match, and a similar one that it must not.
+        #[rustfmt::skip] // a table, in the order of `CHANGES`
         let cases: [_; CHANGES.len()] = [
             (mounting(json!({"mountPath": "proc/sys"})), mounting(json!({"mountPath": "/proc/meminfo"}))),
             (mounting(json!({"subPathExpr": "$(A)"})), mounting(json!({"subPath": "$(A)"}))),

@@ -1,4 +1,5 @@
-//! The findings of an upgrade check, with a limit on their number, as a table and as JSON.
+//! Collects the findings of an upgrade check, up to a limit, and prints them as a table or as JSON.
+//! Text from the cluster is printed through `plain`, which escapes control characters.
 
 use super::release::Version;
 use crate::plain::plain;
@@ -9,7 +10,7 @@ use std::fmt::Display;
 
 /// The most findings that are kept for each code. The rest are counted.
 const MAX_PER_CODE: usize = 500;
-/// The most characters of a message, which may quote a value of any size.
+/// A message is cut to this many characters, because it may quote a value of any size.
 const MAX_MESSAGE_CHARS: usize = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -24,6 +25,7 @@ pub enum Severity {
 #[derive(Debug, Serialize)]
 pub struct Finding {
     pub severity: Severity,
+    /// The name of the check, such as `node-not-ready`.
     pub code: &'static str,
     subject: String,
     message: String,
@@ -148,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_changes_hide_no_blocker() {
+    fn a_blocker_is_listed_first_even_if_changes_exceed_the_limit() {
         let mut report = Report::default();
         for _ in 0..MAX_PER_CODE + 7 {
             report.add(Severity::Change, "field", "a", "\u{1b}[2J");

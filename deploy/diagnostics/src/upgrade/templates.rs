@@ -1,6 +1,6 @@
-//! Finds the workloads whose new pods would be rejected after an upgrade to this binary. It builds
-//! a pod from each workload's template, and passes it to an in-process API server, which applies
-//! defaults, built-in admission and validation.
+//! Finds the workloads whose new pods would be rejected after an upgrade to this binary. The check
+//! builds a pod from each workload's template, and passes the pod to an in-process API server,
+//! which applies defaults, built-in admission and validation.
 //!
 //! Quotas, webhooks and admission policies are left out: they do not depend on the release, and the
 //! check must not call external services.
@@ -15,7 +15,7 @@ use caravel_registry::support;
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 
-/// The kinds that the admission of a pod reads.
+/// The kinds that pod admission reads. Their objects are copied into the in-process API server.
 const READ_BY_ADMISSION: [&str; 6] = [
     "LimitRange",
     "Namespace",
@@ -48,6 +48,7 @@ pub async fn check(
             }
         }
     }
+    // `pod_in` returns the JSON pointer to a kind's pod template. For a Pod, the pointer is empty.
     for kind in
         kinds.filter(|kind| support::pod_in(kind).is_some_and(|pointer| !pointer.is_empty()))
     {
@@ -72,8 +73,8 @@ pub async fn check(
     Ok(())
 }
 
-/// Builds the pod that `workload` would create next. Returns `None` if it creates no more pods, or
-/// if its owner's template is checked instead.
+/// Builds the pod that `workload` would create next. Returns `None` if the workload creates no more
+/// pods, or if it was itself created from its owner's template, which is checked instead.
 fn next_pod(kind: &ResourceType, workload: &Value) -> Option<Value> {
     let is_finished = items(&workload["status"]["conditions"]).any(|condition| {
         matches!(text(condition, "/type"), "Complete" | "Failed") && condition["status"] == "True"
@@ -83,6 +84,8 @@ fn next_pod(kind: &ResourceType, workload: &Value) -> Option<Value> {
         return None;
     }
     let template = workload.pointer(support::pod_in(kind)?)?;
+    // A StatefulSet's pod gets a volume for each claim template, in place of any volume of that
+    // name.
     let claims = Vec::from_iter(
         items(&workload["spec"]["volumeClaimTemplates"]).map(|claim| text(claim, "/metadata/name")),
     );

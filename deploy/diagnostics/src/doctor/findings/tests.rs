@@ -1,5 +1,6 @@
 //! Tests the findings of `caravel doctor` for unhealthy clusters. The servers are Raft members, and
-//! an *alarm* is a problem that a server reports about a member.
+//! an *alarm* is a problem that a server reports about a member. A `Span` is a certificate's period
+//! of validity, and a node's `ahead_ms` is how far its clock is ahead of the servers'.
 
 use super::*;
 use crate::doctor::facts::MembersError;
@@ -293,7 +294,7 @@ fn rejected_credentials_are_not_blamed_on_the_servers() {
 }
 
 #[test]
-fn a_missing_snapshot_is_not_mistaken_for_a_volume_backup() {
+fn the_message_for_a_missing_snapshot_names_the_datastore() {
     let mut facts = healthy();
     facts.servers[0].health.as_mut().unwrap().last_snapshot = None;
     assert!(findings(&facts)[0].message.contains("cluster's datastore"));
@@ -325,7 +326,7 @@ fn a_single_server_cannot_transfer_its_leadership() {
 }
 
 #[test]
-fn the_message_says_ca_and_the_json_subject_says_authority() {
+fn a_ca_is_called_ca_in_the_message_but_authority_in_the_subject_field() {
     let mut facts = healthy();
     facts.certificates = vec![("the cluster's authority".into(), Err("damaged".into()))];
     let found = findings(&facts);

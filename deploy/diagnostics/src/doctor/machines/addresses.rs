@@ -1,5 +1,5 @@
-//! Reports running nodes that have the same InternalIP. That works only if pod traffic is encrypted
-//! with WireGuard.
+//! Reports running nodes that have the same InternalIP. Nodes can share an InternalIP only if pod
+//! traffic is encrypted with WireGuard.
 
 use crate::doctor::facts::Facts;
 use crate::doctor::findings::{Finding, Severity};
@@ -14,6 +14,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns nothing if pod encryption is on, or if the user may not read that setting.
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
+    // A silent node has stopped sending heartbeats.
     let running = facts
         .nodes
         .iter()

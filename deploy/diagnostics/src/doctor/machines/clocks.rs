@@ -1,8 +1,8 @@
-//! Reads the clocks of the servers that fail doctor's other requests, and of the nodes without
-//! heartbeats, since a wrong clock may be the cause.
+//! Reads the clocks of the servers that fail the other requests of `caravel doctor`, and of the
+//! nodes without heartbeats, since a wrong clock may be the cause.
 //!
-//! The request carries no credential and verifies no certificate, since with a wrong clock either
-//! may seem expired. Only the `Date` header of the response is used.
+//! The request carries no credential and verifies no certificate, since with a wrong clock a
+//! credential or a certificate may seem expired. Only the `Date` header of the response is used.
 
 use crate::doctor::facts::Facts;
 use crate::doctor::findings::{Finding, SET_CLOCK, Severity, distance};
@@ -15,9 +15,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 
+/// The timeouts for one machine, and for all machines together.
 const PER_MACHINE: Duration = Duration::from_secs(2);
 const ALL_MACHINES: Duration = Duration::from_secs(10);
 const PARALLEL: usize = 32;
+/// The most bytes of a response that are read.
 const MAX_HEAD: u64 = 8192;
 /// A smaller clock difference does not make certificates look invalid.
 const TOLERANCE_MS: i64 = 60_000;
@@ -44,6 +46,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
 fn unresponsive(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
     let mut machines = Vec::new();
     let mut add = |role, name, url| machines.push(Machine { role, name, url });
+    // If the cluster's servers could not be listed, use those in the kubeconfig.
     if facts.members.is_err() {
         for url in kubeconfig.config().servers {
             add("server", url.clone(), url);

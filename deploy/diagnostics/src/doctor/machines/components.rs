@@ -15,7 +15,8 @@ const MAX_COMPONENTS: usize = 256;
 #[derive(Default, Serialize)]
 pub(crate) struct Components(BTreeMap<String, Report>);
 
-/// One daemon's components. The list is truncated as it is decoded, because a node is not trusted.
+/// One daemon's components. The list is truncated as it is decoded, because a compromised node
+/// could send a huge one.
 #[derive(Serialize, Deserialize)]
 #[serde(from = "Vec<Status>")]
 struct Report(Vec<Status>);
@@ -39,8 +40,8 @@ impl Components {
         self.0.values().map(|report| report.0.len()).sum()
     }
 
-    /// Returns one finding for each fault, however many daemons have it. `leader` is the Raft
-    /// leader's name, if another server could take over from it.
+    /// Returns one finding for each fault, however many daemons have that fault. `leader` is the
+    /// Raft leader's name, and is given only if another server could take over the leadership.
     pub fn findings(&self, leader: Option<&str>) -> Vec<Finding> {
         let leader = leader.map(|name| format!("server {name}"));
         let mut groups = BTreeMap::<Fault, Vec<String>>::new();
@@ -112,8 +113,8 @@ impl Fault {
         })
     }
 
-    /// The fault if a task that the component runs for a single object, such as one pod, has
-    /// panicked.
+    /// A component may run a task for each object, such as each pod. Returns a fault if any such
+    /// task has panicked.
     fn of_tasks(status: &Status) -> Option<Self> {
         (status.task_panics > 0).then(|| Self {
             severity: Severity::Notice,
@@ -138,7 +139,7 @@ mod tests {
         for (state, restarts, crash_looping, expected) in [
             ("running", 0, false, None),
             ("waiting", 0, false, None),
-            ("of a later release", 0, false, None),
+            ("a state that only a later release knows", 0, false, None),
             (
                 "running",
                 2,
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_panic_of_one_objects_task_is_reported_beside_restarts() {
+    fn the_panic_of_one_objects_task_is_reported_in_addition_to_restarts() {
         let list = json!([{"name": "pods", "state": "running", "taskPanics": 2, "restarts": 1, "lastFailure": "no disk"}]);
         let findings =
             Components([("node a".into(), from_value(list).unwrap())].into()).findings(None);

@@ -1,4 +1,5 @@
-//! Requests a JSON report from each server and node. One that does not serve it, such as an older release, is left out.
+//! Requests a JSON report from each server and node. A daemon that does not serve the report, for
+//! example because it runs an older release, is skipped. [`Facts`] lists the servers and nodes.
 
 use crate::doctor::facts::Facts;
 use caravel_client::{Kubeconfig, connect};
@@ -8,11 +9,11 @@ use serde::de::DeserializeOwned;
 use std::time::Duration;
 use tokio::time::timeout;
 
-const PER_DAEMON: Duration = Duration::from_secs(5);
-const ALL_NODES: Duration = Duration::from_secs(30);
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
+const ALL_NODES_TIMEOUT: Duration = Duration::from_secs(30);
 const PARALLEL: usize = 32;
 const MAX_REPORT: usize = 1 << 20;
-/// The most daemons that one finding lists by name.
+/// The maximum number of daemons that one finding of `caravel doctor` lists by name.
 const MAX_LISTED: usize = 5;
 
 /// Fetches the JSON at `path` from each daemon that responds in time. Each result is labelled
@@ -50,6 +51,7 @@ pub(crate) async fn from_nodes<T: DeserializeOwned>(
 ) -> Vec<(String, T)> {
     let mut requests = Vec::new();
     for node in facts.nodes.iter().flatten().filter(|node| node.is_caravel) {
+        // `ready` is the node's Ready condition. `Unknown` means that the node is unreachable.
         if node
             .ready
             .as_ref()
@@ -61,7 +63,7 @@ pub(crate) async fn from_nodes<T: DeserializeOwned>(
     }
     let responses = stream::iter(requests)
         .buffered(PARALLEL)
-        .take_until(tokio::time::sleep(ALL_NODES));
+        .take_until(tokio::time::sleep(ALL_NODES_TIMEOUT));
     responses
         .collect::<Vec<_>>()
         .await
@@ -86,10 +88,14 @@ async fn fetch<T: DeserializeOwned>(
             .ok()?;
         serde_json::from_slice(&body.to_bytes()).ok()
     };
-    Some((daemon, timeout(PER_DAEMON, Box::pin(exchange)).await.ok()??))
+    Some((
+        daemon,
+        timeout(DAEMON_TIMEOUT, Box::pin(exchange)).await.ok()??,
+    ))
 }
 
-/// Lists the daemons that share a finding, such as `node a, node b and 3 more`.
+/// Returns the subject of a finding that concerns several daemons, such as
+/// `node a, node b and 3 more`.
 pub(crate) fn subject(daemons: &[String]) -> String {
     let mut subject = daemons[..daemons.len().min(MAX_LISTED)].join(", ");
     if daemons.len() > MAX_LISTED {

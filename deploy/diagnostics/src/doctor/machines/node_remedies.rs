@@ -1,5 +1,6 @@
 //! The remedies that `caravel doctor` suggests for a node's conditions, selected by the condition's
-//! status and message.
+//! status and message. On a machine that runs `caravel up`, the systemd unit is `caravel` instead
+//! of `caravel-node`, so the remedies name both.
 
 use caravel_node_state::health::NO_POD_RANGE;
 use caravel_node_state::phrases;
@@ -54,7 +55,7 @@ pub(crate) fn not_ready(status: &str, message: &str) -> &'static str {
     )
 }
 
-/// Like [`not_ready`], for a node that runs the upstream kubelet instead of Caravel.
+/// Like [`not_ready`], for a node that runs a *stock* (upstream) kubelet instead of Caravel.
 pub(crate) fn stock_not_ready(status: &str, message: &str) -> &'static str {
     if status == "Unknown" {
         "check that the machine is on and reaches the server in its /etc/kubernetes/kubelet.conf, then `systemctl status kubelet` there. If it is permanently lost: `kubectl delete node`"
@@ -65,11 +66,13 @@ pub(crate) fn stock_not_ready(status: &str, message: &str) -> &'static str {
     }
 }
 
-/// A stock kubelet gives every cause the reason `KubeletNotReady`, so only the message tells them apart.
+/// A stock kubelet reports the reason `KubeletNotReady` for every cause, so only the message
+/// identifies the cause.
 fn lacks_network_plugin(message: &str) -> bool {
     message.contains("NetworkPluginNotReady")
 }
 
+/// Returns the remedy for a pressure condition. `is_caravel` is false for a stock kubelet.
 pub(crate) fn pressure(condition: &str, is_caravel: bool) -> &'static str {
     match condition {
         "PIDPressure" if !is_caravel => {

@@ -17,8 +17,8 @@ const PAGE: u32 = 500;
 /// The most directories that are listed for one node. The rest are counted.
 const MAX_LISTED: usize = 10;
 
-/// Returns nothing if the user may not list volumes. A node of release 0.4.0 or earlier reports no
-/// directories.
+/// Returns no findings if the search fails, for example because the user may not list volumes.
+/// A node of release 0.4.0 or earlier reports no directories.
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     let found = tokio::time::timeout(TIMEOUT, search(kubeconfig, facts)).await;
     found.ok().and_then(Result::ok).unwrap_or_default()
@@ -29,6 +29,7 @@ async fn search(kubeconfig: &Kubeconfig, facts: &Facts) -> anyhow::Result<Vec<Fi
     let classes = Api::<StorageClass>::all(client.clone())
         .list(&ListParams::default())
         .await?;
+    // Each node responds with the paths of its volume directories.
     let nodes = from_nodes::<Vec<String>>(&client, facts, &report_path(&classes.items)).await;
     // A directory is created before its PersistentVolume. Listing the volumes after the directories
     // makes it unlikely that a volume being provisioned is reported.
@@ -49,6 +50,7 @@ async fn search(kubeconfig: &Kubeconfig, facts: &Facts) -> anyhow::Result<Vec<Fi
         .collect())
 }
 
+/// Returns the URL path at which a node lists the directories below these classes' `nodePath`s.
 fn report_path(classes: &[StorageClass]) -> String {
     let mut query = url::form_urlencoded::Serializer::new(String::new());
     for class in classes
@@ -69,8 +71,8 @@ fn directory(volume: PersistentVolume) -> Option<String> {
     Some(file_name(&path).to_owned())
 }
 
-/// Returns the last component of `path`. Only that is compared, because it contains the claim's UID
-/// and stays the same when the node's data directory is moved.
+/// Returns the last component of `path`. Only this component is compared, because it contains the
+/// claim's UID and stays the same when the node's data directory is moved.
 fn file_name(path: &str) -> &str {
     path.rsplit('/')
         .find(|part| !part.is_empty())
@@ -113,6 +115,7 @@ mod tests {
                 .collect();
             finding("node a".into(), paths, &used).map(|finding| finding.message)
         };
+        // `caravel volume restore` leaves such a directory behind.
         let restored = finding("node a".into(), vec!["/v/pvc-0_ns_data.1".into()], &used);
         let remedy = restored.unwrap().remedy;
         assert!(remedy.starts_with("each name contains"));

@@ -13,6 +13,8 @@ pub async fn report(kubeconfig: &Kubeconfig) -> anyhow::Result<Value> {
             .iter()
             .filter_map(|server| server.health.as_ref().ok())
     };
+    // Take the cluster-wide values from the server with the highest Raft term, preferably the
+    // leader.
     let newest = healths().max_by_key(|health| (health.term, health.leads));
     let backup = healths()
         .filter_map(|health| Some(health.last_snapshot?.created))

@@ -15,7 +15,8 @@ use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUESTS: u32 = 2000;
-/// Kubernetes' version skew policy lets a kubelet be this many minor releases older than the API server.
+/// Kubernetes' version skew policy lets a kubelet be this many minor releases older than the API
+/// server.
 const MAX_SKEW: u32 = 3;
 const GUIDE: &str = "docs/operate/stock-kubelet.md";
 
@@ -40,6 +41,8 @@ async fn requests(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<CertificateSign
     Ok(api.list(&params).await?.items)
 }
 
+/// Reports the stock kubelets, their conflicts with the pod network, and their version skew.
+/// `is_encrypted` says whether the cluster encrypts pod traffic.
 fn of_nodes(facts: &Facts, is_encrypted: bool) -> Vec<Finding> {
     let mut found = Vec::new();
     let mut add = |severity, code, nodes: &[String], what: &str, remedy: String| {
@@ -98,18 +101,18 @@ fn of_nodes(facts: &Facts, is_encrypted: bool) -> Vec<Finding> {
 
 fn is_supported(version: &str) -> bool {
     let minor = version.split('.').nth(1).unwrap_or_default().parse::<u32>();
-    let own = caravel_api::release::MINOR.parse::<u32>();
-    matches!((minor, own), (Ok(minor), Ok(own)) if minor <= own && own - minor <= MAX_SKEW)
+    let api_minor = caravel_api::release::MINOR.parse::<u32>();
+    matches!((minor, api_minor), (Ok(minor), Ok(api_minor)) if minor <= api_minor && api_minor - minor <= MAX_SKEW)
 }
 
 /// Reports the node's newest CertificateSigningRequest if it is neither approved nor denied. Older
 /// ones are obsolete, because a kubelet replaces an unanswered request after 15 minutes or more.
 fn pending(node: &str, requests: &[CertificateSigningRequest]) -> Option<Finding> {
     let user = Some(format!("system:node:{node}"));
-    let own = requests
+    let of_node = requests
         .iter()
         .filter(|request| request.spec.username == user);
-    let newest = own.max_by_key(|request| {
+    let newest = of_node.max_by_key(|request| {
         request
             .metadata
             .creation_timestamp
@@ -127,8 +130,8 @@ fn pending(node: &str, requests: &[CertificateSigningRequest]) -> Option<Finding
     let request = Request::from_pem(&newest.spec.request.0).ok()?;
     let mut names = request.dns_names;
     names.extend(request.ips.iter().map(ToString::to_string));
-    // Accept only a valid DNS name, because the node chooses the request's name, and the user
-    // pastes the remedy into a shell.
+    // The node chooses the request's name, and the user pastes the remedy into a shell. The name
+    // must therefore be a valid DNS name, for which `dns_subdomain` returns no errors.
     let name = newest.metadata.name.as_deref();
     let name = name.filter(|name| caravel_api::names::dns_subdomain(name).is_empty())?;
     Some(Finding {
@@ -153,6 +156,7 @@ mod tests {
     #[test]
     fn settings_that_cut_a_stock_kubelet_off_are_reported() {
         use Severity::{Notice, Problem, Warning};
+        // `version` is the stock kubelet's, and `uses_cni` is a setting of the Caravel node.
         for (version, uses_cni, is_encrypted, expected) in [
             ("v1.34.3", true, false, vec![Notice]),
             ("v1.34.3", false, false, vec![Notice, Warning]),
@@ -160,10 +164,10 @@ mod tests {
             ("v1.33.0", true, false, vec![Notice, Warning]),
             ("v1.99.0", true, false, vec![Notice, Warning]),
         ] {
-            let (mut facts, mut own, mut stock) = (healthy(), node("own"), node("stock"));
-            own.uses_cni = uses_cni;
+            let (mut facts, mut caravel, mut stock) = (healthy(), node("own"), node("stock"));
+            caravel.uses_cni = uses_cni;
             (stock.is_caravel, stock.version) = (false, version.to_owned());
-            facts.nodes = Ok(vec![own, stock]);
+            facts.nodes = Ok(vec![caravel, stock]);
             let found = of_nodes(&facts, is_encrypted);
             assert!(found.iter().all(|finding| finding.subject == "stock"));
             let severities = Vec::from_iter(found.iter().map(|finding| finding.severity));

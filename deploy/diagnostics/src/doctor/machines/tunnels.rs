@@ -1,6 +1,7 @@
 //! Reports the Ready nodes that a server reaches only through a tunnel, or not at all. A *tunnel*
-//! is a connection that a node opens to a server, which the server uses if it cannot connect to the
-//! node's kubelet port, as behind NAT. A *stock* (upstream) kubelet opens none.
+//! is a connection that a node opens to a server, for the server to use if it cannot connect to the
+//! node's kubelet port, for example because the node is behind NAT. A *stock* (upstream) kubelet
+//! opens no tunnel.
 
 use super::addresses;
 use crate::doctor::facts::Facts;
@@ -11,13 +12,14 @@ use futures::{StreamExt as _, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-const ALL_NODES: Duration = Duration::from_secs(30);
-const READ_SETTING: Duration = Duration::from_secs(5);
+const ALL_NODES_TIMEOUT: Duration = Duration::from_secs(30);
+const READ_SETTING_TIMEOUT: Duration = Duration::from_secs(5);
 const PARALLEL: usize = 32;
 /// The delay before a second attempt, in case the node's daemon is reloading.
 const RETRY: Duration = Duration::from_secs(2);
 /// The most nodes that the notice lists by name.
 const MAX_LISTED: usize = 5;
+/// The part of a finding's message that is removed for a stock kubelet.
 const OR_TUNNEL: &str = ", directly or through a tunnel";
 
 /// A node, a server, and the route between them.
@@ -39,9 +41,13 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     }
     let routes = stream::iter(requests)
         .buffer_unordered(PARALLEL)
-        .take_until(tokio::time::sleep(ALL_NODES));
+        .take_until(tokio::time::sleep(ALL_NODES_TIMEOUT));
     let routes = routes.collect::<Vec<_>>().await;
-    let setting = tokio::time::timeout(READ_SETTING, Box::pin(addresses::is_encrypted(kubeconfig)));
+    // The remedy for a tunnelled node depends on whether pod traffic is already encrypted.
+    let setting = tokio::time::timeout(
+        READ_SETTING_TIMEOUT,
+        Box::pin(addresses::is_encrypted(kubeconfig)),
+    );
     let is_encrypted = matches!(setting.await, Ok(Ok(true)));
     let mut findings = grouped(routes.into_iter().flatten(), is_encrypted);
     for finding in &mut findings {

@@ -1,5 +1,5 @@
 //! Collects the warnings that servers and nodes report about their own configuration and machine. A
-//! daemon of an older release reports none.
+//! daemon of an older release reports no warnings.
 
 use super::daemons;
 use crate::doctor::facts::Facts;
@@ -12,7 +12,8 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     grouped(daemons::from_all(kubeconfig, facts, PATH).await)
 }
 
-/// One finding for each warning, however many daemons have it.
+/// Returns one finding for each distinct warning, which names all daemons that report it. Each
+/// report comes with the name of its daemon.
 fn grouped(reports: Vec<(String, Report)>) -> Vec<Finding> {
     let mut processes = BTreeSet::new();
     let mut groups = BTreeMap::<_, Vec<String>>::new();

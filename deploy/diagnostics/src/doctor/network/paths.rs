@@ -1,5 +1,8 @@
 //! Reports how pod traffic travels between each pair of nodes: routed, by VXLAN, by WireGuard or by
 //! a CNI plugin. Does no I/O.
+//!
+//! `Observed` holds the results of the network test, by node name. A `Site` has a node's addresses
+//! and local subnets, which decide between routing and VXLAN.
 
 use super::verdicts::{Observed, finding};
 use crate::doctor::findings::{Finding, Severity};
@@ -23,7 +26,7 @@ impl Observed {
         peers.get(position)
     }
 
-    /// Whether a CNI plugin is the pod network of either node.
+    /// Whether either node uses a CNI plugin for its pod network.
     pub(super) fn has_plugin(&self, from: &str, to: &str) -> bool {
         let mode = |name| {
             self.nodes
@@ -69,6 +72,8 @@ impl Observed {
 }
 
 pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
+    // For each description of a path: the number of node pairs that use it, and up to `MAX_LISTED`
+    // of their names.
     let mut groups = BTreeMap::<String, (usize, Vec<String>)>::new();
     let mut add = |path: String, label: &dyn Fn() -> String| {
         let (count, labels) = groups.entry(path).or_default();

@@ -77,10 +77,10 @@ pub(super) fn targets(
                 "pod {name} {} {host}",
                 host_port(&ip.to_string(), PORT)
             ));
-            targets.extend(node_ip.zip(node_port).map(|address| {
+            targets.extend(node_ip.zip(node_port).map(|(node_ip, node_port)| {
                 format!(
                     "nodeport {name} {}",
-                    std::net::SocketAddr::new(address.0, address.1 as u16)
+                    std::net::SocketAddr::new(node_ip, node_port as u16)
                 )
             }));
         }
@@ -113,6 +113,7 @@ pub(super) fn report(pod: &Pod) -> Option<String> {
     message.filter(|text| text.trim_end().ends_with("done"))
 }
 
+/// Whether the pod has terminated, or waits for another reason than the creation of its container.
 pub(super) fn has_failed(pod: &Pod) -> bool {
     let waiting = state(pod).and_then(|state| state.waiting.as_ref()?.reason.as_deref());
     is_terminal(pod) || waiting.is_some_and(|reason| reason != "ContainerCreating")

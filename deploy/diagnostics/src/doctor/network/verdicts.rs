@@ -21,7 +21,7 @@ pub(super) struct Observed {
     pub nodes: BTreeMap<String, Node>,
     /// The output of `probe.ash` in each node's client pod.
     pub reports: BTreeMap<String, String>,
-    /// Why a node's pod did not run.
+    /// Why a node's test pod did not run.
     pub stuck: BTreeMap<String, String>,
     /// The nodes whose kubelet port the API server cannot reach.
     pub unreachable: Vec<String>,
@@ -138,6 +138,8 @@ pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
     found
 }
 
+/// Finds the cause of one failure that node `from` has reported. Returns `None` if the failure is
+/// expected, or of an unknown kind.
 fn verdict(
     observed: &Observed,
     kind: &str,
@@ -145,7 +147,9 @@ fn verdict(
     detail: &str,
 ) -> Option<Verdict> {
     let site = |name| observed.nodes.get(name).map(Site::of).unwrap_or_default();
+    // Whether pod traffic between the nodes is routed directly, or through the VXLAN tunnel.
     let path = (detail.parse().ok()).and_then(|ip| site(from).path_to(&site(to), Family::of(ip)));
+    // The WireGuard status that `from` reports for its peer `to`.
     let peer = observed.peer(from, to);
     let has_key = |name: &str| {
         observed
@@ -203,6 +207,7 @@ mod tests {
                 "status": {"addresses": [{"type": "InternalIP", "address": format!("10.0.{segment}.1")}]}});
             (name.to_owned(), serde_json::from_value(node).unwrap())
         };
+        // Node `a` reports. `b` is on the same subnet, `c` is on another, and `d` is behind NAT.
         for (report, expected) in [
             ("done", "pods on 1 node(s) reach each other"),
             (

@@ -13,10 +13,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const CRI_SOCKET: &str = "/run/caravel/cri/cri.sock";
-/// The file or directory of each runtime's socket, also in other distributions.
+/// The sockets of other container runtimes, or their directories, each with the runtime's name. The
+/// paths of other Kubernetes distributions are included.
 const RUNTIMES: [(&str, &str); 11] = [
     ("/run/containerd", "containerd"),
     ("/run/host-containerd", "containerd"),
@@ -35,7 +36,7 @@ const RUNTIMES: [(&str, &str); 11] = [
 ];
 /// Image name fragments of add-ons that need more from a runtime than the CRI offers, each with its
 /// remedy.
-const NEED_MORE: [(&str, &str); 3] = [
+const NEED_MORE_THAN_CRI: [(&str, &str); 3] = [
     (
         "spegel",
         "uninstall it, and set `embedded-registry: true` on the servers",
@@ -57,9 +58,9 @@ const NETWORKS: [&str; 5] = ["flannel", "calico", "antrea", "kube-router", "kube
 /// The `pod-network` setting of each node, by node name: `builtin` for Caravel's own pod network,
 /// `chained` for that network with CNI plugins added to it, or `cni` for a CNI plugin's network.
 type Modes = BTreeMap<String, String>;
-/// The mode that stands for a node with the upstream kubelet, which has everything that such
-/// add-ons expect.
-const STOCK: &str = "stock";
+/// An extra value in `Modes`, for a node that runs the upstream kubelet. Such a node has everything
+/// that these add-ons expect.
+const UPSTREAM_KUBELET: &str = "stock";
 
 /// Findings by code and subject, so that a workload is reported once for all its pods.
 type Findings = BTreeMap<(&'static str, String), Finding>;
@@ -79,7 +80,7 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Findings) -> anyhow::Result
         .await?;
     let modes = Modes::from_iter(nodes.items.into_iter().filter_map(pod_network));
     let pods = Api::<Pod>::all(client);
-    let mut page = Some(ListParams::default().limit(PAGE));
+    let mut page = Some(ListParams::default().limit(PAGE_SIZE));
     while let Some(params) = page {
         let list = pods.list(&params).await?;
         for finding in list.items.iter().flat_map(|pod| of_pod(pod, &modes)) {
@@ -94,7 +95,7 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Findings) -> anyhow::Result
 
 fn pod_network(node: Node) -> Option<(String, String)> {
     if !caravel_net::node::is_caravel(&node) {
-        return Some((node.metadata.name?, STOCK.to_owned()));
+        return Some((node.metadata.name?, UPSTREAM_KUBELET.to_owned()));
     }
     let mode = node
         .metadata
@@ -139,11 +140,14 @@ fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
     };
 
     let mode = spec.node_name.as_ref().and_then(|node| modes.get(node));
-    let is_on_caravel = mode.is_none_or(|mode| mode != STOCK);
+    let is_on_caravel = mode.is_none_or(|mode| mode != UPSTREAM_KUBELET);
     let mut found = Vec::new();
     if is_on_caravel && let Some((path, runtime)) = absent_runtime(&paths, phase(pod) == "Running")
     {
-        let remedy = match NEED_MORE.iter().find(|(image, _)| has_image(image)) {
+        let remedy = match NEED_MORE_THAN_CRI
+            .iter()
+            .find(|(image, _)| has_image(image))
+        {
             Some((_, instead)) => format!("it needs more than the CRI: {instead}"),
             None => format!(
                 "if it can use a CRI socket, as Falco, Datadog and crictl can, give it {CRI_SOCKET} by mounting the directory /run/caravel/cri (docs/operate/add-ons.md)"
@@ -172,7 +176,7 @@ fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
             found.push(notice("addon-cni-unused", message, remedy.to_owned()));
         }
         // The node is Ready as soon as the CNI configuration exists. An init container often writes
-        // it, so readiness does not show that the plugin works.
+        // that file, so readiness does not show that the plugin works.
         Some((node, _)) if is_crashing(pod) => {
             let message = format!(
                 "installs a CNI plugin and keeps crashing on node {node}, where new pods may get no network"
@@ -213,8 +217,8 @@ fn is_crashing(pod: &Pod) -> bool {
     })
 }
 
-/// Whether this is Longhorn's driver deployer without a configured kubelet directory. It then reads
-/// the directory from the arguments of a `kubelet` or `k3s` process.
+/// Whether this is Longhorn's driver deployer without a configured kubelet directory. The deployer
+/// then tries to read the directory from the arguments of a `kubelet` or `k3s` process.
 fn searches_for_kubelet(container: &Container) -> bool {
     let words = Vec::from_iter(container.command.iter().chain(&container.args).flatten());
     let has_word = |start: &str| words.iter().any(|word| word.starts_with(start));
@@ -226,7 +230,8 @@ fn searches_for_kubelet(container: &Container) -> bool {
 }
 
 /// Returns the first of `paths` that is another runtime's socket, and that runtime. Returns `None`
-/// if Caravel's socket is also mounted, because agents mount every socket that they support.
+/// if Caravel's socket is also mounted: monitoring agents mount every socket that they support, and
+/// need only one.
 fn absent_runtime<'a>(
     paths: &[&'a HostPathVolumeSource],
     is_running: bool,
@@ -276,8 +281,9 @@ mod tests {
         let modes = Modes::from(
             ["builtin", "chained", "cni"].map(|mode| (mode.to_owned(), mode.to_owned())),
         );
-        // Columns: the pod's host paths (`PATH` or `PATH:TYPE`), its image, its node (named after
-        // its `pod-network`), its phase or waiting reason, and a part of the expected remedy.
+        // Columns: the pod's host paths (`PATH` or `PATH:TYPE`), its image, its node (whose name
+        // is the node's `pod-network`), the pod's phase or waiting reason, and a part of the
+        // expected remedy.
         for (paths, image, node, phase, remedy) in [
             (
                 "/run/containerd/containerd.sock",

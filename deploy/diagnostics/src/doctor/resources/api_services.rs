@@ -8,7 +8,7 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns nothing if the user may not list APIServices.
+/// Returns no findings if the list fails, for example because the user may not list APIServices.
 pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
     let list = async {
         let client = connect::connect(&kubeconfig.config()).await?;

@@ -14,11 +14,11 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const PAGE: u32 = 200;
 /// The most missing classes that are reported.
 const MAX_CLASSES: usize = 20;
-/// The most characters of a class name that are shown. The annotation's value has no limit of its
-/// own.
+/// The most characters of a class name that are shown. A name from the annotation
+/// `kubernetes.io/ingress.class` can have any length.
 const MAX_NAME: usize = 63;
 
-/// For each missing class: its first Ingress, and how many more it has.
+/// For each missing class: the first Ingress that uses it, and the number of further ones.
 #[derive(Default)]
 struct MissingClasses(BTreeMap<String, (String, usize)>);
 

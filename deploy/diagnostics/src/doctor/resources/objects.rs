@@ -1,5 +1,5 @@
-//! Requests the API server's report on unhealthy objects, which the web UI's Overview also shows,
-//! and adds it to the findings of `caravel doctor` (ADR 88).
+//! Adds the API server's report on unhealthy objects to the findings of `caravel doctor` (ADR 88).
+//! The web UI's Overview shows the same report.
 
 use crate::doctor::findings::{Finding, Severity};
 use anyhow::Context as _;
@@ -12,8 +12,8 @@ use std::time::Duration;
 /// that response small.
 const PATH: &str = "/api/v1/pods?report=problems&fieldSelector=spec.nodeName%3Dcaravel.io%2Fnone";
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// Pairs of a kind and a finding's code. If doctor has that finding for an object, the server's
-/// finding is dropped, because doctor's has the better remedy.
+/// Pairs of a kind and a finding's code. If `caravel doctor` has made that finding about an object
+/// itself, the server's finding about the object is dropped, because its remedy is less helpful.
 const COVERED: [(&str, &str); 4] = [
     ("Node", "node-not-ready"),
     ("Node", "node-pressure"),
@@ -21,7 +21,7 @@ const COVERED: [(&str, &str); 4] = [
     ("Secret", "site-certificate"),
 ];
 
-/// Adds the servers' findings to `findings`, and returns a description of what was checked.
+/// Adds the server's findings to `findings`, and returns a description of what was checked.
 pub async fn check(kubeconfig: &Kubeconfig, findings: &mut Vec<Finding>) -> Option<String> {
     match request(kubeconfig, PATH).await {
         Ok(report) => return Some(merge(report, findings)),
@@ -50,6 +50,7 @@ pub(crate) async fn request<T: DeserializeOwned>(
         .context("a server runs a release without this check")
 }
 
+/// The warning that some objects could not be checked.
 fn unchecked(why: &str) -> Finding {
     Finding {
         severity: Severity::Warning,
@@ -70,6 +71,7 @@ fn merge(report: Report, findings: &mut Vec<Finding>) -> String {
         {
             continue;
         }
+        // The extent says how much is affected, such as `0 of 3 ready`.
         let extent = if finding.extent.is_empty() {
             String::new()
         } else {
@@ -142,7 +144,8 @@ fn command(fix: &Fix) -> String {
         Fix::Logs(pod) => ("kubectl logs --all-containers".to_owned(), pod),
         Fix::Explain(pod) => ("caravel explain-pending".to_owned(), pod),
     };
-    // An administrator pastes this into a shell, and a tenant can give a Role or an owner any name.
+    // An administrator pastes the command into a shell. A tenant can put any characters in the name
+    // of a Role or in an owner reference, so an unsafe name is replaced by a placeholder.
     let is_safe = !object.name.starts_with('-')
         && object
             .name

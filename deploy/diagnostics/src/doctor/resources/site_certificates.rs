@@ -7,11 +7,12 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// An older server ignores `report` and lists Secrets. The field selector matches no Secret, which
-/// keeps that response empty.
+/// The request for the server's report on certificates. An older server ignores the parameter
+/// `report`, and lists Secrets instead. The field selector matches no Secret, so that list is
+/// empty.
 const PATH: &str = "/api/v1/secrets?report=certificates&fieldSelector=type%3Dcaravel.io%2Fnone";
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// The most certificates that are listed, and likewise the most orders.
+/// At most this many certificates are listed, and at most this many orders.
 const MAX_NAMED: usize = 20;
 
 #[derive(Default, Deserialize)]
@@ -38,7 +39,7 @@ struct FailingOrder {
     message: String,
 }
 
-/// Returns nothing if the user may not list Secrets.
+/// Returns no findings if the request fails, for example because the user may not list Secrets.
 pub async fn findings(kubeconfig: &Kubeconfig, now: i64) -> Vec<Finding> {
     let report = async {
         let client = connect::connect(&kubeconfig.config()).await?;

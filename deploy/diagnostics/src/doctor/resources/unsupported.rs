@@ -34,6 +34,8 @@ pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
 
 async fn search(kubeconfig: &Kubeconfig, found: &mut Vec<Finding>) -> anyhow::Result<()> {
     let client = connect::connect(&kubeconfig.config()).await?;
+    // List the kinds that contain a pod or a pod template. A version with a `conversion` is
+    // skipped, because it has the same objects as the storage version.
     let resource_types = KINDS
         .iter()
         .filter(|resource_type| resource_type.conversion.is_none());
@@ -86,6 +88,7 @@ fn of_object(resource_type: &ResourceType, object: &Value) -> Vec<Finding> {
         meta("name")
     );
     let fields = support::unsupported(resource_type, object).into_iter();
+    // A field `blocks` if it keeps the pod Pending. Otherwise the pod runs without the field.
     let findings = fields.map(|field| Finding {
         severity: match field.blocks {
             true => Severity::Problem,
@@ -111,7 +114,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn an_object_is_listed_unless_its_template_is() {
+    fn a_pod_is_reported_unless_a_built_in_controller_created_it_from_a_template() {
         for (owner, listed) in [("apps/v1", false), ("example.com/v1", true)] {
             let owners = json!([{"apiVersion": owner, "kind": "ReplicaSet", "controller": true}]);
             let pod = json!({"metadata": {"namespace": "a", "name": "b", "ownerReferences": owners}, "spec": {"schedulingGroup": {}}});

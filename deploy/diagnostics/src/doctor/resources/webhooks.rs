@@ -10,6 +10,7 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A server's response at `/debug/webhooks`.
 #[derive(Deserialize)]
 struct Report {
     items: Vec<Webhook>,
@@ -18,15 +19,18 @@ struct Report {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Webhook {
+    /// `kind` and `name` identify the webhook configuration, or the CRD of a conversion webhook.
     kind: String,
     name: String,
+    /// The webhook's name in its configuration. A conversion webhook has no name and no
+    /// `failure_policy`.
     webhook: Option<String>,
     failure_policy: Option<String>,
     error: Option<String>,
 }
 
-/// Queries every server, because each calls webhooks itself. A server of an older release has no
-/// report.
+/// Queries every server, because each one calls webhooks itself. Servers that return no report,
+/// such as those of an older release, are skipped.
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     let servers = facts.servers.iter().filter(|server| server.health.is_ok());
     let reports =
@@ -42,7 +46,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     grouped(webhooks)
 }
 
-/// One finding for the webhooks of a configuration that fail for the same reason.
+/// Returns one finding for all webhooks of a configuration that fail for the same reason.
 fn grouped(webhooks: impl Iterator<Item = Webhook>) -> Vec<Finding> {
     let failing = webhooks.filter(|hook| hook.error.is_some());
     let each = failing.map(|hook| {
@@ -52,6 +56,7 @@ fn grouped(webhooks: impl Iterator<Item = Webhook>) -> Vec<Finding> {
         )
     });
     let mut groups = BTreeMap::<_, Webhook>::new();
+    // Collecting into a map removes the duplicates that several servers report.
     for ((kind, name, webhook), hook) in each.collect::<BTreeMap<_, _>>() {
         let key = (kind, name, hook.failure_policy.clone(), hook.error.clone());
         let join = |first: &mut Webhook| {
@@ -117,7 +122,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn one_cause_is_one_finding() {
+    fn webhooks_that_fail_with_the_same_error_share_one_finding() {
         let hook = |(webhook, error): (&str, Option<&str>)| {
             let hook = json!({"kind": "K", "name": "n", "webhook": webhook, "failurePolicy": "Fail", "error": error});
             serde_json::from_value(hook).unwrap()
