@@ -18,6 +18,7 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
         nix::unistd::geteuid().is_root(),
         "removing a lab needs root privileges: run it as root"
     );
+    // The record is the lab's description, `lab.json`.
     let record = Record::load(layout).ok();
     let is_lab = layout.record().exists() || layout.dir().join("hosts").is_dir();
     let has_files = fs::read_dir(layout.dir()).is_ok_and(|mut all| all.next().is_some());
@@ -27,7 +28,8 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
         layout.dir().display()
     );
     remove_all(layout)?;
-    if record.is_some_and(|r| r.forwarding_was_off) && !other_labs_exist()? {
+    // If the lab turned IP forwarding on, turn it off again, unless another lab still needs it.
+    if record.is_some_and(|record| record.forwarding_was_off) && !other_labs_exist()? {
         let _ = fs::write(FORWARDING, "0");
     }
     match caravel_tree::remove(layout.dir()) {
@@ -45,8 +47,8 @@ pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     let step = |what: &str| tracing::debug!(after = ?begun.elapsed(), "{what}");
     cgroups::kill_all(&layout.cgroup(), KILL_TIMEOUT)?;
     step("stopped the processes");
-    // Bind mounts in the lab's directory keep the namespaces of its hosts alive. Unmounting them
-    // releases those namespaces, and all mounts in them.
+    // Bind mounts in the lab's directory keep the Linux namespaces of the lab's hosts alive.
+    // Removing the bind mounts releases each namespace, with all the mounts inside it.
     mounts::detach_below(layout.dir())?;
     step("unpinned the namespaces");
     links::remove(layout)?;
@@ -65,7 +67,7 @@ pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether this machine still has a lab's network link. Their names all begin with `cvl`.
+/// Whether this machine still has a network link of any lab. Such links are named `cvl*`.
 fn other_labs_exist() -> anyhow::Result<bool> {
     Ok(fs::read_dir("/sys/class/net")?
         .flatten()

@@ -15,7 +15,9 @@ const STATIC_PODS: &str = "/etc/caravel/static-pods";
 
 /// Returns the `export NAME=VALUE` lines, and writes the helper scripts that they refer to.
 pub fn exports(layout: &Layout) -> anyhow::Result<String> {
+    // `layout` has the paths in the lab's directory, and `record` lists the lab's hosts.
     let record = Record::load(layout)?;
+    // The helper scripts run the `caravel` executable.
     let caravel = daemon::program()?;
     let (caravel, dir) = (
         quote(&caravel.to_string_lossy()),

@@ -1,6 +1,6 @@
-//! The paths of a lab's files, and the names of its links, nftables tables and cgroups. All are
-//! derived from the lab's directory. A *lab* is a test cluster on one machine, and each of its
-//! *hosts* is a set of namespaces that simulates a server, a node or a router.
+//! The paths of a lab's files, and the names of its network links, nftables tables and cgroups. All
+//! are derived from the lab's directory. A *lab* is a test cluster on one machine. Each of its
+//! *hosts* is a set of Linux namespaces that simulates a server, a node or a router.
 
 use sha2::{Digest as _, Sha256};
 use std::path::{Path, PathBuf};
@@ -50,6 +50,7 @@ impl Layout {
         &self.dir
     }
 
+    /// The file that lists the lab's hosts.
     pub fn record(&self) -> PathBuf {
         self.dir.join("lab.json")
     }
@@ -86,13 +87,13 @@ impl Layout {
         })
     }
 
-    /// The file with the host's boot ID. It exists only after a reboot; until then the host has the
-    /// machine's boot ID.
+    /// The file with the host's boot ID. The file exists only after the host has rebooted. Until
+    /// then, the host has the real machine's boot ID.
     pub fn boot_id(&self, host: &str) -> PathBuf {
         self.host(host).join("boot_id")
     }
 
-    /// This file exists while the host has no power.
+    /// The file that exists while the host is powered off.
     pub fn off_marker(&self, host: &str) -> PathBuf {
         self.host(host).join("off")
     }
@@ -125,7 +126,8 @@ impl Layout {
         }
     }
 
-    /// The bridge that is always down, and so drops the frames of its links.
+    /// The name of a bridge that is always down. A link that is attached to it loses all its
+    /// frames.
     pub fn dead_end(&self) -> String {
         format!("cvl{}-off", self.id)
     }
@@ -153,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_fit_the_kernel_and_follow_from_the_directory() {
+    fn names_depend_only_on_the_directory_and_fit_the_kernels_length_limit() {
         let lab = Layout::new(Path::new("/nowhere/lab")).unwrap();
         assert_eq!(lab, Layout::new(Path::new("/nowhere/lab")).unwrap());
         assert_ne!(

@@ -8,9 +8,10 @@
 //! - A *segment* is a simulated network: a bridge with a /24.
 //! - A *pin* is a bind mount that keeps a host's namespace alive.
 //!
-//! The names of links, tables and cgroups are derived from the directory ([`layout`]), and
-//! processes are found by their cgroup ([`hosts::cgroups`]), so `down` also cleans up after a crash. A lab
-//! must never touch what belongs to another lab or to the machine.
+//! The names of network interfaces, nftables tables and cgroups are derived from the lab's
+//! directory ([`layout`]), and processes are found by their cgroup ([`hosts::cgroups`]), so `down`
+//! also cleans up after a crash. A lab must never touch what belongs to another lab or to the
+//! machine.
 
 pub mod down;
 pub mod environment;

@@ -1,8 +1,9 @@
-//! The description of a lab: its hosts and addresses. It is saved as `lab.json` in the lab's
-//! directory before any host is created.
+//! The description of a lab: its hosts and addresses. The description is saved as `lab.json` in the
+//! lab's directory before any host is created.
 //!
-//! A *lab* is a test cluster on one machine, a *host* is a simulated server, node or router in it,
-//! and a *segment* is one of its /24 networks.
+//! A *lab* is a test cluster on one machine, a *host* is a simulated server, node or router in the
+//! lab, and a *segment* is one of the lab's /24 networks. `Layout` has the paths of the lab's
+//! files.
 
 use crate::layout::Layout;
 use anyhow::Context as _;
@@ -58,20 +59,21 @@ pub struct Record {
     /// Whether the hosts have IPv6 addresses too.
     #[serde(default)]
     pub has_ipv6: bool,
-    /// The loopback port of the API, balanced over the ready servers.
+    /// The port on this machine's loopback address that forwards to the API of the ready servers.
     pub port: u16,
     /// Whether the hosts can reach networks outside this machine.
     pub masquerade: bool,
     /// Whether IP forwarding was off on this machine before the lab turned it on.
     pub forwarding_was_off: bool,
-    /// The size in bytes of each server's and node's own disk. Without one, they share this machine's.
+    /// The size in bytes of each server's and node's own disk. If it is `None`, they share this
+    /// machine's disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_size: Option<u64>,
     pub hosts: Vec<Host>,
 }
 
 impl Record {
-    /// Returns this machine's address on the first bridge.
+    /// Returns this machine's address in the first segment.
     pub fn gateway(&self) -> Ipv4Addr {
         nth(self.subnet, 1)
     }
@@ -153,7 +155,8 @@ impl Record {
 }
 
 /// Lists a lab's hosts: `server-1` and up from address .11, then `node-1` and up from .101. Nodes
-/// are assigned to the segments round-robin. With several segments, `router` is at .2 of each.
+/// are assigned to the segments round-robin. With several segments, `router` has the address .2 in
+/// each segment.
 pub fn hosts(subnets: &[Ipv4Net], servers: usize, nodes: usize) -> Vec<Host> {
     let router = (subnets.len() > 1).then(|| Host {
         name: "router".into(),

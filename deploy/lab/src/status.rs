@@ -44,11 +44,13 @@ pub struct HostStatus {
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
+    // The record lists the lab's hosts.
     let record = Record::load(layout)?;
     let leader = leader(layout, &record, TIMEOUT).await;
     let hosts = record.hosts.iter().map(|host| {
         let process = daemon::running(layout, host);
         let off = isolation::is_off(layout, host);
+        // A router has no daemon, so it counts as running while it has power.
         let running = process.is_some() || (host.role == Role::Router && !off);
         HostStatus {
             name: host.name.clone(),

@@ -3,7 +3,8 @@
 //!
 //! A *lab* is a test cluster on one machine. Each of its *hosts* is a set of namespaces that
 //! simulates a server, a node or a router. The namespaces are *pinned*, which means kept alive by
-//! bind mounts. The lab's *record* is its saved description, `lab.json`.
+//! bind mounts. The lab's `Record` is its saved description, `lab.json`, and its `Layout` gives the
+//! paths of its files.
 
 use crate::down;
 use crate::faults::disk;
@@ -46,14 +47,15 @@ pub struct UpOptions {
     pub segments: usize,
     /// Whether each node is behind a NAT router of its own.
     pub nat: bool,
+    /// Cluster options that are set by flags of their own, such as the IP families.
     pub features: Features,
     /// The CNI plugin that replaces the built-in pod network, if any.
     pub cni: Option<Cni>,
     /// Whether the hosts can reach networks outside this machine, through masquerading.
     pub masquerade: bool,
-    /// Archives, or directories of archives, that every node has from the start.
+    /// Image archives, or directories of them, that every node has from the start.
     pub images: Vec<PathBuf>,
-    /// The size in bytes of each server's and node's own disk, if they get one.
+    /// If set, each server and node gets a disk of its own with this size in bytes.
     pub disk_size: Option<u64>,
     /// Extra lines for every server's config.yaml.
     pub server_config: Vec<String>,
@@ -64,7 +66,7 @@ pub struct UpOptions {
 impl UpOptions {
     /// Returns the extra lines for a host's config.yaml: the user's, and those that `--cni` and
     /// `--nat` imply. Behind NAT, pods need WireGuard.
-    fn lines(&self, record: &Record, host: &Host) -> Vec<String> {
+    fn config_lines(&self, record: &Record, host: &Host) -> Vec<String> {
         let is_server = host.role == record::Role::Server;
         let server = self.server_config.iter().filter(|_| is_server);
         let node = self.node_config.iter().filter(|_| record.runs_node(host));
@@ -101,7 +103,7 @@ fn check_config_unchanged(
     );
     for host in &record.hosts {
         let mut wanted = options.features.lines(record, host.role);
-        wanted.extend(options.lines(record, host));
+        wanted.extend(options.config_lines(record, host));
         let path = layout.host_file(&host.name, "/etc/caravel/config.yaml");
         let text = path
             .and_then(|path| std::fs::read_to_string(path).ok())
@@ -143,7 +145,8 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
             if record.has_nat() { " --nat" } else { "" },
             layout.dir().display()
         );
-        // These are the remains of a lab after a reboot or a failed `up`, so the lab is rebuilt.
+        // The record exists but the namespaces do not, as after a reboot or a failed `up`. The lab
+        // is rebuilt below.
     }
     let progress = Progress::begin();
     match build(layout, options, &progress).await {
@@ -219,21 +222,22 @@ async fn build(
     let record = allocate(layout, options)?;
     progress.say("hosts");
     host::create_pins(layout)?;
-    for member in &record.hosts {
+    for lab_host in &record.hosts {
         if let Some(bytes) = record.disk_size
-            && member.role != record::Role::Router
+            && lab_host.role != record::Role::Router
         {
-            disk::create(layout, member, bytes)
-                .with_context(|| format!("create the disk of {}", member.name))?;
+            disk::create(layout, lab_host, bytes)
+                .with_context(|| format!("create the disk of {}", lab_host.name))?;
         }
-        host::create(layout, &record, member)
-            .with_context(|| format!("create the host {}", member.name))?;
-        let extra = options.lines(&record, member);
-        daemon::configure(layout, &record, member, options.features, &extra)?;
+        host::create(layout, &record, lab_host)
+            .with_context(|| format!("create the host {}", lab_host.name))?;
+        let extra = options.config_lines(&record, lab_host);
+        daemon::configure(layout, &record, lab_host, options.features, &extra)?;
         if options.cni == Some(Cni::Bridge) {
-            cni::configure(layout, member)?;
+            cni::configure(layout, lab_host)?;
         }
     }
+    // Starts the lab's load balancer for the API servers, and its DNS server.
     daemon::start_balancer(layout)?;
     images::distribute(layout, &record, &options.images)?;
     start(layout, &record, options.plugin(), progress).await?;
@@ -285,7 +289,7 @@ async fn start(
         daemon::start(layout, node)?;
     }
     let has_range = |node: &Node| caravel_net::node::pod_ranges(node).is_some();
-    // Without a plugin no node becomes Ready, so it suffices that each has its pod range.
+    // Without a plugin no node becomes Ready, so wait only until each node has its pod range.
     let is_up = if plugin == Some(Cni::None) {
         has_range
     } else {
@@ -298,8 +302,8 @@ async fn start(
     Ok(())
 }
 
-/// Chooses the subnets and the port, and creates the bridges under the lock, so that the next lab
-/// sees them as taken.
+/// Chooses the subnets and the port, and creates the bridges. It holds `LOCK` until the bridges
+/// exist, so that the next lab sees the subnets as taken.
 fn allocate(layout: &Layout, options: &UpOptions) -> anyhow::Result<Record> {
     let _ = fs::create_dir_all("/var/lock");
     let lock = fs::File::create(LOCK).with_context(|| format!("open {LOCK}"))?;
@@ -362,7 +366,7 @@ async fn wait_for_server(
     server: &Host,
     progress: &Progress,
 ) -> anyhow::Result<kube::Client> {
-    let own = layout
+    let server_kubeconfig = layout
         .host_file(&server.name, "/etc/caravel/kubeconfig.yaml")
         .context("the kubeconfig")?;
     let end = Instant::now() + SERVER_TIMEOUT;
@@ -382,12 +386,12 @@ async fn wait_for_server(
             SERVER_TIMEOUT.as_secs(),
             daemon::show_tail(&layout.log(&server.name))
         );
-        if let Ok(text) = fs::read_to_string(&own) {
+        if let Ok(text) = fs::read_to_string(&server_kubeconfig) {
             let kubeconfig = Kubeconfig::parse(&text)?;
-            let itself = kubeconfig
+            let direct = kubeconfig
                 .clone()
                 .at(&format!("https://{}:6443", server.address));
-            match ready(&itself).await {
+            match ready(&direct).await {
                 Ok(client) => {
                     let kubeconfig = kubeconfig.at(&format!("https://127.0.0.1:{}", record.port));
                     write_private(&layout.kubeconfig(), &kubeconfig.to_yaml()?)?;
@@ -401,7 +405,7 @@ async fn wait_for_server(
     }
 }
 
-/// Creates a join token for another server, through a running one.
+/// Creates a join token for an additional server, through the API of the running cluster.
 async fn server_token(layout: &Layout) -> anyhow::Result<String> {
     let text = fs::read_to_string(layout.kubeconfig())?;
     let kubeconfig = Kubeconfig::parse(&text)?;
@@ -453,6 +457,7 @@ async fn wait_for_nodes(
             .await
             .map(|l| l.items)
             .unwrap_or_default();
+        // `workers` are all hosts that run pods, which can include servers.
         let waiting: Vec<&Host> = record
             .workers()
             .filter(|host| {

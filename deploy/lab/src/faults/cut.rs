@@ -1,10 +1,12 @@
 //! Simulates network partitions between the hosts of a lab, which is a test cluster on one machine.
 //!
-//! A *cut* drops the packets from one host to another, in one direction. It is an element of an
-//! nftables set in the receiver's network namespace, matched before any other rule, so it also
-//! affects open connections. That set is the only record of the cut, and disappears with the
-//! namespace. Pod traffic between two hosts on one bridge has the pods' addresses, so it is matched
-//! by the sender's MAC address.
+//! A *cut* drops the packets from one host to another, in one direction. The sender's address is
+//! added to an nftables set in the receiver's network namespace. The set is matched before any
+//! other rule, so a cut also affects open connections. The set is the only record of the cut, and
+//! disappears with the namespace.
+//!
+//! Two more sets hold the sender's IPv6 and MAC addresses. The MAC address is needed for pod
+//! traffic between two hosts on one bridge, because those packets carry the pods' IP addresses.
 //!
 //! ```text
 //! cut(node-1, server-1)    server-1 drops the packets from node-1
@@ -46,7 +48,7 @@ pub fn cut(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
 /// Makes `to` accept the packets from `from` again. Idempotent.
 pub fn heal(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
     let address = from.source();
-    // The elements are added first, because deleting a missing one fails.
+    // The elements are added first, because deleting a missing element fails.
     let rules = format!(
         "{}delete element inet {TABLE} {SET} {{ {address} }}\ndelete element inet {TABLE} {SET}6 {{ {} }}\n\
          delete element inet {TABLE} {SET}_mac {{ {} }}\n",
@@ -67,6 +69,7 @@ pub fn heal_all(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 pub fn cuts(layout: &Layout, record: &Record) -> anyhow::Result<Vec<Cut>> {
     let mut all = Vec::new();
     for to in &record.hosts {
+        // `pin` is the file that refers to the host's network namespace. Skip a host without one.
         if !layout.pin(&to.name, "net").exists() {
             continue;
         }
@@ -74,8 +77,8 @@ pub fn cuts(layout: &Layout, record: &Record) -> anyhow::Result<Vec<Cut>> {
         let listed: Value =
             serde_json::from_slice(&listed).context("read the packet rules of a host")?;
         let blocked = blocked_sources(&listed);
-        // A NAT router has the same source address as the node behind it. The router is skipped, so
-        // that the cut is listed only once.
+        // A NAT router has the same source address as the node behind it. The router, whose own
+        // address is the NAT address, is skipped, so that the cut is listed only once.
         let is_not_nat_router = |host: &&Host| host.nat != Some(host.address);
         for from in record.hosts.iter().filter(is_not_nat_router) {
             if let Some((_, dropped)) = blocked.iter().find(|(a, _)| *a == from.source()) {
@@ -129,7 +132,7 @@ fn blocked_sources(listed: &Value) -> Vec<(Ipv4Addr, u64)> {
         .collect()
 }
 
-/// Runs nft in a host's network namespace with `commands` as its input, and returns its output.
+/// Runs nft in a host's network namespace with `commands` as its input, and returns nft's output.
 /// Never combine `-j` with commands that are not JSON: nft then does nothing, and reports success.
 pub(crate) fn nft(
     layout: &Layout,

@@ -2,12 +2,15 @@
 //! one machine.
 //!
 //! Not every kernel has netem. Instead, nftables diverts the frames for the other host into a TAP
-//! device, and a *relay* process writes each frame back after the delay. A reboot of the host
-//! removes both.
+//! device, and a *relay* process writes each frame back after the delay. A reboot of the sending
+//! host removes the nftables rules and the relay.
 //!
 //! ```text
 //! eth0 egress -> TAP device -> relay (waits, or drops) -> TAP device -> eth0
 //! ```
+//!
+//! A `Record` lists the lab's hosts, and a `Layout` gives the paths of its files. `cut::nft` runs
+//! `nft` on one host.
 
 use crate::faults::cut;
 use crate::hosts::process::Process;
@@ -36,9 +39,9 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// machine that runs the lab.
 pub const ALL: &str = "all";
 
-/// The delay of one direction of a link. It adds half of the round-trip time and half of the
-/// jitter, and the opposite direction adds the rest. A delay to [`ALL`] has no opposite direction,
-/// so it adds all of both.
+/// The delay of one direction of a link. This direction adds half of the round-trip time and half
+/// of the jitter, and the opposite direction adds the rest. A delay to [`ALL`] has no opposite
+/// direction, so it adds the whole round-trip time and the whole jitter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Delay {
@@ -87,6 +90,7 @@ pub fn set(layout: &Layout, record: &Record, delay: &Delay) -> anyhow::Result<()
     std::fs::write(&file, serde_json::to_vec(delay)?)
         .with_context(|| format!("write {}", file.display()))?;
     daemon::spawn(layout, &name, command)?;
+    // Wait until the relay has created its nftables table.
     let deadline = Instant::now() + TIMEOUT;
     while cut::nft(layout, &from.name, &["list", "table", "netdev", &name], "").is_err() {
         if Process::load(&layout.pid_file(&name)).is_none() || Instant::now() > deadline {
@@ -107,9 +111,9 @@ pub fn remove(layout: &Layout, from: &Host, to: &str) -> anyhow::Result<()> {
     if !file.exists() {
         return Ok(());
     }
-    // Stop diverting frames, and let the relay send those that it holds before it is killed.
-    // Otherwise they would be lost, and `lab chaos` would blame the application under test for
-    // that.
+    // `lab chaos` uses delays to `ALL`. Stop diverting frames, and give the relay time to send its
+    // queued frames before it is killed. Otherwise `lab chaos` would blame the application under
+    // test for their loss.
     if to == ALL
         && let Ok(delay) = load(layout, &from.name, to)
         && cut::nft(

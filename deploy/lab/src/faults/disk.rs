@@ -1,8 +1,10 @@
-//! Gives a simulated host of a lab (a test cluster on one machine) its own disk, and fills that
-//! disk to simulate a lack of space.
+//! Gives a host of a lab its own disk, and fills that disk to simulate a lack of space. A *lab* is
+//! a test cluster on one machine, and a *host* is one of its simulated machines. `Layout` has the
+//! paths of the lab's files, and `Record` has the lab's settings.
 //!
-//! The disk is an ext4 file system in a sparse file. Filling it only reserves its blocks, which
-//! takes no space on the real disk. A host without its own disk cannot be filled.
+//! The disk is an ext4 file system in a sparse file. Filling the disk only reserves blocks in that
+//! file system, which takes no space on the real disk. A host without its own disk cannot be
+//! filled.
 
 use crate::layout::Layout;
 use crate::network::links::run_with_input;
@@ -19,18 +21,19 @@ use std::process::Command;
 
 /// The sizes that a disk may have, in bytes.
 pub const SIZES: RangeInclusive<u64> = (256 << 20)..=(64 << 30);
-/// The host's [private directories](crate::layout::OWN) that hold its data.
+/// The host's [private directories](crate::layout::OWN) that are stored on its disk.
 const ON_DISK: [&str; 4] = ["lib", "kubelet", "pods", "containers"];
 
 fn mount_point(layout: &Layout, host: &Host) -> PathBuf {
     layout.host(&host.name).join("disk")
 }
 
+/// The file that takes up the disk's free space.
 fn filler(layout: &Layout, host: &Host) -> PathBuf {
     mount_point(layout, host).join("filler")
 }
 
-/// Creates and mounts the disk of a host that does not exist yet.
+/// Creates and mounts a host's disk. It must be called before the host is created.
 pub(crate) fn create(layout: &Layout, host: &Host, bytes: u64) -> anyhow::Result<()> {
     let (home, point) = (layout.host(&host.name), mount_point(layout, host));
     let image = home.join("disk.img");
@@ -65,7 +68,8 @@ pub fn fill(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()>
         .append(true)
         .open(&path)
         .with_context(|| format!("create {}", path.display()))?;
-    // The request always exceeds the free space, and ext4 keeps what it could allocate.
+    // The file asks for the size of the whole disk, which always exceeds the free space. The call
+    // fails with `ENOSPC`, but ext4 keeps the blocks that it could allocate.
     let length = i64::try_from(bytes)?;
     match fallocate(&file, FallocateFlags::empty(), 0, length) {
         Ok(()) | Err(Errno::ENOSPC) => Ok(()),

@@ -1,9 +1,11 @@
 //! Takes a simulated host of a lab (a test cluster on one machine) off the network, so that neither
 //! the other hosts nor the real machine can reach it.
 //!
-//! The host's links are moved to the *dead end*, a bridge that is always down. They keep their
-//! carrier, so the host does not notice, and nothing in it responds, not even to ARP. The links of
-//! a host that is powered off are attached to the dead end too.
+//! The host's links are moved to the *dead end*, a bridge that is always down. The links keep their
+//! carrier, so the host does not notice. The others get no response from it, not even to ARP. The
+//! links of a host that is powered off are attached to the dead end too.
+//!
+//! `Layout` has the names of the lab's files and links, and `Record` lists its hosts and addresses.
 
 use crate::layout::Layout;
 use crate::network::links;
@@ -56,6 +58,7 @@ pub fn is_isolated(layout: &Layout, record: &Record, host: &Host) -> bool {
     !is_off(layout, host) && links.iter().any(|(veth, ..)| is_at_dead_end(veth))
 }
 
+/// Attaches each of the host's links to its normal bridge.
 fn attach(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let commands = links::links_of(layout, record, host)
         .into_iter()

@@ -1,9 +1,9 @@
 //! Simulates memory pressure on a host of a lab (a test cluster on one machine), as if another
-//! program had used up its memory. No memory is allocated for that.
+//! program had used up the host's memory. The simulation itself allocates no memory.
 //!
 //! The host's cgroup is capped just above its working set, so the kernel reclaims and kills within
-//! that host only. A node reads `/proc/meminfo`, which ignores cgroups, so the host gets its own
-//! copy, whose free memory is what remains below the cap.
+//! that host only. A node reads `/proc/meminfo`, which ignores cgroups, so a copy of that file is
+//! mounted over it in the host. The copy reports the memory that remains below the cap as free.
 
 use crate::hosts::cgroups;
 use crate::layout::Layout;
@@ -19,7 +19,7 @@ use std::process::Command;
 const HEADROOM: u64 = 32 << 20;
 const MEMINFO: &str = "/proc/meminfo";
 
-/// The names that one version of cgroups has for a memory controller's files and values.
+/// The names of a memory controller's files and values, which differ between cgroup v1 and v2.
 struct Version {
     limit: &'static str,
     unlimited: &'static str,
@@ -127,11 +127,12 @@ fn own_meminfo(layout: &Layout, host: &Host) -> PathBuf {
     layout.host(&host.name).join("meminfo")
 }
 
-/// Returns a command in the host's mount namespace, but outside its capped cgroup.
+/// Returns a command that runs `program` (`mount` or `umount`) in the host's mount namespace, but
+/// outside its capped cgroup.
 fn in_mount_namespace(layout: &Layout, host: &Host, program: &str) -> Command {
-    let pin = layout.pin(&host.name, "mnt");
+    let namespace_file = layout.pin(&host.name, "mnt");
     let mut command = Command::new("nsenter");
-    command.arg(format!("--mount={}", pin.display()));
+    command.arg(format!("--mount={}", namespace_file.display()));
     command.args([program, "--no-mtab", "--no-canonicalize"]);
     command
 }
@@ -204,8 +205,8 @@ mod tests {
     fn the_cap_is_just_above_the_working_set_on_both_cgroup_versions() {
         let cap = (700 + HEADROOM).to_string();
         // The rows are cgroup v1 and v2. `files` are the usage, the memory limit and the swap
-        // limit.
-        // `capped` and `uncapped` are the expected contents of the two limits.
+        // limit. `stat` is the content of `memory.stat`. `capped` and `uncapped` are the expected
+        // contents of the two limit files.
         for (files, stat, capped, uncapped) in [
             (
                 [

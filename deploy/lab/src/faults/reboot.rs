@@ -2,7 +2,8 @@
 //! host's processes, mounts, `/run`, links and packet rules are lost. Its disk and address stay,
 //! and it gets a new boot ID. While the host is off, a *marker* file exists in its directory.
 //!
-//! The machine's page cache is not dropped, so unsynced writes survive. `tests/chaos` covers those with a simulated disk.
+//! The machine's page cache is not dropped, so unsynced writes survive. `tests/chaos` tests the
+//! loss of such writes with a simulated disk.
 
 use crate::faults::isolation;
 use crate::hosts::{cgroups, daemon, enter, host};
@@ -25,12 +26,13 @@ pub fn shut_down(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let Some(process) = daemon::running(layout, host).filter(|_| runs_node) else {
         return daemon::stop(layout, host);
     };
+    // Resume the daemon in case it is paused. SIGPWR tells it that the machine is shutting down.
     daemon::resume(layout, host)?;
     process.end(Signal::SIGPWR, SHUTDOWN_TIMEOUT)
 }
 
-/// The marker's content while a host is in the middle of a reboot. Unlike a host that was only
-/// powered off, such a host is also powered on by `lab exec`.
+/// The marker's content while a host is in the middle of a reboot. The command `lab exec` powers
+/// such a host on, whereas it leaves a host off whose marker is empty.
 const REBOOTING: &str = "rebooting";
 
 /// Cuts the host's power for a reboot. The host responds to no packet until [`daemon::start`] or
@@ -51,14 +53,15 @@ pub fn resume_boot(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 }
 
 /// Cuts the host's power. The host closes none of its connections, and responds to no packet until
-/// [`daemon::start`]. It gets new namespaces at once, so that `lab exec` can still work on its
-/// disk.
+/// [`daemon::start`]. The host gets new Linux namespaces at once, so that `lab exec` can still work
+/// on its disk.
 pub fn power_off(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let marker = layout.off_marker(&host.name);
     std::fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
     let cgroup = layout.host_cgroup(&host.name);
-    // Freeze all processes first. Otherwise a container could be killed just before its shim, which
-    // would then record the exit, as cannot happen in a real power failure.
+    // Freeze all processes first. Otherwise a container could be killed just before its shim (its
+    // supervising process). The shim would then record the exit, which cannot happen in a real
+    // power failure.
     for pid in cgroups::processes(&cgroup) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
     }
@@ -66,6 +69,7 @@ pub fn power_off(layout: &Layout, record: &Record, host: &Host) -> anyhow::Resul
     cgroups::kill_all(&cgroup, KILL_TIMEOUT)?;
     cgroups::remove(&cgroup)?;
     for (namespace, _) in enter::NAMESPACES {
+        // The pin is the bind mount that keeps the namespace alive.
         let pin = layout.pin(&host.name, namespace);
         match umount2(&pin, MntFlags::MNT_DETACH) {
             // An earlier, interrupted reboot may already have unmounted it.

@@ -1,5 +1,5 @@
 //! Manages the cgroups of a lab, which is a test cluster of simulated hosts on one machine. Each
-//! host has a subtree in every hierarchy. The cgroups also serve to find and kill the lab's
+//! host has a subtree in every hierarchy. The cgroups are also used to find and kill the lab's
 //! processes.
 //!
 //! A host's daemon starts in `<host>/system`, and every process that it starts stays below
@@ -52,8 +52,8 @@ pub fn create(path: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// On cgroup v2, enables all controllers for the children of `cgroup`. That is impossible at the
-/// root if the controllers are bound to v1.
+/// On cgroup v2, enables all controllers for the children of `cgroup`. Errors are ignored, because
+/// enabling fails at the root if the controllers are bound to v1.
 fn delegate(cgroup: &Path) {
     if let Ok(available) = fs::read_to_string(cgroup.join("cgroup.controllers")) {
         for controller in available.split_whitespace() {
@@ -75,8 +75,8 @@ fn inherit_cpuset(parent: &Path, child: &Path) {
     }
 }
 
-/// Returns the `cgroup.procs` file of `path` in every hierarchy. A process joins by writing "0" to
-/// each.
+/// Returns the `cgroup.procs` file of `path` in every hierarchy. A process joins the cgroup by
+/// writing "0" to each file.
 pub fn procs_files(path: &str) -> Vec<PathBuf> {
     hierarchies()
         .into_iter()
@@ -134,7 +134,8 @@ fn thaw(path: &str) {
     }
 }
 
-/// Removes `path` and everything below it, in all hierarchies. Nothing may run there.
+/// Removes `path` and everything below it, in all hierarchies. No process may still be running in
+/// them.
 pub fn remove(path: &str) -> anyhow::Result<()> {
     let end = Instant::now() + Duration::from_secs(5);
     for root in hierarchies() {

@@ -1,5 +1,6 @@
-//! Configures, starts and stops the daemon of a simulated host in a lab, which is a test cluster on
-//! one machine. None of this affects the host's containers.
+//! Configures, starts and stops the Caravel daemon of a simulated host in a lab, which is a test
+//! cluster on one machine. Stopping the daemon does not affect the host's containers. A `Record`
+//! lists the lab's hosts, and a `Layout` gives the paths of its files.
 
 use crate::faults::isolation;
 use crate::hosts::enter;
@@ -15,8 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// How long a daemon gets to exit. A server transfers its leadership and closes its store; a node
-/// writes its last status.
+/// How long a daemon gets to exit. In that time, a server transfers its leadership and closes its
+/// store, and a node writes its last status.
 const GRACE: Duration = Duration::from_secs(20);
 /// The path of the join token on a host.
 pub const TOKEN_FILE: &str = "/etc/caravel/join-token";
@@ -110,7 +111,8 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     if running(layout, host).is_some() || host.role == Role::Router {
         return Ok(());
     }
-    // This file exists only once `caravel upgrade apply` has given the host a binary of its own.
+    // The file `upgraded` exists only once `caravel upgrade apply` has given the host a binary of
+    // its own.
     let upgraded = layout.host_program(&host.name);
     if let Some(directory) = upgraded.parent() {
         fs::create_dir_all(directory)?;
@@ -128,12 +130,13 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     } else {
         host.role.command()
     });
+    // Tell the daemon where an upgrade must install the new binary.
     command.env(caravel_upgrade::installer::INSTALL_PATH, upgraded);
     spawn(layout, &host.name, command)
 }
 
-/// The name of the process on this machine that runs the API's load balancer and the hosts' DNS
-/// server.
+/// The name of the process that runs the API's load balancer and the hosts' DNS server. It runs on
+/// the real machine, outside any host.
 pub const BALANCER: &str = "balance";
 
 pub fn start_balancer(layout: &Layout) -> anyhow::Result<()> {

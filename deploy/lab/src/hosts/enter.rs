@@ -1,6 +1,6 @@
-//! Starts a program on a simulated host of a lab (a test cluster on one machine), which means in
-//! that host's namespaces and cgroup. A *pin* is the bind mount that keeps one of those namespaces
-//! alive.
+//! Starts a program on a simulated host of a lab, which is a test cluster on one machine. The
+//! program runs in the host's namespaces and cgroup. A *pin* is the bind mount that keeps one of
+//! those namespaces alive.
 #![allow(unsafe_code)]
 
 use crate::hosts::cgroups;
@@ -21,7 +21,8 @@ pub const NAMESPACES: [(&str, CloneFlags); 3] = [
     ("mnt", CloneFlags::CLONE_NEWNS),
 ];
 
-/// A command that will run on `host`, as its daemons do.
+/// Returns a command that will run on `host`, in the same namespaces and cgroup as the host's
+/// daemons.
 pub fn command(layout: &Layout, host: &str, program: &std::ffi::OsStr) -> anyhow::Result<Command> {
     let pins = NAMESPACES
         .iter()
@@ -39,7 +40,8 @@ pub fn command(layout: &Layout, host: &str, program: &std::ffi::OsStr) -> anyhow
     )
 }
 
-/// Runs `work` in the network namespace of `host`. A socket that it creates stays there.
+/// Runs `work` in the network namespace of `host`. A socket that `work` creates stays in that
+/// namespace.
 pub fn in_network<T: Send>(
     layout: &Layout,
     host: &str,
@@ -53,7 +55,8 @@ pub fn in_network<T: Send>(
     })?
 }
 
-/// Returns a command that runs outside any host, but in the lab's cgroup, so that `down` kills it.
+/// Returns a command that runs outside any host, but in the lab's cgroup, so that `caravel lab
+/// down` kills it.
 pub fn machine_command(layout: &Layout, program: &std::ffi::OsStr) -> anyhow::Result<Command> {
     let cgroup = format!("{}/{}", layout.cgroup(), cgroups::SYSTEM);
     cgroups::create(&cgroup)?;
@@ -84,6 +87,8 @@ fn command_in(
                 // other hierarchies suffice to find the process later.
                 let _ = procs_file.write_all(b"0");
             }
+            // A process cannot enter a mount namespace while it shares its root and working
+            // directory.
             if !pins.is_empty() {
                 unshare(CloneFlags::CLONE_FS)?;
             }

@@ -32,14 +32,16 @@ impl Features {
         }
     }
 
-    /// Returns the lines for a host with this `role`. Only servers get any.
+    /// Returns the config.yaml lines for a host with this `role`. Only servers get any. `record`
+    /// describes the lab, and its `subnet` is the first segment.
     pub fn lines(self, record: &Record, role: Role) -> Vec<String> {
         let by_family = |for_ipv4: String, for_ipv6: String| match self.families {
             Families::Ipv4 => for_ipv4,
             Families::Dual => format!("{for_ipv4},{for_ipv6}"),
             Families::Ipv6 => for_ipv6,
         };
-        let (at, mut lines) = (|n| nth(record.subnet, n), Vec::new());
+        let address_at = |offset| nth(record.subnet, offset);
+        let mut lines = Vec::new();
         if self.families != Families::Ipv4 {
             lines.push(format!(
                 "cluster-cidr: {}",
@@ -52,8 +54,8 @@ impl Features {
         }
         if self.load_balancer_pool {
             let (for_ipv4, for_ipv6) = (
-                format!("{}-{}", at(200), at(249)),
-                format!("{}-{}", ipv6(at(200)), ipv6(at(249))),
+                format!("{}-{}", address_at(200), address_at(249)),
+                format!("{}-{}", ipv6(address_at(200)), ipv6(address_at(249))),
             );
             lines.push(format!(
                 "load-balancer-pool: {}",
@@ -61,8 +63,8 @@ impl Features {
             ));
         }
         lines.extend(self.api_address.then(|| match self.families {
-            Families::Ipv6 => format!("api-address: {}", ipv6(at(10))),
-            _ => format!("api-address: {}", at(10)),
+            Families::Ipv6 => format!("api-address: {}", ipv6(address_at(10))),
+            _ => format!("api-address: {}", address_at(10)),
         }));
         lines.retain(|_| role == Role::Server);
         lines

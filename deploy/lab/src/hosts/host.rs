@@ -1,10 +1,10 @@
-//! Creates a simulated *host* of a lab, which is a test cluster on one machine. A host is a
-//! network, a UTS and a mount namespace. Each is *pinned* by a bind mount, so that it exists
-//! without any process.
+//! Creates a simulated *host* of a lab. A *lab* is a test cluster on one machine, and its
+//! [`Record`] lists its hosts and addresses. A host consists of three namespaces: network, UTS and
+//! mount. Each namespace is *pinned* by a bind mount, so that it exists without any process.
 //!
-//! Hosts share the machine's PID namespace, because daemons re-adopt containers by PID. A host's
-//! private directories are stored in the lab's directory, and are bind-mounted only inside the
-//! host's mount namespace.
+//! Hosts share the machine's PID namespace, because a restarted daemon finds its containers again
+//! by their PIDs. A host's private directories are stored in the lab's directory, and are
+//! bind-mounted only inside the host's mount namespace.
 
 use crate::hosts::cgroups;
 use crate::hosts::enter::NAMESPACES;
@@ -20,8 +20,8 @@ use std::path::{Path, PathBuf};
 
 const NONE: Option<&str> = None;
 
-/// Mounts the tmpfs on which namespaces are pinned. It is private, because a mount namespace cannot
-/// be pinned on a shared mount.
+/// Mounts the tmpfs on which namespaces are pinned. The mount is private, because a mount namespace
+/// cannot be pinned on a shared mount.
 pub fn create_pins(layout: &Layout) -> anyhow::Result<()> {
     let pins = layout.pins();
     fs::create_dir_all(&pins)?;
@@ -41,10 +41,12 @@ pub fn create_pins(layout: &Layout) -> anyhow::Result<()> {
 pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let system = format!("{}/{}", layout.host_cgroup(&host.name), cgroups::SYSTEM);
     cgroups::create(&system)?;
+    // `OWN` lists each private directory: its path on the host, and the name of the directory in
+    // the lab that backs it.
     for (own, dir) in OWN {
         match fs::create_dir_all(own) {
-            // For example, /opt may be read-only. No host can then write there, so none needs a
-            // private copy.
+            // A CNI directory may be on a read-only file system, such as /opt. No host can then
+            // write there, so no host needs a private copy.
             Err(error)
                 if error.kind() == ErrorKind::ReadOnlyFilesystem && dir.starts_with("cni-") => {}
             created => created.with_context(|| format!("make {own}"))?,
@@ -69,13 +71,14 @@ pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<(
     let pin = |namespace: &str| layout.pin(&host.name, namespace);
     namespaces::create(&|| prepare(layout, host, &resolver), &pin)?;
     links::connect(layout, record, host)?;
+    // If the lab uses a CNI plugin, apply the host's saved routes and masquerading rules.
     crate::network::cni::restore(layout, host)
 }
 
 /// Runs in the new namespaces, and puts the host's own files in place.
 fn prepare(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result<()> {
     nix::unistd::sethostname(&host.name).context("set the host's name")?;
-    // Nothing mounted here is seen outside, and nothing mounted outside later is seen here.
+    // Stop mounts from propagating between this host and the machine, in both directions.
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)
         .context("detach the host's mounts")?;
     let bind = |from: &Path, to: &Path| {
@@ -95,7 +98,7 @@ fn prepare(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result<()> 
     .context("mount /run")?;
     let own_resolver = layout.host(&host.name).join("resolv.conf");
     if resolver.starts_with("/run") {
-        // /etc/resolv.conf is a link into /run, which is empty now.
+        // /etc/resolv.conf is a link into /run, which the new tmpfs has left empty.
         fs::create_dir_all(resolver.parent().unwrap_or(Path::new("/run")))?;
         fs::copy(&own_resolver, resolver)?;
     } else if resolver.exists() {

@@ -1,5 +1,5 @@
-//! Gives every node of a lab (a test cluster on one machine) the image archives that it imports at
-//! its start.
+//! Gives every node of a lab (a test cluster on one machine) the image archives that the node
+//! imports when it starts.
 //!
 //! The archives are copied once for the lab, and hard-linked into each node that has no disk of its
 //! own. A change to a file in the lab therefore never affects the original.
@@ -16,7 +16,7 @@ pub const IMAGES: &str = "/var/lib/caravel/node/images";
 /// Where `make images` leaves its archives.
 const DEFAULT_DIR: &str = "/var/lib/caravel-lab/images";
 
-/// Returns `given`, or if that is empty, the directory of `make images` if it exists.
+/// Returns `given`. If `given` is empty and `DEFAULT_DIR` exists, returns that directory instead.
 pub fn or_default(given: Vec<PathBuf>) -> Vec<PathBuf> {
     match given.is_empty() && Path::new(DEFAULT_DIR).is_dir() {
         true => vec![DEFAULT_DIR.into()],
@@ -25,7 +25,7 @@ pub fn or_default(given: Vec<PathBuf>) -> Vec<PathBuf> {
 }
 
 /// Puts the `given` archives, and those in the `given` directories, into every node's images
-/// directory.
+/// directory. `record` describes the lab's hosts, and `layout` locates their files.
 pub fn distribute(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Result<()> {
     let shared = layout.dir().join("images");
     let copies = copy(given, &shared)?;
@@ -38,6 +38,7 @@ pub fn distribute(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow
             // `caravel uninstall` recognizes the lab's archives by this prefix.
             let name = copy.file_name().unwrap_or_default().display();
             let to = dir.join(format!("caravel-lab-{name}"));
+            // A hard link cannot reach a node that has a disk of its own.
             let added = if record.disk_size.is_some() {
                 fs::copy(copy, &to).map(drop)
             } else {
@@ -49,19 +50,20 @@ pub fn distribute(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow
     Ok(())
 }
 
-/// Copies the archives into `to`, each under a unique name. A node imports them in name order, so a
-/// later archive of the same name gets a suffix that sorts after the first, and its images win.
+/// Copies the archives into `to`, each under a unique name. If two archives have the same name, the
+/// later one gets a suffix that makes it sort last. A node imports archives in name order, so the
+/// later archive's images replace those of the earlier one.
 fn copy(given: &[PathBuf], to: &Path) -> anyhow::Result<Vec<PathBuf>> {
     fs::create_dir_all(to).with_context(|| format!("make {}", to.display()))?;
     let mut copies: Vec<PathBuf> = Vec::new();
     for archive in archives(given)? {
         let name = archive.file_name().unwrap_or_default().to_string_lossy();
-        let (stem, end) = name.split_once('.').unwrap_or((&name, "tar"));
+        let (stem, extension) = name.split_once('.').unwrap_or((&name, "tar"));
         let mut copy = to.join(&*name);
-        let mut same = 1;
+        let mut number = 1;
         while copies.contains(&copy) {
-            same += 1;
-            copy = to.join(format!("{stem}~{same}.{end}"));
+            number += 1;
+            copy = to.join(format!("{stem}~{number}.{extension}"));
         }
         fs::copy(&archive, &copy)
             .with_context(|| format!("copy {} to {}", archive.display(), copy.display()))?;

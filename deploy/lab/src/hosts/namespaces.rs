@@ -1,5 +1,5 @@
-//! Creates the namespaces of a simulated host in a lab (a test cluster on one machine). Each is
-//! *pinned* with a bind mount, so that it exists without a process.
+//! Creates the Linux namespaces of a simulated host in a lab (a test cluster on one machine). Each
+//! namespace is *pinned* with a bind mount, so that it exists without a process.
 
 use crate::hosts::enter::NAMESPACES;
 use crate::spawn;
@@ -14,12 +14,12 @@ use std::sync::mpsc::sync_channel;
 const NONE: Option<&str> = None;
 
 /// Creates and pins the namespaces. `prepare` runs inside them, and `pin` returns the mount point
-/// for each.
+/// for a namespace's name, such as `net`.
 ///
-/// The kernel refuses with EINVAL to pin a mount namespace unless its ID is above that of the
-/// caller's own. Linux 6.18 gives each CPU its own range of IDs, so a newer namespace can have a
-/// lower ID. In a container, success is only certain on the CPU that created the container's
-/// namespace. After EINVAL, each CPU is therefore tried in turn.
+/// The kernel refuses with EINVAL to pin a mount namespace unless its ID is higher than the ID of
+/// the caller's mount namespace. Linux 6.18 gives each CPU its own range of IDs, so a newer
+/// namespace can have a lower ID. In a container, success is only certain on the CPU that created
+/// the container's namespace. After EINVAL, each CPU is therefore tried in turn.
 pub fn create(
     prepare: &(impl Fn() -> anyhow::Result<()> + Sync),
     pin: &impl Fn(&str) -> PathBuf,
@@ -30,6 +30,7 @@ pub fn create(
         if errno != Some(&Errno::EINVAL) {
             break;
         }
+        // Test on a temporary thread whether this process may use the CPU.
         if spawn::on_own_thread(|| move_to(cpu))?.is_ok() {
             result = attempt(Some(cpu), prepare, pin);
         }
@@ -74,8 +75,8 @@ fn attempt(
     })
 }
 
-/// Pins the namespaces of `thread`. The mount namespace is first, so that its failure leaves
-/// nothing to undo.
+/// Pins the namespaces of `thread`. The mount namespace is first, so that a failure to pin it
+/// leaves nothing to undo.
 fn pin_all(thread: Pid, pin: &impl Fn(&str) -> PathBuf) -> anyhow::Result<()> {
     let mut names = NAMESPACES.map(|(name, _)| name);
     names.sort_by_key(|name| *name != "mnt");

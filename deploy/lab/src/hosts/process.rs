@@ -46,8 +46,8 @@ impl Process {
         start_time(self.pid) == Some(self.start)
     }
 
-    /// Whether the main thread has exited while other threads, which may still hold the process's
-    /// ports, have not.
+    /// Whether the main thread has exited while other threads still run. Those threads may still
+    /// hold the process's ports.
     fn is_exiting(self) -> bool {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).map_or(0, Iterator::count);
         threads > 1 && state(self.pid).is_some_and(|state| state == "Z")
@@ -99,6 +99,7 @@ fn start_time(pid: i32) -> Option<u64> {
     let fields = fields(pid)?;
     let mut fields = fields.split(' ');
     let state = fields.next()?;
+    // The state is field 3, and the start time is field 22.
     (state != "Z" && state != "X").then(|| fields.nth(18)?.parse().ok())?
 }
 

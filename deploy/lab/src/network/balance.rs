@@ -19,6 +19,7 @@ const POLL: Duration = Duration::from_millis(100);
 
 /// Runs the load balancer and the DNS server until the future is dropped.
 pub async fn run(layout: &Layout) -> anyhow::Result<()> {
+    // The record has the lab's hosts and its API port.
     let record = Record::load(layout)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, record.port))
         .await
@@ -31,8 +32,8 @@ pub async fn run(layout: &Layout) -> anyhow::Result<()> {
     };
     tokio::select! {
         () = balancing => Ok(()),
-        // Without the resolver the cluster works, but external names do not resolve. Log it and
-        // continue.
+        // Without the resolver the cluster works, but external names do not resolve. So log the
+        // error and continue.
         () = async {
             if let Err(error) = resolver::run(&record).await {
                 tracing::error!("the lab's resolver cannot run: {error:#}");

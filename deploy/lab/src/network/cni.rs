@@ -2,6 +2,8 @@
 //! plugin. With `--cni bridge`, the lab does what a network add-on would: it writes the
 //! configuration, adds routes to each node's pod ranges, and masquerades traffic that leaves the
 //! cluster.
+//!
+//! `Layout` gives the paths of the lab's files, and `Record` lists its hosts.
 
 use crate::layout::Layout;
 use crate::network::links::run_with_input;
@@ -74,6 +76,7 @@ pub(crate) fn connect(layout: &Layout, record: &Record, nodes: &[Node]) -> anyho
     }
     // The bridge plugin's own `ipMasq` would also masquerade traffic to pods on other nodes.
     let mut rules = "add table inet lab-cni\nflush table inet lab-cni\nadd chain inet lab-cni out { type nat hook postrouting priority srcnat + 1; }\n".to_owned();
+    // Traffic to a pod range is left alone, and other traffic from a pod range is masqueraded.
     for (field, verdict) in [
         ("daddr", "return"),
         ("saddr", "fib daddr type != multicast masquerade"),
@@ -104,11 +107,13 @@ fn script(layout: &Layout, host: &Host, program: &str) -> PathBuf {
     layout.host(&host.name).join(format!("cni.{program}"))
 }
 
-/// Applies the routes and rules that `connect` saved, if any. A reboot calls this again.
+/// Applies the routes and rules that `connect` saved, if any. It is called again after a host
+/// reboots.
 pub(crate) fn restore(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     for (program, option) in [("ip", "-batch"), ("nft", "-f")] {
         if let Ok(text) = fs::read_to_string(script(layout, host, program)) {
             let mut command = Command::new("nsenter");
+            // `pin` is the path of the file that keeps the host's network namespace alive.
             command.arg(format!("--net={}", layout.pin(&host.name, "net").display()));
             run_with_input(command.args([program, option, "-"]), &text)
                 .with_context(|| format!("connect the pods of {}", host.name))?;

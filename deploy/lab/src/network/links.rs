@@ -2,8 +2,13 @@
 //! *segment* (a /24 network) is a bridge on this machine, and each host is attached to one with a
 //! veth pair. Firewall rules connect the lab to the outside, or cut it off.
 //!
-//! It runs `ip -batch` and `nft -f`, one process per step, because they are installed wherever a
-//! lab runs and their errors are readable.
+//! Each step runs `ip -batch` or `nft -f`, because these tools are installed wherever a lab runs
+//! and their errors are readable.
+//!
+//! The `Record` describes the lab's hosts and subnets, and the `Layout` names its links and files.
+//! `nth(subnet, n)` is the subnet's nth address. On a segment, this machine has the first address,
+//! and the router between the segments has the second. `host.nat` is set for a NAT router and the
+//! nodes behind it, and holds the router's public address.
 
 use crate::layout::Layout;
 use crate::network::nat;
@@ -49,8 +54,8 @@ fn addresses(record: &Record, address: Ipv4Addr, link: &str) -> String {
 pub fn create_bridge(layout: &Layout, record: &Record) -> anyhow::Result<()> {
     for (index, subnet) in record.subnets().enumerate() {
         let (bridge, gateway) = (layout.segment(index), nth(subnet, 1));
-        // The MAC address is fixed. Otherwise a bridge takes that of a port, and changes it when
-        // the port is removed.
+        // The MAC address is fixed. Otherwise a bridge takes the address of one of its ports, and
+        // changes its address when that port is removed.
         let create = format!(
             "link add {bridge} address {} type bridge\n",
             mac_address(gateway)
@@ -140,8 +145,8 @@ pub(crate) fn links_of(
     }
 }
 
-/// Creates [the dead end](Layout::dead_end) unless it exists, and returns its name. That is a
-/// bridge that is always down, and so drops all frames of its links.
+/// Creates the [dead end](Layout::dead_end) unless it exists, and returns its name. The dead end is
+/// a bridge that is always down, and so drops all frames of its links.
 pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
     let name = layout.dead_end();
     let created = ip(
@@ -157,13 +162,14 @@ pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
 /// Connects a host to its bridges with veth pairs, or to the dead end while it is powered off.
 /// Inside the host, the first link is `eth0`.
 pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
+    // `pin` is the file that refers to the host's network namespace.
     let pin = layout.pin(&host.name, "net");
     let enter = |program: &str| {
         let mut nsenter = Command::new("nsenter");
         nsenter.arg(format!("--net={}", pin.display())).arg(program);
         nsenter
     };
-    // Make link-local addresses usable at once. Only routers get forwarding enabled here.
+    // Turn off duplicate address detection, so that link-local addresses are usable at once.
     let mut settings = Vec::from_iter(record.has_ipv6.then_some("ipv6/conf/default/accept_dad 0"));
     if host.role == Role::Router {
         settings.push("ipv4/ip_forward 1");
@@ -183,10 +189,10 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
         } else {
             bridge
         };
-        // Neighbours cache the hardware address, so it stays the same across a reboot.
+        // Neighbours cache the hardware address, so it must stay the same across a reboot.
         let (mac, link) = (mac_address(address), format!("eth{number}"));
-        // The peer is created directly in the host's namespace, so that an interruption cannot
-        // leave it half moved.
+        // The host's end of the pair is created directly in the host's namespace. If it were moved
+        // there afterwards, an interruption could leave it on this machine.
         let pair = format!(
             "link add {veth} type veth peer name {link} address {mac} netns {}\n",
             pin.display()
@@ -206,6 +212,7 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
 /// Returns a host's routes: to other segments through the router, and to everything else through
 /// this machine.
 fn routes(record: &Record, host: &Host) -> String {
+    // The subnet of the host's default route. The router between the segments needs no routes.
     let own = match (host.role, host.nat) {
         (Role::Router, None) => None,
         (Role::Node, Some(router)) => Some(nat::network(router)),
@@ -252,7 +259,7 @@ pub fn remove(layout: &Layout) -> anyhow::Result<()> {
     let prefix = layout.bridge();
     let names: Vec<String> = std::fs::read_dir("/sys/class/net")?
         .flatten()
-        .filter_map(|e| e.file_name().into_string().ok())
+        .filter_map(|entry| entry.file_name().into_string().ok())
         .filter(|name| {
             *name == prefix
                 || name
@@ -265,7 +272,8 @@ pub fn remove(layout: &Layout) -> anyhow::Result<()> {
         let _ = ip(&format!("link delete {name}\n"), Command::new("ip"));
     }
     let table = layout.table();
-    // A kernel without IPv6 has no such table.
+    // Each table is declared first, so that deleting a missing table succeeds. The first command
+    // still fails on a kernel without IPv6.
     let _ = nft(&format!("table ip6 {table}\ndelete table ip6 {table}\n"));
     nft(&format!("table ip {table}\ndelete table ip {table}\n"))
 }

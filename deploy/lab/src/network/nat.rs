@@ -1,8 +1,8 @@
 //! Puts the nodes of a lab (a test cluster on one machine) behind NAT: each gets its own private
 //! network and router, like a machine at home.
 //!
-//! The routers are the hardest kind for NAT traversal: every connection gets a random source port,
-//! and no inbound connection is accepted.
+//! The routers use the type of NAT that is hardest to traverse: every connection gets a random
+//! source port, and no inbound connection is accepted.
 
 use crate::record::{Host, Role, nth};
 use ipnet::Ipv4Net;
@@ -31,7 +31,7 @@ pub fn number(router: Ipv4Addr) -> u8 {
 }
 
 /// Moves each node to a private network. A new router takes over the node's address, and precedes
-/// it in the list.
+/// the node in the list. Both get that public address in their field `nat`.
 pub fn put_behind_routers(hosts: Vec<Host>) -> Vec<Host> {
     let with_router = |host: Host| {
         if host.role != Role::Node {

@@ -3,8 +3,9 @@
 //! this machine's resolvers.
 //!
 //! `NAME.caravel.test` resolves to the host of that name, and any other name in the zone, such as
-//! `www.caravel.test`, to this machine. These are names outside the cluster that always resolve. In
-//! a lab without outside access, all other names get NXDOMAIN at once, so that nothing waits.
+//! `www.caravel.test`, to this machine. Tests therefore have names outside the cluster that always
+//! resolve. In a lab without outside access, all other names get NXDOMAIN at once, so that no
+//! client waits for a timeout.
 
 use crate::record::Record;
 use crate::spawn;
@@ -28,6 +29,7 @@ enum Code {
     NoSuchName = 3,
 }
 
+/// Serves DNS over UDP. `record` describes the lab and its hosts.
 pub async fn run(record: &Record) -> anyhow::Result<()> {
     let address = SocketAddr::from((record.gateway(), 53));
     let socket = Arc::new(
@@ -35,6 +37,7 @@ pub async fn run(record: &Record) -> anyhow::Result<()> {
             .await
             .with_context(|| format!("listen on {address}/udp"))?,
     );
+    // `masquerade` is set if the lab has outside access.
     let upstreams: Arc<[SocketAddr]> = if record.masquerade {
         upstreams().into()
     } else {
@@ -101,6 +104,7 @@ async fn forward(query: &[u8], upstreams: &[SocketAddr]) -> Option<Vec<u8>> {
             let mut buffer = vec![0; 4096];
             let length = socket.recv(&mut buffer).await.ok()?;
             buffer.truncate(length);
+            // The first two bytes are the message ID.
             (buffer.get(..2) == query.get(..2)).then_some(buffer)
         };
         if let Ok(Some(reply)) = tokio::time::timeout(UPSTREAM_TIMEOUT, exchange).await {
@@ -126,6 +130,7 @@ fn resolve_in_zone(record: &Record, name: &str) -> Option<Ipv4Addr> {
 /// type, and the offset at which the question ends.
 fn question(query: &[u8]) -> Option<(String, u16, usize)> {
     let header = query.get(..12)?;
+    // The response bit and the opcode must be zero. Bytes 4 and 5 are the number of questions.
     let is_query = header[2] & 0xf8 == 0;
     if !is_query || header[4..6] != [0, 1] {
         return None;
@@ -148,6 +153,7 @@ fn question(query: &[u8]) -> Option<(String, u16, usize)> {
         at += length;
     }
     let query_type = u16::from_be_bytes([*query.get(at)?, *query.get(at + 1)?]);
+    // The question must also have its two bytes for the class.
     query.get(at + 3)?;
     Some((name, query_type, at + 4))
 }
@@ -159,6 +165,7 @@ fn answer(query: &[u8], code: Code, address: Option<Ipv4Addr>) -> Vec<u8> {
     // available.
     reply[2] = 0x84 | (query[2] & 1);
     reply[3] = 0x80 | code as u8;
+    // Clear the counts of answer, authority and additional records.
     reply[6..12].fill(0);
     if let Some(address) = address {
         // Add one answer: a pointer to the question's name, type A, class IN, the TTL and 4 bytes.

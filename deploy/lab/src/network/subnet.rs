@@ -1,5 +1,5 @@
-//! Chooses a /24 for a lab, which is a test cluster on one machine. It must overlap no address or
-//! route of this machine, no other lab, and neither the pod nor the Service range.
+//! Chooses a /24 for a lab, which is a test cluster on one machine. The subnet must not overlap an
+//! address or route of this machine, another lab, the pod range or the Service range.
 
 use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;
@@ -8,7 +8,7 @@ use std::net::Ipv4Addr;
 const CLUSTER: [&str; 2] = ["10.42.0.0/16", "10.43.0.0/16"];
 
 /// Returns the first free /24 of 10.200.0.0/13. The search starts at an offset given by `seed`, so
-/// that labs rarely choose the same one.
+/// that two labs rarely choose the same subnet.
 pub fn choose(taken: &[Ipv4Net], seed: u32) -> Option<Ipv4Net> {
     let cluster: Vec<Ipv4Net> = CLUSTER.iter().filter_map(|c| c.parse().ok()).collect();
     (0..2048u32)
