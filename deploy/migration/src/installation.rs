@@ -10,8 +10,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 pub const K3S_STORAGE: &str = "/var/lib/rancher/k3s/storage";
-/// The directory to which k3s's local volumes are moved. It is the same on all machines, because
-/// one server writes it into all PersistentVolumes when it exports them.
+/// The directory to which k3s's local volumes are moved. It is the same on all machines, because a
+/// single server writes this path into all PersistentVolumes when it exports them.
 pub const CARAVEL_STORAGE: &str = "/var/lib/caravel/node/volumes";
 pub(crate) const UNITS: &str = "/etc/systemd/system";
 pub(crate) const KUBELET: &str = "/var/lib/kubelet";
@@ -27,7 +27,7 @@ pub enum Distribution {
 pub struct Installation {
     pub distribution: Distribution,
     pub is_server: bool,
-    /// The name of its systemd unit.
+    /// The name of the installation's systemd unit.
     pub unit: String,
     /// k3s's `data-dir`, or kubeadm's `/etc/kubernetes`.
     pub root: PathBuf,
@@ -78,6 +78,7 @@ fn of_k3s(unit: &str) -> Result<(Installation, Settings)> {
     let mut files = Vec::from_iter(config.exists().then(|| read(&config)).transpose()?);
     let drop_ins = PathBuf::from(format!("{}.d", config.display()));
     files.extend(read_all(&drop_ins, &["yaml", "yml"])?);
+    // The settings from the unit's flags and variables, merged with the configuration files.
     let merged = service
         .merge(&files)
         .with_context(|| format!("parse {}", config.display()))?;
@@ -134,6 +135,7 @@ impl Installation {
         self.choose("k3s", "kubeadm")
     }
 
+    /// Returns the argument that belongs to this installation's distribution.
     fn choose<T>(&self, k3s: T, kubeadm: T) -> T {
         match self.distribution {
             Distribution::K3s => k3s,

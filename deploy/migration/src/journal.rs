@@ -1,8 +1,8 @@
-//! Records the state of a machine's migration from k3s or kubeadm to Caravel, so that it can be
-//! resumed, reverted or finished once the old API is gone. The *first server* is the one that
-//! exports the objects and creates the new cluster.
+//! Records the state of a machine's migration from k3s or kubeadm to Caravel in a *journal*. With
+//! it, the migration can be resumed, reverted or finished even when the old API is gone. The *first
+//! server* is the server that exports the objects and creates the new cluster.
 //!
-//! The record has a join token, and for a time the new CA's key. It is therefore stored in
+//! The journal contains a join token, and temporarily the new CA's key. It is therefore stored in
 //! `/etc/caravel` with Caravel's other keys, and only root can read it.
 
 use crate::cluster::changes::Inventory;
@@ -22,6 +22,7 @@ const FILE: &str = "/etc/caravel/migration.json";
 
 #[derive(Serialize, Deserialize)]
 pub struct Journal {
+    /// The old k3s or kubeadm installation on this machine.
     pub installation: Installation,
     pub role: Role,
     pub node: String,
@@ -35,14 +36,14 @@ pub struct Journal {
     pub settings: Mapping,
     /// The HTTP proxy variables of the old systemd service.
     pub environment: BTreeMap<String, String>,
-    /// What was read from the old cluster. It is empty on a worker node, which may not list the
-    /// cluster's objects.
+    /// What was read from the old cluster. It is empty on a worker node, which is not allowed to
+    /// list the cluster's objects.
     pub cluster: Cluster,
-    /// The credentials with which the new cluster is created. Only the first server has them, and
-    /// only until the export.
+    /// Only the first server has these credentials, and only until the export.
     pub founding: Option<Founding>,
-    /// The names of the volumes' directories. They are recorded before the first one is renamed.
+    /// The directory names of the local volumes. They are recorded before any directory is moved.
     pub volumes: Vec<String>,
+    /// The steps of the migration that are complete.
     pub done: Vec<Step>,
     pub direction: Direction,
 }
@@ -54,12 +55,15 @@ pub struct Cluster {
     pub api_urls: Vec<String>,
     /// The name of the machine behind each URL of an API server or a kubelet.
     pub listeners: BTreeMap<String, String>,
-    /// A digest of each exported object, from which a revert finds the changes that it would lose.
+    /// A digest of each exported object. A revert compares them with the current objects, to find
+    /// the changes that reverting would lose.
     pub inventory: Inventory,
 }
 
+/// The credentials with which the new cluster is created.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Founding {
+    /// The new cluster's CAs and token signing key.
     pub authority: AuthorityPem,
     pub tokens: Vec<StoredToken>,
     /// The lines that tell the user what to run on the other machines.

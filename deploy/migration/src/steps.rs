@@ -1,5 +1,6 @@
-//! The order of the steps of a migration from k3s or kubeadm to Caravel, and of its revert, for
-//! each machine's role (ADR 102). The `title` functions describe each step. It does no I/O.
+//! Lists the steps that migrate a machine from k3s or kubeadm to Caravel, and the steps that revert
+//! the migration. The steps depend on the machine's role (ADR 102). The `title` functions describe
+//! each step. This module does no I/O.
 
 use serde::{Deserialize, Serialize};
 
@@ -18,9 +19,9 @@ pub enum Step {
     AwaitServers,
     Export,
     AwaitExport,
-    /// Each server announces that it has seen the export finish, and waits until all servers have.
-    /// If one stopped before that, the old cluster could lose its quorum, and the others could no
-    /// longer learn of the export.
+    /// Each server announces that it has seen the export finish, and waits until all servers have
+    /// announced the same. If a server stopped earlier, the old cluster could lose its quorum, and
+    /// the other servers could no longer learn of the export.
     Release,
     AwaitCaravel,
     StopOld,

@@ -25,6 +25,7 @@ pub struct Api {
 
 impl Api {
     pub fn open(kubeconfig: &Path) -> anyhow::Result<Self> {
+        // Only a certificate or token in the file is used. Credential plugins are not run.
         let kubeconfig = Files::read(kubeconfig, None)?.without_plugins()?;
         let config = kubeconfig.config();
         let client = connect::client(&config, &kubeconfig.server)?;

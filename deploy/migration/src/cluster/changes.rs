@@ -1,6 +1,6 @@
 //! Lists the objects that users have changed since a cluster was migrated to Caravel. Reverting the
 //! migration loses these changes. An object's status, and the objects that controllers derive, do
-//! not count. It does no I/O.
+//! not count. This module does no I/O.
 
 use super::object::{Object, digest, text};
 use super::selection::TOKEN_SECRET;
@@ -36,7 +36,7 @@ pub fn since(before: &Inventory, objects: &[Object]) -> Vec<String> {
         let old = deleted.remove(&object.to_string());
         match old {
             _ if !is_tracked(object) => {}
-            // Caravel adds its rules to the default roles.
+            // Caravel adds its own rules to the default roles, which is not a user's change.
             Some(_) if object.group() == "rbac.authorization.k8s.io" && is_built_in(object) => {}
             Some(old) if old != fingerprint(object) => changes.push(format!("changed {object}")),
             None if !is_built_in(object) => changes.push(format!("created {object}")),
@@ -75,7 +75,8 @@ fn fingerprint(object: &Object) -> String {
             content += &format!(" {key} {value}");
         }
     }
-    // A generation already reflects changes to the spec. Without one, hash the content itself.
+    // `metadata.generation` already reflects changes to the spec. If the object has no generation,
+    // hash its content.
     if let (Value::Null, Value::Object(fields)) = (&metadata["generation"], &object.json) {
         for (name, value) in fields {
             if !matches!(name.as_str(), "apiVersion" | "metadata" | "status") {
@@ -92,6 +93,7 @@ mod tests {
 
     #[test]
     fn only_the_writes_of_users_are_changes() {
+        // Each line is `RESOURCE [NAMESPACE/]NAME [YAML]`.
         let objects = |lines: &str| Vec::from_iter(lines.lines().map(Object::parse));
         let before = objects(
             "configmaps a/edited {data: {a: b}}

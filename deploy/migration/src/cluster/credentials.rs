@@ -1,6 +1,6 @@
-//! Creates the [`Authority`], the CAs and signing keys, of a cluster that is migrated to Caravel.
-//! It inherits the old cluster's CAs and service account token keys, so that existing credentials
-//! stay valid (ADR 103).
+//! Creates the [`Authority`] (the CAs and signing keys) of a cluster that is migrated to Caravel.
+//! The new cluster inherits the old cluster's CAs and service account token keys, so that existing
+//! credentials stay valid (ADR 103).
 
 use super::api::Api;
 use super::export::Export;
@@ -13,6 +13,7 @@ use base64::Engine as _;
 use caravel_auth::inherited::{Inherited, RsaKey};
 use caravel_auth::{Authority, AuthorityPem};
 
+/// `installation` and `api` are the old cluster's files and API server.
 pub async fn authority(
     installation: &Installation,
     api: &Api,
@@ -33,6 +34,7 @@ pub async fn authority(
             report.add(Section::Warning, text(key, "/kid"), message);
         }
     }
+    // The old server CA cross-signs the new CA, so that existing clients trust the new cluster.
     Ok(Authority::succeed(&certificate?, &key?, inherited)?)
 }
 

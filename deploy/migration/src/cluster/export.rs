@@ -1,5 +1,7 @@
 //! Lists every stored object of a cluster that is migrated to Caravel, each in one API version. It
 //! also finds the addresses of the cluster's machines in those objects.
+//!
+//! The helpers `text` and `items` return the string or the array at a JSON pointer.
 
 use super::api::{Api, RequestError};
 use super::object::{Object, items, text};
@@ -9,7 +11,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-const PAGE: usize = 250;
+const PAGE_SIZE: usize = 250;
 const PARALLEL: usize = 8;
 pub(crate) const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
 pub(crate) const API_SERVICES: &str = "apiservices.apiregistration.k8s.io";
@@ -39,7 +41,7 @@ pub async fn export(api: &Api) -> Result<Export, RequestError> {
     let version = api.get("/version").await?;
     let minor = text(&version, "/minor").trim_end_matches('+');
     let crds = list(api, "apiextensions.k8s.io/v1", "customresourcedefinitions").await?;
-    let services = list(api, "apiregistration.k8s.io/v1", "apiservices").await?;
+    let api_services = list(api, "apiregistration.k8s.io/v1", "apiservices").await?;
     let groups = api.get("/apis").await?;
     let mut versions = vec!["v1".to_owned()];
     for group in items(&groups, "/groups") {
@@ -47,15 +49,15 @@ pub async fn export(api: &Api) -> Result<Export, RequestError> {
             .iter()
             .map(|entry| text(entry, "/groupVersion"));
         versions.extend(
-            all.filter(|version| is_stored(version, &services))
+            all.filter(|version| is_stored(version, &api_services))
                 .map(str::to_owned),
         );
     }
     let mut documents = Vec::new();
     for version in &versions {
-        documents.push(api.get(&root(version)).await?);
+        documents.push(api.get(&api_path(version)).await?);
     }
-    let lists = futures::stream::iter(choose(&documents, &crds))
+    let lists = futures::stream::iter(choose_versions(&documents, &crds))
         .map(|(resource, listing)| async move {
             let all = list(api, &listing.api_version, &listing.plural).await?;
             Ok::<_, RequestError>((resource, listing, all))
@@ -82,8 +84,8 @@ pub async fn export(api: &Api) -> Result<Export, RequestError> {
     Ok(export)
 }
 
-/// Whether the cluster's datastore holds the objects of this API version. It does not for an
-/// aggregated API server, which stores its objects itself, or for metrics, which are computed.
+/// Whether the cluster's datastore holds the objects of this API version. This is false for an
+/// aggregated API server, which stores its objects itself, and for metrics, which are computed.
 fn is_stored(api_version: &str, api_services: &[Value]) -> bool {
     let (group, version) = kinds::split_api_version(api_version);
     let name = format!("{version}.{group}");
@@ -94,7 +96,7 @@ fn is_stored(api_version: &str, api_services: &[Value]) -> bool {
 }
 
 /// Chooses one version of each resource in the discovery `documents`: one that Caravel has, or a CRD's storage version, or else the first.
-fn choose(documents: &[Value], crds: &[Value]) -> BTreeMap<String, Listing> {
+fn choose_versions(documents: &[Value], crds: &[Value]) -> BTreeMap<String, Listing> {
     let mut chosen = BTreeMap::<String, Listing>::new();
     for document in documents {
         let api_version = text(document, "/groupVersion");
@@ -129,7 +131,7 @@ fn choose(documents: &[Value], crds: &[Value]) -> BTreeMap<String, Listing> {
     chosen
 }
 
-fn root(api_version: &str) -> String {
+fn api_path(api_version: &str) -> String {
     let prefix = if api_version.contains('/') {
         "apis"
     } else {
@@ -143,8 +145,8 @@ async fn list(api: &Api, api_version: &str, plural: &str) -> Result<Vec<Value>, 
     let mut token = String::new();
     loop {
         let path = format!(
-            "{}/{plural}?limit={PAGE}&continue={token}",
-            root(api_version)
+            "{}/{plural}?limit={PAGE_SIZE}&continue={token}",
+            api_path(api_version)
         );
         let mut page = api.get(&path).await?;
         token = url::form_urlencoded::byte_serialize(text(&page, "/metadata/continue").as_bytes())
@@ -181,7 +183,7 @@ impl Export {
         self.all("nodes").count()
     }
 
-    /// The names of the servers' Nodes.
+    /// The names of the control-plane Nodes.
     pub fn servers(&self) -> Vec<String> {
         let servers = self
             .all("nodes")
@@ -203,8 +205,8 @@ impl Export {
         urls
     }
 
-    /// Maps the URL of each API server and kubelet to the name of its Node. An API server whose
-    /// address no Node has is mapped to its own URL.
+    /// Maps the URL of each API server and kubelet to the name of its Node. If no Node has an API
+    /// server's address, that server's URL is mapped to itself.
     pub fn listeners(&self) -> BTreeMap<String, String> {
         let mut listeners =
             BTreeMap::from_iter(self.api_urls().into_iter().map(|url| (url.clone(), url)));
@@ -216,6 +218,7 @@ impl Export {
             else {
                 continue;
             };
+            // Strip the port number, to find the API servers at the same address.
             let host = kubelet.trim_end_matches(char::is_numeric);
             for (_, machine) in listeners
                 .iter_mut()
@@ -255,7 +258,7 @@ mod tests {
             document("a.example/v1", "widgets"),
             document("internal.example/v1", "things"),
         ];
-        let chosen = choose(&documents, &[crd]);
+        let chosen = choose_versions(&documents, &[crd]);
         let chosen = chosen.iter().map(|(name, listing)| {
             (
                 name.as_str(),

@@ -18,6 +18,8 @@ use std::path::Path;
 const OLDEST_MINOR: u32 = 30;
 const VOLUME_SOURCES: [&str; 4] = ["csi", "hostPath", "local", "nfs"];
 
+/// Checks the cluster's version, servers and nodes, and reports the kinds that Caravel lacks.
+/// `export` has the objects that were read from the old cluster.
 pub fn of_machines(export: &Export, report: &mut Report) {
     let newest: u32 = caravel_api::release::MINOR.parse().unwrap_or(u32::MAX);
     if !(OLDEST_MINOR..=newest).contains(&export.minor) {
@@ -76,7 +78,8 @@ pub fn of_machines(export: &Export, report: &mut Report) {
     }
 }
 
-/// `dns` is the cluster IP of Caravel's DNS.
+/// Checks the exported objects. `selection` divides them into those that are `kept`, and those that
+/// belong to a component that Caravel has `replaced`. `dns` is the cluster IP of Caravel's DNS.
 pub fn of_objects(
     selection: &Selection,
     installation: &Installation,
@@ -125,6 +128,8 @@ pub fn of_objects(
     let mut replaced = BTreeMap::<Component, usize>::new();
     for (component, object) in &selection.replaced {
         *replaced.entry(*component).or_default() += 1;
+        // `addon` names the k3s manifest that an object came from. The charts that k3s bundles need
+        // no warning, unless Traefik keeps running.
         let is_bundled = addon(object) == Some("gateway-api-crd")
             || (addon(object) == Some("traefik") && selection.traefik_users.is_empty());
         if object.resource == HELM_CHARTS && !is_bundled {
@@ -150,6 +155,7 @@ fn serves_a_version(crd: &Object) -> bool {
     versions.any(|version| version["served"] == true)
 }
 
+/// Describes an old component and what replaces it, for the report's list of replaced components.
 fn replacement(component: Component) -> &'static str {
     match component {
         Component::ControlPlane => "The control plane, by Caravel's servers.",
@@ -256,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_reported_if_the_move_harms_it() {
+    fn an_object_is_reported_if_the_migration_harms_it() {
         // Each line is `RESOURCE [NAMESPACE/]NAME YAML`. `ADDON=NAME` stands for the annotations of
         // an object that k3s applied from its manifest NAME.
         for (line, expected) in [

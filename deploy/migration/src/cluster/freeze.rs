@@ -2,9 +2,9 @@
 //! writes, so that none is lost after the export (ADR 102).
 //!
 //! The *first server*, on which the migration began, creates the policy and exports the objects.
-//! Every server reports its progress in the policy's annotations. That works while the cluster is
-//! frozen, because admission policies do not apply to policies. The policy has no effect until it
-//! is bound, and only administrators can write it.
+//! Every server reports its progress in the policy's annotations. The annotations stay writable
+//! while the cluster is frozen, because admission policies do not apply to policy objects. Only
+//! administrators can write the policy, and it has no effect until its binding is created.
 
 use super::api::{Api, RequestError};
 use super::object::digest;
@@ -44,11 +44,11 @@ impl Phase {
     }
 }
 
-/// The policy's annotations.
+/// The policy's annotations, in which each server reports its phase.
 pub struct Progress(Value);
 
 impl Progress {
-    /// Those of `servers` that have not reached `phase`.
+    /// Returns the servers that have not reached `phase`.
     pub fn behind<'a>(&self, servers: &'a [String], phase: Phase) -> Vec<&'a str> {
         let is_behind = |server: &&str| {
             let reported = self.0[annotation(server)].as_str();
@@ -62,8 +62,8 @@ impl Progress {
     }
 }
 
-/// The key of the annotation with a server's phase. The name is hashed, because it can be too long
-/// for an annotation key.
+/// The key of the annotation with a server's phase. The server's name is hashed, because it can be
+/// too long for an annotation key.
 fn annotation(server: &str) -> String {
     format!("caravel.io/server-{}", digest(server))
 }
@@ -77,8 +77,8 @@ pub async fn claim(api: &Api, node: &str) -> Result<()> {
         "spec": {
             "matchConstraints": {
                 "resourceRules": [rule(json!(["*"]), "*/*")],
-                // Leases stay writable, because a component exits if it loses its Lease. The other
-                // excluded requests, reviews and token requests, store nothing.
+                // Leases stay writable, because a component exits if it loses its Lease. Access
+                // reviews, token reviews and token requests are allowed because they store nothing.
                 "excludeResourceRules": [
                     rule(json!(["coordination.k8s.io", "authentication.k8s.io", "authorization.k8s.io"]), "*"),
                     rule(json!([""]), "serviceaccounts/token"),
@@ -104,7 +104,8 @@ pub async fn claim(api: &Api, node: &str) -> Result<()> {
     Ok(())
 }
 
-/// Whether another server has begun a new migration, after that of `node` was cancelled.
+/// Whether another server has begun a new migration, after the migration that began on `node` was
+/// cancelled.
 pub async fn is_superseded(api: &Api, node: &str) -> bool {
     let stored = api.get(&format!("{POLICIES}/{NAME}")).await;
     stored.is_ok_and(|policy| policy["metadata"]["annotations"][FIRST_SERVER] != node)
@@ -154,7 +155,8 @@ pub async fn unfreeze(api: &Api) -> Result<(), RequestError> {
     )
 }
 
-/// Unfreezes the cluster, and tells the servers that still wait that the migration is cancelled.
+/// Unfreezes the cluster, and deletes the policy. The deletion tells any waiting server that the
+/// migration is cancelled.
 pub async fn cancel(api: &Api) -> Result<(), RequestError> {
     ignore_status(
         404,

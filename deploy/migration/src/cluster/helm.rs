@@ -3,7 +3,8 @@
 
 use super::object::Object;
 
-/// The release already stores the chart's values, which may be secret, so the command reuses them.
+/// Returns the command for a HelmChart. It omits the chart's values, which may be secret, and
+/// passes `--reuse-values`, since the installed Helm release already stores them.
 pub(super) fn command(chart: &Object) -> String {
     let field_or = |pointer: &str, default: &str| match chart.text(pointer) {
         "" => default.to_owned(),

@@ -1,5 +1,6 @@
-//! Lets a machine show the others that its containers have stopped, at a point in a migration to
-//! Caravel, or in its revert, when neither cluster's API is running (ADR 102).
+//! Lets a machine prove to the other machines that its containers have stopped. A migration to
+//! Caravel and the revert of a migration both need this while neither cluster's API is running (ADR
+//! 102).
 //!
 //! After stopping its containers, the machine listens on the ports that its API server or kubelet
 //! used, and sends one line of text to whoever connects. That listener is a [`Witness`], and what
@@ -21,6 +22,7 @@ use x509_parser::parse_x509_certificate;
 
 /// The deadline of one probe.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
+/// The kubelet's port on this machine, as a URL that a [`Witness`] can listen on.
 pub const KUBELET: &str = "https://0.0.0.0:10250";
 const PARALLEL: usize = 128;
 const OLD_STOPPED: &str = "the old installation has stopped\n";
@@ -39,7 +41,7 @@ pub enum Proof {
 /// The proof that was obtained from each URL. A URL that gave none is absent.
 pub type Proofs<'a> = BTreeMap<&'a str, Proof>;
 
-/// Answers with this machine's proof until it is dropped.
+/// Listeners that send this machine's proof, `line`, to whoever connects.
 pub struct Witness {
     listeners: Vec<TcpListener>,
     line: &'static str,
@@ -55,7 +57,7 @@ impl Witness {
     }
 
     /// Listens on the port of each URL. A port that is still in use is skipped, so other machines
-    /// get no proof of a stop from it.
+    /// get no proof of a stop at that port.
     async fn listen(urls: &[String], line: &'static str) -> Self {
         let mut listeners = Vec::new();
         for own in urls.iter().filter_map(|url| address(url)) {
@@ -72,9 +74,12 @@ impl Witness {
         Self { listeners, line }
     }
 
-    /// Answers while `work` runs, and then frees the ports.
+    /// Answers connections while `work` runs, and then frees the ports.
     pub async fn during<T>(self, work: impl Future<Output = T>) -> T {
-        let all = self.listeners.iter().map(|one| answer(one, self.line));
+        let all = self
+            .listeners
+            .iter()
+            .map(|listener| answer(listener, self.line));
         let answers = async {
             futures::future::join_all(all).await;
             std::future::pending::<T>().await
@@ -147,7 +152,7 @@ fn is_old(issuer: &str, old_ca: &str) -> bool {
 }
 
 /// Whether Caravel's API server responds at `url`. Its certificate is verified with the old CA,
-/// which has cross-signed Caravel's.
+/// which has cross-signed Caravel's CA.
 pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
     let config = Config {
         servers: vec![url.to_owned()],
@@ -164,8 +169,8 @@ pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
 /// The machines on which Caravel's containers may still run during a revert. `listeners` maps each
 /// URL to its machine.
 ///
-/// There are none if an old API server is running. It runs only if Caravel never started, or if its
-/// machine has already received a proof from every other machine.
+/// The result is empty if an old API server is running. That server runs only if Caravel never
+/// started, or if the server's machine has already received a proof from every other machine.
 pub fn unproven<'a>(
     listeners: &'a BTreeMap<String, String>,
     api_urls: &[String],

@@ -35,6 +35,7 @@ const OF_CONTROL_PLANE: [&str; 7] = [
     "servicecidrs.networking.k8s.io kubernetes",
     "services default/kubernetes",
 ];
+/// The objects that kubeadm installs, each with the component that it belongs to.
 const OF_KUBEADM: [(&str, Component); 15] = [
     (
         "clusterrolebindings.rbac.authorization.k8s.io kubeadm:node-proxier",
@@ -99,12 +100,14 @@ pub enum Component {
 #[derive(Default)]
 pub struct Selection {
     pub kept: Vec<Object>,
+    /// The objects that are dropped, each with the component that it belongs to.
     pub replaced: Vec<(Component, Object)>,
-    /// The objects that only k3s's Traefik understands. If there are any, it stays as an ordinary Helm release.
+    /// The objects that only k3s's Traefik understands. If there are any, Traefik is carried over
+    /// as an ordinary Helm release.
     pub traefik_users: Vec<String>,
 }
 
-/// The name of the manifest that k3s's deploy controller has applied the object from.
+/// If k3s's deploy controller has applied the object from a manifest, returns that manifest's name.
 pub(crate) fn addon(object: &Object) -> Option<&str> {
     let is_addon = object.annotation(OWNER_KIND) == Some("k3s.cattle.io/v1, Kind=Addon");
     object
@@ -167,6 +170,7 @@ pub fn select(objects: Vec<Object>, installation: &Installation) -> Selection {
     selection
 }
 
+/// Whether the object belongs to the old control plane, in any distribution.
 fn is_of_control_plane(object: &Object) -> bool {
     let is_of_kind = match object.resource.as_str() {
         API_SERVICES => object.text("/spec/service/name").is_empty(),
@@ -184,12 +188,15 @@ fn is_of_control_plane(object: &Object) -> bool {
         "secrets" => object.text("/type") == "bootstrap.kubernetes.io/token",
         _ => false,
     };
+    // `freeze::NAME` is the admission policy that blocks writes to the old cluster during the
+    // migration.
     is_of_kind
         || object.annotation("apf.kubernetes.io/autoupdate-spec") == Some("true")
         || (object.group() == "admissionregistration.k8s.io" && object.name() == freeze::NAME)
         || OF_CONTROL_PLANE.contains(&object.to_string().as_str())
 }
 
+/// The k3s component that the object belongs to, or `None` if the object is carried over.
 fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
     let group = if object.resource == CRDS {
         object.text("/spec/group")
@@ -229,7 +236,8 @@ fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
     }
 }
 
-/// Whether the object is part of the Helm release of k3s's Traefik. Its CRDs are another release, and stay.
+/// Whether the object is part of the Helm release of k3s's Traefik. Traefik's CRDs are in another
+/// release, and are carried over.
 fn is_of_traefik(object: &Object) -> bool {
     let release = ["name", "namespace"]
         .map(|part| object.annotation(&format!("meta.helm.sh/release-{part}")));
@@ -249,7 +257,8 @@ fn needs_traefik(object: &Object) -> bool {
     (is_traefik_kind && !is_of_traefik(object)) || is_traefik_config
 }
 
-/// Marks an object as replaced if all its owners are, and Endpoints if their Service is.
+/// Marks an object as replaced if all its owners are replaced, and an Endpoints object if its
+/// Service is replaced.
 /// `replacements` has an entry for each object: the replaced component that it belongs to, or
 /// `None` if it is carried over. Returns whether any entry changed.
 fn mark_dependents(objects: &[Object], replacements: &mut [Option<Component>]) -> bool {
@@ -306,6 +315,7 @@ fn adapt(object: &mut Object, storage: Option<&Path>) {
     }
 }
 
+/// Rewrites a volume's path from below k3s's directory of local volumes, `storage`, to Caravel's.
 fn adapt_volume(volume: &mut Object, storage: Option<&Path>) {
     for source in ["local", "hostPath"] {
         let path = Path::new(volume.text(&format!("/spec/{source}/path")));
@@ -315,7 +325,8 @@ fn adapt_volume(volume: &mut Object, storage: Option<&Path>) {
             volume.json["spec"][source]["path"] = moved.display().to_string().into();
         }
     }
-    // Earlier releases of local-path-provisioner did not record the node, without which the data is never deleted.
+    // Earlier releases of local-path-provisioner did not record the volume's node. Without that
+    // annotation, the volume's data would never be deleted.
     if volume.annotation(PROVISIONED_BY) == Some(LOCAL_PATH) && volume.annotation(ON_NODE).is_none()
     {
         let node = volume
@@ -328,8 +339,8 @@ fn adapt_volume(volume: &mut Object, storage: Option<&Path>) {
 }
 
 impl Selection {
-    /// Adds settings to `keys`, Caravel's configuration, that turn off the built-in components that
-    /// would compete with add-ons that are carried over.
+    /// Turns off each built-in component that would compete with a carried-over add-on. `keys` is
+    /// Caravel's configuration.
     pub fn add_settings(&self, distribution: Distribution, keys: &mut Mapping) {
         if !self.traefik_users.is_empty() {
             append(keys, "disable", "ingress".into());
@@ -344,6 +355,7 @@ impl Selection {
         let has_proxy = self.replaced.iter().any(|(component, object)| {
             *component == Component::KubeProxy && object.plural() == "daemonsets"
         });
+        // A kubeadm cluster without kube-proxy has something else that implements Services.
         if distribution == Distribution::Kubeadm && !has_proxy {
             keys.insert("disable-kube-proxy".into(), true.into());
         }

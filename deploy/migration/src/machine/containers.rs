@@ -41,8 +41,8 @@ fn channel(installation: &Installation) -> Result<Channel> {
     Ok(Endpoint::from_shared(address)?.connect_lazy())
 }
 
-/// The names of each image: its tags, or its digests if it has no tag. A tagged image needs no
-/// digests here, because importing it records them.
+/// The names of each image: its tags, or its digests if it has no tag. A tagged image is listed
+/// without its digests, because the import records them anyway.
 pub async fn images(installation: &Installation) -> Result<Vec<Vec<String>>> {
     let mut client =
         ImageServiceClient::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE);
@@ -67,7 +67,7 @@ pub async fn export_image(
     archive: &str,
 ) -> Result<()> {
     let socket = installation.runtime_socket();
-    let mut words = vec![
+    let mut command_line = vec![
         "ctr",
         "--address",
         socket,
@@ -77,16 +77,19 @@ pub async fn export_image(
         "export",
         archive,
     ];
-    words.extend(names.iter().map(String::as_str));
-    program::run(installation, &words, "").await.map(drop)
+    command_line.extend(names.iter().map(String::as_str));
+    program::run(installation, &command_line, "")
+        .await
+        .map(drop)
 }
 
-/// Stops all pods. The kubelet must have exited. Fails if a process of a pod remains. Otherwise it
-/// returns the errors of individual stops, which are then only warnings.
+/// Stops all pods. The kubelet must have exited. Fails if a process of a pod remains. If none
+/// remains, the errors of individual stop requests are returned as warnings.
 pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
     let is_k3s = installation.distribution == Distribution::K3s;
     let mut runtime = Runtime::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE);
-    // k3s's containerd exits with k3s. Started again, it reconnects to the containers' shims.
+    // k3s's containerd has exited with k3s, so it is started again below. It then reconnects to the
+    // containers' shims.
     let mut started_containerd = None;
     let deadline = Instant::now() + TIMEOUT;
     let containers = loop {
@@ -120,16 +123,32 @@ pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
         .filter(|container| container.state() != ContainerState::Exited);
     // Stop the pods with CSI or NFS volumes first, and unmount those volumes. Another pod may serve
     // such a volume, and must keep running until the last write.
-    let (clients, others): (Vec<&Container>, Vec<&Container>) = running.partition(|container| {
-        let pod = container.labels.get("io.kubernetes.pod.uid");
-        pod.is_some_and(|uid| volumes::has_remote(&Path::new(volumes::PODS).join(uid)))
-    });
+    let (with_remote_volumes, others): (Vec<&Container>, Vec<&Container>) =
+        running.partition(|container| {
+            let pod = container.labels.get("io.kubernetes.pod.uid");
+            pod.is_some_and(|uid| volumes::has_remote(&Path::new(volumes::PODS).join(uid)))
+        });
     let mut results = Vec::new();
-    if !clients.is_empty() {
-        results.extend(join_all(clients.into_iter().map(|one| stop(runtime.clone(), one))).await);
-        volumes::unmount(&volumes::kubelet_trees())?;
+    if !with_remote_volumes.is_empty() {
+        results.extend(
+            join_all(
+                with_remote_volumes
+                    .into_iter()
+                    .map(|container| stop(runtime.clone(), container)),
+            )
+            .await,
+        );
+        let kubelet_mount_prefixes = volumes::kubelet_trees();
+        volumes::unmount(&kubelet_mount_prefixes)?;
     }
-    results.extend(join_all(others.into_iter().map(|one| stop(runtime.clone(), one))).await);
+    results.extend(
+        join_all(
+            others
+                .into_iter()
+                .map(|container| stop(runtime.clone(), container)),
+        )
+        .await,
+    );
     // Stopping a sandbox also releases the pod's address and host ports.
     let stops = sandboxes.iter().map(|sandbox| {
         let mut runtime = runtime.clone();
@@ -186,8 +205,8 @@ fn start_containerd(installation: &Installation) -> Result<tokio::process::Child
         .context("start k3s's containerd")
 }
 
-/// Kills the containerd that an interrupted [`stop_all`] has started, because it would keep k3s
-/// from starting its own.
+/// Kills the containerd that an interrupted [`stop_all`] has started, because that process would
+/// keep k3s from starting its own containerd.
 pub fn kill_own_containerd(installation: &Installation) {
     kill_bundled(installation, &["containerd"]);
 }
@@ -207,12 +226,13 @@ fn kill_bundled(installation: &Installation, names: &[&str]) {
                 .is_ok_and(|name| names.contains(&name.trim_end()))
     };
     for pid in processes(is_runtime) {
-        // It may have exited meanwhile.
+        // The process may have exited meanwhile.
         _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
     }
 }
 
-/// Runs the container's preStop hook, and then stops it with its own signal, all within its pod's grace period.
+/// Runs the container's preStop hook, and then stops the container with its stop signal. Both share
+/// the pod's grace period.
 async fn stop(mut runtime: Runtime, container: &Container) -> Result<()> {
     let started = Instant::now();
     let grace = grace_period(&container.labels, &container.annotations);
@@ -282,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_control_plane_loses_its_grace_period() {
+    fn only_the_control_plane_gets_a_shorter_grace_period() {
         let map = |pairs: &[(&str, &str)]| {
             let entry =
                 |(key, value): &(&str, &str)| (format!("io.kubernetes.{key}"), (*value).to_owned());

@@ -1,6 +1,9 @@
 //! Checks this machine before its migration from k3s or kubeadm to Caravel: whether its local
 //! volumes can be moved by a rename, and which manifests and configuration files will stop having
 //! an effect. It changes nothing.
+//!
+//! Each finding is added to a section of the report. `Moves` lists what is carried over to Caravel,
+//! `Ends` lists what the migration stops, and `Blocker` lists what prevents the migration.
 
 use super::{containers, volumes};
 use crate::cluster::selection::bundled;
@@ -30,8 +33,8 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
             format!("{:>6} images", images.len()),
             "These are imported from containerd.",
         ),
-        // Only with kubeadm is this a blocker. The migration can start k3s's containerd itself when
-        // it stops the containers.
+        // The migration needs containerd to stop the containers. With k3s it can start containerd
+        // itself, so an unresponsive containerd is a blocker only with kubeadm.
         Err(error) if installation.distribution == Distribution::Kubeadm => report.add(
             Section::Blocker,
             format!(
@@ -99,6 +102,7 @@ pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::
         let manifests = installation.root.join("server/manifests");
         for name in names_in(&manifests) {
             let addon = name.split('.').next().unwrap_or_default();
+            // Warn only about the user's manifests, and not about those that k3s ships.
             if bundled(addon).is_none()
                 && !matches!(
                     addon,

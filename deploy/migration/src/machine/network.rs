@@ -1,4 +1,5 @@
-//! Removes the interfaces and firewall rules of kube-proxy, flannel and the reference CNI plugins. Each creates them again when it starts.
+//! Removes the interfaces and firewall rules of kube-proxy, flannel and the reference CNI plugins.
+//! If one of those programs is started again, it recreates its own interfaces and rules.
 
 use super::program::{is_missing, run};
 use crate::installation::Installation;
@@ -12,14 +13,17 @@ const LINKS: [&str; 6] = [
     "flannel-wg-v6",
     "kube-ipvs0",
 ];
+/// The nftables tables, each as its family and its name.
 const TABLES: [&str; 4] = [
     "ip kube-proxy",
     "ip6 kube-proxy",
     "ip flannel-ipv4",
     "ip6 flannel-ipv6",
 ];
-const CHAINS: [&str; 3] = ["KUBE-", "CNI-", "FLANNEL-"];
+/// The prefixes of the iptables chains.
+const CHAIN_PREFIXES: [&str; 3] = ["KUBE-", "CNI-", "FLANNEL-"];
 
+/// Cleans up after `installation`, the old Kubernetes distribution on this machine.
 pub async fn remove(installation: &Installation) -> Result<()> {
     let exists = |link: &&str| nix::net::if_::if_nametoindex(*link).is_ok();
     for link in LINKS.into_iter().filter(exists) {
@@ -27,7 +31,8 @@ pub async fn remove(installation: &Installation) -> Result<()> {
     }
     for family in ["iptables", "ip6tables"] {
         for backend in ["", "-nft", "-legacy"] {
-            // The machine may lack this program, or its kernel this backend.
+            // Skip this variant if its program is not installed, or if the kernel does not support
+            // it.
             let Ok(saved) = run(installation, &[&format!("{family}{backend}-save")], "").await
             else {
                 continue;
@@ -57,11 +62,12 @@ pub async fn remove(installation: &Installation) -> Result<()> {
     Ok(())
 }
 
-/// The output of `iptables-save` without the old chains and the rules that jump to them, if it has any.
+/// Removes the chains with one of the `CHAIN_PREFIXES` from the output of `iptables-save`, and the
+/// rules that jump to them. Returns `None` if there is nothing to remove.
 fn without_old_chains(saved: &str) -> Option<String> {
     let is_old = |line: &&str| {
         let mut words = line.split(' ').map(|word| word.trim_start_matches(':'));
-        words.any(|word| CHAINS.iter().any(|prefix| word.starts_with(prefix)))
+        words.any(|word| CHAIN_PREFIXES.iter().any(|prefix| word.starts_with(prefix)))
     };
     let rules: String = saved
         .split_inclusive('\n')
@@ -75,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rules_of_others_stay() {
+    fn the_rules_of_other_programs_are_kept() {
         let others = "*nat\n:PREROUTING ACCEPT [0:0]\n:MY-KUBE-RULES - [0:0]\n-A PREROUTING -j MY-KUBE-RULES\n";
         let old = ":KUBE-SERVICES - [0:0]\n-A PREROUTING -j KUBE-SERVICES\n-A CNI-DN-1 -j DNAT\n-A POSTROUTING -j FLANNEL-POSTRTG\n";
         assert_eq!(

@@ -1,5 +1,6 @@
-//! Runs a container's preStop hook while a migration stops the old cluster's pods. The kubelet has
-//! exited by then, but it has recorded the hook in the container's annotations.
+//! Runs a container's preStop hook while a migration from k3s or kubeadm stops the old cluster's
+//! pods. The kubelet has exited by then, but it has recorded the hook in the container's
+//! annotations.
 
 use crate::cluster::object::{items, text};
 use anyhow::{Context as _, Result};
@@ -34,14 +35,15 @@ fn hook(annotations: &BTreeMap<String, String>) -> Option<Hook> {
     }
     let action = handler.get("httpGet")?;
     let ports = parse("ports").unwrap_or_default();
+    // `items` and `text` look up a list or a string by a JSON pointer, which is empty for the root.
     let mut ports = items(&ports, "").iter();
     let named = ports.find(|port| port["name"] == action["port"]);
     let port = named.map_or(&action["port"], |port| &port["containerPort"]);
     Some(Hook::Get(action.clone(), port.as_u64()?.try_into().ok()?))
 }
 
-/// Runs the container's hook, if it has one. `seconds` is the timeout of an exec hook. The caller
-/// must also apply a timeout, which covers the other kinds.
+/// Runs the container's hook, if it has one. `seconds` is the timeout of an exec hook. Sleep and
+/// HTTP hooks have no timeout here, so the caller must apply one.
 pub(super) async fn run(
     runtime: &mut RuntimeServiceClient<Channel>,
     container: &Container,
@@ -95,9 +97,16 @@ async fn get(url: &Url, action: &Value) -> Result<()> {
     let port = url.port_or_known_default().unwrap_or_default();
     let stream = probe::dial(&format!("{host}:{port}")).await?;
     let name = host.trim_matches(['[', ']']).to_owned();
-    let name = (url.scheme() == "https").then(|| name.try_into());
-    let read = |_| async { anyhow::Ok(()) };
-    probe::exchange(stream, name.transpose()?, Protocol::Http1, request, read).await
+    let tls_name = (url.scheme() == "https").then(|| name.try_into());
+    let ignore_response = |_| async { anyhow::Ok(()) };
+    probe::exchange(
+        stream,
+        tls_name.transpose()?,
+        Protocol::Http1,
+        request,
+        ignore_response,
+    )
+    .await
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Runs external programs during a migration. With k3s, the programs that it bundles are also in
-//! the `PATH`.
+//! Runs external programs during a migration. When migrating from k3s, the programs that k3s
+//! bundles are added to the `PATH`.
 
 use crate::installation::{Distribution, Installation};
 use anyhow::{Context as _, Result, ensure};
@@ -16,8 +16,8 @@ const TIMEOUT: Duration = Duration::from_secs(1800);
 pub(super) fn command(installation: &Installation, program: &str) -> Command {
     let mut command = Command::new(program);
     if installation.distribution == Distribution::K3s {
-        // Use the same order as k3s: its `bin` directory, with containerd, precedes the system's
-        // `PATH`, and its `aux` directory, with iptables, follows it.
+        // Use the same order as k3s: first k3s's `bin` directory, which has containerd, then the
+        // system's `PATH`, and last k3s's `aux` directory, which has iptables.
         let bundled = installation.root.join("data/current/bin");
         let mut path = OsString::from(&bundled);
         path.push(":");
@@ -32,7 +32,7 @@ pub(super) fn command(installation: &Installation, program: &str) -> Command {
     command
 }
 
-/// Returns the program's output.
+/// Runs the command line `words` with `input` on its stdin, and returns its stdout.
 pub(super) async fn run(
     installation: &Installation,
     words: &[&str],
@@ -47,7 +47,7 @@ pub(super) async fn run(
             .stderr(Stdio::piped())
             .spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A program that exits early explains why in its own output.
+            // The write fails if the program exits early. The program's stderr then explains why.
             _ = stdin.write_all(input.as_bytes()).await;
         }
         let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await??;

@@ -1,5 +1,9 @@
 //! Disables the systemd service and the scripts of k3s or kubeadm during a migration to Caravel. A
 //! revert enables them again, and `caravel migrate finish` removes them.
+//!
+//! An `Installation` describes the old distribution on this machine. `unit` is its systemd unit,
+//! `root` its data directory, `storage` the directory of its local volumes, and `programs` the
+//! directory with the program `k3s` and its scripts.
 
 use super::{program, volumes};
 use crate::installation::{CARAVEL_STORAGE, Installation, UNITS, names_in, read};
@@ -8,12 +12,12 @@ use caravel_host::files;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The line that is inserted into k3s's uninstall and killall scripts to disable them. They would
-/// empty `/var/lib/kubelet`, where Caravel mounts the volumes of its pods.
+/// The line that is inserted into k3s's uninstall and killall scripts to disable them. These
+/// scripts would empty `/var/lib/kubelet`, where Caravel mounts the volumes of its pods.
 const GUARD: &str = "echo 'This machine has moved to Caravel, and this script would delete its data. Use caravel migrate finish or revert.' >&2; exit 1\n";
 
-/// The path of the drop-in that keeps the unit from starting, even if a package or an installer
-/// enables it again. `systemctl mask` does not work for a unit whose file is in `/etc`.
+/// The path of the systemd drop-in that keeps the unit from starting, even if a package or an
+/// installer enables it again. `systemctl mask` does not work for a unit whose file is in `/etc`.
 fn drop_in(installation: &Installation) -> PathBuf {
     Path::new(UNITS).join(format!("{}.d/caravel-migration.conf", installation.unit))
 }
@@ -46,15 +50,16 @@ fn guard_scripts(installation: &Installation, is_guarded: bool) -> Result<()> {
     Ok(())
 }
 
-async fn systemctl(installation: &Installation, words: &[&str]) -> Result<()> {
-    let words = [&["systemctl"][..], words].concat();
-    program::run(installation, &words, "").await.map(drop)
+async fn systemctl(installation: &Installation, args: &[&str]) -> Result<()> {
+    let args = [&["systemctl"][..], args].concat();
+    program::run(installation, &args, "").await.map(drop)
 }
 
-/// Stops the service for good. Its containers keep running.
+/// Stops the service, and prevents it from starting again. Its containers keep running.
 pub async fn disable(installation: &Installation) -> Result<()> {
     guard_scripts(installation, true)?;
     let path = drop_in(installation);
+    // The condition requires that the drop-in itself does not exist, so it always fails.
     let text = format!(
         "# `caravel migrate revert` removes this file.\n[Unit]\nConditionPathExists=!{}\n",
         path.display()
@@ -70,8 +75,8 @@ pub async fn enable(installation: &Installation) -> Result<()> {
     guard_scripts(installation, false)?;
     remove_path(&drop_in(installation))?;
     systemctl(installation, &["daemon-reload"]).await?;
-    // Do not wait for the start. k3s reports it only once it has a quorum or reaches a server, and
-    // the other machines may not have been reverted yet.
+    // Do not wait for the service to start. k3s reports that it is ready only once it has a quorum
+    // or reaches a server, and the other machines may not have been reverted yet.
     systemctl(
         installation,
         &["enable", "--now", "--no-block", &installation.unit],
@@ -79,7 +84,8 @@ pub async fn enable(installation: &Installation) -> Result<()> {
     .await
 }
 
-/// The existing paths that `finish` removes. Kubeconfigs, configuration files and packages stay.
+/// The existing paths that `caravel migrate finish` removes. Kubeconfigs, configuration files and
+/// packages stay.
 pub fn leftovers(installation: &Installation) -> Vec<PathBuf> {
     let mut paths = installation.state();
     paths.push(volumes::OLD_PODS.into());
@@ -104,10 +110,11 @@ pub fn leftovers(installation: &Installation) -> Vec<PathBuf> {
     paths
 }
 
-/// Fails if Caravel still needs one of `paths`. `config` is the text of its configuration file.
+/// Fails if Caravel still needs one of `paths`. `config` is the text of Caravel's configuration
+/// file.
 pub fn ensure_unused(paths: &[PathBuf], config: &str) -> Result<()> {
     let mount_points = volumes::mount_points()?;
-    let destination = Path::new(CARAVEL_STORAGE)
+    let caravel_volumes = Path::new(CARAVEL_STORAGE)
         .canonicalize()
         .unwrap_or_default();
     for path in paths {
@@ -115,7 +122,7 @@ pub fn ensure_unused(paths: &[PathBuf], config: &str) -> Result<()> {
         if config.contains(&name.to_string()) {
             bail!("Caravel's configuration names a file in {name}: move that file elsewhere first");
         }
-        if destination.starts_with(path) {
+        if caravel_volumes.starts_with(path) {
             bail!("Caravel's volumes are in {name}: move them elsewhere first");
         }
         if let Some(point) = mount_points.iter().find(|point| point.starts_with(path)) {

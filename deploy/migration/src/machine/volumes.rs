@@ -13,7 +13,7 @@ pub(crate) const PODS: &str = "/var/lib/kubelet/pods";
 /// otherwise find the old kubelet's files in the pod's directory.
 pub(crate) const OLD_PODS: &str = "/var/lib/kubelet/pods.before-caravel";
 
-/// The volumes in a directory.
+/// The names of the volumes in a directory.
 pub fn names(directory: &Path) -> Vec<String> {
     let mut names = names_in(directory);
     names.retain(|name| name != "lost+found" && !name.starts_with('.'));
@@ -60,7 +60,7 @@ pub fn rename_all(names: &[String], from: &Path, to: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Does nothing if `from` is absent, and fails if `to` has contents.
+/// Does nothing if `from` is absent, and fails if `to` exists and is not empty.
 fn rename(from: &Path, to: &Path) -> Result<()> {
     if from.symlink_metadata().is_err() {
         return Ok(());
@@ -85,8 +85,8 @@ pub(crate) fn has_remote(pod: &Path) -> bool {
     plugins.iter().any(|plugin| pod.join(plugin).exists())
 }
 
-/// The path prefixes of the kubelet's mount points. They are canonicalized, because its directory
-/// is often a symbolic link to another disk.
+/// The path prefixes of the kubelet's mount points. They are canonicalized, because the kubelet's
+/// directory is often a symbolic link to another disk.
 pub(crate) fn kubelet_trees() -> Vec<String> {
     let root = fs::canonicalize(KUBELET).unwrap_or_else(|_| KUBELET.into());
     Vec::from(["pods", "plugins"].map(|name| format!("{}/{name}/", root.display())))
@@ -94,6 +94,7 @@ pub(crate) fn kubelet_trees() -> Vec<String> {
 
 /// Unmounts every mount point that starts with one of `prefixes`.
 pub(crate) fn unmount(prefixes: &[String]) -> Result<()> {
+    // The closure selects the mount points to keep.
     caravel_lab::mounts::detach_below_but(Path::new("/"), |point| {
         let point = point.to_string_lossy();
         !prefixes
@@ -102,7 +103,8 @@ pub(crate) fn unmount(prefixes: &[String]) -> Result<()> {
     })
 }
 
-/// Unmounts the volumes and namespaces of the old pods, which must have stopped, and sets their directories aside.
+/// Unmounts the volumes and namespaces of the old pods, which must have stopped, and renames
+/// [`PODS`] to [`OLD_PODS`].
 pub fn set_pods_aside() -> Result<()> {
     let mut prefixes = kubelet_trees();
     prefixes.extend(["/run/k3s/", "/run/netns/cni-"].map(str::to_owned));
@@ -113,7 +115,7 @@ pub fn set_pods_aside() -> Result<()> {
 /// Gives the old kubelet its pods' directories back. Caravel's pods must have stopped.
 pub fn return_pods() -> Result<()> {
     if Path::new(OLD_PODS).exists() {
-        // This never descends into a mount.
+        // This removal never descends into a mount, so it cannot delete a volume's data.
         caravel_tree::remove(Path::new(PODS)).with_context(|| format!("remove {PODS}"))?;
     }
     rename(Path::new(OLD_PODS), Path::new(PODS))
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_volume_with_a_server_is_remote() {
+    fn only_csi_and_nfs_volumes_are_remote() {
         for (plugin, expected) in [("csi", true), ("nfs", true), ("local-volume", false)] {
             let pod = tempfile::tempdir().unwrap();
             fs::create_dir_all(pod.path().join(format!("volumes/kubernetes.io~{plugin}"))).unwrap();
@@ -157,6 +159,7 @@ mod tests {
         let root = root.path().canonicalize().unwrap();
         let (volume, to) = (root.join("old/pvc-a"), root.join("new/volumes"));
         fs::create_dir_all(&volume).unwrap();
+        // Each case has the only mount point, and whether the rename is possible.
         for (mount, expected) in [
             ("", true),
             ("old", false),

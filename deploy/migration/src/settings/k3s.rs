@@ -1,5 +1,5 @@
 //! Reads the settings of a k3s service, and converts them into keys of Caravel's configuration
-//! file. Its flags override its configuration files, which override its environment variables.
+//! file. In k3s, flags override configuration files, which override environment variables.
 
 use super::{Mapping, Settings, append, flags, variables, words};
 use serde_json::Value;
@@ -24,7 +24,8 @@ const ALIASES: [(&str, &str); 10] = [
 /// also saves unrelated ones, such as `K3S_VERSION`.
 const VARIABLES: &str = "agent-token agent-token-file config data-dir debug lb-server-port resolv-conf selinux token vpn-auth vpn-auth-file \
     write-kubeconfig write-kubeconfig-group write-kubeconfig-mode";
-/// The keys that locate the old cluster and its files, which the migration replaces.
+/// The keys that refer to the old cluster and its files. They are dropped, because the migration
+/// replaces that cluster.
 const REPLACED: [&str; 12] = [
     "cluster-init",
     "config",
@@ -43,16 +44,21 @@ const REPLACED: [&str; 12] = [
 /// The repeatable flags, besides those that end in `-arg`.
 const LISTS: &str = "cluster-cidr cluster-dns disable node-external-ip node-ip node-label node-taint service-cidr tls-san";
 
+/// The systemd service of k3s.
 pub(crate) struct Service {
     pub program: PathBuf,
     pub is_server: bool,
+    /// All of the service's environment variables.
     variables: BTreeMap<String, String>,
+    /// The configuration keys that are set by `K3S_` variables.
     of_variables: Mapping,
+    /// The configuration keys that are set by flags.
     of_flags: Mapping,
 }
 
 impl Service {
-    /// `unit` is the text of the unit and its drop-ins, and `environment` that of its environment files.
+    /// `unit` is the text of the unit and its drop-ins, and `environment` is the text of the unit's
+    /// environment files.
     pub fn parse(unit: &str, environment: &str) -> Option<Self> {
         let unit = unit.replace("\\\n", " ");
         let line = unit
@@ -119,8 +125,8 @@ impl Service {
 
     /// `files` are the texts of the configuration file and its drop-ins, in order.
     pub fn merge(&self, files: &[String]) -> Result<Mapping, caravel_yaml::Error> {
-        // k3s turns the keys of its files into flags. So they override variables, and a repeatable
-        // setting gets the values of both the files and the command line.
+        // k3s turns the keys of its files into flags. So the files override variables, and a
+        // repeatable setting gets the values of both the files and the command line.
         let mut merged = self.of_variables.clone();
         for file in files {
             let keys: Option<Mapping> = caravel_yaml::from_str(file)?;
@@ -138,11 +144,13 @@ impl Service {
         Ok(merged)
     }
 
+    /// Converts the result of `merge` to Caravel's settings. `registries` is the path of the file
+    /// that configures image registries.
     pub fn settings(self, mut keys: Mapping, registries: Option<&str>) -> Settings {
         keys.retain(|key, _| !REPLACED.contains(&key.as_str()));
         keys.extend(registries.map(|path| ("registries".to_owned(), Value::from(path))));
         // Keep each token's secret, so that it still admits new machines. A full token is
-        // `K10HASH::USER:SECRET`, and the hash is dropped because it is that of k3s's CA.
+        // `K10HASH::USER:SECRET`, and the hash is dropped because it identifies k3s's CA.
         for (old, new) in [("token", "server-token"), ("agent-token", "agent-token")] {
             let token = keys.remove(old).filter(|_| self.is_server);
             if let Some(token) = token.as_ref().and_then(Value::as_str) {
@@ -178,7 +186,8 @@ impl Service {
     }
 }
 
-/// A repeatable flag adds its value, and any other replaces the earlier one.
+/// Sets a key from a flag. A repeatable flag adds its value to the list, and any other flag
+/// replaces the earlier value.
 fn set(keys: &mut Mapping, key: String, value: Value) {
     let is_list = key.ends_with("-arg") || LISTS.split(' ').any(|list| list == key);
     if is_list && keys.contains_key(&key) {

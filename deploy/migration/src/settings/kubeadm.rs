@@ -19,8 +19,8 @@ const RENAMED: [(&str, &str); 6] = [
     ("service-account-issuer", "service-account-issuer"),
     ("service-cluster-ip-range", "service-cidr"),
 ];
-/// The flags with which kubeadm connects the components to each other, which are dropped. Each
-/// entry is a prefix of `NAME=VALUE`.
+/// These flags are dropped, because kubeadm sets them only to connect its components to each other.
+/// Each entry is a prefix of `NAME=VALUE`.
 const WIRING: &str = "allocate-node-cidrs= allow-privileged=true authentication-kubeconfig= authorization-kubeconfig= \
     bind-address=127.0.0.1 client-ca-file= cluster-name= cluster-signing-cert-file= cluster-signing-key-file= container-runtime-endpoint= \
     enable-bootstrap-token-auth= encryption-provider-config etcd- hostname-override= kubeconfig= kubelet-client- \
@@ -45,6 +45,7 @@ pub(crate) struct Files {
     pub scheduler: String,
     pub serving_certificate: String,
     pub kubelet_config: String,
+    /// The environment files whose variables hold the kubelet's flags.
     pub kubelet_variables: String,
 }
 
@@ -75,6 +76,7 @@ pub(crate) fn settings(files: &Files) -> Result<Settings> {
     }
     let kubelet: Value = caravel_yaml::from_str(&files.kubelet_config)
         .context("parse the kubelet's configuration")?;
+    // The fields of the kubelet's configuration that are carried over, each with Caravel's key.
     let mut carried = vec![("maxPods", "max-pods")];
     if !files.api_server.is_empty() {
         carried.push(("clusterDomain", "cluster-domain"));
@@ -83,8 +85,8 @@ pub(crate) fn settings(files: &Files) -> Result<Settings> {
             "tls-san",
             names(&files.serving_certificate).into(),
         );
-        // kubeadm has no built-in equivalent of these components, so the cluster has its own
-        // add-ons for them, which it keeps.
+        // kubeadm has no built-in equivalent of these components, so the cluster already has
+        // add-ons for them. It keeps those, and Caravel's components are disabled.
         append(
             &mut keys,
             "disable",

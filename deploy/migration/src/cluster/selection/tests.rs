@@ -30,7 +30,8 @@ pub(crate) fn object(line: &str) -> Object {
 }
 
 /// Each row is an object, and the replaced component that it belongs to, or `None` if it is carried
-/// over. Asserts that, and returns the settings that Caravel gets for these objects.
+/// over. Asserts that `select` classifies each object in this way, and returns the settings that
+/// Caravel gets for these objects.
 fn check(distribution: Distribution, rows: &[(&str, Option<Component>)]) -> Mapping {
     let objects = rows.iter().map(|(line, _)| object(line)).collect();
     let selection = select(objects, &installation(distribution));
@@ -117,7 +118,9 @@ fn the_bundled_components_of_k3s_are_replaced_with_their_dependents() {
 
 #[test]
 fn traefik_stays_if_the_user_installed_it_or_needs_it() {
+    // Without k3s's HelmChart, Traefik was installed by the user.
     assert!(check(Distribution::K3s, &[(TRAEFIK, None)]).is_empty());
+    // An IngressRoute needs Traefik.
     let rows = [
         (CHART, Some(HelmController)),
         (TRAEFIK, None),
@@ -149,6 +152,7 @@ fn the_add_ons_of_kubeadm_are_replaced_and_its_administrators_stay() {
         ("daemonsets.apps kube-system/kube-proxy", Some(KubeProxy)),
     ];
     assert!(check(Distribution::Kubeadm, &rows).is_empty());
+    // Without the last row, the cluster has no kube-proxy.
     assert_eq!(
         check(Distribution::Kubeadm, &rows[..5])["disable-kube-proxy"],
         true
@@ -157,6 +161,7 @@ fn the_add_ons_of_kubeadm_are_replaced_and_its_administrators_stay() {
 
 #[test]
 fn an_object_is_adapted_only_where_it_depends_on_the_old_installation() {
+    // Each row has an object, a JSON pointer into it, and the value there after the migration.
     for (line, pointer, expected) in [
         (
             "nodes a {metadata: {finalizers: [wrangler.cattle.io/node, a.example/b]}}",
