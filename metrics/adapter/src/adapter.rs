@@ -1,6 +1,7 @@
 //! Lists the current custom and external metrics, and evaluates their queries. The *rules*, in
 //! prometheus-adapter's format, say which series become metrics. The series come either from
-//! Prometheus, or from the nodes, which scrape their pods.
+//! Prometheus, or from the nodes, which scrape their pods. The `Catalogue` is the resulting list of
+//! metrics.
 //!
 //! The leader collects the nodes' series every 15 seconds, but only the series that queries have
 //! used. A query that needs other series triggers an extra round of collection, and waits for it.
@@ -24,7 +25,7 @@ const NEW_SERIES_WAIT: Duration = Duration::from_secs(10);
 const EXTRA_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the list of series is fetched from Prometheus.
 const RELIST_PERIOD: Duration = Duration::from_secs(60);
-/// The time at which an adapter's clock starts. It is above zero because the nodes' samples can be
+/// The initial reading of an adapter's clock. It is above zero because the nodes' samples can be
 /// older than this server's process, and times are unsigned.
 const CLOCK_START: Duration = Duration::from_secs(3600);
 
@@ -78,8 +79,8 @@ pub struct Nodes {
 }
 
 impl Adapter {
-    /// Creates an adapter that evaluates queries over the nodes' series. It notifies `hurry` when
-    /// the gatherer should run an extra round.
+    /// Creates an adapter that evaluates queries over the nodes' series. The adapter notifies
+    /// `hurry` when the task that collects the series should run an extra round.
     pub fn of_nodes(rules: Rules, hurry: Arc<Notify>) -> Self {
         Self::new(
             rules,
@@ -129,7 +130,7 @@ impl Adapter {
     /// Prometheus has not returned its list of series yet.
     pub fn catalogue(&self) -> Result<Arc<Catalogue>, ListError> {
         let mut cached = self.catalogue.lock();
-        let fresh = match &self.source {
+        let (version, catalogue) = match &self.source {
             SeriesSource::Nodes(nodes) => {
                 let gathered = nodes.gathered.read();
                 let version = gathered.families.version();
@@ -158,13 +159,13 @@ impl Adapter {
                 ),
             },
         };
-        let catalogue = Arc::new(fresh.1);
-        *cached = Some((fresh.0, catalogue.clone()));
+        let catalogue = Arc::new(catalogue);
+        *cached = Some((version, catalogue.clone()));
         Ok(catalogue)
     }
 
-    /// Evaluates a PromQL query. It counts toward the limits of `namespace`, which is empty for a
-    /// cluster-wide query.
+    /// Evaluates a PromQL query. The query counts toward the limits of `namespace`, which is empty
+    /// for a cluster-wide query.
     ///
     /// # Errors
     /// The query is invalid, or the source cannot supply all its series. A partial result would be
@@ -180,9 +181,9 @@ impl Adapter {
         loop {
             let node_responded = nodes.node_responded.notified();
             let now = self.at(Instant::now());
-            // Register the query's series. `has(serial)` becomes true once every node has been
-            // asked for them. This may block, because an evaluation on another thread can hold the
-            // lock for a long time.
+            // Register the series that the query needs (`wants`). `has(serial)` becomes true once
+            // every node has been asked for them. Registering may block, because an evaluation on
+            // another thread can hold the lock for a long time.
             let serial =
                 caravel_host::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
             {
@@ -220,6 +221,7 @@ impl Adapter {
             .collect();
         loop {
             let listed = prometheus.families(&selectors).await;
+            // The warning is shown until this value is dropped, at the end of the iteration.
             let _warning = listed.as_ref().err().map(|error| {
                 Warning::problem(
                     format!("custom metrics are not available: {error}"),
@@ -247,7 +249,7 @@ impl Adapter {
 
 impl Nodes {
     /// Sets the endpoints that ServiceMonitors and PodMonitors select, by node. Each node receives
-    /// them in its next round.
+    /// its endpoints in the next round of collection.
     pub fn monitor(&self, endpoints: HashMap<String, Vec<Monitored>>) {
         self.gathered.write().monitored = endpoints;
     }

@@ -1,11 +1,11 @@
-//! The catalogue of the custom and external metrics that exist. It results from applying the
-//! *rules*, in prometheus-adapter's format, to the series that Prometheus or the nodes have. Those
-//! series are listed as *families*: a [`Family`] is the series of one namespace that have the same
-//! name and the same label names.
+//! The catalogue of the custom and external metrics that exist. It is built by applying *rules*, in
+//! prometheus-adapter's format, to the series that Prometheus or the nodes have. The series are
+//! grouped into *families*: the series of a [`Family`] have the same namespace, name and label
+//! names. A [`Catalog`] is a different thing: it lists the kinds that the API serves.
 //!
 //! Each namespace has its own metric names, so a series in one never changes the meaning of a
-//! metric in another. If several rules produce the same metric, the last one wins.
-//! prometheus-adapter has one list for the whole cluster: pkg/custom-provider/series_registry.go.
+//! metric in another. If several rules produce the same metric, the last rule wins. In contrast,
+//! prometheus-adapter has one list for the whole cluster (pkg/custom-provider/series_registry.go).
 
 mod discovery;
 
@@ -29,8 +29,8 @@ pub struct Entry {
     pub rule: Rule,
 }
 
-/// For each metric name: the index of each rule that produces it, with the family of series that it
-/// reads. The last rule comes first.
+/// For each metric name: the index of each rule that produces it, with the family of series that
+/// the rule reads. The last rule comes first.
 type Sources = BTreeMap<String, Vec<(usize, Arc<Family>)>>;
 
 /// The metrics of one namespace.
@@ -45,7 +45,7 @@ struct NamespaceMetrics {
 #[derive(Debug)]
 pub struct Catalogue {
     rules: Rules,
-    /// The metrics by namespace. The empty name holds Prometheus series that have no namespace.
+    /// The metrics by namespace. The key `""` is for Prometheus series that have no namespace.
     namespaces: BTreeMap<String, Arc<NamespaceMetrics>>,
     /// The cached result of [`Self::all_custom`], with the kinds that it was computed for.
     listed: Mutex<Option<(Catalog, discovery::Listed)>>,
@@ -58,6 +58,7 @@ impl NamespaceMetrics {
         let sources = |rules: &[Rule]| {
             let mut sources = Sources::new();
             for (rule_index, rule) in rules.iter().enumerate().rev() {
+                // A selector is a pair of the `seriesQuery` text and its parsed form.
                 let selector_index = selectors.iter().position(|known| known.0 == rule.series.0);
                 let selector_index =
                     selector_index.and_then(|selector_index| u32::try_from(selector_index).ok());
@@ -128,8 +129,8 @@ impl Catalogue {
         }
     }
 
-    /// Looks up a custom metric of one kind in a namespace. Returns its source, and the label that
-    /// holds the objects' names.
+    /// Looks up a custom metric of one kind in a namespace. Returns its series and rule, and the
+    /// label that holds the objects' names.
     pub fn custom(
         &self,
         kinds: &Catalog,
@@ -170,9 +171,9 @@ impl Catalogue {
     /// Finds the series and the rule from which a metric is computed, and returns them with the
     /// rule's index.
     ///
-    /// A family of another namespace may be chosen: for a rule that is not namespaced, or as a
-    /// fallback if `namespace` has none. That exposes no data, since only the family's name is
-    /// used, and the rule's query decides which namespace it reads.
+    /// A family of another namespace may be chosen if the rule is not namespaced, or if `namespace`
+    /// has no family for the metric. This exposes no data, because only the family's name is used.
+    /// The rule's query decides which namespace is read.
     fn find<'a>(
         &'a self,
         rules: &[Rule],

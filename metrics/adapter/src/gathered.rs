@@ -2,8 +2,9 @@
 //! newest response of each node.
 //!
 //! Nodes send values only for the series that queries use. A *want* is the name of such a series,
-//! with its namespace. Each new want gets the next number of a counter, its *serial*. A query is
-//! evaluated once every node has answered, or failed, a request that included the query's wants:
+//! with its namespace. New wants are numbered consecutively, and a want's number is its *serial*. A
+//! query is evaluated once every node was sent a request with the query's wants, and each of these
+//! requests has succeeded or failed:
 //!
 //! ```text
 //! want(shop, [hits_total])                  returns the serial 7
@@ -11,11 +12,12 @@
 //! build_request(n2), store_response(n2)     has(7) is true, and the query is evaluated
 //! ```
 //!
-//! Nodes also list all series that they have, without values. They list them as *families*: the
-//! series of one namespace that have the same name and the same label names.
+//! Nodes also list all series that they have, without values, grouped into families. A *family* is
+//! the series of one namespace that have the same name and the same label names.
 //!
-//! Limits apply to each namespace separately. A response is checked against the pods that are bound
-//! to its node. Times are milliseconds on a clock of the caller's choice.
+//! Limits apply to each namespace separately. A node may report only the pods that are bound to it,
+//! which are looked up in an [`Inventory`] of the API's objects. Times are milliseconds on a clock
+//! of the caller's choice.
 
 mod families;
 mod lookup;
@@ -51,12 +53,13 @@ pub struct Gathered {
 
 #[derive(Debug, Default)]
 struct Node {
-    /// The version of the node's list of families that is stored, or 0 if the node must send it
-    /// again.
+    /// The version of the stored list of this node's families, or 0 if the node must send the list
+    /// again. Requests and responses carry this version in the field `known`.
     families_version: u64,
+    /// The pods that are bound to the node, according to the API.
     pods: pods::Pods,
-    /// The [`Question::serial`] of the last request that the node answered or failed, or `None`
-    /// before its first response.
+    /// The [`Question::serial`] of the last request to this node that succeeded or failed, or
+    /// `None` before the node's first response.
     serial: Option<u64>,
     responded_at: u64,
     /// The values by series name, then by namespace.
@@ -96,8 +99,8 @@ struct Pod {
 }
 
 impl Gathered {
-    /// Builds the request for one node. It names only the series of namespaces that have pods
-    /// there.
+    /// Builds the request for one node. It names only the series of namespaces that have pods on
+    /// that node.
     pub fn build_request(
         &mut self,
         name: &str,
@@ -136,14 +139,15 @@ impl Gathered {
         self.wants.add(namespace, wants, now)
     }
 
-    /// Whether every node has answered, or failed, a request for the wants up to `serial`. Nodes
-    /// that have never responded are ignored.
+    /// Whether, for every node, a request for the wants up to `serial` has succeeded or failed.
+    /// Nodes that have never responded are ignored.
     pub fn has(&self, serial: u64) -> bool {
         let mut serials = self.nodes.values().filter_map(|node| node.serial);
         serials.all(|reached| reached >= serial)
     }
 
-    /// Whether a limit has kept some of this series from being gathered.
+    /// Whether some values of the wanted series are missing because of a limit. An empty namespace
+    /// in `want` stands for all namespaces.
     pub fn is_partial(&self, want: &Want, now: u64) -> bool {
         let mut fresh = self
             .nodes

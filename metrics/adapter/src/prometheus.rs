@@ -1,5 +1,5 @@
-//! A client for Prometheus, for clusters whose custom and external metrics come from it. Queries
-//! are sent to it unchanged.
+//! A client for Prometheus, for clusters whose custom and external metrics come from it. PromQL
+//! queries are sent to Prometheus unchanged.
 //!
 //! Every request has a timeout, and every response a size limit. Upstream: prometheus-adapter's
 //! pkg/client/api.go.
@@ -102,6 +102,7 @@ impl Prometheus {
             .as_secs()
             .saturating_sub(300)
             .to_string();
+        // For each family, the indexes of the selectors that match it.
         let mut found: BTreeMap<SeriesKey, Vec<u32>> = BTreeMap::new();
         for (index, selector) in (0..).zip(selectors) {
             let parameters = [("match[]", *selector), ("start", &start)];
@@ -170,6 +171,7 @@ struct Reply<T> {
 #[serde(tag = "resultType", content = "result", rename_all = "lowercase")]
 enum Data {
     Vector(Vec<Point>),
+    /// A timestamp and a value.
     Scalar((f64, String)),
     Matrix(IgnoredAny),
     String(IgnoredAny),
@@ -181,8 +183,8 @@ struct Point {
     value: (f64, String),
 }
 
-/// The distinct families in a list of series. They are deduplicated during parsing, so that 100,000
-/// series need memory for only a few hundred.
+/// The distinct families in a list of series. Duplicates are dropped during parsing, so that a list
+/// of 100,000 series needs memory for only a few hundred families.
 struct Families(BTreeSet<SeriesKey>);
 
 /// A series' name, the names of its labels, and its namespace.

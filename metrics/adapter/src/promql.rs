@@ -1,9 +1,9 @@
-//! The subset of PromQL that the metrics adapter evaluates itself, over the samples that nodes have
-//! scraped from their pods. It covers the usual `metricsQuery` of prometheus-adapter's rules. It is
-//! not used if the metrics come from a real Prometheus.
+//! The subset of PromQL that the metrics adapter evaluates on its own, over the samples that nodes
+//! have scraped from their pods. The subset covers the usual `metricsQuery` of prometheus-adapter's
+//! rules. This module is not used if the metrics come from a real Prometheus.
 //!
 //! Anything that [`Query`] cannot express is rejected when the rules are loaded, so that no query
-//! fails later for its syntax. Upstream: github.com/prometheus/prometheus/promql.
+//! fails later because of its syntax. Upstream: github.com/prometheus/prometheus/promql.
 
 mod evaluate;
 mod parse;
@@ -115,10 +115,11 @@ impl Query {
     pub fn wants(&self) -> Vec<Want> {
         let mut wants = Vec::new();
         self.selectors(&mut |selector| {
+            // The value that an `=` matcher requires of a label, or else the empty string.
             let exactly = |label| selector.exactly(label).unwrap_or_default().to_owned();
             // A selector can have contradictory matchers for `namespace`: one from the request's
-            // path, and one from the client's label selector. It then matches nothing, so no series
-            // is needed.
+            // path, and one from the client's label selector. The selector then matches nothing, so
+            // no series is needed.
             let mut conditions = selector
                 .0
                 .iter()

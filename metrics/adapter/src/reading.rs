@@ -1,6 +1,7 @@
-//! Connects the metrics adapter to the gatherer, which periodically scrapes every node from the
-//! leader. [`PodSeries`] is a [`Reading`]: it builds the request for a node's `/metrics/pods`, and
-//! stores the response in the adapter.
+//! Connects the metrics adapter to the gatherer, which runs on the leader and periodically scrapes
+//! every node. A [`Reading`] is an endpoint for the gatherer to scrape, together with the consumer
+//! of its responses. [`PodSeries`] is the reading for `/metrics/pods`: it builds each node's
+//! request (a [`Question`]), and stores the response in the adapter.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -51,28 +52,32 @@ impl Reading for PodSeries {
         "/metrics/pods"
     }
 
+    /// Returns the body of the request.
     fn question(&self, node: &str) -> Bytes {
         let Some((nodes, now)) = self.nodes() else {
             return Bytes::new();
         };
-        let request =
+        let question =
             nodes
                 .gathered
                 .write()
                 .build_request(node, &self.adapter.rules, &*self.cluster, now);
-        let body = request.request.encode_to_vec();
-        self.in_flight.lock().insert(node.to_owned(), request);
+        let body = question.request.encode_to_vec();
+        self.in_flight.lock().insert(node.to_owned(), question);
         body.into()
     }
 
+    /// This endpoint is also scraped outside the schedule, when a query needs new series at once.
     fn hurries(&self) -> bool {
         true
     }
 
+    /// The size limit of a response.
     fn most(&self) -> usize {
         MAX_RESPONSE
     }
 
+    /// Stores a node's response. `answer.heard` is when it began to arrive.
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         let response = SeriesResponse::decode_bounded(answer.body)
             .map_err(|error| Unreadable(error.to_string()))?;
@@ -90,6 +95,7 @@ impl Reading for PodSeries {
         Ok(())
     }
 
+    /// Called if the node did not respond.
     fn missed(&self, node: &str) {
         let request = self.take_in_flight(node);
         if let Some((nodes, _)) = self.nodes() {

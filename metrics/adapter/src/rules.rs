@@ -1,5 +1,5 @@
-//! Rules in prometheus-adapter's configuration format. A rule says which series become metrics, of
-//! which objects, under which names, and by which query.
+//! Rules in prometheus-adapter's configuration format. A rule says which series become metrics,
+//! which objects those metrics describe, what the metrics are named, and which query computes them.
 //!
 //! [`Rules::parse`] rejects anything that is not supported, and reports its line. Upstream:
 //! kubernetes-sigs/prometheus-adapter, docs/config.md and pkg/naming.
@@ -22,7 +22,7 @@ pub use resources::resource;
 pub use template::TemplateError;
 use template::{Template, matchers};
 
-/// The rules that apply without a file. `<rate>` is a placeholder for the range of rates.
+/// The rules that apply without a file. `<rate>` is a placeholder for the range in `rate()`.
 const DEFAULTS: &str = include_str!("rules/defaults.yaml");
 
 /// Where queries are evaluated.
@@ -46,8 +46,8 @@ pub struct Rules {
 pub struct Rule {
     /// `seriesQuery`, as text and parsed.
     pub series: (String, Selector),
-    /// `seriesFilters`: each regular expression, and whether a series' name must match it (`must_match`) or
-    /// must not (`isNot`).
+    /// `seriesFilters`: each regular expression, and whether a series' name must match it (`is`,
+    /// true) or must not (`isNot`, false).
     filters: Vec<(Regex, bool)>,
     resources: Resources,
     name: Name,
@@ -63,7 +63,7 @@ struct Name {
 }
 
 impl Rules {
-    /// Parses a rules file. One that contains only comments gives the defaults.
+    /// Parses a rules file. A file that contains only comments gives the default rules.
     ///
     /// # Errors
     /// The first problem, with its position in the text.
@@ -138,7 +138,7 @@ impl Rule {
         is_valid.then_some(metric)
     }
 
-    /// Whether its external metrics read only the requesting namespace's series.
+    /// Whether the rule's external metrics read only the requesting namespace's series.
     pub fn is_namespaced(&self) -> bool {
         self.resources.namespaced
     }
@@ -153,7 +153,8 @@ impl Rule {
         self.resources.label_of(kinds, resource_type)
     }
 
-    /// Builds the query for a custom metric of the objects `names`.
+    /// Builds the query for a custom metric of the objects `names`. `label` is the series label
+    /// that holds an object's name.
     ///
     /// # Errors
     /// The selector or a name cannot be expressed in PromQL.

@@ -2,6 +2,9 @@
 //! size is limited, and namespaces share the limit fairly.
 //!
 //! A metric that is not listed is still served.
+//!
+//! A [`Catalogue`] holds the metrics of each namespace, and the rules that produce them. A
+//! [`Catalog`] is unrelated: it holds the kinds that the API server serves.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,6 +25,7 @@ impl Catalogue {
     /// Lists the custom metrics as resource names such as `pods/http_requests`, each with whether
     /// it is namespaced.
     pub fn all_custom(&self, kinds: &Catalog) -> Arc<BTreeMap<String, bool>> {
+        // The result is cached for as long as the served kinds stay the same.
         let mut listed = self.listed.lock();
         if let Some((_, known)) = listed
             .as_ref()
@@ -29,6 +33,7 @@ impl Catalogue {
         {
             return known.clone();
         }
+        // For each rule, a map from a series label to the kind of object that the label names.
         let rules = self.rules.custom.iter();
         let kinds_by_label: Vec<_> = rules.map(|rule| rule.objects(kinds)).collect();
         let kinds_by_label = &kinds_by_label;
@@ -36,6 +41,7 @@ impl Catalogue {
             .namespaces
             .values()
             .map(|metrics: &Arc<NamespaceMetrics>| {
+                // A source is the index of a rule, and the family of series that the rule reads.
                 metrics.custom.iter().flat_map(move |(metric, sources)| {
                     let resource_types = sources.iter().flat_map(|(rule, family)| {
                         family
@@ -72,8 +78,9 @@ impl Catalogue {
     }
 }
 
-/// Repeatedly takes an entry from the namespace that has used the fewest bytes, until a limit is
-/// reached. A name that several namespaces have is listed once.
+/// Repeatedly takes an entry from the namespace that has used the fewest bytes, until the list is
+/// full. A namespace that reaches its own limit drops out. A name that several namespaces have is
+/// listed once.
 fn take_fairly<I: Iterator<Item = (String, bool)>>(
     namespaces: impl Iterator<Item = I>,
 ) -> BTreeMap<String, bool> {

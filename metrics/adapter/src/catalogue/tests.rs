@@ -1,6 +1,7 @@
 //! Tests which series and which rule a custom or external metric is computed from, and which
-//! metrics API discovery lists. A `Family` is the series of one namespace that have the same name
-//! and the same label names.
+//! metrics are listed by API discovery. A `Family` is a group of series in one namespace that have
+//! the same name and the same label names. The `Catalogue` lists the available metrics, whereas a
+//! `Catalog` lists the API's kinds.
 
 use super::*;
 use crate::rules::{Source, resource};
@@ -41,6 +42,7 @@ fn the_default_rules_map_labels_to_resources() {
         ),
         family("a", "http_requests_total", "code,namespace,node,pod"),
         family("b", "queue_length", "deployment,namespace"),
+        // This name attempts a PromQL injection, and must yield no metric.
         family("b", "x{namespace=\"a\"})+sum(y", "namespace"),
     ]);
     let all = catalogue.all_custom(&Catalog::built_in());
@@ -114,9 +116,13 @@ fn the_last_rule_wins() {
     }
 }
 
+/// Checks that discovery lists a limited number of metrics, and that one namespace's many metrics
+/// do not crowd out those of another namespace.
 #[test]
 fn discovery_is_bounded_and_shared() {
     let kinds = "namespace,pod,service,secret,configmap,deployment,job,role";
+    // The greedy namespaces have 3000 metrics between them, each of which describes many kinds. The
+    // single metric of the namespace `z` must still be listed.
     for (greedy_namespaces, max_listed) in [(1, 2500), (10, 6500)] {
         let name = |index: usize| {
             family(

@@ -1,5 +1,5 @@
-//! Tracks which families of series exist in each namespace, across all nodes. A [`Family`] is the
-//! series of one namespace that have the same name and the same label names.
+//! Tracks which families of metric series exist in each namespace, across all nodes. A [`Family`]
+//! is the set of a namespace's series that have the same name and the same label names.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,11 +8,11 @@ use caravel_scrape::wire::Family;
 
 use super::pods::Pods;
 
-/// The size limit of one namespace's families, measured by [`Family::size`]. A family that several
-/// nodes have counts once.
+/// The size limit of one namespace's families, measured by [`Family::size`]. A family counts
+/// only once, even if several nodes report it.
 const MAX_BYTES: usize = 16 << 20;
-/// The maximum number of families that are accepted from one node. It exceeds the number of series
-/// that a node can have.
+/// The maximum number of families that are accepted from one node. This limit is higher than the
+/// number of series that a node can have.
 const MAX_PER_NODE: usize = 200_000;
 
 #[derive(Debug, Default)]
@@ -49,15 +49,16 @@ impl Families {
         self.namespaces.iter()
     }
 
-    /// Replaces the families that a node has reported, keeping only those of namespaces in which it
-    /// has pods. Returns false if the size limit of a namespace kept some from being stored.
+    /// Replaces the families that a node has reported, keeping only those of namespaces in which
+    /// the node has `pods`. Returns false if a family was dropped because of a namespace's size
+    /// limit.
     pub(super) fn replace(&mut self, node: &str, families: Vec<Family>, pods: &Pods) -> bool {
         let mut added: HashMap<String, Vec<Arc<Family>>> = HashMap::new();
         let (mut count, mut is_complete) = (0, true);
         for family in families.into_iter().map(Arc::new) {
             let namespaces: Vec<&String> = match &family.namespace {
-                // An older node does not send the namespace, so the family counts for each of the
-                // node's namespaces.
+                // A node of an earlier release does not send the namespace, so the family is added
+                // to every namespace that has pods on the node.
                 unknown if unknown.is_empty() => pods.namespaces().collect(),
                 known if pods.has_any_in(known) => vec![known],
                 _ => continue,

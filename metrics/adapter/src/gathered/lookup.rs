@@ -1,4 +1,5 @@
-//! Evaluates a PromQL query over the series that the leader has gathered from the nodes.
+//! Evaluates a PromQL query over the series that the leader has gathered from the nodes. `Gathered`
+//! stores those series by node, name and namespace. Times are milliseconds.
 //!
 //! Each query has a memory budget. A query that uses the label `service` copies each series once
 //! for each Service that selects its pod, so it can need far more memory than the stored series do.
@@ -20,7 +21,7 @@ const SERIES_OVERHEAD: usize = 512;
 const LABEL_OVERHEAD: usize = 64;
 
 impl Gathered {
-    /// Evaluates the query at `now`. Returns `None` if it selects too many series.
+    /// Evaluates the query at `now`. Returns `None` if the query exceeds its memory budget.
     pub fn evaluate(&self, query: &Query, now: u64) -> Option<Value> {
         let evaluation = Evaluation {
             gathered: self,
@@ -28,7 +29,8 @@ impl Gathered {
             spent: Cell::new(0),
         };
         let value = evaluate(query, &evaluation);
-        evaluation.spend(0).then_some(value)
+        let is_within_budget = evaluation.spend(0);
+        is_within_budget.then_some(value)
     }
 }
 
@@ -45,7 +47,8 @@ impl Evaluation<'_> {
         self.spent.get() <= BUDGET
     }
 
-    /// Returns the series that have the selector's name, and its namespace if it requires one.
+    /// Returns the series that have the selector's metric name. If the selector requires a
+    /// namespace, only that namespace's series are returned.
     fn candidates(&self, selector: &Selector) -> Vec<&Vec<StoredSeries>> {
         let name = selector.exactly(NAME).unwrap_or_default();
         let nodes = self.gathered.nodes.values();
@@ -58,6 +61,8 @@ impl Evaluation<'_> {
 }
 
 impl Lookup for Evaluation<'_> {
+    /// Returns the matching series whose pod was scraped recently. With `by_service`, a series is
+    /// returned once for each Service that selects its pod.
     fn find(&self, selector: &Selector, by_service: bool) -> Vec<SelectedSeries<'_>> {
         let fresh = self
             .candidates(selector)
@@ -76,7 +81,8 @@ impl Lookup for Evaluation<'_> {
                 _ => vec![None],
             };
             for service in services {
-                if !self.spend(MATCH_COST * selector.0.len().div_ceil(4)) {
+                let matchers = selector.0.len();
+                if !self.spend(MATCH_COST * matchers.div_ceil(4)) {
                     return Vec::new();
                 }
                 if selector.matches(|label| stored.label(label, service).unwrap_or_default()) {
@@ -118,8 +124,8 @@ impl StoredSeries {
         let target = [NAME, "namespace", "node", "pod", "service"].into_iter();
         let target = target.filter_map(|label| Some((label, self.label(label, service)?)));
         let mut labels = Labels::new();
-        // The labels that identify the pod come last, so they override any that the series has
-        // itself.
+        // The labels that identify the pod come last, so they override the series' own labels of
+        // the same names.
         labels.extend(
             self.series
                 .labels()

@@ -9,8 +9,8 @@ use caravel_gather::PERIOD;
 use caravel_scrape::wire::PodSeries;
 use caravel_scrape::{INGRESS_PREFIX, MISSING, Series};
 
-/// How long a deleted pod is remembered. Its samples count in rates for as long as a node keeps
-/// them.
+/// How long a deleted pod is remembered. This is the longest time for which a node keeps samples,
+/// and until then the pod's samples still contribute to rates.
 const REMEMBERED_MS: u64 = 630_000;
 
 /// The API objects against which the nodes' reports are validated.
@@ -18,7 +18,7 @@ pub trait Inventory: Send + Sync {
     /// The pods that are bound to a node.
     fn pods_on(&self, node: &str) -> Vec<Arc<Meta>>;
 
-    /// Whether the Service of this name in the pod's namespace selects it.
+    /// Whether the Service of this name in the pod's namespace selects the pod.
     fn selects(&self, service: &str, pod: &Meta) -> bool;
 
     /// The namespaces that have an Ingress of the built-in class, or a backend of a Gateway. Every
@@ -28,8 +28,10 @@ pub trait Inventory: Send + Sync {
     }
 }
 
-/// The pods that are on one node or recently were, by namespace and name. The node's Ingress proxy
-/// is represented by a pod with an empty name in each namespace that it serves.
+/// The current and the recently deleted pods of one node, by namespace and name.
+///
+/// The node's Ingress proxy is represented by a pod with an empty name, in each namespace that the
+/// proxy serves.
 #[derive(Debug, Default)]
 pub(crate) struct Pods(HashMap<String, HashMap<String, PodRecord>>);
 
@@ -55,6 +57,7 @@ impl Pods {
                 .map(proxy)
                 .map(Arc::new),
         );
+        // Mark every record as deleted. The loop below replaces those of the pods that still exist.
         self.0.retain(|_, pods| {
             pods.retain(|_, record| {
                 record.is_deleted = true;
@@ -104,11 +107,13 @@ impl Pods {
             .retain(|service| cluster.selects(service, &record.meta));
         if record.is_deleted {
             // The pod was deleted at most one scrape period after it was last seen.
-            let deleted = u128::from(record.last_seen) + PERIOD.as_millis();
+            let deleted_at = u128::from(record.last_seen) + PERIOD.as_millis();
             let earlier = pod
                 .ages_ms
                 .iter()
-                .take_while(|age| u128::from(now.saturating_sub(u64::from(**age))) <= deleted);
+                .take_while(|age| u128::from(now.saturating_sub(u64::from(**age))) <= deleted_at);
+            // The samples are ordered oldest first. The newest is always dropped, so that the pod
+            // has no current value.
             let kept = earlier.count().min(pod.ages_ms.len().saturating_sub(1));
             for series in &mut pod.series {
                 series

@@ -1,8 +1,8 @@
 //! Tests how the leader gathers the series that nodes have scraped from their pods. Two nodes are
-//! simulated with their real store of samples, `Windows`.
+//! simulated. Each uses `Windows`, the type in which real nodes store recent samples.
 //!
 //! A *round* sends one request to each node and stores the responses. Nodes send values only for
-//! the *wants*, which are the series that queries have registered. They list all other series as
+//! the *wants*, which are the series that queries have registered. Nodes list all other series as
 //! *families*, without values. Times are milliseconds.
 
 use caravel_api::{Catalog, Meta, Selector};
@@ -48,8 +48,8 @@ impl World {
         }
     }
 
-    /// Records a scrape of the pod `namespace/name` on a node. The pod is bound to the first node
-    /// that scrapes it.
+    /// Records that the node with the index `node` scraped `text` from the pod `namespace/name`. In
+    /// the API, the pod is bound to the first node that scrapes it.
     fn scrape(&mut self, node: usize, pod: &str, services: &[&str], now: u64, text: &str) {
         let (namespace, name) = pod.split_once('/').unwrap();
         if !self.inventory.0.iter().any(|pod| pod.name == name) {
@@ -81,6 +81,8 @@ impl World {
         }
     }
 
+    /// Registers the series of a query. Returns a serial number, for which `Gathered::has` is true
+    /// once every node has been asked for those series.
     fn want(&mut self, namespace: &str, text: &str, now: u64) -> Result<u64, TooMany> {
         let wants = Query::parse(text).unwrap().wants();
         self.gathered.want(namespace, &wants, now)
@@ -160,6 +162,7 @@ fn series_are_summed_by_service_and_each_pod_counts_once() {
     world.gathered.forget("n2");
     assert_eq!(world.query(text, 32_000), "all 2; web 2");
     assert_eq!(world.query(text, 90_001), "");
+    // The wants expire once no query has used them for a while.
     let later = world
         .gathered
         .build_request("n1", &world.rules, &world.inventory, 400_000);
@@ -184,7 +187,7 @@ fn a_family_is_listed_until_no_node_has_it() {
 }
 
 #[test]
-fn an_older_node_lists_its_series_for_each_of_its_namespaces() {
+fn a_family_without_a_namespace_is_listed_in_the_namespaces_of_the_nodes_pods() {
     let mut world = World::new();
     world.scrape(0, "shop/a", &[], 0, "x 1\n");
     world.scrape(1, "bank/b", &[], 0, "y 1\n");
@@ -192,6 +195,7 @@ fn an_older_node_lists_its_series_for_each_of_its_namespaces() {
         .gathered
         .build_request("n1", &world.rules, &world.inventory, 0);
     let mut answer = world.nodes[0].1.answer(&question.request, 0);
+    // A node of an older release sends its families without a namespace.
     answer.families[0].namespace.clear();
     world
         .gathered
@@ -227,7 +231,7 @@ fn a_node_reports_only_its_own_pods_and_their_services() {
 }
 
 #[test]
-fn the_rate_of_a_deleted_pod_fades() {
+fn the_rate_of_a_deleted_pod_decreases_until_its_samples_expire() {
     let (mut world, text) = (World::new(), "sum(rate(hits_total[1m])) by (service)");
     world.want("shop", text, 0).unwrap();
     for second in (15..=90).step_by(15) {
@@ -247,6 +251,7 @@ fn the_rate_of_a_deleted_pod_fades() {
         (115_000, "web 7.083333333333333"),
         (140_000, ""),
     ] {
+        // Tell the node that it has no pods to scrape any more.
         world.nodes[0].1.retain(|_| false, now);
         world.round(now);
         assert_eq!(world.query(text, now), expected, "at {now}");
@@ -288,7 +293,8 @@ fn a_namespace_cannot_use_up_the_wants_of_another() {
     assert!(is_partial(&long(1999)) && !is_partial(text));
 }
 
-/// A query by Service copies each series once for each Service. The product has a memory limit.
+/// A query by Service copies each series once for each Service. The query fails if those copies
+/// exceed its memory limit.
 #[test]
 fn services_times_series_are_bounded() {
     let mut world = World::new();
@@ -312,8 +318,8 @@ fn the_ingress_request_rate_counts_arrivals_rather_than_responses() {
         ("a backend hangs", 20, "", "web 20"),
         ("a backend is slow", 7, "", "web 7"),
         ("a proxy of release 0.4 counts no arrivals", 0, "", "web 5"),
-        ("one class", 20, "code=2xx", "web 1"),
-        ("all classes but one", 20, "code!=5xx", "web 4"),
+        ("one status class", 20, "code=2xx", "web 1"),
+        ("all status classes but one", 20, "code!=5xx", "web 4"),
     ] {
         let mut world = World::new();
         let series = "caravel_ingress_requests_total";
@@ -367,6 +373,8 @@ fn the_default_rules_use_the_declared_metric_types() {
     let catalogue = crate::Catalogue::of_nodes(&world.rules, &world.gathered.families, None);
     let (kinds, everything) = (Catalog::built_in(), Selector::everything());
     let pods = crate::resource(&kinds, "pods").unwrap();
+    // `expected` is the metric's value, or `None` if the metric must not exist. Each is queried
+    // both as a custom metric of the pod and as an external metric.
     for (metric, expected) in [
         ("hits_per_second", Some("10")),
         ("untyped_per_second", Some("10")),

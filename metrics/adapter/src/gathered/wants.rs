@@ -1,5 +1,6 @@
-//! Tracks the *wants*: the names of the series that queries have used recently. The leader requests
-//! only these series from the nodes. Each want counts toward the limit of its query's namespace.
+//! Tracks the *wants*: the names of the metric series that queries have used recently. The leader
+//! requests only these series from the nodes. Each want counts toward a limit for the namespace
+//! whose query used it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,7 +8,7 @@ use caravel_scrape::share::{self, Demands};
 use caravel_scrape::wire::Want;
 use prost::Message;
 
-/// A series that no query used within this time is no longer gathered.
+/// A series that no query has used within this time is no longer requested.
 const WANTED_MS: u64 = 300_000;
 /// The maximum number of wants of one namespace.
 const MAX_PER_NAMESPACE: usize = 2_000;
@@ -31,8 +32,8 @@ pub(super) struct Subscriptions {
 /// The state of one want.
 #[derive(Debug)]
 struct Subscription {
-    /// The want's sequence number. Each new want gets a higher one, so a single number tells which
-    /// wants a request to a node has covered.
+    /// The want's sequence number. Each new want gets a higher one, so the newest serial at the
+    /// time of a request to a node tells which wants that request included.
     serial: u64,
     last_used: u64,
 }
@@ -70,13 +71,16 @@ impl Subscriptions {
         });
     }
 
-    /// Returns the wants to send to a node, and those that do not fit into the request.
+    /// Returns the wants to send to a node, and the wants that do not fit into the request. The
+    /// request's size limit is divided fairly among the namespaces.
     pub fn of_node(&self, has_pods_in: impl Fn(&str) -> bool) -> (Vec<Want>, Vec<Want>) {
         let mut demands = Demands::new();
         for (namespace, wants) in &self.by_namespace {
+            // A want with an empty namespace selects the series in all namespaces.
             let relevant = wants
                 .keys()
                 .filter(|want| want.namespace.is_empty() || has_pods_in(&want.namespace));
+            // The 3 extra bytes are for the protobuf tag and length of each want.
             demands.insert(
                 namespace,
                 relevant
@@ -86,6 +90,7 @@ impl Subscriptions {
         }
         let (sent, omitted) = share::split(MAX_BYTES, demands);
         let sent: BTreeSet<&Want> = sent.into_iter().collect();
+        // Several namespaces may have the same want, which is sent if it fits for any of them.
         let omitted = omitted.into_iter().filter(|want| !sent.contains(want));
         (
             sent.iter().copied().cloned().collect(),

@@ -2,7 +2,8 @@
 //! request, so they can be replaced while the server runs.
 //!
 //! If an HTTP proxy is configured for Prometheus' URL, the first request tries both the proxy and a
-//! direct connection. Later requests use the route that worked, until one fails.
+//! direct connection. Later requests use the *route* (proxy or direct) that worked, until a request
+//! fails.
 
 use std::path::Path;
 
@@ -54,6 +55,7 @@ impl Client {
         let read = |path: &Path| {
             std::fs::read(path).map_err(|error| PrometheusError::File(path.into(), error))
         };
+        // Read the token file only to report at start-up if it is unreadable.
         config.token_file.as_deref().map(read).transpose()?;
         let bundle = config.ca_file.as_deref().map(read).transpose()?;
         Ok(Self {
@@ -85,7 +87,7 @@ impl Client {
         };
         // Clear the stored route while the request is in flight. If the request fails or is
         // cancelled, the route stays unset, and the next request tries both routes.
-        let known = self.route.lock().take();
+        let last_route = self.route.lock().take();
         if !self.uses_proxy {
             return direct.await;
         }
@@ -110,7 +112,7 @@ impl Client {
                 ))),
             }
         };
-        let (route, response) = match known {
+        let (route, response) = match last_route {
             Some(Route::Direct) => (Route::Direct, direct.await?),
             Some(Route::Proxy) => (Route::Proxy, proxied.await?),
             None => caravel_http::proxy_or_direct(proxied, direct).await?,

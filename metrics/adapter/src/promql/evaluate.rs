@@ -1,4 +1,4 @@
-//! Evaluates a [`Query`] over any source of series that implements [`Lookup`].
+//! Evaluates a PromQL [`Query`] over any source of series that implements [`Lookup`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,6 +61,7 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
             };
             Value::Vector(find(selector).into_iter().filter_map(newest).collect())
         }
+        // A function over a range of time, such as `rate(hits[1m])`.
         Query::Over(function, selector, range) => {
             let result = |mut found: SelectedSeries<'_>| {
                 let newest = *found.ages_ms.last()?;
@@ -89,6 +90,7 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
         Query::Quantile(fraction, inner) => {
             Value::Vector(quantiles(*fraction, samples(value(inner, find))))
         }
+        // A comparison such as `left > right`, which keeps the samples of `left` that satisfy it.
         Query::Filter(ordering, left, right) => {
             let (mut left, right) = (samples(value(left, find)), value(right, find));
             let holds =
@@ -235,6 +237,7 @@ mod tests {
     use caravel_scrape::MISSING;
 
     /// A fixed list of series: the labels of each, and its values at the ages in `AGES`.
+    /// `MISSING` marks a scrape that did not have the series.
     struct FakeLookup(Vec<(Labels, Vec<f64>)>);
 
     const AGES: [u64; 5] = [61_000, 46_000, 31_000, 16_000, 1_000];

@@ -12,10 +12,10 @@ use super::{Aggregate, BadQuery, Function, Grouping, Operator, Query};
 
 /// The limit on nested parentheses.
 const MAX_DEPTH: usize = 32;
-/// The limit on operands. A chain of them forms a tree as deep as it is long, and evaluation is
-/// recursive.
+/// The limit on operands. A chain such as `a + b + c` forms a tree as deep as the chain is long,
+/// and evaluation is recursive.
 const MAX_OPERANDS: usize = 256;
-/// The longest range: nodes keep at most ten minutes of samples.
+/// The longest range. The cluster's nodes store the samples, and keep at most ten minutes of them.
 const MAX_RANGE_MS: u64 = 600_000;
 const QUANTILE: &str = "histogram_quantile";
 
@@ -39,6 +39,7 @@ pub(super) fn selector(text: &str) -> Result<Selector, BadQuery> {
     let name = parser.name();
     let selector = parser.matchers(name)?;
     parser.end()?;
+    // As in Prometheus, at least one matcher must reject the empty string.
     if selector.0.iter().all(|matcher| matcher.matches("")) {
         return Err(BadQuery(
             "a selector must name a series, or a label that is not empty".into(),
@@ -124,6 +125,8 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Parses an operand: a parenthesized query, a number, a selector, an aggregation or a function
+    /// call.
     fn value(&mut self) -> Result<Query, BadQuery> {
         self.operands += 1;
         if self.operands > MAX_OPERANDS {
@@ -240,7 +243,8 @@ impl<'a> Parser<'a> {
         Ok(())
     }
 
-    /// Parses a selector that has an exact metric name, since nodes are queried by name.
+    /// Parses a selector that has an exact metric name, since the cluster's nodes are queried by
+    /// metric name.
     fn named_selector(&mut self, name: Option<&str>) -> Result<Selector, BadQuery> {
         if name.is_none() && !self.peek("{") {
             return Err(self.expected_error("a number, a function or a series"));
@@ -264,8 +268,8 @@ impl<'a> Parser<'a> {
             return Ok(Selector(matchers));
         }
         while !self.consume("}") {
-            // Allow extra commas, which a rule's template leaves if its `<<.LabelMatchers>>` is
-            // empty.
+            // Allow extra commas. The query template of a prometheus-adapter rule leaves one if its
+            // `<<.LabelMatchers>>` is empty.
             if self.consume(",") {
                 continue;
             }
@@ -289,7 +293,7 @@ impl<'a> Parser<'a> {
         Ok(Selector(matchers))
     }
 
-    /// Parses a string: in `"` or `'` with Go's escapes, or in backquotes without any.
+    /// Parses a string in `"` or `'` with backslash escapes, or in backquotes without escapes.
     fn string(&mut self) -> Result<String, BadQuery> {
         self.skip_space();
         let quote = self.rest.chars().next().filter(|c| "\"'`".contains(*c));
@@ -452,9 +456,9 @@ mod tests {
 
     #[test]
     fn queries() {
-        // The second column is either `!` and the error, or three things: the namespace and name of
-        // each series that the query reads, its longest range in milliseconds, and whether it
-        // mentions the label `pod`.
+        // For an invalid query, the second column is `!` and the error. For a valid query, it lists
+        // the namespace (which may be empty) and the name of each series that the query reads. Then
+        // come the longest range in milliseconds, and whether the query mentions the label `pod`.
         for (text, expected) in [
             (
                 r#"sum(rate(http_requests_total{namespace="a",pod=~"x|y",}[2m])) by (pod)"#,

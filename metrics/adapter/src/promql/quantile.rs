@@ -1,4 +1,4 @@
-//! `histogram_quantile` for classic histograms. It follows BucketQuantile in upstream's
+//! `histogram_quantile` for classic histograms. It follows BucketQuantile in Prometheus'
 //! promql/quantile.go.
 
 /// A relative difference between two bucket counts that is smaller than this is a rounding error.
@@ -11,10 +11,11 @@ pub(super) type Bucket = (f64, f64);
 /// histogram has no observations, lacks the `+Inf` bucket, or has only that bucket.
 pub(super) fn quantile(fraction: f64, mut buckets: Vec<Bucket>) -> f64 {
     if !(0.0..=1.0).contains(&fraction) {
+        // The result is -Inf below 0, +Inf above 1, and NaN for NaN.
         return fraction * f64::INFINITY;
     }
     buckets.sort_by(|one, other| one.0.total_cmp(&other.0));
-    // Pods may spell one bound differently, such as `1` and `1.0`.
+    // Pods may spell one bound differently, such as `1` and `1.0`. Add up such buckets.
     buckets.dedup_by(|later, earlier| {
         let is_same = later.0 == earlier.0;
         if is_same {

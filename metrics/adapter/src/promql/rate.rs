@@ -17,11 +17,11 @@ pub(super) fn over(function: Function, points: &[Point], range_ms: u64) -> Optio
         Function::Rate => increase(points, range_ms)? / seconds(range_ms),
         Function::Increase => increase(points, range_ms)?,
         Function::InstantRate => {
-            let [.., (before, old), (after, new)] = points else {
+            let [.., (old_age, old), (new_age, new)] = points else {
                 return None;
             };
             let growth = if new < old { *new } else { new - old };
-            growth / seconds(before.checked_sub(*after).filter(|ms| *ms > 0)?)
+            growth / seconds(old_age.checked_sub(*new_age).filter(|ms| *ms > 0)?)
         }
         Function::Average => values().sum::<f64>() / count,
         Function::Sum => values().sum(),
@@ -34,13 +34,14 @@ pub(super) fn over(function: Function, points: &[Point], range_ms: u64) -> Optio
 ///
 /// The samples rarely reach the edges of the range, so the result is extrapolated to them. If the
 /// gap to an edge is clearly longer than a *step* (the time between two samples), the series is
-/// assumed to start or end there, and is extrapolated by only half a step. It is never extrapolated
-/// back to before the counter was zero.
+/// assumed to start or end there, and is extrapolated by only half a step. The series is never
+/// extrapolated back past the time at which the counter would have been zero.
 fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
     let ([(oldest, first), .., (newest, last)], steps) = (points, points.len().saturating_sub(1))
     else {
         return None;
     };
+    // `oldest` and `newest` are ages, and `first` and `last` are the values at those ages.
     let resets = points.windows(2).filter(|pair| pair[1].1 < pair[0].1);
     let growth = last - first + resets.map(|pair| pair[0].1).sum::<f64>();
     let covered = seconds(oldest.checked_sub(*newest).filter(|ms| *ms > 0)?);
@@ -97,6 +98,7 @@ mod tests {
             (Increase, "30:2 15:32 0:62", Some(62.0)),
             // A pod that has just started: the result is extrapolated by half a step.
             (Rate, "15:100 0:115", Some(0.375)),
+            // Extra samples do not change the rate.
             (
                 Rate,
                 "45:1000 30:1030 20:1050 19:1052 15:1060 0:1090",

@@ -187,7 +187,8 @@ impl FromText for Regex {
     }
 }
 
-/// A `metricsQuery` that was validated for its source.
+/// A `metricsQuery` that was validated for the `Source` that evaluates it: Prometheus, or the
+/// adapter itself.
 trait MetricsQuery: FromText {
     fn template(self) -> Template;
     fn range_ms(&self) -> u64;
@@ -295,12 +296,13 @@ impl<'de> Deserialize<'de> for Object {
     }
 }
 
+/// A rule's `name`, which turns a series name into a metric name.
 struct NameText(Name);
 
 impl Default for NameText {
     fn default() -> Self {
         Self(Name {
-            matches: Regex::new(".*").expect("this one is good"),
+            matches: Regex::new(".*").expect("`.*` is a valid regular expression"),
             becomes: "$0".into(),
         })
     }

@@ -13,15 +13,17 @@ pub(super) struct Resources {
     /// The template that derives a label's name from a kind, such as
     /// `kube_<<.Group>>_<<.Resource>>`.
     template: Option<Template>,
-    /// Resources such as `deployments.apps`, by label. They take precedence over the template.
+    /// Maps a label's name to a resource, such as `deployments.apps`. These entries take precedence
+    /// over the template.
     overrides: BTreeMap<String, String>,
     pub namespace_label: String,
     /// Whether an external metric reads only the requesting namespace's series.
     pub namespaced: bool,
 }
 
-/// Resolves a name such as `pods`, `pod` or `deployments.apps`. If several groups have it, the
-/// first in the catalog wins.
+/// Resolves a name such as `pods`, `pod` or `deployments.apps`. `kinds` lists the API's resource
+/// types. If several API groups have the name, the first in `kinds` wins. Kinds that are not
+/// stored, such as reviews, never match.
 pub fn resource<'a>(kinds: &'a Catalog, text: &str) -> Option<&'a ResourceTypeRef> {
     let (name, group) = match text.split_once('.') {
         Some((name, group)) => (name, Some(group)),
@@ -77,8 +79,8 @@ impl Resources {
                     .or_insert(resource_type);
             }
         }
-        // A label that has an override never gets a kind from the template, even if the override's
-        // own kind does not exist yet.
+        // A label that has an override never gets a kind from the template, even if the override
+        // names a kind that does not exist yet.
         labels.retain(|label, _| !self.overrides.contains_key(label));
         labels.extend(overrides);
         labels
@@ -116,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn labels() {
+    fn labels_map_to_kinds_by_override_or_by_template() {
         let kinds = Catalog::built_in();
         let prefixed = Template::of_label("kube_<<.Group>>_<<.Resource>>").unwrap();
         let node = resource(&kinds, "nodes").unwrap();

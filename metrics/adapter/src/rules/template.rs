@@ -118,9 +118,9 @@ impl Template {
                 Part::Field(MATCHERS) => query += &matchers,
                 Part::Field(GROUP_BY) => query += group_by,
                 Part::Field(_) => {}
-                // If a label has several conditions, take the last. The request's namespace and
-                // object names come after the client's own selector, so the client cannot override
-                // them.
+                // If a label has several conditions, take the last. The conditions for the
+                // request's namespace and object names come after those from the client's label
+                // selector, so the selector cannot override them.
                 Part::Values(label) => {
                     let found = conditions
                         .iter()
@@ -185,8 +185,8 @@ impl Condition {
 
     fn text(&self) -> String {
         let literal = |value: &String| match self.operator {
-            // Leave dashes unescaped, so that a list of plain names can be matched without a
-            // regular expression.
+            // Leave dashes unescaped, so that the query engine can recognize a list of plain names,
+            // and match it without a regular expression.
             "=~" | "!~" => regex::escape(value).replace("\\-", "-"),
             _ => value.clone(),
         };
@@ -203,8 +203,8 @@ impl Condition {
         format!("{}{}\"{value}\"", self.label, self.operator)
     }
 
-    /// Formats the values for `.LabelValuesByName`. The rule supplies the quotes, so nothing can be
-    /// escaped, and only plain values are accepted.
+    /// Formats the values for `.LabelValuesByName`. The rule's template supplies the quotes around
+    /// them, so the right escaping is unknown here. Only values that need no escaping are accepted.
     fn bare(&self) -> Result<String, TemplateError> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         match self
@@ -245,6 +245,7 @@ mod tests {
         let selector = Selector::parse("code in (a.b,c),!x,y,z!=1").unwrap();
         let mut conditions = matchers(&selector).unwrap();
         conditions.push(Condition::names("pod", &["p.1"]));
+        // An expected text that starts with `!` is an error.
         for (text, expected) in [
             (
                 "sum(<<.Series>>{<< .LabelMatchers >>}) by (<<.GroupBy>>)",

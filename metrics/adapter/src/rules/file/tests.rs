@@ -1,5 +1,8 @@
 //! Tests valid and invalid rules files for custom and external metrics, in prometheus-adapter's
 //! format.
+//!
+//! `Source` says where a rule's queries are evaluated: in Caravel, over the series that the nodes
+//! scrape, or in an external Prometheus.
 
 use super::*;
 
@@ -24,7 +27,7 @@ externalRules:
 "#;
 
 #[test]
-fn the_walkthrough_of_prometheus_adapter() {
+fn the_rules_from_prometheus_adapters_walkthrough_give_the_expected_queries() {
     let rules = parse(WALKTHROUGH, Source::Nodes).unwrap();
     let rule = &rules.custom[0];
     for (series, metric) in [
@@ -35,6 +38,7 @@ fn the_walkthrough_of_prometheus_adapter() {
         assert_eq!(rule.metric(series).as_deref(), metric);
     }
     let kinds = caravel_api::Catalog::built_in();
+    // `objects` maps each label to the kind of object that it names, and `label` is the reverse.
     let deployments = rule.objects(&kinds)["microservice"];
     assert_eq!(
         (
@@ -44,6 +48,7 @@ fn the_walkthrough_of_prometheus_adapter() {
         ("deployments", Some("microservice"))
     );
     assert!(!rule.objects(&kinds).contains_key("service"));
+    // `of_objects` builds the query for a custom metric, and `of_namespace` for an external one.
     let everything = caravel_api::Selector::everything();
     assert_eq!(
         rule.of_objects(
@@ -72,6 +77,8 @@ fn the_default_rules_name_metrics_as_prometheus_adapter_does() {
         assert_eq!(rules.selectors().len(), 9);
         let metric = |series: &str| {
             let found = rules.custom.iter().filter(|rule| {
+                // `series.1` is the parsed `seriesQuery`. It is matched against a series that has
+                // every label except `container`.
                 rule.series.1.matches(|label| match label {
                     "__name__" => series,
                     "container" => "",
