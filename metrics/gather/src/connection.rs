@@ -1,5 +1,6 @@
-//! The leader's HTTP connection to a node, for scraping its metrics. It stays open between scrapes.
-//! No task drives it in the background: it is polled only while a request is in flight.
+//! The leader's HTTP connection to a node, for scraping the node's metrics. The connection stays
+//! open between scrapes. It has no background task, and is polled only while a request is in
+//! flight.
 
 use crate::{Answer, Dialer, Node};
 use bytes::Bytes;
@@ -76,8 +77,8 @@ impl Connection {
     /// Sends one request: a `POST` if `request_body` is not empty, otherwise a `GET`.
     ///
     /// `permits` limits how many nodes' responses are read and processed at once. A permit is
-    /// acquired only when the response begins, so waiting for a slow node holds none. It is
-    /// returned with the response, for the caller to hold while processing it.
+    /// acquired only when the response begins, so no permit is held while waiting for a slow node.
+    /// The permit is returned to the caller, who holds it while processing the response.
     pub(crate) async fn send<'a>(
         &mut self,
         path: &str,
@@ -106,6 +107,7 @@ impl Connection {
                 .header(header::USER_AGENT, "caravel-gather")
                 .body(Full::new(request_body))
                 .map_err(|error| ScrapeError::Body(operation(), error.into()))?;
+            // The node samples its metrics between `asked` and `heard`.
             let asked = Instant::now();
             let response = sender.send_request(request).await.map_err(failed)?;
             let heard = Instant::now();
@@ -132,7 +134,8 @@ impl Connection {
         loop {
             tokio::select! {
                 answer = &mut exchange => {
-                    // A response that was not read completely would block the next one.
+                    // A response that was not read completely would block the next response, so the
+                    // connection is reused only if the whole body was read.
                     *open &= matches!(answer, Ok(_) | Err(ScrapeError::Status(..)));
                     return answer;
                 }

@@ -1,11 +1,11 @@
-//! Scrapes every node's metrics from the leader every 15 seconds, over one persistent connection
-//! per node.
+//! Runs on the leader, and scrapes every node's metrics every 15 seconds, over one persistent
+//! connection per node.
 //!
 //! A [`Reading`] is an endpoint to scrape, together with the consumer of its responses. A *round*
 //! scrapes all readings of one node. Each node has its own task, so a dead or slow node delays no
-//! other, and all nodes' rounds begin within a few seconds. An *extra round* runs outside the
-//! schedule, when new data is needed at once. It scrapes only the readings for which
-//! [`Reading::hurries`] is true.
+//! other, and the rounds of all nodes begin within a few seconds of each other. An *extra round*
+//! runs outside the schedule, when new data is needed at once. It scrapes only the readings for
+//! which [`Reading::hurries`] is true.
 //!
 //! The duration of a round, the size of a response and the number of responses that are processed
 //! at once are all limited.
@@ -34,7 +34,8 @@ pub use unreadable::Unreadable;
 const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the list of nodes is refreshed.
 const NODE_LIST_PERIOD: Duration = Duration::from_secs(2);
-/// How many responses are read and processed at once. Waiting for a node does not count.
+/// How many responses are read and processed at once. A request whose response has not begun to
+/// arrive does not count.
 const MAX_CONCURRENT_READS: usize = 32;
 
 /// A node's response.
@@ -53,7 +54,7 @@ pub trait Reading: Send + Sync + 'static {
     /// The endpoint's path, such as `/metrics/resource`.
     fn path(&self) -> &str;
 
-    /// The body of the request. An empty body means `GET`, and any other `POST`.
+    /// The body of the request. An empty body means `GET`, and any other body means `POST`.
     fn question(&self, _node: &str) -> Bytes {
         Bytes::new()
     }
@@ -72,8 +73,8 @@ pub trait Reading: Send + Sync + 'static {
     /// The response is invalid. The node is then treated as if it had not responded.
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable>;
 
-    /// Called if the node did not respond, or not completely. Its earlier data may remain valid for
-    /// a while.
+    /// Called if the node did not respond, or not completely. The node's earlier data may remain
+    /// valid for a while.
     fn missed(&self, node: &str);
 
     /// Called when the node is deleted, or this server stops gathering.

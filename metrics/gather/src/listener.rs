@@ -1,8 +1,9 @@
-//! The long poll in which a node reports changes in load to the leader (ADR 62).
+//! The leader keeps a long poll open to each node, and the node responds when its load changes (ADR
+//! 62).
 //!
 //! A *round* is one scrape of a node's metrics, which happens every 15 seconds. The poll covers the
-//! time between rounds, on its own connection. Its response can trigger an *extra round*, outside
-//! the schedule.
+//! time between rounds, on its own connection. The poll's response can trigger an *extra round*,
+//! outside the schedule.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,18 +14,18 @@ use tokio::time::{sleep, timeout};
 
 use crate::unreadable::Unreadable;
 
-/// The pause between two polls of a node, which grows with the size of its response. This bounds
-/// the work that a node can cause the leader.
+/// The pause between two polls of a node, which grows with the size of the node's last response.
+/// This limits how much work one node can create for the leader.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(1);
-/// The back-off after a failed poll. Polls of a node of an earlier release always fail.
+/// The back-off after a failed poll. Polls always fail if the node runs an earlier release.
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(250);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
 
 /// A callback that runs after the extra round that [`Listener::take`] has requested.
 pub type AfterRound = Box<dyn FnOnce() + Send>;
 
-/// Builds the poll requests, and consumes their responses. The methods must be quick.
+/// Builds the poll requests, and consumes their responses. The methods must return quickly.
 pub trait Listener: Send + Sync + 'static {
     fn path(&self) -> &str;
 
@@ -35,18 +36,21 @@ pub trait Listener: Send + Sync + 'static {
     fn is_needed(&self) -> bool;
 
     /// Builds the body of a poll, which must not be empty. `is_first` is true if there was no
-    /// previous poll, or it failed.
+    /// previous poll, or if the previous poll failed.
     fn request(&self, node: &str, is_first: bool) -> Vec<u8>;
 
-    /// Consumes a response. Returning a callback requests an extra round.
+    /// Consumes a response. To request an extra round, return a callback, which is then called
+    /// after that round.
     ///
     /// # Errors
     /// The response is invalid.
     fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, Unreadable>;
 }
 
-/// Sends one poll, and returns the body of the response.
+/// The connection to one node.
 pub(crate) trait Transport {
+    /// Sends one poll, and returns the body of the response. `permits` limits how many nodes'
+    /// responses are read at once.
     async fn post(&mut self, body: Vec<u8>, permits: &Semaphore) -> Result<bytes::Bytes, String>;
     fn close(&mut self);
 }
@@ -81,8 +85,8 @@ pub(crate) async fn listen(
         is_first = result.is_err();
         match result {
             Ok((size, after_round)) => {
-                // If the queue is full, the request is dropped, and the next regular round picks up
-                // the change.
+                // If the queue is full, the extra round is skipped, and the next regular round
+                // picks up the change.
                 _ = after_round.map(|callback| rounds.try_send(callback));
                 backoff.reset();
                 sleep(PAUSE + PAUSE_PER_BYTE * u32::try_from(size).unwrap_or(u32::MAX)).await;

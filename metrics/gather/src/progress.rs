@@ -14,14 +14,15 @@ enum State {
     /// This server is not gathering metrics.
     #[default]
     Idle,
-    /// Gathering has begun. The named nodes have neither been scraped twice nor failed to respond.
+    /// Gathering has begun, and is waiting for these nodes. A node leaves the set when it has been
+    /// scraped twice, or has failed to respond.
     Waiting(BTreeSet<String>),
     Complete,
 }
 
 impl Progress {
     /// Whether every node that existed when gathering began has been scraped twice or has failed.
-    /// It is false while nothing is gathered.
+    /// It is false while this server is not gathering metrics.
     #[must_use]
     pub fn is_known(&self) -> bool {
         matches!(&*self.0.lock(), State::Complete)

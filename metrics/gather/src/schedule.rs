@@ -10,9 +10,9 @@ const MIN_INTERVAL: Duration = Duration::from_secs(5);
 /// rates until the second round, and nothing is autoscaled without them.
 pub(crate) const SECOND_ROUND: Duration = Duration::from_secs(3);
 
-/// The nodes' rounds are spread over this much time per node, up to [`MAX_SPREAD`]. The spread is
-/// short, so that a Deployment's pods on all nodes get new values at about the same time. The
-/// figures are those of metrics-server.
+/// The rounds of all nodes start within a window, the *spread*, which grows by this much for each
+/// node, up to [`MAX_SPREAD`]. The spread is short, so that a Deployment's pods on all nodes get
+/// new values at about the same time. Both constants are taken from metrics-server.
 const SPREAD_PER_NODE: Duration = Duration::from_millis(8);
 const MAX_SPREAD: Duration = Duration::from_secs(4);
 
@@ -31,8 +31,8 @@ pub(crate) fn phase(name: &str, nodes: usize) -> Duration {
         .mul_f64(mixed as f64 / f64::from(1 << 24))
 }
 
-/// Returns when a node's next round begins, after `rounds` rounds of which the last began at
-/// `last`. All times are relative to the start of gathering.
+/// Returns when a node's next round begins. `rounds` is the number of rounds so far, and `last` is
+/// when the latest began. All times are relative to when this leader began to scrape.
 pub(crate) fn next(phase: Duration, rounds: u32, last: Duration, now: Duration) -> Duration {
     match rounds {
         0 => now + phase / 2,

@@ -1,9 +1,12 @@
 //! Runs one scrape task for each node, started and stopped as nodes are added and deleted.
 //!
 //! A [`Reading`] is an endpoint to scrape, together with the consumer of its responses. A *round*
-//! scrapes all readings of one node. An *extra round* runs outside the schedule, either for all
-//! nodes because a query needs new series, or for one node because it has reported a change in load
-//! through the [`Listener`]'s long poll.
+//! scrapes all readings of one node. An *extra round* runs outside the schedule. It runs for all
+//! nodes when a query needs new series (`Gatherer::hurry`), and for one node when that node reports
+//! a change in load through the [`Listener`]'s long poll.
+//!
+//! `Gatherer::progress` tracks the nodes whose first scrapes are still awaited. Metrics are served
+//! only once no such node is left.
 
 use crate::connection::Connection;
 use crate::listener::{self, AfterRound, Listener, Transport};
@@ -51,9 +54,9 @@ impl Shared {
     }
 }
 
-/// Makes the readings forget all nodes when the gatherer's future is dropped. The tasks cannot do
-/// that themselves: an aborted task may be dropped only after the next gatherer has started, and
-/// would then erase that gatherer's data.
+/// Makes the readings forget all nodes when the gatherer's future is dropped. The nodes' tasks
+/// cannot do that themselves: an aborted task may be dropped only after the next gatherer has
+/// started, and would then erase that gatherer's data.
 struct EndOnDrop<'a>(&'a Shared);
 
 impl Drop for EndOnDrop<'_> {
@@ -111,7 +114,7 @@ pub(crate) async fn gather(
         for (name, node) in listed {
             if tasks.get(&name).is_some_and(|(_, task)| task.is_finished()) {
                 tracing::error!(node = name, "scraping a node panicked; this is a bug");
-                // The other nodes' metrics must not wait for it.
+                // The other nodes' metrics must not wait for this node.
                 shared.gatherer.progress.stop_waiting_for(&name);
             }
             shared.scraped.lock().insert(name.clone());
@@ -133,7 +136,7 @@ async fn stop_node(shared: &Shared, name: &str, task: Task) {
     shared.gatherer.progress.stop_waiting_for(name);
 }
 
-/// Runs one node's rounds, and beside them its long poll.
+/// Runs one node's rounds, and concurrently its long poll.
 async fn run_node(shared: Arc<Shared>, node: Node) {
     let (requests, extra) = mpsc::channel(QUEUED_EXTRA);
     let listening = async {
@@ -179,13 +182,17 @@ impl Transport for PollTransport<'_> {
     }
 }
 
-/// Runs the regular and extra rounds of one node.
+/// Runs the regular and extra rounds of one node. `extra` delivers the node's requests for an extra
+/// round, each as a callback to run after that round.
 async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRound>) {
     let (mut after_round, mut earliest_extra) = (Vec::new(), Instant::now());
+    // `rounds` counts the regular rounds. `last` is when the latest one began, relative to
+    // `shared.began`.
     let (mut rounds, mut last) = (0_u32, Duration::ZERO);
     let (mut connection, mut planned) = (None, None);
     let mut failing = vec![false; shared.gatherer.readings.len()];
     loop {
+        // The phase is this node's offset within the scrape period.
         let phase = schedule::phase(&node.name, shared.nodes.load(Ordering::Relaxed));
         let due = || shared.began + schedule::next(phase, rounds, last, shared.began.elapsed());
         let due = *planned.get_or_insert_with(due);
@@ -205,8 +212,8 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
         };
         after_round.extend(std::iter::from_fn(|| extra.try_recv().ok()).take(QUEUED_EXTRA));
         let began = Instant::now();
-        // The first round has a short timeout, so that a dead node (such as the previous leader's)
-        // cannot keep a new leader from serving metrics.
+        // The first round times out when the second is due, which is soon. So a dead node, such as
+        // the machine of the previous leader, cannot keep a new leader from serving metrics.
         let time_limit = if rounds == 0 {
             schedule::SECOND_ROUND
         } else {
@@ -273,7 +280,7 @@ fn log_transition(node: &str, path: &str, outcome: &Result<(), String>, failing:
 }
 
 /// Scrapes one reading's endpoint, and passes the response to the reading. One of
-/// [`Shared::permits`] is held until the reading has processed it.
+/// [`Shared::permits`] is held until the reading has processed the response.
 async fn scrape_reading(
     shared: &Shared,
     node: &Node,
@@ -281,6 +288,8 @@ async fn scrape_reading(
     reading: &dyn Reading,
 ) -> Result<(), String> {
     let mut idle = connection.take().filter(Connection::is_open);
+    // The reading supplies the request's body (`question`) and the size limit of the response
+    // (`most`), and consumes the response (`take`).
     let body = reading.question(&node.name);
     loop {
         let used_before = idle.is_some();

@@ -1,6 +1,9 @@
 //! Tests the gatherer, which periodically scrapes every node's metrics, with healthy and faulty
-//! nodes over real TLS on loopback. A `Reading` is an endpoint to scrape, together with the
-//! consumer of its responses.
+//! nodes over real TLS on loopback. A *round* is one scrape of all nodes.
+//!
+//! A `Reading` is an endpoint to scrape, together with the consumer of its responses.
+//! `Progress::is_known` is true while a gatherer runs and every node has been scraped twice or has
+//! failed.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, certificate, tls};
@@ -48,12 +51,14 @@ impl Reading for Recorder {
         "/page"
     }
 
+    /// The size limit of a response.
     fn most(&self) -> usize {
         MAX_BYTES
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         assert_eq!(answer.body, "hello", "{node}");
+        // These are the times at which the request was sent and the response arrived.
         assert!(answer.asked <= answer.heard);
         self.record(node, "received");
         Ok(())
@@ -184,6 +189,7 @@ async fn a_faulty_node_does_not_delay_the_others() {
     timeout(Duration::from_secs(60), tasks_ended).await.unwrap();
     assert!(!progress.is_known());
     let recorder = recorder.0.lock();
+    // `keeps_open` is whether all rounds must use the same connection.
     for (name, expected_call, keeps_open) in [
         ("good", "received", true),
         ("closing", "received", false),
@@ -214,6 +220,7 @@ impl Reading for Panics {
         "/"
     }
 
+    /// Builds the request's body.
     fn question(&self, _: &str) -> bytes::Bytes {
         panic!("injected")
     }
@@ -232,7 +239,7 @@ impl Reading for Panics {
 }
 
 #[tokio::test(start_paused = true)]
-async fn metrics_wait_neither_for_a_deleted_node_nor_for_one_whose_scrape_panics() {
+async fn progress_becomes_known_although_a_node_is_deleted_or_its_scrape_panics() {
     let authority = Authority::create("https://issuer.test").unwrap();
     // The node is either deleted after the first listing, or listed for ever.
     for times_listed in [1, usize::MAX] {
@@ -258,7 +265,7 @@ async fn metrics_wait_neither_for_a_deleted_node_nor_for_one_whose_scrape_panics
 }
 
 #[tokio::test]
-async fn nodes_are_forgotten_before_the_next_gatherer_can_start() {
+async fn nodes_are_forgotten_as_soon_as_the_gatherer_is_dropped() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let (node, _) = start_node("a", Behaviour::Hang, &authority).await;
     let recorder = Arc::new(Recorder::default());
