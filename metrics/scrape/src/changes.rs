@@ -1,5 +1,5 @@
-//! The protobuf messages by which a node tells the leader about changes in load between two
-//! scrapes, so that the autoscaler can react sooner (ADR 62).
+//! The protobuf messages by which a node tells the control plane's leader about changes in load
+//! between two scrapes, so that the autoscaler can react sooner (ADR 62).
 //!
 //! The leader sends a [`Poll`] as a `POST` to [`PATH`]. It is a long poll: the node responds with
 //! [`Changes`] when it has something to report, or when the wait has expired.
@@ -41,11 +41,12 @@ pub struct Changes {
     /// Pods whose CPU usage has risen.
     #[prost(message, repeated, tag = "2")]
     pub pods: Vec<PodRise>,
-    /// Services and routes whose traffic has risen. The node has new samples of their series.
+    /// The Services and routes whose traffic through the node's proxy has risen. The node has new
+    /// samples of their metrics, which the leader can scrape.
     #[prost(message, repeated, tag = "3")]
     pub objects: Vec<Object>,
-    /// The addresses of the pods to which the node's proxy has open requests. Every response has
-    /// the whole list.
+    /// The addresses of the pods to which the node's Ingress proxy has open requests. Every
+    /// response has the whole list.
     #[prost(string, repeated, tag = "4")]
     pub busy: Vec<String>,
 }

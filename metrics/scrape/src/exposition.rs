@@ -42,7 +42,8 @@ pub enum Format {
 }
 
 impl Format {
-    /// Any unknown content type is parsed as text, which simple servers send under many types.
+    /// Any unknown content type is parsed as text, because simple servers send the text format
+    /// under many content types.
     pub fn of(content_type: Option<&str>) -> Self {
         let mut parts = content_type.unwrap_or_default().split(';').map(str::trim);
         match parts.next().unwrap_or_default().to_lowercase().as_str() {
@@ -59,7 +60,7 @@ impl Format {
 /// with a newline, since a pod that was killed while writing could have sent half a number.
 ///
 /// # Errors
-/// The first problem, with its line.
+/// The page is invalid. The error describes the first problem, and in a text page its line.
 pub fn parse(
     format: Format,
     body: &[u8],
@@ -104,7 +105,7 @@ pub(crate) fn parse_with(
         .collect())
 }
 
-/// A sample with its timestamp, in the unit of its page.
+/// A sample with its timestamp, in whatever unit the page's format uses.
 #[derive(Clone, Copy)]
 struct Stamped {
     sample: Sample,
@@ -155,8 +156,8 @@ impl Page<'_> {
         if has_label(&labels, NAME) {
             return Err(BadPage(format!("label {NAME} is reserved")));
         }
-        // The node sets `namespace`, `node` and `pod` itself, so rename the page's labels of these
-        // names.
+        // The node sets `namespace`, `node` and `pod` itself, so the page's labels of these names
+        // get the prefix `exported_`.
         for label in TARGET_LABELS {
             export(&mut labels, label);
         }

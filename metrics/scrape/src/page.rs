@@ -1,6 +1,6 @@
-//! Turns a *page*, the response of a pod's metrics endpoint, into the samples that a node keeps: it
-//! is decompressed, parsed and relabeled. Limits on series count only those that the relabeling
-//! keeps. A *monitor* is a ServiceMonitor or a PodMonitor.
+//! Turns a *page*, the response of a pod's metrics endpoint, into the samples that a node keeps.
+//! The page is decompressed, parsed and relabeled. A series that the relabeling drops does not
+//! count towards any limit on series. A *monitor* is a ServiceMonitor or a PodMonitor.
 
 use std::borrow::Cow;
 use std::io::Read as _;
@@ -32,13 +32,13 @@ pub struct Origin<'a> {
     pub owner: &'a [String; 3],
     /// Whether any Service selects the pod.
     pub has_services: bool,
-    /// The settings of the monitor that selects the endpoint, or `None` if the pod's annotations
-    /// do.
+    /// The settings of the monitor that selects the endpoint, or `None` if the endpoint is scraped
+    /// because of the pod's annotations.
     pub monitored: Option<&'a Monitored>,
 }
 
 /// Returns the samples of a response. If a monitor selects the endpoint, `is_late` is called before
-/// each series is relabeled, and parsing fails once it returns true.
+/// each series is relabeled, and parsing fails once `is_late` returns true.
 ///
 /// # Errors
 /// The page is invalid, a relabeling fails, or a limit is exceeded.

@@ -67,7 +67,7 @@ pub enum RuleError {
 
 impl Relabeler {
     /// # Errors
-    /// A field is invalid or not supported. The message names it.
+    /// A field is invalid or not supported. The message names the field.
     pub fn new(written: Relabeling) -> Result<Self, RuleError> {
         let (action, needs_target) = match written.action.to_lowercase().as_str() {
             "replace" => (Action::Replace, true),
@@ -99,6 +99,8 @@ impl Relabeler {
             }
         }
         let expression = go_regex::translate(&written.regex);
+        // Count the large character classes that need case folding. A negated class counts as
+        // large.
         let folded = caravel_cel::folded_classes(&expression, &["[^"]);
         if folded > MAX_FOLDED_CLASSES {
             return Err(RuleError::TooManyClasses);
@@ -111,8 +113,8 @@ impl Relabeler {
                     .build(),
             )
         };
-        // Try a small size limit first. The limit that suffices is the estimate of the memory in
-        // use.
+        // Try a small size limit first. The smaller limit that suffices serves as the estimate of
+        // the compiled expression's memory.
         let (size, regex) = match compile(8 << 10) {
             (_, Err(_)) => compile(512 << 10),
             small => small,
@@ -148,6 +150,7 @@ impl Relabeler {
     /// Applies the rule, and returns false if it drops the series or target.
     fn apply(&self, labels: &mut Labels) -> bool {
         let value = |name: &String| {
+            // `escaped` replaces the characters that are invalid in a label name.
             let found = labels.get(&*names::escaped(name, false));
             found.map_or("", String::as_str)
         };
@@ -237,8 +240,8 @@ pub enum RelabelError {
 
 /// Applies all rules, and returns the resulting labels, or `None` if a rule drops the series or
 /// target. `owner` holds the pod's namespace, node and name. The rules see these as the labels
-/// [`TARGET_LABELS`], which are removed from the result. The number of bytes that the rules read
-/// and add is added to `work`, so that the caller can limit the total cost.
+/// [`TARGET_LABELS`], which are removed from the result. `work` is increased by the bytes that the
+/// rules read and write, so that the caller can limit the total cost.
 ///
 /// # Errors
 /// The labels grow too large, or a rule changes one of the [`TARGET_LABELS`].

@@ -1,9 +1,9 @@
 //! Detects a sharp rise in a load that is sampled every [`TICK`], so that a node can report it
 //! before the next scrape (ADR 62).
 //!
-//! A sample is a *rise* if it exceeds 1.5 times the recent peak, plus a margin. Using the peak, not
-//! the mean, ignores noise and repeating spikes. After a rise, the caller measures the load for a
-//! few ticks and reports the result.
+//! A sample is a *rise* if it exceeds 1.5 times the recent peak, plus a margin. The peak is used
+//! instead of the mean, so that noise and repeating spikes are ignored. After a rise, the caller
+//! measures the load for a few ticks and reports the result.
 //!
 //! A rise that is over within seconds, such as a garbage collection, is a *burst*. Its peak is
 //! remembered for an hour, and raises the threshold during that time. Otherwise each repetition
@@ -36,8 +36,8 @@ pub struct Detector {
     samples: VecDeque<f64>,
     /// The ticks that remain of the current measurement.
     measuring: u32,
-    /// The threshold that the last rise exceeded. It is kept until it is known whether the rise was
-    /// a burst.
+    /// The threshold that the last rise exceeded. If the load is back at or below it when this
+    /// countdown ends, the rise was a burst.
     rising: Countdown,
     /// The peak of earlier bursts.
     burst: Countdown,
@@ -51,7 +51,7 @@ struct Countdown {
 }
 
 impl Countdown {
-    /// Counts down one tick. On the last one, returns the load and forgets it.
+    /// Counts down one tick. On the last tick, returns the load and forgets it.
     fn tick(&mut self) -> Option<f64> {
         self.ticks = self.ticks.checked_sub(1)?;
         (self.ticks == 0).then(|| std::mem::take(&mut self.load))
@@ -67,8 +67,8 @@ impl Detector {
         }
     }
 
-    /// Adds a sample. If it is a rise, returns the threshold that it exceeds. `margin` is the
-    /// smallest rise that matters.
+    /// Adds a sample. If the sample is a rise, returns the threshold that it exceeds. `margin` is
+    /// the smallest rise that matters.
     pub fn observe(&mut self, sample: f64, margin: f64) -> Option<f64> {
         // Exclude the previous sample from the peak, since the rise may have begun during its tick.
         let earlier = self.samples.iter().rev().skip(1);
@@ -91,7 +91,11 @@ impl Detector {
 
     fn note_bursts(&mut self, sample: f64, threshold: f64) {
         self.burst.tick();
-        if self.rising.tick().is_some_and(|before| sample <= before) {
+        if self
+            .rising
+            .tick()
+            .is_some_and(|exceeded| sample <= exceeded)
+        {
             let load = self.samples.iter().copied().fold(0.0, f64::max);
             // A small burst must not replace a large one.
             if load * FACTOR >= self.burst.load {
@@ -117,8 +121,8 @@ mod tests {
         let with_pause =
             |first: &[f64], pause, second| [first, &vec![0.0; pause], &[second]].concat();
         let every_minute = with_pause(&[90.0; 4], 115, 0.0).repeat(100);
-        // The columns are the case, the initial load, the samples, and the indexes of those that
-        // are rises.
+        // The columns are the case, the initial load, the samples, and the indexes of the samples
+        // that are rises.
         for (case, first, samples, expected) in [
             ("steady", 50.0, &[50.0; 9][..], &[][..]),
             ("noise", 50.0, &[30.0, 70.0, 20.0, 75.0, 95.0], &[]),
@@ -136,7 +140,7 @@ mod tests {
                 &[0, 8001],
             ),
             (
-                "a higher step",
+                "a rise well above an earlier burst",
                 0.0,
                 &with_pause(&[90.0], 40, 150.0),
                 &[0, 41],

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use crate::Series;
 
 /// The label that holds a series' metric type, so that the `seriesQuery` of a custom metrics rule
-/// can select by type. Prometheus 3 has it too, with the feature `type-and-unit-labels`.
+/// can select by type. Prometheus 3 has this label too, with the feature `type-and-unit-labels`.
 pub const TYPE: &str = "__type__";
 
 /// The samples of one scrape.
@@ -29,8 +29,8 @@ pub enum MetricType {
 }
 
 impl MetricType {
-    /// The value of the label [`TYPE`]. It is empty for an unknown type, and so for every series
-    /// from a node of an older release, which records no types.
+    /// The value of the label [`TYPE`]. It is empty if the type is unknown. That includes every
+    /// series from a node of an older release, because such a node records no types.
     pub fn label(self) -> &'static str {
         match self {
             Self::Unknown => "",

@@ -12,7 +12,8 @@ pub fn split<T>(mut budget: usize, demands: Demands<'_, T>) -> (Vec<T>, Vec<T>) 
     let mut demands: Vec<_> = demands.into_values().collect();
     demands.sort_by_cached_key(|items| items.iter().map(|(size, _)| size).sum::<usize>());
     let (mut kept, mut dropped) = (Vec::new(), Vec::new());
-    // The namespaces that need the least come first, so the later ones can use what they leave.
+    // The namespaces that need the least come first, so that the later ones can use their unused
+    // share.
     for (namespaces_left, mut items) in (1..=demands.len()).rev().zip(demands) {
         let mut share = budget / namespaces_left;
         items.sort_by_key(|(size, _)| *size);

@@ -10,8 +10,8 @@ use crate::wire::Monitored;
 
 /// The time limit of a scrape, from the first packet to the last byte. It is Prometheus' default.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest timeout that a ServiceMonitor or PodMonitor can set. With a longer one, a minute
-/// might not contain the two scrapes that a rate needs.
+/// The longest timeout that a ServiceMonitor or PodMonitor can set. With a longer timeout, a
+/// one-minute range might not contain the two scrapes that a rate needs.
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SCRAPE: &str = "prometheus.io/scrape";
@@ -86,6 +86,7 @@ impl Target {
         })?;
         let path = annotation(PATH).unwrap_or("/metrics");
         if path.bytes().any(|b| b <= b' ' || b == 0x7f || b == b'#') {
+            // "no path" means that the value is not a valid URL path.
             return Err(refusal(PATH, path, "no path"));
         }
         let slash = if path.starts_with('/') { "" } else { "/" };

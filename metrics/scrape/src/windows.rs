@@ -1,4 +1,5 @@
-//! The samples that a node keeps of its pods' metrics.
+//! Stores the recent samples that a node has scraped from its pods. The leader requests them to
+//! serve the custom metrics API.
 //!
 //! A *page* is one metrics endpoint of a pod. Each page has a *window*: the times of its recent
 //! scrapes, and for each of its series one value per time. A window reaches back as far as the
@@ -32,10 +33,10 @@ pub fn is_missing(value: f64) -> bool {
 }
 
 /// The maximum number of Services that are recorded for one pod. A query by Service copies each of
-/// the pod's series once for each of them.
+/// the pod's series once for each Service.
 const MAX_SERVICES: usize = 100;
-/// The minimum length of a window. It also applies until the leader has sent the longest range of
-/// its rules.
+/// The minimum length of a window. This length is also used until the leader has sent the longest
+/// range of its rules.
 const KEEP_MS: u64 = 150_000;
 /// The maximum length of a window.
 const MAX_KEEP_MS: u64 = 630_000;
@@ -56,12 +57,13 @@ struct Window {
     source: Recorded,
     times: VecDeque<u64>,
     series: HashMap<Series, History>,
-    /// What the window counts toward the limits of [`quota`].
+    /// The amount that this window counts toward the limits of [`quota`].
     cost: usize,
     /// Whether the page is no longer scraped. Its samples still count in rates.
     ended: bool,
 }
 
+/// The samples of one series in a window.
 #[derive(Debug)]
 struct History {
     /// The type in the last scrape that had the series.
@@ -87,7 +89,7 @@ pub struct Windows {
 /// namespace that have the same name and the same label names.
 #[derive(Debug, Default)]
 struct Families {
-    /// The version of `list`.
+    /// A hash that identifies the version of `list`.
     known: u64,
     list: Vec<Family>,
     hasher: RandomState,
@@ -134,8 +136,8 @@ impl Windows {
             let values = &mut history.values;
             values.drain(..expired);
             values.push_back(sample.map_or(MISSING, |sample| sample.value));
-            // A series that this scrape lacks is kept while it has older values, unless the quota
-            // is too tight for such series.
+            // A series that this scrape lacks is kept while it has older values, if the quota has
+            // room for these vanished series too (`Capacity::All`).
             sample.is_some()
                 || (capacity == quota::Capacity::All && !values.iter().copied().all(is_missing))
         });
@@ -157,8 +159,8 @@ impl Windows {
         Ok(())
     }
 
-    /// Marks the pages for which `is_target` is false as ended, and drops those whose samples have
-    /// all left the window.
+    /// Marks the pages for which `is_target` is false as ended, and drops every page whose samples
+    /// are all too old for the window.
     pub fn retain(&mut self, is_target: impl Fn(&str) -> bool, now: u64) {
         let before = self.pods.len();
         self.pods.retain(|key, window| {

@@ -1,12 +1,12 @@
-//! The protobuf messages in which the leader collects a node's scraped series, by
-//! `POST /metrics/pods` on the kubelet API.
+//! The protobuf messages with which the leader collects the series that a node has scraped from its
+//! pods. The request is `POST /metrics/pods` on the kubelet API.
 //!
 //! The *rules* define custom metrics, in prometheus-adapter's format. A *monitor* is a
 //! ServiceMonitor or a PodMonitor.
 //!
 //! Each response has all recent samples of the requested series, so a new leader has as much
-//! history as the previous one. Times are sent as ages, so that no two clocks are compared. Fields
-//! may only be added, because servers and nodes are upgraded one by one.
+//! history as the previous leader. Times are sent as ages, so that no two clocks are compared.
+//! Fields may only be added, because servers and nodes are upgraded one by one.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,8 @@ pub struct SeriesRequest {
     /// The rules' `seriesQuery` selectors. The node lists each [`Family`] that matches one of them.
     #[prost(message, repeated, tag = "3")]
     pub selectors: Vec<WireSelector>,
-    /// The version of this node's list of families that the server already has: [`Answer::known`].
+    /// The version of this node's list of families that the leader already has. The leader copies
+    /// it from the last [`Answer::known`].
     #[prost(fixed64, tag = "4")]
     pub known: u64,
     /// The endpoints of this node's pods that monitors select.
@@ -37,8 +38,8 @@ pub struct SeriesRequest {
     pub monitored: Vec<Monitored>,
 }
 
-/// An endpoint that a ServiceMonitor or PodMonitor selects. It has no address, so that a node can
-/// scrape only its own pods.
+/// An endpoint that a ServiceMonitor or PodMonitor selects. The message has no IP address, so that
+/// a node can scrape only its own pods.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Monitored {
     #[prost(string, tag = "1")]
@@ -101,19 +102,20 @@ pub struct Credentials {
     pub authorization: Vec<u8>,
     #[prost(message, optional, tag = "2")]
     pub tls: Option<Tls>,
-    /// The request for an OAuth 2.0 token. If it is set, the token is sent instead of
+    /// The request for an OAuth 2.0 token. If this is set, the token is sent instead of
     /// `authorization`.
     #[prost(message, optional, tag = "3")]
     pub token_request: Option<TokenRequest>,
 }
 
-/// The settings of an HTTPS connection. Without them, no certificate is verified or presented.
+/// The settings of an HTTPS connection. If they are absent, no certificate is verified or
+/// presented.
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct Tls {
     #[prost(bool, tag = "1")]
     pub skip_verify: bool,
-    /// The CAs in PEM. If it is empty, those of the node are trusted.
+    /// The CAs in PEM. If this is empty, the node's trusted CAs are used.
     #[prost(bytes = "vec", tag = "2")]
     pub ca: Vec<u8>,
     /// The client's certificate and key in PEM, or empty.
@@ -129,7 +131,7 @@ pub struct Tls {
 #[derive(Clone, PartialEq, Eq, Message)]
 #[prost(skip_debug)]
 pub struct TokenRequest {
-    /// The pod's IP address and port.
+    /// The IP address and port of the token endpoint's pod.
     #[prost(string, tag = "1")]
     pub address: String,
     /// The monitor's `tokenUrl`, which names that pod's Service.
@@ -137,7 +139,7 @@ pub struct TokenRequest {
     pub url: String,
     #[prost(message, optional, tag = "3")]
     pub tls: Option<Tls>,
-    /// The form, without the client's ID and secret.
+    /// The form-encoded request body, without the client's ID and secret.
     #[prost(string, tag = "4")]
     pub form: String,
     /// The client's ID, URL-encoded.
@@ -209,7 +211,8 @@ pub struct WireMatcher {
 /// A node's response to a [`SeriesRequest`].
 #[derive(Clone, PartialEq, Message)]
 pub struct Answer {
-    /// The version of the list of families. If the request has the same one, `families` is empty.
+    /// The version of the list of families. If the request has the same version, `families` is
+    /// empty.
     #[prost(fixed64, tag = "1")]
     pub known: u64,
     #[prost(message, repeated, tag = "2")]
@@ -226,7 +229,7 @@ pub struct Answer {
 const MESSAGE_OVERHEAD: usize = 128;
 const STRING_OVERHEAD: usize = 32;
 /// The limit on the total memory overhead of a decoded response. The largest response that a
-/// correct node can send needs little more than half of it.
+/// correct node can send needs little more than half of this limit.
 const MAX_OVERHEAD: usize = 64 << 20;
 
 /// Why a node's response is rejected.
@@ -248,22 +251,24 @@ impl Answer {
     /// The response is invalid or has too many parts.
     pub fn decode_bounded(body: Bytes) -> Result<Self, BadResponse> {
         let mut overhead = 0;
-        // Fail on any field that `fields` cannot parse, such as a protobuf group. `prost` would
-        // skip it, and then decode the rest of the body, which has not been counted.
+        // `fields` yields the tag and the value of each field. A field that it cannot parse, such
+        // as a protobuf group, must be an error. Otherwise `prost` would skip that field, and then
+        // decode the rest of the body, whose overhead has not been counted.
         for field in fields(&body) {
-            let (outer, message) = field?;
-            if !(2..=4).contains(&outer) {
+            let (outer_tag, message) = field?;
+            // Only `families`, `pods` and `omitted` contain nested messages.
+            if !(2..=4).contains(&outer_tag) {
                 continue;
             }
             overhead += MESSAGE_OVERHEAD;
             for field in fields(message.bytes()) {
-                let (inner, part) = field?;
-                overhead += match (outer, inner) {
-                    // The pairs are (tag in `Answer`, tag in the nested message). In the order of
-                    // the arms: `PodSeries::series`; the packed lists `Family::selectors` and
-                    // `PodSeries::ages_ms`; the strings `Family::labels` and `PodSeries::services`.
+                let (inner_tag, part) = field?;
+                overhead += match (outer_tag, inner_tag) {
+                    // `PodSeries::series`.
                     (3, 5) => MESSAGE_OVERHEAD,
+                    // The packed lists `Family::selectors` and `PodSeries::ages_ms`.
                     (2, 3) | (3, 4) => 8 * (1 + part.bytes().len()),
+                    // The strings `Family::labels` and `PodSeries::services`.
                     (2, 2) | (3, 3) => STRING_OVERHEAD,
                     _ => 0,
                 };
@@ -378,6 +383,7 @@ mod tests {
             Answer::decode_bounded(answer.encode_to_vec().into()),
             Ok(answer)
         );
+        // These two bytes encode one empty element of `pods`.
         let empty_pods = [0x1a, 0].repeat(600_000);
         // These two bytes start and end an empty protobuf group.
         let behind_a_group = [&[0x7b, 0x7c], &empty_pods[..]].concat();

@@ -1,5 +1,7 @@
 //! Tests the parser's limits with *pages* (responses of a metrics endpoint) that are built to be
 //! expensive to parse, or to inject text into a query.
+//!
+//! The last two arguments of `parse` say that the body is complete, and limit the number of series.
 
 use prost::encoding::encode_varint;
 use rand::rngs::StdRng;
@@ -36,6 +38,7 @@ fn page(name: &str, labels: &[(String, String)], samples: &[u8]) -> Vec<u8> {
 
 /// Encodes the `histogram` field of a `Metric`, with `count` buckets.
 fn buckets(count: u32) -> Vec<u8> {
+    // 0x11 is the tag of the bucket's `upper_bound`, a double.
     let bucket = |index: u32| field(3, &[&[0x11][..], &f64::from(index).to_le_bytes()].concat());
     field(7, &(0..count).flat_map(bucket).collect::<Vec<u8>>())
 }
@@ -49,7 +52,9 @@ fn labels(count: usize, size: usize) -> Vec<(String, String)> {
 
 #[test]
 fn expensive_pages_are_refused() {
-    let (gauge, parse_limit_error) = (field(2, &[]), "more than 32 MiB of names and labels");
+    // An empty `gauge` field of a `Metric`, which counts as one sample.
+    let gauge = field(2, &[]);
+    let parse_limit_error = "more than 32 MiB of names and labels";
     let repeated_label = vec![("pod".to_owned(), "a".to_owned()); 1000];
     for (body, expected) in [
         (

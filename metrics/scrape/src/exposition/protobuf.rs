@@ -2,7 +2,7 @@
 //! of length-delimited `io.prometheus.client.MetricFamily` messages.
 //!
 //! Fields are decoded in place, because `prost` cannot bound its allocations: 4 MB of empty
-//! messages would need hundreds of megabytes. Native histograms are skipped, and classic ones
+//! messages would need hundreds of megabytes. Native histograms are skipped, and classic histograms
 //! become the same series as in the text format. The field numbers are those of
 //! github.com/prometheus/client_model/io/prometheus/client/metrics.proto.
 
@@ -57,6 +57,7 @@ fn parse_family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
     // Find the name first. It usually precedes the metrics, but protobuf does not guarantee that.
     for field in fields(message) {
         match field? {
+            // Field 1 is the name, and field 3 the type.
             (1, field) => name = field.text()?,
             (3, Field::Integer(GAUGE_HISTOGRAM)) => histogram_type = MetricType::Gauge,
             _ => {}
@@ -73,6 +74,7 @@ fn parse_family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
     }
     let name = &names::escaped(name, true);
     for field in fields(message) {
+        // Field 4 is one `Metric`.
         if let (4, field) = field? {
             Metric::read(name, field.bytes())?.add_to(page, histogram_type)?;
         }
@@ -80,7 +82,8 @@ fn parse_family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
     Ok(())
 }
 
-/// A `Metric` message, which has one sample, or those of one summary or histogram.
+/// A `Metric` message, which holds either a single sample or all samples of one summary or
+/// histogram.
 struct Metric<'a> {
     name: &'a str,
     labels: Exposed<'a>,
@@ -92,6 +95,7 @@ impl<'a> Metric<'a> {
     fn read(name: &'a str, message: &'a [u8]) -> Result<Self, BadPage> {
         let mut labels = Exposed::new();
         for field in fields(message) {
+            // Field 1 is a label, with its name and its value.
             if let (1, field) = field? {
                 let (mut label, mut value) = ("", "");
                 for part in fields(field.bytes()) {
@@ -143,6 +147,8 @@ impl<'a> Metric<'a> {
 /// Adds a sample, given the suffix of its name, its `le` or `quantile`, and its value.
 type Add<'a> = &'a mut dyn FnMut(&str, Option<(&'static str, f64)>, f64) -> Result<(), BadPage>;
 
+/// Adds the samples of a `Summary`, whose fields are the count (1), the sum (2) and the quantiles
+/// (3).
 fn summary(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     for field in fields(message) {
         if let (3, field) = field? {
@@ -155,6 +161,8 @@ fn summary(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     add("_sum", None, numeric_field(message, 2)?.unwrap_or(0.0))
 }
 
+/// Adds the samples of a `Histogram`. Field 2 is the sum, and field 3 a bucket, whose own field 2
+/// is its upper bound.
 fn histogram(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     for field in fields(message) {
         if let (3, field) = field? {
@@ -162,8 +170,8 @@ fn histogram(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
             add("_bucket", Some(("le", bound)), count(field.bytes())?)?;
         }
     }
-    // A page may omit the `+Inf` bucket, so always add it. If the page has it too, `add` drops this
-    // duplicate.
+    // A page may omit the `+Inf` bucket, so always add it. If the page already had that bucket,
+    // `add` drops the duplicate.
     add("_bucket", Some(("le", f64::INFINITY)), count(message)?)?;
     add("_count", None, count(message)?)?;
     add("_sum", None, numeric_field(message, 2)?.unwrap_or(0.0))
@@ -182,6 +190,7 @@ fn count(message: &[u8]) -> Result<f64, BadPage> {
 fn format_bound(bound: f64) -> String {
     let scientific = format!("{bound:e}");
     let Some((digits, exponent)) = scientific.split_once('e') else {
+        // Only infinities and NaN are formatted without an exponent.
         return format!("{bound:+}").replace("inf", "Inf");
     };
     match exponent.parse::<i32>().unwrap_or_default() {

@@ -5,7 +5,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// Parses a page with a limit of five series. Returns the series, sorted and one per line, or the
-/// error after a `!`.
+/// error after a `!`. `is_complete` means that HTTP framing proves that the body is not truncated.
 fn read(format: Format, body: &[u8], is_complete: bool) -> String {
     match parse(format, body, is_complete, 5) {
         Ok(samples) => {
@@ -169,18 +169,22 @@ fn double(number: u8, value: f64) -> Vec<u8> {
 
 #[test]
 fn protobuf() {
+    // The field numbers are those of Prometheus' `metrics.proto`. The bytes 0x18 and 0x08 start the
+    // varint fields 3 (a family's type) and 1 (a count).
     let label = field(1, &[field(1, b"code"), field(2, b"200")].concat());
     let counter = field(4, &[label, field(3, &double(1, 7.0))].concat());
     let family = [field(1, b"a_total"), vec![0x18, 0], counter].concat();
     let bucket = field(3, &[vec![0x08, 2], double(2, 0.5)].concat());
     let histogram = field(7, &[vec![0x08, 3], double(2, 1.25), bucket].concat());
-    let other = [field(1, b"h"), field(4, &histogram)].concat();
+    let histogram_family = [field(1, b"h"), field(4, &histogram)].concat();
+    // Prefixes a message with its length, by encoding it as a field and dropping the tag.
     let delimited = |family: &[u8]| field(0, family)[1..].to_vec();
-    let page = [delimited(&family), delimited(&other)].concat();
+    let page = [delimited(&family), delimited(&histogram_family)].concat();
     assert_eq!(
         read(Format::Protobuf, &page, true),
         "a_total{code=\"200\"} 7\nh_bucket{le=\"+Inf\"} 3\nh_bucket{le=\"0.5\"} 2\nh_count 3\nh_sum 1.25"
     );
+    // A bucket's bound is formatted as in Prometheus.
     for (bound, text) in [
         (1.0, "1.0"),
         (0.0001, "0.0001"),

@@ -1,6 +1,6 @@
 //! Parses a *page* (the response of a metrics endpoint) in Prometheus' text format or in
-//! OpenMetrics. They differ only in details: OpenMetrics ends with `# EOF`, has timestamps in
-//! seconds, and allows an exemplar after a value. Upstream:
+//! OpenMetrics. The two formats differ only in details: OpenMetrics ends with `# EOF`, has
+//! timestamps in seconds, and allows an exemplar after a value. Upstream:
 //! github.com/prometheus/prometheus/model/textparse (promlex.l, openmetricslex.l).
 //!
 //! The page is read as bytes, since a comment need not be UTF-8. It is not split into lines first,
@@ -12,8 +12,9 @@ use std::collections::HashMap;
 use super::{BadPage, Exposed, Page, Stamped, push_label};
 use crate::{MetricType, names};
 
-/// The maximum number of `# TYPE` lines that are remembered. At this limit all are forgotten, which
-/// is usually harmless because each directly precedes its series.
+/// The maximum number of `# TYPE` lines that are remembered. When the limit is reached, all of them
+/// are forgotten. That is usually harmless, because a `# TYPE` line directly precedes the series
+/// that it describes.
 const MAX_TYPES: usize = 10_000;
 
 /// Adds the samples in `body` to `page`. `is_complete` is true if the HTTP framing proves that the
@@ -68,7 +69,8 @@ struct Parser<'a> {
 }
 
 impl<'a> Parser<'a> {
-    /// Parses what follows `#`, and returns whether it ends the page.
+    /// Parses what follows `#`, and returns whether it is the `# EOF` that ends an OpenMetrics
+    /// page.
     fn comment(&mut self) -> bool {
         match self.token() {
             b"EOF" => return self.open_metrics && self.is_at_end_of_line(),
@@ -87,7 +89,7 @@ impl<'a> Parser<'a> {
                 self.types.clear();
             }
             let declared = self.token();
-            self.types.insert(escaped(name, true), declared);
+            self.types.insert(sanitized_name(name, true), declared);
         }
         self.rest = after;
     }
@@ -143,7 +145,8 @@ impl<'a> Parser<'a> {
         number(token).filter(|time| time.is_finite() && (self.open_metrics || is_integer()))
     }
 
-    /// Parses up to the closing brace. A quoted string without a value is the metric's name.
+    /// Parses the labels up to the closing brace, and adds them to `labels`. A quoted string
+    /// without a value is the metric's name, and is stored in `metric`.
     fn labels(
         &mut self,
         metric: &mut Option<Cow<'a, str>>,
@@ -157,9 +160,10 @@ impl<'a> Parser<'a> {
             let has_value = self.consume(b'=');
             if has_value && self.consume(b'"') {
                 let value = self.string(&format_args!("the value of label {name}"))?;
-                push_label(labels, escaped(name, false), value).map_err(|BadPage(why)| why)?;
+                push_label(labels, sanitized_name(name, false), value)
+                    .map_err(|BadPage(why)| why)?;
             } else if !has_value && is_quoted && metric.is_none() {
-                *metric = Some(escaped(name, true));
+                *metric = Some(sanitized_name(name, true));
             } else {
                 return Err(format!("expected =\" after label {name}"));
             }
@@ -177,7 +181,7 @@ impl<'a> Parser<'a> {
         Ok(self.word(allow_colons).map(|name| (name.into(), false)))
     }
 
-    /// Parses a string up to its closing quote.
+    /// Parses a string up to its closing quote. `what` names the string in error messages.
     fn string(&mut self, what: &dyn std::fmt::Display) -> Result<Cow<'a, str>, String> {
         let mut is_escaped = false;
         let text = self.take_while(|byte| {
@@ -245,14 +249,15 @@ fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
-fn escaped(name: Cow<'_, str>, allow_colons: bool) -> Cow<'_, str> {
+/// Replaces each character that is invalid in a name with `_`.
+fn sanitized_name(name: Cow<'_, str>, allow_colons: bool) -> Cow<'_, str> {
     match name {
         Cow::Borrowed(name) => names::escaped(name, allow_colons),
         Cow::Owned(name) => names::escaped(&name, allow_colons).into_owned().into(),
     }
 }
 
-/// `\\`, `\"` and `\n` are escapes, and any other backslash is literal.
+/// Replaces the escapes `\\`, `\"` and `\n`. Any other backslash is literal.
 fn unescaped(text: &str) -> Cow<'_, str> {
     if !text.contains('\\') {
         return text.into();

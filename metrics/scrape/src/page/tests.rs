@@ -17,10 +17,12 @@ fn uncompressed(text: &str) -> Response {
     }
 }
 
-/// Returns the series that are kept, sorted and without quotes, or the error. Each series is
-/// directly followed by its value, as in `x{c=a}1`.
+/// Parses a response of the pod `web`. Returns the error, or else the series that are kept, sorted
+/// and without quotes. Each series is directly followed by its value, as in `x{c=a}1`. `monitored`
+/// has the settings of the monitor that selects the pod, if there is one.
 fn outcome(monitored: Option<&Monitored>, response: &Response) -> String {
     let origin = Origin {
+        // The pod's namespace, node and name.
         owner: &["shop", "n1", "web"].map(String::from),
         has_services: true,
         monitored,
@@ -57,7 +59,7 @@ fn monitor(rule: &str) -> Monitored {
 }
 
 #[test]
-fn actions() {
+fn relabeling_actions() {
     for (rule, expected) in [
         ("keep c a - -", "x{c=a}1"),
         ("Drop c a - -", "x{c=aB}2"),
@@ -86,7 +88,7 @@ fn actions() {
 }
 
 #[test]
-fn conflicts_with_the_labels_of_the_target() {
+fn a_label_that_conflicts_with_a_target_label_is_renamed_unless_honor_labels_is_set() {
     let mut monitored = Monitored {
         labels: [("job".into(), "j".into())].into(),
         ..Monitored::default()
@@ -96,6 +98,7 @@ fn conflicts_with_the_labels_of_the_target() {
     assert_eq!(outcome(Some(&monitored), &page), exported);
     monitored.honor_labels = true;
     assert_eq!(outcome(Some(&monitored), &page), "x{job=own}1 y2");
+    // Without a monitor, `service` is still a target label, because a Service selects the pod.
     assert_eq!(
         outcome(
             None,
@@ -119,6 +122,7 @@ fn limits_count_only_the_series_that_relabeling_keeps() {
     assert!(outcome(Some(&monitored), &two_series).starts_with("sample limit exceeded"));
 
     let page = uncompressed("x{long_label=\"value\"} 1\n");
+    // A limit of 0 means no limit.
     for ([labels, name_length, value_length, body_bytes], expected) in [
         ([4, 10, 5, 25], "x{long_label=value}1"),
         ([3, 0, 0, 0], "line 1: labelLimit exceeded: x has 4"),
@@ -144,7 +148,8 @@ fn slow_relabeling_is_aborted() {
         has_services: false,
         monitored: Some(&Monitored::default()),
     };
-    let BadPage(why) = samples(&uncompressed("x 1\n"), &origin, || true).unwrap_err();
+    let is_past_deadline = || true;
+    let BadPage(why) = samples(&uncompressed("x 1\n"), &origin, is_past_deadline).unwrap_err();
     assert!(why.contains("too long"), "{why}");
 }
 
@@ -155,6 +160,7 @@ fn decompression_is_bounded() {
         encoder.write_all(bytes).unwrap();
         encoder.finish().unwrap()
     };
+    // A gzip stream may consist of several concatenated members.
     let two_members = [gzip(b"x 1\n"), gzip(b"y 2")].concat();
     for (body, expected) in [
         (two_members.clone(), "x1 y2"),

@@ -1,7 +1,12 @@
-//! Rewrites a regular expression in Go's syntax, which Prometheus uses, for the crate `regex`.
+//! Translates a regular expression from Go's syntax, which Prometheus uses, to the syntax of the
+//! crate `regex`.
 //!
-//! In Go, `\d`, `\s`, `\w` and `\b` concern only ASCII, `\Q...\E` quotes text, a brace that begins
-//! no repetition is literal, and classes have neither nesting nor set operations.
+//! Go differs in these ways:
+//!
+//! - `\d`, `\s`, `\w` and `\b` consider only ASCII.
+//! - `\Q...\E` quotes text.
+//! - A brace that does not begin a repetition is literal.
+//! - Character classes have neither nesting nor set operations.
 
 pub(super) fn translate(mut rest: &str) -> String {
     let (mut out, mut in_class) = (String::new(), false);
@@ -15,9 +20,11 @@ pub(super) fn translate(mut rest: &str) -> String {
             }
             '[' if !in_class => {
                 in_class = true;
+                // A `]` right after `[` or `[^` is literal, and does not close the class.
                 let inner = after.strip_prefix('^').unwrap_or(after);
                 rest.len() - inner.strip_prefix(']').unwrap_or(inner).len()
             }
+            // A POSIX class, such as `[:digit:]`.
             '[' if after.starts_with(':') && after.contains(":]") => {
                 after.find(":]").unwrap_or_default() + 3
             }
@@ -52,6 +59,7 @@ fn escape<'a>(text: &'a str, out: &mut String) -> &'a str {
         "w" => "[0-9A-Za-z_]",
         "W" => "[^0-9A-Za-z_]",
         "b" => r"(?-u:\b)",
+        // These are literal in Go, but `regex` would read them as word boundaries.
         "<" | ">" => name,
         "Q" => {
             let (quoted, after) = after.split_once(r"\E").unwrap_or((after, ""));

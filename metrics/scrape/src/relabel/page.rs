@@ -1,7 +1,7 @@
-//! Applies the settings of a *monitor* (a ServiceMonitor or PodMonitor) to each series of one
-//! scrape: it adds the monitor's labels, applies its `metricRelabelings` and checks its limits.
-//! Upstream: mutateSampleLabels and verifyLabelLimits in
-//! github.com/prometheus/prometheus/scrape/scrape.go.
+//! Applies the settings of a *monitor* (a ServiceMonitor or PodMonitor) to each series of a *page*,
+//! the response to one scrape. It adds the monitor's labels, applies its `metricRelabelings` and
+//! checks its limits. [`Monitored`] holds those settings for one target. Upstream:
+//! mutateSampleLabels and verifyLabelLimits in github.com/prometheus/prometheus/scrape/scrape.go.
 
 use super::{Labels, Relabeler, apply};
 use crate::exposition::{self, Exposed};
@@ -35,14 +35,15 @@ impl<'a> PageRelabeler<'a> {
     /// # Errors
     /// A rule fails, or a limit is exceeded.
     pub fn series(&self, name: &str, exposed: &Exposed<'_>) -> Result<Option<Series>, String> {
+        // The last argument counts the work of the rules, which is not limited here.
         let labels = apply(&self.rules, self.owner, self.merged(name, exposed), &mut 0);
         let Some(mut labels) = labels.map_err(|why| format!("metricRelabelings: {why}"))? else {
             return Ok(None);
         };
         self.check_limits(name, &labels)?;
         // An endpoint is scraped only once, even if several Services select its pod. So remove the
-        // monitor's `service` label here: the leader adds one for each Service when it evaluates a
-        // query.
+        // monitor's `service` label here. The leader adds a `service` label for each Service when
+        // it evaluates a query.
         labels.retain(|label, value| label != "service" || *value != self.monitored.service);
         let new_name = labels.remove(NAME);
         let new_name =

@@ -5,7 +5,8 @@
 //!   the same label names.
 //! - The values of the *wanted* series, which are those that the leader's queries use.
 //!
-//! A `Window` holds the recent samples of one metrics endpoint.
+//! A `Window` holds the recent samples of one metrics endpoint. `Windows` has all the windows of
+//! this node in its field `pods`, and `keep_ms` is how long samples are kept.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::BuildHasher;
@@ -28,13 +29,15 @@ impl Windows {
     /// its current version.
     pub fn answer(&mut self, request: &SeriesRequest, now: u64) -> Answer {
         self.keep_ms = request.keep_ms.clamp(KEEP_MS, MAX_KEEP_MS);
-        let known = self
+        // The version of the list of families. `generation` rises when the set of series changes,
+        // and `request.known` is the version that the leader has.
+        let version = self
             .families
             .hasher
             .hash_one((self.generation, &request.selectors));
-        if self.families.known != known {
+        if self.families.known != version {
             self.families.list = self.list_families(&request.selectors);
-            self.families.known = known;
+            self.families.known = version;
         }
         let (sent, omitted) = self.wanted(&request.wants);
         let sent: HashSet<Group<'_>> = sent.into_iter().collect();
@@ -47,10 +50,10 @@ impl Windows {
             .values()
             .filter_map(|window| self.values(window, &sent, now));
         Answer {
-            known,
+            known: version,
             pods: pods.collect(),
             omitted: omitted.collect(),
-            families: if request.known == known {
+            families: if request.known == version {
                 Vec::new()
             } else {
                 self.families.list.clone()
@@ -68,12 +71,15 @@ impl Windows {
         for window in self.pods.values() {
             for (series, history) in &window.series {
                 let group = (&*window.source.namespace, series.name());
+                // An empty namespace stands for all namespaces.
                 if wants.contains(&group) || wants.contains(&("", group.1)) {
+                    // Estimate the encoded size: the labels, 8 bytes per value, and some overhead.
                     *sizes.entry(group).or_default() +=
                         series.size() + 8 * history.values.len() + 20;
                 }
             }
         }
+        // `Demands` lists items with their sizes, by namespace.
         let mut demands = Demands::new();
         for (group, size) in sizes {
             demands.entry(group.0).or_default().push((size, group));
@@ -82,8 +88,8 @@ impl Windows {
     }
 
     /// Returns a window's series that are in `sent`. If the endpoint is no longer scraped, each
-    /// series gets a final staleness marker, as in Prometheus: its gauges disappear at once, and
-    /// its rates fade as its samples leave the range.
+    /// series gets a final staleness marker, as in Prometheus. The endpoint's gauges then disappear
+    /// at once, and its rates fade as the samples leave the query's range.
     fn values(&self, window: &Window, sent: &HashSet<Group<'_>>, now: u64) -> Option<PodSeries> {
         let ages = window.times.iter().map(|time| now.saturating_sub(*time));
         let skipped = ages.clone().take_while(|age| *age > self.keep_ms).count();
@@ -118,10 +124,11 @@ impl Windows {
     /// Lists the families of series that match `selectors`, which are the `seriesQuery` fields of
     /// the custom metrics rules.
     fn list_families(&self, selectors: &[WireSelector]) -> Vec<Family> {
-        // The server has validated the selectors. One that this node cannot compile matches
-        // nothing.
+        // The server has validated the selectors. A selector that this node still cannot compile
+        // matches nothing.
         let selectors: Vec<Option<Selector>> =
             selectors.iter().map(|s| s.try_into().ok()).collect();
+        // Maps each family to the indexes of the selectors that match it.
         let mut families: BTreeMap<(Group<'_>, Vec<&str>), BTreeSet<u32>> = BTreeMap::new();
         for window in self.pods.values() {
             for (series, history) in &window.series {

@@ -2,10 +2,12 @@
 //!
 //! A *page* is one metrics endpoint of a pod, and its *window* holds its recent samples. The *cost*
 //! of a page is what it counts toward the limits, measured in series. A page is *ended* if it is no
-//! longer scraped.
+//! longer scraped. `Windows` holds the windows of all pages on the node, and a `Recorded`
+//! identifies one page.
 //!
-//! A namespace may use all of the node's free quota. When the node is full, a smaller namespace
-//! evicts pages of the largest one, so each can always get an equal share.
+//! A namespace may use all of the node's free quota. When the node is full, a namespace that uses
+//! less of the quota evicts pages of the namespace that uses the most. Each namespace can therefore
+//! always get an equal share.
 
 use std::collections::BTreeMap;
 
@@ -43,6 +45,7 @@ pub(super) enum Capacity {
     PageOnly,
 }
 
+/// The cost of a page with these series. Each Service that selects the pod adds 1.
 pub(super) fn cost<'a>(source: &Recorded, series: impl Iterator<Item = &'a Series>) -> usize {
     PAGE_COST
         + source.services.len()
@@ -52,29 +55,31 @@ pub(super) fn cost<'a>(source: &Recorded, series: impl Iterator<Item = &'a Serie
 }
 
 impl Windows {
-    /// Makes room for a page by evicting pages of larger namespaces. It evicts nothing unless that
-    /// frees enough.
+    /// Makes room for a new scrape of the page `source`, by evicting pages of namespaces that use
+    /// more of the quota. Nothing is evicted unless the scrape then fits.
     pub(super) fn make_room(
         &mut self,
         source: &Recorded,
-        page: &Samples,
+        scrape: &Samples,
     ) -> Result<Capacity, QuotaError> {
+        // Despite its name, `pods` has one window for each page.
         let earlier = self
             .pods
             .get(&source.key)
             .into_iter()
             .flat_map(|window| window.series.keys());
-        let vanished = earlier.filter(|series| !page.contains_key(series));
+        let vanished = earlier.filter(|series| !scrape.contains_key(series));
         let (capacity, victims) =
-            match self.victims(source, cost(source, page.keys().chain(vanished))) {
+            match self.victims(source, cost(source, scrape.keys().chain(vanished))) {
                 Ok(victims) => (Capacity::All, victims),
                 Err(_) => (
                     Capacity::PageOnly,
-                    self.victims(source, cost(source, page.keys()))?,
+                    self.victims(source, cost(source, scrape.keys()))?,
                 ),
             };
         for key in victims {
             self.pods.remove(&key);
+            // This invalidates the cached list of metric families.
             self.generation += 1;
         }
         Ok(capacity)
@@ -104,7 +109,8 @@ impl Windows {
         let mut victims = Vec::new();
         while used.values().sum::<usize>() > MAX_PER_NODE {
             let own_cost = used[&*source.namespace];
-            // A namespace may also evict its own ended pages in favour of a running one.
+            // A namespace may also evict its own ended pages in favour of a page that is still
+            // scraped.
             let evictable = others.iter().enumerate().filter(|(_, window)| {
                 used[&*window.source.namespace] > own_cost
                     || (window.ended && window.source.namespace == source.namespace)

@@ -1,6 +1,7 @@
-//! Tests how a node stores the recent samples of its pods' metrics endpoints (`Windows`), and the
-//! responses that it builds from them for the leader. A *family* is the series of one namespace
-//! that have the same name and the same label names.
+//! Tests `Windows`, in which a node stores a sliding window of recent samples for each metrics
+//! endpoint of its pods. `Windows::answer` builds the node's response to the leader. Times are in
+//! milliseconds. A *family* is the series of one namespace that have the same name and the same
+//! label names.
 
 use super::*;
 use crate::exposition::{Format, parse};
@@ -22,9 +23,9 @@ fn samples(text: &str) -> Samples {
     parse(Format::Text, text.as_bytes(), true, 100).unwrap()
 }
 
-/// Builds a request for the values of `series` in `namespace`, or in all namespaces if that is
-/// empty. Its selector 0 matches every series, and its selector 1 those of pods that a Service
-/// selects.
+/// Builds a request for the values of `series` in `namespace`. An empty `namespace` means all
+/// namespaces. The request's selector 0 matches every series, and selector 1 matches the series of
+/// pods that a Service selects.
 fn request_for(series: &str, namespace: &str) -> SeriesRequest {
     let any = |label, operator| Matcher::new(label, operator, "").unwrap();
     let selectors = [
@@ -74,9 +75,9 @@ fn values_are_aligned_with_their_times() {
     let answer = windows.answer(&request_for("x", "shop"), 170_000);
     let pod_a = answer.pods.iter().find(|one| one.pod == "a").unwrap();
     assert_eq!(pod_a.ages_ms, [139_000, 0]);
-    windows.retain(|uid| uid == "b", 170_000);
     // Pod `a` is no longer scraped. Its samples are kept for rates until they leave the window, and
     // are followed by a staleness marker.
+    windows.retain(|uid| uid == "b", 170_000);
     let ended = &windows.answer(&request_for("z", "shop"), 175_000).pods[0];
     assert_eq!(ended.ages_ms, [144_000, 5_000, 0]);
     assert!(is_missing(ended.series[0].values[2]));
@@ -112,6 +113,7 @@ fn the_list_of_families_is_sent_only_when_it_has_changed() {
             "x code,namespace,node,pod,service [0, 1]"
         ]
     );
+    // `known` is the version of the list of families that the leader already has.
     request.known = first.known;
     windows
         .record(
@@ -163,6 +165,7 @@ fn a_pod_is_limited_in_bytes_and_over_time() {
             .unwrap();
         assert!(windows.pods["a/p"].cost <= quota::MAX_PER_POD);
     }
+    // A second endpoint of the same pod shares the pod's quota.
     let second = Recorded {
         key: "second".into(),
         ..pod_in("a", "p")
@@ -179,6 +182,7 @@ fn a_pod_is_limited_in_bytes_and_over_time() {
     assert!(!windows.pods.contains_key("second"));
 }
 
+/// A namespace always gets its fair share of the node's quota, even if others have filled it.
 #[test]
 fn a_namespace_always_gets_its_equal_part_of_the_node() {
     for seed in 0..2 {
@@ -210,6 +214,7 @@ fn a_namespace_always_gets_its_equal_part_of_the_node() {
     }
 }
 
+/// If the response to the leader would be too large, only the large namespace's data is omitted.
 #[test]
 fn a_namespace_cannot_push_another_out_of_the_answer() {
     let mut windows = Windows::new("n1");
