@@ -46,6 +46,7 @@ impl Sample {
     }
 }
 
+/// What a metric measures: CPU time, memory, or a container's start time.
 #[derive(Clone, Copy)]
 enum Family {
     Cpu,
@@ -54,7 +55,7 @@ enum Family {
 }
 
 /// Parses a response. Times are milliseconds since 1970. `now` is used for samples without a
-/// timestamp, which nodes of older releases send.
+/// timestamp, as sent by nodes of older releases.
 pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
     let mut node = Sample::default();
     let mut containers: Vec<(&str, Sample)> = Vec::new();
@@ -98,7 +99,8 @@ pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
     })
 }
 
-/// Returns the metric of a line, and whether it is the node's. Returns `None` for any other metric.
+/// Returns what a line measures, and whether it is about the node rather than a container. Returns
+/// `None` for a metric that is not read.
 fn family(line: &[u8]) -> Option<(Family, bool)> {
     let end = line.iter().position(|byte| matches!(byte, b'{' | b' '))?;
     Some(match &line[..end] {
@@ -123,8 +125,8 @@ fn split(line: &str) -> Option<(&str, f64, Option<i64>)> {
     (value.is_finite() && value >= 0.0 && numbers.next().is_none()).then_some((labels, value, at))
 }
 
-/// Groups the containers by pod. As upstream, a pod with an incomplete sample is omitted, since its
-/// sum would be too small.
+/// Groups the containers by pod. As upstream, a pod with an incomplete sample is omitted, since the
+/// sum over its containers would be too small.
 fn by_pod<'a>(containers: &[(&'a str, Sample)]) -> Result<Vec<PodPoints<'a>>, Unreadable> {
     let mut named = Vec::with_capacity(containers.len());
     for (labels, sample) in containers {

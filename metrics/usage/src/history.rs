@@ -7,10 +7,10 @@ use std::collections::{HashMap, VecDeque};
 /// The interval between the samples that are kept, in seconds.
 const STEP_SECONDS: i64 = 15;
 const MAX_SAMPLES: usize = 240;
-/// How long a pod keeps its history after its node stops reporting it, as happens while a crashed
-/// container waits to restart.
+/// How long a pod keeps its history after its node stops reporting the pod, as happens while a
+/// crashed container waits to restart.
 const KEEP_ABSENT_SECONDS: i64 = 360;
-/// The maximum number of pods with a history on one node, however many the node reports.
+/// The maximum number of pods with a history on one node, no matter how many pods the node reports.
 const MAX_PODS: usize = 1024;
 
 /// Usage at one time.
@@ -36,8 +36,8 @@ impl Ring {
             sample.cores += usage.cpu_nanos as f32 / 1e9;
             sample.bytes += usage.memory as f32;
         }
-        // Keep one sample per step: drop the last one if it is in the current step. If the clock
-        // was set back, also drop those that now lie in the future.
+        // Keep one sample per step: drop the last sample if it is in the current step. If the clock
+        // was set back, also drop the samples whose time is now in the future.
         while (self.0.back())
             .is_some_and(|last| i64::from(last.at) / STEP_SECONDS >= now / STEP_SECONDS)
         {

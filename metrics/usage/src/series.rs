@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-/// The minimum age at which a new container gets a rate from a single sample. That is possible
-/// because its counter was zero when it started. It is done only for containers that are younger
-/// than the scrape period.
+/// The minimum age at which a new container gets a rate from a single sample. One sample is enough
+/// because the counter was zero when the container started. A container that is older than the
+/// scrape period needs two samples.
 const MIN_FRESH_AGE: Duration = Duration::from_secs(10);
-/// How far a node's clock may differ from this server's over one interval before it is assumed to
-/// have jumped.
+/// How far a node's clock may differ from this server's over one interval. Beyond that, the node's
+/// clock is assumed to have jumped.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(500);
 /// No rate is computed from samples that are further apart than this.
 const MAX_GAP: Duration = Duration::from_secs(90);
@@ -20,7 +20,7 @@ pub(crate) struct Point {
     pub cpu_nanos: u64,
     /// Working set in bytes.
     pub memory: u64,
-    /// When the container started and its counter was zero, if the node reports that.
+    /// The container's start time, if the node reports it. The CPU counter was zero then.
     pub started: Option<i64>,
 }
 
@@ -44,8 +44,8 @@ pub(crate) struct Series {
     rate: Option<(u64, Duration)>,
 }
 
-/// Bounds on the time between two samples by this server's clock. Each sample was taken at some
-/// point during its request.
+/// Bounds on the time between two samples by this server's clock. The exact time is unknown,
+/// because the node took each sample at some point during a scrape request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
     pub min: Duration,
@@ -54,8 +54,8 @@ pub(crate) struct Gap {
 
 impl Gap {
     /// Returns the time between two samples. `reported_ms`, the difference of the node's
-    /// timestamps, is preferred, since the node knows best when it sampled. If that is outside
-    /// these bounds, the node's clock has jumped, and the middle of the bounds is used.
+    /// timestamps, is preferred, since the node knows best when it sampled. If it is outside
+    /// the bounds, the node's clock has jumped, and the middle of the bounds is used.
     fn interval(self, reported_ms: i64) -> Duration {
         let reported = u64::try_from(reported_ms).map(Duration::from_millis);
         match reported {
@@ -248,13 +248,18 @@ mod tests {
         ] {
             assert_eq!(rate(first, exactly(gap), second), expected, "{case}");
         }
-        // The response was slow, so the node's own timestamps are used.
-        let late = Gap {
+        // A slow response makes the bounds wide. The node's timestamps are within them, and are
+        // used.
+        let slow_response = Gap {
             min: Duration::from_secs(11),
             max: Duration::from_secs(19),
         };
         assert_eq!(
-            rate(point(100, 10, long_ago), late, point(112, 13, long_ago)),
+            rate(
+                point(100, 10, long_ago),
+                slow_response,
+                point(112, 13, long_ago)
+            ),
             Some((250, 12))
         );
     }
@@ -268,8 +273,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever clocks and counters do, a rate is never negative, and never exceeds the whole
-        /// counter spent in one second.
+        /// Whatever clocks and counters do, a rate is never negative. Nor is it higher than if the
+        /// counter's whole value had been used in one second.
         #[test]
         fn no_rate_is_absurd(first: (u32, u32, Option<u32>), second: (u32, u32, Option<u32>), gap in 1_u64..200) {
             let point = |(at, cpu, started): (u32, u32, Option<u32>)| Point {

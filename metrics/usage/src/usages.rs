@@ -1,8 +1,11 @@
 //! Holds the latest CPU and memory usage that the leader has scraped from each node.
 //!
-//! A [`Window`] is the usage of one node and its pods, as of one scrape. A new one is built beside
-//! the old one and then swapped in, so readers never wait for a node. A *rise* is a sharp increase
-//! in a pod's CPU usage, which its node measures and reports between two scrapes.
+//! A [`Window`] is the usage of one node and its pods, as of one scrape. A new `Window` is built
+//! beside the old one and then swapped in, so readers never wait for a node. A *rise* is a sharp
+//! increase in a pod's CPU usage, which its node measures and reports between two scrapes.
+//!
+//! An `Answer` is a node's response to a scrape, which `decode::page` parses into a `Page`. A
+//! `Series` has the latest sample of one container or node, and its CPU rate.
 
 use crate::decode::{self, Page};
 use crate::history::{History, Sample};
@@ -20,8 +23,9 @@ const MAX_AGE: Duration = Duration::from_secs(40);
 /// The size limit of a response, enough for about 10,000 containers.
 const MAX_RESPONSE: usize = 4 * 1024 * 1024;
 
-/// For this long after a rise was reported, a scrape does not replace its rate. The new rate would
-/// cover only the time since the rise, and over so short an interval it would be noise.
+/// For this long after a rise was reported, a scrape does not replace the rate that came with the
+/// rise. The new rate would cover only the time since the rise, and over so short an interval it
+/// would be noise.
 const RISE_KEPT: Duration = Duration::from_secs(5);
 /// The longest time that a report of a rise is assumed to be in transit.
 const IN_TRANSIT: Duration = Duration::from_secs(1);
@@ -67,6 +71,8 @@ impl Usages {
     }
 }
 
+// The scraper calls these methods. `most` is the size limit of a response, `take` consumes a
+// response, and `forget` drops a node's data.
 impl Reading for Usages {
     fn path(&self) -> &str {
         "/metrics/resource"
@@ -124,16 +130,19 @@ struct Pod {
     namespace: Box<str>,
     name: Box<str>,
     containers: Box<[Container]>,
-    /// When its node reported a rise, if that is the pod's latest sample.
+    /// When the node reported a rise of this pod. It is `None` unless the pod's latest sample came
+    /// from that report.
     rise_reported: Option<Instant>,
 }
 
 impl Pod {
+    /// Replaces the containers' rates with those of the report. Nothing changes unless the report
+    /// has a valid measurement for every container.
     fn apply_rise(&mut self, rise: &PodRise) {
-        let window = Duration::from_millis(rise.window_ms.into());
+        let interval = Duration::from_millis(rise.window_ms.into());
         let containers = self.containers.iter().map(|container| {
             let cpu = (rise.containers.iter()).find(|cpu| cpu.name == *container.name)?;
-            let series = (container.series).measured(rise.at, [cpu.before, cpu.after], window)?;
+            let series = (container.series).measured(rise.at, [cpu.before, cpu.after], interval)?;
             let name = container.name.clone();
             Some(Container { name, series })
         });
@@ -193,8 +202,10 @@ impl Window {
             .ok()
     }
 
-    /// Builds the window for a new response. Pods that are not in it are dropped.
+    /// Builds the window for a new response. Pods that are not in the response are dropped.
     fn next(before: Option<&Self>, page: &Page<'_>, answer: &Answer) -> Self {
+        // Each sample was taken at an unknown time during its request. A `Gap` therefore gives
+        // lower and upper bounds on the time between two samples.
         let gap = before.map(|before| Gap {
             min: answer.asked.duration_since(before.heard),
             max: answer.heard.duration_since(before.asked),
@@ -292,6 +303,7 @@ mod tests {
         scrape(100, 1.0).await;
         scrape(115, 1.0).await;
         wait(128).await;
+        // The pod runs on the node `a`. The first three reports are ignored.
         assert_eq!(rise("b", 128, 2, 3), 0, "reported by another node");
         assert_eq!(rise("a", 114, 2, 3), 0, "older than the scrape");
         assert_eq!(rise("a", 128, 3, 2), 0, "a counter that fell");
