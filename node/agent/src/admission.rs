@@ -1,4 +1,5 @@
-//! Node admission: decides whether this node accepts a pod that is bound to it, before anything is created for the pod. Pure.
+//! Node admission: decides whether this node accepts a pod that is bound to it, before anything is
+//! created for the pod. It does no I/O.
 //!
 //! A binding can be wrong, for example if a pod sets `spec.nodeName` itself or two schedulers race, so the node checks the fit again. A
 //! rejected pod is Failed permanently. Reasons and messages follow pkg/kubelet/lifecycle/predicate.go.
@@ -32,9 +33,9 @@ impl Refusal {
         }
     }
 
-    /// Whether a newer Node object could change the decision, because other clients edit its
-    /// labels, taints and extended resources. Only the reason for an extended resource has a slash,
-    /// as in `OutOfexample.com/gpu`.
+    /// Whether a newer Node object could change the decision. Other clients edit the Node's labels,
+    /// taints and extended resources, so this node's copy may be stale. A slash in the reason means
+    /// an extended resource, as in `OutOfexample.com/gpu`.
     pub fn depends_on_node(&self) -> bool {
         matches!(self.reason.as_str(), "NodeAffinity" | "TaintToleration")
             || self.reason.contains('/')
@@ -121,6 +122,7 @@ pub(crate) fn admit_resize(
     others
         .iter()
         .for_each(|other| used.add(&Requests::of(other)));
+    // Keep checking after a resize is deferred, because `Infeasible` takes precedence.
     let mut result = Ok(());
     for (name, wanted) in new.iter().filter(|(name, wanted)| *wanted > old.get(name)) {
         let capacity = allocatable

@@ -25,8 +25,8 @@ pub struct Agent {
 
 impl Agent {
     /// Waits for an API client, and reads the state files in the data directory. It starts nothing,
-    /// and does not touch the kernel. `stop` is the token with which the components will be
-    /// supervised.
+    /// and does not touch the kernel. `stop` must be the same token that is later passed to
+    /// `supervise`.
     pub async fn assemble(
         config: NodeConfig,
         platform: Platform,
@@ -46,13 +46,13 @@ impl Agent {
     /// network or use real sockets.
     #[cfg(any(test, feature = "test-hooks"))]
     pub fn drop_kernel_components(&mut self) {
-        let names = [
+        let dropped = [
             &caravel_network_sync::fake::REPLACED[..],
             components::ON_SOCKETS,
         ]
         .concat();
         self.components
-            .retain(|component| !names.contains(&component.name()));
+            .retain(|component| !dropped.contains(&component.name()));
     }
 }
 

@@ -1,7 +1,8 @@
-//! Creates the handles that the agent's components share, and gives each component those that it
-//! uses. A *component* is a named task of the daemon, which a supervisor watches and restarts.
+//! Creates the handles that the agent's components share, and gives each component the handles that
+//! it uses. A *component* is a named task of the daemon, which a supervisor watches and restarts.
 //!
-//! The assembly exists only until the list of components is built. No component receives it.
+//! The [`Assembly`] holds all these handles. It exists only until the list of components is built,
+//! and no component receives the whole of it.
 
 mod images;
 mod machine;
@@ -61,7 +62,7 @@ pub enum AssemblyError {
 }
 
 /// The start-up steps that other components wait for. Each *gate* is a flag that becomes true once,
-/// when its step is complete. It is true from the start if the step does not apply.
+/// when its step is complete. The flag is true from the start if the step does not apply.
 #[derive(Default)]
 pub(crate) struct Gates {
     pub cgroup_limited: watch::Sender<bool>,
@@ -74,13 +75,13 @@ pub(crate) struct Gates {
 pub(crate) struct Watches {
     /// The cluster's Services, EndpointSlices and Nodes, reduced to the fields that routing needs.
     pub feed: NodeFeed,
-    /// This node's own Node object. Unlike the Nodes in `feed`, it has all its fields.
+    /// This node's own Node object. Unlike the Nodes in `feed`, it is not reduced.
     pub own_node: Reflector<Node>,
     pub service_cidrs: Reflector<ServiceCIDR>,
     pub storage_classes: Reflector<StorageClass>,
 }
 
-/// The handles from which the network, the plugins and the server are built.
+/// The handles from which the pod network, the node plugins and the kubelet API's server are built.
 struct Shared {
     api: Api,
     connectivity: Connectivity,
@@ -108,7 +109,7 @@ pub(crate) struct Assembly {
     /// The health that was last written to the Node's status.
     reported_health: watch::Sender<Health>,
     /// The pods that the node itself wants stopped, for eviction or shutdown, by UID. The task that
-    /// runs a pod removes the pod's entry when it exits.
+    /// runs a pod removes the pod's entry when the task exits.
     demands: watch::Sender<BTreeMap<String, Demand>>,
     /// The static pods that the manifests describe.
     statics: watch::Sender<DesiredPods>,
@@ -116,14 +117,15 @@ pub(crate) struct Assembly {
     mirrors: watch::Sender<Mirrors>,
     /// Notified when a container fails to start, which triggers a check of the runtime.
     start_failed: Arc<Notify>,
-    /// The deadlines of the pods that may run only while the node renews its Lease.
+    /// The deadlines of *fenced* pods, which may run only while the node renews its Lease.
     fencing: Arc<Ledger>,
     /// The runtime's container events, for CRI clients.
     transitions: Feed,
     /// The archive of the logs of removed containers.
     kept_logs: Arc<KeptLogs>,
-    /// The sharing of images with other nodes.
+    /// Shares images with other nodes.
     image_peers: Option<Arc<ImagePeers>>,
+    /// The state of image garbage collection.
     collector_state: Arc<CollectorState>,
 }
 
@@ -136,6 +138,7 @@ impl Assembly {
         stop: CancellationToken,
     ) -> Result<Self, AssemblyError> {
         let transitions = Feed::default();
+        // Wrap the runtime, to record metrics of its operations and to publish its events.
         platform.runtime = Arc::new(Measured(platform.runtime, transitions.clone()));
         let machine = platform.machine.read(&config.kubelet_dir);
         let (events, event_queue) = Events::new();
@@ -217,6 +220,8 @@ impl Shared {
             connectivity: Connectivity::new(config.is_offline()),
             annotations: Annotations::default(),
             heartbeat: Arc::default(),
+            // A node that starts without an API server runs from a cache. That cache reads the pod
+            // table too, so the agent must use the same table.
             pods: match &config.offline {
                 OfflineMode::Active(pods) => pods.clone(),
                 OfflineMode::Disabled | OfflineMode::Standby(_) => Pods::default(),
@@ -228,6 +233,7 @@ impl Shared {
         let directory = config.data_dir.join(caravel_cni::DIRECTORY);
         Network::new(caravel_network_sync::Inputs {
             settings: Arc::new(config.network()),
+            // Residents are helper processes that outlive the daemon, such as the DNS server.
             residents: config.residents.clone(),
             api: self.api.clone(),
             connectivity: self.connectivity.clone(),

@@ -1,7 +1,8 @@
-//! The list of the agent's components, in start-up order.
+//! The list of the node agent's components, in start-up order.
 //!
 //! A *component* is a named task of the daemon, which a supervisor watches and restarts. A *gate*
 //! is a flag that becomes true when a start-up step is complete, and later components wait for it.
+//! `Assembly` holds the agent's shared state, and its methods build the components.
 
 use caravel_supervisor::Component;
 use tokio::sync::watch;
@@ -9,7 +10,8 @@ use tokio::sync::watch;
 use crate::assembly::Assembly;
 use crate::https;
 
-/// The components that listen on sockets, or connect to pods and plugins.
+/// The components that listen on sockets, or connect to pods and plugins. Simulations leave them
+/// out.
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) const ON_SOCKETS: &[&str] = &[
     "cri",
@@ -33,10 +35,11 @@ pub(crate) fn all(assembly: &Assembly) -> Vec<Component> {
     let mut list = List::default();
 
     list.add(assembly.component_health());
-    // The Lease renewer needs no gate. It waits for registration itself, unless a running pod
-    // depends on the renewals because it has opted in to fencing.
+    // The Lease renewer needs no gate, because it waits for registration itself. It skips that wait
+    // if a running pod has opted in to fencing, since such a pod is killed when the renewals stop.
     list.add((!assembly.config.is_offline()).then(|| assembly.lease()));
     list.add(assembly.image_import());
+    // Resumes the pods that an interrupted volume backup left paused.
     list.add(server.pause_recovery());
     list.add(assembly.pod_cgroup());
 
@@ -47,12 +50,14 @@ pub(crate) fn all(assembly: &Assembly) -> Vec<Component> {
     list.add(assembly.cri());
     list.add(assembly.network_setup());
 
-    // Like the components above, these need no API server. The pod source runs only static pods until the node is registered.
+    // Like the components above, the next ones need no API server. `pod_source` starts only static
+    // pods until the node is registered.
     list.wait_for(&gates.network_prepared);
     list.add(network.cni_status());
     list.add(network.cni_deletions());
     list.add(network.cni_datapath());
     list.add(network.standalone_network());
+    // The fake network exists only in simulations.
     list.add(assembly.platform.network.fake(network));
     list.add(assembly.static_pods());
     list.add(assembly.graceful_shutdown());
@@ -60,6 +65,7 @@ pub(crate) fn all(assembly: &Assembly) -> Vec<Component> {
     list.add(assembly.registration());
 
     list.wait_for(&gates.registered);
+    // The feed streams the cluster's Services, EndpointSlices and Nodes from a server.
     list.add(watches.feed.component());
     list.add(watches.feed.relay_component(&assembly.config.run_dir));
     list.add(watches.own_node.component("node-watch"));
@@ -67,6 +73,7 @@ pub(crate) fn all(assembly: &Assembly) -> Vec<Component> {
     list.add(network.policy_feed());
     list.add(network.policy_rules(assembly.stop.clone()));
     list.add(network.readiness());
+    // Residents are the processes that outlive the daemon, such as the DNS server.
     list.add(network.resident_check());
     list.add(network.service_rules());
     list.add(network.links(assembly.stop.clone()));
@@ -84,14 +91,15 @@ pub(crate) fn all(assembly: &Assembly) -> Vec<Component> {
     list.add(server.volume_purge());
     list.add(https::listener(&assembly.config, server));
 
-    // These do not run while the node is offline, which means that it runs its pods from a local
-    // cache of API objects. That cache is read-only. The node must not announce a load balancer's
-    // address either, because another node may have taken it over.
+    // An offline node runs its pods from a local, read-only cache of API objects, so it does not
+    // start the following components. It must not announce a load balancer's address either,
+    // because another node may have taken the address over.
     if !assembly.config.is_offline() {
         list.add(assembly.node_status());
         list.add(assembly.node_annotations());
         list.add(assembly.event_writer());
         list.add(assembly.mirror_pods());
+        // An auxiliary component does not affect the node's readiness.
         list.add(
             watches
                 .storage_classes

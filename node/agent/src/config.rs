@@ -37,11 +37,11 @@ pub struct NodeConfig {
     pub external_ips: Vec<IpAddr>,
     /// The API servers' addresses, and this node's credentials as `system:node:<name>`.
     pub client: caravel_client::Config,
-    /// Whether the node keeps or uses a local cache of API objects, to run its pods without an API
-    /// server.
+    /// The state of the offline cache, a local copy of API objects from which the node can run its
+    /// pods without an API server.
     pub offline: OfflineMode,
-    /// The labels that a new Node registers with. Unlike `taints`, they are also applied to an
-    /// existing Node.
+    /// The labels that a new Node registers with. Unlike `taints`, the labels are also applied to
+    /// an existing Node.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
     /// Whether a cloud controller manager initializes the Node and maintains its addresses.
@@ -49,14 +49,14 @@ pub struct NodeConfig {
     /// The machine's ID at its cloud provider.
     pub provider_id: Option<String>,
 
-    /// The node's own state, normally `/var/lib/caravel/node`.
+    /// The directory of the node's own state, normally `/var/lib/caravel/node`.
     pub data_dir: PathBuf,
-    /// The pods' volumes and the plugins' sockets, normally `/var/lib/kubelet`.
+    /// The directory of the pods' volumes and the plugins' sockets, normally `/var/lib/kubelet`.
     pub kubelet_dir: PathBuf,
-    /// The containers' logs, normally `/var/log/pods`.
+    /// The directory of the containers' logs, normally `/var/log/pods`.
     pub pod_logs: PathBuf,
     pub log_retention: caravel_logs::Retention,
-    /// The state that lasts until a reboot, normally `/run/caravel`.
+    /// The directory of the state that lasts until a reboot, normally `/run/caravel`.
     pub run_dir: PathBuf,
     /// Directories of image archives to import at start-up. `data_dir/images` is always imported too.
     pub image_dirs: Vec<PathBuf>,
@@ -65,7 +65,7 @@ pub struct NodeConfig {
     /// The path of `registries.yaml`, which need not exist.
     pub registries: PathBuf,
     /// A directory of OCI runtime programs. A program's file name is the RuntimeClass handler that
-    /// selects it. One named `default` also runs the pods without a RuntimeClass.
+    /// selects it. A program named `default` also runs the pods without a RuntimeClass.
     pub runtimes_dir: PathBuf,
     pub image_settings: caravel_images::Settings,
     /// Enables sharing images with other nodes, regardless of the cluster-wide setting.
@@ -87,11 +87,12 @@ pub struct NodeConfig {
     /// The name of the bridge that pods are attached to, at most 15 bytes.
     pub bridge: String,
     /// The upper limit of the pods' MTU. The machine's network interface and the VXLAN or WireGuard
-    /// tunnel may require a smaller one.
+    /// tunnel may require a smaller MTU.
     pub mtu: u32,
     pub vxlan_port: u16,
     pub wireguard_port: u16,
-    /// `Some(true)` uses VXLAN to all nodes and `Some(false)` to none. `None` decides for each peer.
+    /// Whether pod traffic to other nodes uses VXLAN: always with `Some(true)`, and never with
+    /// `Some(false)`. With `None`, the node decides separately for each other node.
     pub tunnels: Option<bool>,
     /// If true, a host firewall that blocks pod traffic only causes a warning, and the node stays Ready.
     pub allow_blocked_pods: bool,
@@ -110,19 +111,22 @@ pub struct NodeConfig {
 
     pub manifests: Manifests,
     pub eviction: EvictionPolicy,
-    /// The request to stop all pods before the machine shuts down, and the time allowed for that.
+    /// The signal that tells the agent to stop all pods before the machine shuts down, and the time
+    /// allowed for that.
     pub drain: Drain,
-    /// The state that survives a restart of the agent within its process.
+    /// The state that is kept when the agent is restarted without its process exiting.
     pub daemon: DaemonState,
     pub max_pods: u32,
     /// The most processes and threads that one pod may have.
     pub pod_max_pids: Option<i64>,
     /// The unsafe sysctls that pods may set.
     pub sysctls: Sysctls,
+    /// The resources that are reserved for the system, and that pods cannot use.
     pub reserved: SystemReserved,
     /// How often the node's Lease is renewed.
     pub lease_renew: Duration,
-    /// The settings for pods that opt in to run only while the node renews its Lease.
+    /// The settings of fencing. A pod that opts in to fencing runs only while the node renews its
+    /// Lease.
     pub fencing: caravel_fencing::Settings,
     /// How often the node status is reported even though nothing has changed.
     pub status_report: Duration,
@@ -162,13 +166,14 @@ impl NodeConfig {
         std::iter::once(self.node_ip).chain(self.second_ip)
     }
 
-    /// The addresses to tell the cloud provider, if there is one.
+    /// The node's addresses to report to the cloud provider, or `None` without a cloud provider.
     pub(crate) fn provided_ips(&self) -> Option<Vec<IpAddr>> {
         self.has_cloud_provider.then(|| self.node_ips().collect())
     }
 }
 
-/// Thresholds in percent of the image file system. When usage exceeds `high`, images are deleted until it falls to `low`.
+/// Thresholds in percent of the image file system. When usage exceeds `high`, images are deleted
+/// until usage falls to `low`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageThresholds {
     pub high: u8,
@@ -187,6 +192,7 @@ pub struct Manifests {
     /// The manifest directory, which need not exist.
     pub directory: PathBuf,
     pub url: Option<url::Url>,
-    /// Decodes a manifest into pods with the API's defaults, or returns the error that the API server would.
+    /// Decodes a manifest into pods with the API's defaults, or fails with the error that the API
+    /// server would return.
     pub decode: fn(&[u8]) -> anyhow::Result<Vec<Pod>>,
 }

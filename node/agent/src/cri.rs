@@ -1,6 +1,8 @@
-//! The CRI socket, for `crictl` and for agents that watch containers. See docs/operate/add-ons.md.
+//! Serves the CRI socket, for `crictl` and for monitoring agents that watch containers.
+//! See docs/operate/add-ons.md.
 //!
-//! It reports what the node runs, and never creates or deletes a pod or a container. Without clients, it costs one idle task.
+//! The server reports what the node runs, and never creates or deletes a pod or a container.
+//! Without clients, it costs one idle task.
 
 mod events;
 mod images;
@@ -45,8 +47,8 @@ pub(crate) struct CriServer {
 }
 
 impl CriServer {
-    /// Returns the server as a supervised task. It is auxiliary, which means that the node stays
-    /// Ready if it fails, because pods run without the socket.
+    /// Returns the server as a supervised task. The task is *auxiliary*: if it fails, the node
+    /// stays Ready, because pods do not need the socket.
     pub fn component(self) -> Component {
         Component::restarting("cri", Arc::new(self), listener::serve).auxiliary()
     }

@@ -46,7 +46,7 @@ pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, Me
 }
 
 /// Returns a function that computes how many bytes must stay free on a disk of a given capacity.
-/// That is the larger of the hard eviction thresholds for `nodefs` and `imagefs`.
+/// This reserve is the larger of the hard eviction thresholds for `nodefs` and `imagefs`.
 fn disk_reserve(hard: &BTreeMap<Signal, Amount>) -> Arc<dyn Fn(u64) -> u64 + Send + Sync> {
     let thresholds = [Signal::NodeFs, Signal::ImageFs].map(|signal| hard.get(&signal).copied());
     Arc::new(move |capacity: u64| {
@@ -65,19 +65,20 @@ pub(crate) fn listener(config: &NodeConfig, server: &Server) -> Component {
     server.listener(config.listen, certificates)
 }
 
+/// Formats eviction thresholds as the kubelet's configuration shows them, by signal name.
 fn thresholds<'a>(
     all: impl IntoIterator<Item = (&'a Signal, &'a Amount)>,
 ) -> BTreeMap<&'static str, String> {
-    let written = |amount: &Amount| match amount {
+    let format_amount = |amount: &Amount| match amount {
         Amount::Absolute(amount) => Quantity::from_bytes(*amount).canonical(),
         Amount::Percent(percent, _) => format!("{percent}%"),
     };
     all.into_iter()
-        .map(|(signal, amount)| (signal.name(), written(amount)))
+        .map(|(signal, amount)| (signal.name(), format_amount(amount)))
         .collect()
 }
 
-/// The fields of `KubeletConfiguration` that have a meaning here.
+/// The content of `/configz`: the fields of `KubeletConfiguration` that apply to a Caravel node.
 fn configuration(config: &NodeConfig) -> Value {
     let duration = |time: std::time::Duration| format!("{}s", time.as_secs());
     let eviction = &config.eviction;
@@ -129,6 +130,7 @@ fn configuration(config: &NodeConfig) -> Value {
     })
 }
 
+/// The content of `/flagz`.
 fn flags(config: &NodeConfig) -> BTreeMap<&'static str, String> {
     let labels = config
         .labels

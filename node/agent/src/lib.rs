@@ -2,7 +2,7 @@
 //!
 //! The agent is a list of *components*, which are named tasks that a supervisor restarts when they
 //! fail. Each pod has an *actor*, like the kubelet's pod worker: a task that observes the pod,
-//! decides what to do (`pod::plan`, a pure function) and does it. Containers outlive the agent, and
+//! decides what to do (`pod::plan`, a pure function) and acts. Containers outlive the agent, and
 //! a restarted agent recovers them from the runtime. Behaviour, reasons and messages follow the
 //! kubelet's.
 //!

@@ -1,4 +1,5 @@
-//! The world outside the agent: this machine and its API servers, or the fakes of a simulation.
+//! The interfaces through which the node agent uses this machine and the API servers. A simulation
+//! replaces them with fakes.
 
 use std::sync::Arc;
 
@@ -15,11 +16,12 @@ use caravel_volumes::{KernelMounter, Mounter};
 use crate::config::NodeConfig;
 
 pub struct Platform {
-    /// Creates the API clients. The agent starts once it has a client, whether or not an API server
-    /// responds.
+    /// Creates the API clients. The agent starts as soon as a client is created, whether or not an
+    /// API server responds.
     pub connector: Arc<dyn Connector>,
     pub runtime: Arc<dyn Runtime>,
-    /// Kills the pods that have opted in to fencing if the node cannot renew its Lease in time.
+    /// Kills the *fenced* pods if the node cannot renew its Lease in time. Such pods have opted in
+    /// to run only while the Lease is renewed.
     pub enforcer: Arc<dyn Enforcer>,
     pub images: Arc<dyn Images>,
     pub network: NetworkBackend,
@@ -28,15 +30,17 @@ pub struct Platform {
     /// The store behind `images`. Without it, no archive is imported and no image is shared with
     /// other nodes.
     pub image_store: Option<ImageStore>,
-    /// The built-in runtime behind `runtime`, which runs each container under a shim process. It is
-    /// `None` in a simulation, which has no cgroup of all pods to limit.
+    /// The built-in runtime behind `runtime`, which runs each container under a shim process. The
+    /// agent needs it directly to set limits on the parent cgroup of all pods. It is `None` in a
+    /// simulation, which has no such cgroup.
     pub shims: Option<Arc<Shims>>,
 }
 
 /// Provides the machine's network interfaces and the pod network.
 pub enum NetworkBackend {
     Kernel,
-    /// A simulated network, whose one task replaces the tasks that program the kernel's network.
+    /// A simulated network. A single task runs it, in place of the tasks that configure the kernel.
+    /// The field is a function that opens the fake pod network.
     #[cfg(any(test, feature = "test-hooks"))]
     Fake(caravel_network_sync::fake::Open),
 }
@@ -81,6 +85,7 @@ impl Platform {
         Ok(Self {
             connector: Arc::new(config.client.clone()),
             runtime: shims.clone(),
+            // `Pair` runs two enforcer processes, so that one of them can fail.
             enforcer: Arc::new(enforcer::Pair {
                 program: config.program.clone(),
                 node: enforcer::Node {

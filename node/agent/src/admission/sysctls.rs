@@ -1,4 +1,7 @@
 //! Rejects a pod whose sysctls this node does not allow. Pure. Follows `pkg/kubelet/sysctl`.
+//!
+//! `Sysctls` is the node's `--allowed-unsafe-sysctls`. `Namespace` is the Linux namespace that a
+//! sysctl belongs to, and `dotted` normalizes a name that is written with slashes.
 
 use k8s_openapi::api::core::v1::PodSpec;
 
@@ -41,56 +44,61 @@ mod tests {
 
     #[test]
     fn only_safe_or_allowlisted_sysctls_are_admitted() {
-        let none = Sysctls::default();
+        let default_list = Sysctls::default();
         let names = [
             "net.core.*",
             "kernel.msgmax",
             "net/ipv4/conf/eth0.1/rp_filter",
         ];
-        let some = Sysctls::allowing(&names.map(str::to_owned)).unwrap();
+        let custom_list = Sysctls::allowing(&names.map(str::to_owned)).unwrap();
         // Each row has the node's allowlist of unsafe sysctls, the sysctl, the field that makes the
         // pod share a namespace with the host, and the reason for the rejection.
         for (allowed, name, host, refusal) in [
-            (&none, "net.ipv4.tcp_syncookies", "", None),
-            (&none, "net/ipv4/tcp_syncookies", "", None),
-            (&none, "net.ipv4.tcp_slow_start_after_idle", "", None),
-            (&none, "net.ipv4.tcp_notsent_lowat", "", None),
+            (&default_list, "net.ipv4.tcp_syncookies", "", None),
+            (&default_list, "net/ipv4/tcp_syncookies", "", None),
             (
-                &none,
+                &default_list,
+                "net.ipv4.tcp_slow_start_after_idle",
+                "",
+                None,
+            ),
+            (&default_list, "net.ipv4.tcp_notsent_lowat", "", None),
+            (
+                &default_list,
                 "net.ipv4.tcp_syncookies",
                 "hostNetwork",
                 Some("\"net.ipv4.tcp_syncookies\" not allowed with host net enabled"),
             ),
             (
-                &none,
+                &default_list,
                 "kernel.shm_rmid_forced",
                 "hostIPC",
                 Some("\"kernel.shm_rmid_forced\" not allowed with host ipc enabled"),
             ),
-            (&none, "kernel.shm_rmid_forced", "hostNetwork", None),
+            (&default_list, "kernel.shm_rmid_forced", "hostNetwork", None),
             (
-                &none,
+                &default_list,
                 "net.core.somaxconn",
                 "",
                 Some("\"net.core.somaxconn\" not allowlisted"),
             ),
             (
-                &none,
+                &default_list,
                 "kernel.core_pattern",
                 "",
                 Some("\"kernel.core_pattern\" not allowlisted"),
             ),
-            (&some, "net.core.somaxconn", "", None),
-            (&some, "kernel.msgmax", "", None),
+            (&custom_list, "net.core.somaxconn", "", None),
+            (&custom_list, "kernel.msgmax", "", None),
             (
-                &some,
+                &custom_list,
                 "kernel.msgmnb",
                 "",
                 Some("\"kernel.msgmnb\" not allowlisted"),
             ),
-            (&some, "net.ipv4.conf.eth0/1.rp_filter", "", None),
+            (&custom_list, "net.ipv4.conf.eth0/1.rp_filter", "", None),
             (
-                &some,
+                &custom_list,
                 "kernel.core_pattern",
                 "",
                 Some("\"kernel.core_pattern\" not allowlisted"),

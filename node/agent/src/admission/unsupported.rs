@@ -31,6 +31,7 @@ pub(crate) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), Unsupported> {
     {
         return Ok(());
     }
+    // Check a copy of the pod without the volumes that no container uses.
     if let Some(feature) = unsupported::of_pod(&volumes::restrict(pod, volumes::used(pod))) {
         return Err(Unsupported::Feature(feature.to_string()));
     }
@@ -38,7 +39,8 @@ pub(crate) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), Unsupported> {
     containers.try_for_each(|container| check_apparmor(pod, container, has_apparmor))
 }
 
-/// Checks an ephemeral container, which is added after its pod was admitted. Any other container passes.
+/// Checks an ephemeral container, which is added after its pod was admitted. For a container
+/// that is not ephemeral, this always succeeds.
 pub(crate) fn admit_ephemeral(
     pod: &Pod,
     container: &Container,
@@ -54,7 +56,7 @@ pub(crate) fn admit_ephemeral(
     }
 }
 
-/// Fails if the container names an AppArmor profile of the host, and the host has no AppArmor.
+/// Fails if the container asks for a `Localhost` AppArmor profile, and the host has no AppArmor.
 fn check_apparmor(pod: &Pod, container: &Container, has_apparmor: bool) -> Result<(), Unsupported> {
     match of_container(pod, container) {
         Some(Profile::Localhost(_)) if !has_apparmor => Err(Unsupported::AppArmor),
@@ -71,6 +73,7 @@ mod tests {
     fn a_pod_runs_unless_it_needs_a_missing_feature() {
         let profile = |kind: &str| json!({"securityContext": {"appArmorProfile": {"type": kind}}});
         let with_profile = |kind| json!({"containers": [profile(kind)]});
+        // A pod with the `podCertificate` volume `v`, whose container mounts the volume `mounted`.
         let certificate = |mounted: &str| {
             let volume = json!({"name": "v", "projected": {"sources": [{"podCertificate": {}}]}});
             json!({"volumes": [volume], "containers": [{"volumeMounts": [{"name": mounted}]}]})

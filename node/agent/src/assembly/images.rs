@@ -1,8 +1,9 @@
-//! Assembles the components that import, share and remove images.
+//! Assembles the node agent's components that import, share and remove images, and the CRI server.
+//! [`Assembly`] holds the configuration and the handles that all components share.
 //!
 //! A *component* is a named task of the daemon, which a supervisor watches and restarts. The node
-//! stays Ready if an *auxiliary* component fails. A function returns `None` if the platform has no
-//! image store, as in a simulation.
+//! stays Ready if an *auxiliary* component fails. The functions that return an `Option` return
+//! `None` if the platform has no image store, as in a simulation.
 
 use std::sync::Arc;
 
@@ -29,6 +30,7 @@ impl Assembly {
             imported: self.gates.images_imported.clone(),
         };
         let component = Component::restarting("image-import", inputs, ImageFiles::run);
+        // Unpacking an archive can block for long, which must not count as a stall.
         Some(component.may_block().auxiliary())
     }
 

@@ -1,8 +1,12 @@
 //! Assembles the components that manage the machine and its Node object.
 //!
-//! A *component* is a named task of the daemon, which a supervisor watches and restarts. The node
-//! stays Ready if an *auxiliary* component fails, and a *finite* one is expected to return. A
-//! *gate* is a flag that a component sets when its start-up step is complete.
+//! A *component* is a named task of the daemon, which a supervisor watches. `Assembly` holds the
+//! handles that components share, and each method here builds one component from them.
+//!
+//! A `restarting` component is restarted when it exits, whereas the exit of an `essential` one
+//! stops the daemon. `finite` means that the component is expected to return. `auxiliary` means
+//! that the node stays Ready if it fails. `gates` are the flags that components set when their
+//! start-up steps are complete.
 
 use std::sync::Arc;
 
@@ -30,6 +34,8 @@ impl Assembly {
         Component::restarting(COMPONENT_HEALTH, inputs, ComponentHealth::run)
     }
 
+    /// Limits the cgroup that contains all pods. Returns `None` in a simulation, which lacks the
+    /// built-in runtime (`shims`).
     pub fn pod_cgroup(&self) -> Option<Component> {
         let inputs = PodCgroup {
             kubelet_dir: self.config.kubelet_dir.clone(),
@@ -53,8 +59,8 @@ impl Assembly {
         Component::restarting("runtime-check", inputs, RuntimeCheck::run)
     }
 
-    /// Prepares CNI, and inspects the machine's own network interface. That yields the network
-    /// health and the annotations that the Node registers with.
+    /// Prepares CNI, and inspects the machine's own network interface. The inspection yields the
+    /// network health and the annotations that the Node registers with.
     pub fn network_setup(&self) -> Component {
         let prepare_cni = self.network.prepare_cni();
         let observe_uplink = self
@@ -84,6 +90,7 @@ impl Assembly {
         let inputs = Registration {
             registrar: self.registrar(),
             connectivity: self.shared.connectivity.clone(),
+            // The static pods.
             statics: self.statics.subscribe(),
             network: self.network.standalone(),
             health: self.shared.health.clone(),
@@ -99,6 +106,7 @@ impl Assembly {
             connector: self.platform.connector.clone(),
             period: self.config.lease_renew,
             registered: self.gates.registered.subscribe(),
+            // The deadlines of the pods that may run only while the node renews its Lease.
             ledger: self.fencing.clone(),
             enforcer: self.platform.enforcer.clone(),
             heartbeat: self.shared.heartbeat.clone(),
@@ -162,6 +170,7 @@ impl Assembly {
             drain: self.config.drain.clone(),
             offline: self.config.offline.clone(),
             pods: self.shared.pods.clone(),
+            // The node's own requests to stop pods.
             demands: self.demands.clone(),
             csi: self.plugins.csi.clone(),
             health: self.shared.health.clone(),

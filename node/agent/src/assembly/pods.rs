@@ -1,5 +1,7 @@
 //! Assembles the components that run pods. A *component* is a named task of the daemon, which a
-//! supervisor watches and restarts. The node stays Ready if an *auxiliary* component fails.
+//! supervisor watches and restarts. The node stays Ready if an *auxiliary* component fails. A
+//! *graceful* component gets time to finish at shutdown. The [`Assembly`] holds the configuration,
+//! channels and handles that the components share.
 //!
 //! Each pod is run by its own task. The *executors*, which all those tasks share, do the actual
 //! work, such as pulling images and mounting volumes.
@@ -44,6 +46,7 @@ impl Assembly {
                 pods: self.shared.pods.clone(),
                 events: self.shared.events.clone(),
                 health: self.shared.health.subscribe(),
+                // The pods that the node itself wants stopped, for eviction or shutdown.
                 demands: self.demands.clone(),
             },
             nodes: self.watches.own_node.store(),
@@ -51,6 +54,7 @@ impl Assembly {
             registered: self.gates.registered.subscribe(),
             statics: self.statics.subscribe(),
             mirrors: self.mirrors.clone(),
+            // This channel yields the pod network once it is set up.
             network: self.network.opened(),
             policies: self.network.policies(),
             rules_changed: self.network.rules_changed(),
@@ -160,6 +164,7 @@ impl Assembly {
                 self.shared.pods.clone(),
                 self.shared.events.clone(),
             ),
+            // The deadlines of the pods that may run only while the node renews its Lease.
             fencing: self.fencing.clone(),
             logs: PodLogs::new(paths, self.kept_logs.clone()),
             status: StatusWriter::new(self.shared.api.clone(), self.shared.connectivity.clone()),

@@ -1,4 +1,5 @@
-//! Divides a machine between the system and pods, as the kubelet's `--system-reserved` does (`pkg/kubelet/cm`). Pure.
+//! Divides a machine between the system and pods, as the kubelet's `--system-reserved` does
+//! (`pkg/kubelet/cm`).
 
 use std::collections::BTreeMap;
 
@@ -88,9 +89,9 @@ impl SystemReserved {
     }
 
     pub(crate) fn allocatable(&self, machine: &Machine, eviction: &EvictionPolicy) -> Allocatable {
-        // The kubelet always subtracts the hard eviction threshold. Here it is subtracted only if
-        // memory is reserved. Earlier releases never subtracted it, so doing it always would make a
-        // full node too small for its pods after an upgrade.
+        // The kubelet always subtracts the hard eviction threshold. Caravel subtracts it only if
+        // memory is reserved. Earlier releases never subtracted the threshold, so always
+        // subtracting it would make a full node too small for its pods after an upgrade.
         let threshold = eviction
             .hard
             .get(&Signal::Memory)
@@ -151,9 +152,9 @@ fn remaining(capacity: i64, reserved: i64) -> i64 {
 mod tests {
     use super::*;
 
-    /// Applies the flag to a test machine. Returns `[allocatable millicores, allocatable MiB of
-    /// memory, allocatable bytes of storage, the cgroup's memory limit in MiB]`, and the cgroup's
-    /// PID limit.
+    /// Applies `flag`, a value of `--system-reserved`, to a test machine. Returns `[allocatable
+    /// millicores, allocatable MiB of memory, allocatable bytes of storage, the cgroup's memory
+    /// limit in MiB]`, and the cgroup's PID limit.
     fn limits_with(flag: &str) -> Result<([i64; 4], Option<i64>), ReservationError> {
         let machine = Machine {
             cpu_milli: 2000,
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn reservations_reduce_allocatable_and_the_cgroup() {
+    fn reservations_reduce_allocatable_and_the_cgroup_limits() {
         for (flag, expected) in [
             ("", Ok(([2000, 4096, 9000, 4096], None))),
             ("cpu=500m, memory=1Gi", Ok(([1500, 2972, 9000, 3072], None))),

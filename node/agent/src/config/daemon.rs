@@ -1,5 +1,6 @@
-//! State that lasts as long as the daemon's process. It outlives the agent, which restarts within the process when it gets new certificates
-//! or a new address.
+//! State that lasts as long as the node daemon's process. The state outlives the agent (the
+//! daemon's kubelet), which restarts within the process when the node gets new certificates or a
+//! new address.
 
 use std::sync::Arc;
 
@@ -10,10 +11,10 @@ use parking_lot::Mutex;
 
 use super::cri_socket::CriSocket;
 
-/// A process creates one, and passes a clone to each of its agents.
+/// The process creates this state once, and passes a clone to the agent at each of its starts.
 #[derive(Clone, Debug, Default)]
 pub struct DaemonState {
-    /// The health of the daemon's supervised tasks, both the agent's and the others.
+    /// The health of the daemon's supervised tasks, inside and outside the agent.
     pub statuses: Statuses,
     pub(crate) reported: Arc<Mutex<Option<Node>>>,
     pub(crate) cri_socket: CriSocket,
@@ -28,17 +29,17 @@ impl DaemonState {
 }
 
 /// What this machine knows about the *original*: another machine that may run under the same node
-/// name, because this machine's disk was cloned from it.
+/// name, because this machine's disk is a clone of the original's.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum Original {
     /// No Lease of another machine has been seen.
     #[default]
     Unseen,
-    /// The Lease had this `renewTime` when it was first seen. That proves nothing yet, because this
-    /// machine may have written it before a reboot.
+    /// The node's Lease had this `renewTime` when it was first seen. That does not prove that an
+    /// original exists, because this machine may have renewed the Lease itself before a reboot.
     LastRenewed(MicroTime),
-    /// The original has renewed its Lease since it was first seen. This state is final, so that the
-    /// clone cannot take over the node name while the original reboots.
+    /// The Lease's `renewTime` has changed since, so the original is running. This state is final,
+    /// so that the clone cannot take over the node name while the original reboots.
     Exists,
 }
 

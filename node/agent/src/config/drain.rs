@@ -1,4 +1,5 @@
-//! The handle through which the program asks the agent to stop its pods before the machine shuts down.
+//! The handle through which the daemon asks the node agent to stop all pods before the machine
+//! shuts down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use tokio_util::sync::CancellationToken;
 /// A request to stop all pods for a shutdown. It is cheap to clone, and clones share the request.
 #[derive(Clone, Debug)]
 pub struct Drain {
-    /// The total grace period for all pods. If it is zero, stopping them is left to the init system.
+    /// The total grace period for all pods. If it is zero, stopping the pods is left to the init
+    /// system.
     pub grace: Duration,
     pub(crate) requested: CancellationToken,
     /// The task that handles the shutdown holds this lock until it has stopped the pods.

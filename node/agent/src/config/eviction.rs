@@ -1,4 +1,4 @@
-//! Eviction thresholds, written as for the kubelet's `--eviction-*` flags.
+//! Eviction thresholds, in the syntax of the kubelet's `--eviction-*` flags.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -21,7 +21,8 @@ pub enum Signal {
     Pids,
 }
 
-/// Writable layers are stored with the images, so `containerfs` is another name for `imagefs`.
+/// The signals by name. Writable layers are stored with the images, so `containerfs` is another
+/// name for `imagefs`.
 const NAMES: [(&str, Signal); 8] = [
     ("memory.available", Signal::Memory),
     ("nodefs.available", Signal::NodeFs),
@@ -100,7 +101,7 @@ impl FromStr for Amount {
 
     fn from_str(text: &str) -> Result<Self, ThresholdError> {
         let amount = match text.strip_suffix('%') {
-            // As upstream, 100% disables a threshold.
+            // As in upstream, 100% disables a threshold.
             Some("100") => Some(Self::Absolute(0)),
             Some(percent) => (percent.parse().ok())
                 .filter(|percent| (0.0..=100.0).contains(percent))
@@ -116,13 +117,14 @@ impl FromStr for Amount {
 #[derive(Clone, Debug, PartialEq)]
 pub struct EvictionPolicy {
     pub hard: BTreeMap<Signal, Amount>,
-    /// Each soft threshold with its grace period, which is how long it must be met before a pod is evicted.
+    /// Each soft threshold with its grace period, which is how long the threshold must be met
+    /// before a pod is evicted.
     pub soft: BTreeMap<Signal, (Amount, Duration)>,
     /// Once a threshold is met, it stays met until this much more is available.
     pub minimum_reclaim: BTreeMap<Signal, Amount>,
     /// The longest grace period, in seconds, of a pod that is evicted for a soft threshold. A negative value means no limit.
     pub max_pod_grace: i64,
-    /// How long a pressure condition outlasts its cause.
+    /// How long a node's pressure condition stays true after its threshold is no longer met.
     pub transition: Duration,
 }
 
@@ -151,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn thresholds_are_written_as_for_the_kubelet() {
+    fn thresholds_have_the_kubelets_syntax() {
         // Percentages are resolved for a capacity of 1000.
         for (text, expected) in [
             ("memory.available<1Ki", Some((Signal::Memory, 1024))),

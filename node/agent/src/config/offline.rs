@@ -1,5 +1,6 @@
-//! The agent's view of the offline cache, a local copy of API objects that lets a node run its pods without an API server. The agent's
-//! caller maintains and serves the cache (ADR 55).
+//! The node agent's view of the offline cache, a local copy of API objects that lets a node run its
+//! pods without an API server. The code that starts the agent maintains and serves the cache
+//! (ADR 55).
 
 use std::sync::Arc;
 
@@ -8,11 +9,12 @@ use caravel_node_state::pods::Pods;
 #[derive(Clone, Debug)]
 pub enum OfflineMode {
     Disabled,
-    /// The node has an API server now, and fills the cache in case it has none after its next boot.
+    /// The node can reach an API server. It fills the cache in case no API server is reachable
+    /// after its next boot.
     Standby(CachedObjects),
     /// The node has no API server, so its API client talks to the cache, which is read-only. The
-    /// agent publishes its pods in this table, from which the cache derives the endpoints of
-    /// Services.
+    /// agent publishes its pods in the shared table `Pods`, from which the cache derives the
+    /// endpoints of Services.
     Active(Pods),
 }
 
@@ -20,7 +22,8 @@ pub enum OfflineMode {
 #[derive(Clone)]
 pub struct CachedObjects(pub Arc<Lookup>);
 
-/// Returns the object's JSON, `Some(None)` if it does not exist, and `None` if that is not known.
+/// Returns `Some(Some(json))` for a cached object, `Some(None)` if the object is known not to
+/// exist, and `None` if the cache does not know.
 type Lookup = dyn Fn(&str, &str, &str) -> Option<Option<String>> + Send + Sync;
 
 impl std::fmt::Debug for CachedObjects {

@@ -1,4 +1,4 @@
-//! Reads the expiry and the addresses of this node's certificates. Pure.
+//! Reads the expiry and the addresses of this node's certificates. It does no I/O.
 
 use std::net::IpAddr;
 
@@ -16,9 +16,9 @@ pub(crate) fn expiry(pem: &str) -> Option<i64> {
 /// Whether the first certificate in `pem` was issued for the address. Loopback addresses always
 /// pass, because certificates neither list nor need them.
 ///
-/// A node behind NAT gets a *placeholder* instead of its address: an unroutable IPv6 address that
-/// is derived from it. The placeholder shows which address the certificate was issued for, without
-/// making it valid for that address.
+/// The certificate of a node behind NAT lists a *placeholder* instead of the node's address. The
+/// placeholder is an unroutable IPv6 address that is derived from the real one. It shows which
+/// address the certificate was issued for, without making the certificate valid for that address.
 pub fn covers(pem: &str, address: IpAddr) -> bool {
     address.is_loopback() || is_valid_for(pem, address) || has_placeholder(pem, address)
 }

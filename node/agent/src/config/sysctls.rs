@@ -1,7 +1,8 @@
-//! The sysctls that pods may set: the safe ones, and those that this node's administrator allows. Pure.
+//! The sysctls that pods may set: the safe ones, and those that this node's administrator allows.
 //!
-//! Follows `pkg/kubelet/sysctl` (allowlist.go, safe_sysctls.go) and `component-helpers/node/util/sysctl`. A setting is safe if it
-//! belongs to the pod's own namespaces and cannot harm another pod.
+//! Follows `pkg/kubelet/sysctl` (allowlist.go, safe_sysctls.go) and
+//! `component-helpers/node/util/sysctl`. A sysctl is safe if it belongs to the pod's own kernel
+//! namespaces and cannot harm another pod.
 
 /// The safe sysctls. Every kernel that can run a node has all of them.
 const SAFE: &[&str] = &[
@@ -47,7 +48,8 @@ impl Namespace {
     }
 }
 
-/// The unsafe sysctls that `--allowed-unsafe-sysctls` permits: exact names, and prefixes that end in `*`.
+/// The unsafe sysctls that `--allowed-unsafe-sysctls` permits: exact names, and prefixes that end
+/// in `*`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sysctls(Vec<String>);
 
@@ -60,6 +62,8 @@ impl Sysctls {
         &self.0
     }
 
+    /// Parses the values of `--allowed-unsafe-sysctls`.
+    ///
     /// # Errors
     /// A sysctl is not namespaced, so it would affect the whole machine.
     pub fn allowing(names: &[String]) -> Result<Self, NotNamespaced> {
@@ -86,8 +90,8 @@ impl Sysctls {
     }
 }
 
-/// Normalizes a sysctl name to dots. If its first separator is a slash, slashes and dots are swapped, so `net/ipv4/conf/eth0.1/rp_filter`
-/// becomes `net.ipv4.conf.eth0/1.rp_filter`.
+/// Normalizes a sysctl name to dots. If its first separator is a slash, slashes and dots are
+/// swapped, so `net/ipv4/conf/eth0.1/rp_filter` becomes `net.ipv4.conf.eth0/1.rp_filter`.
 pub(crate) fn dotted(name: &str) -> String {
     let first = name.find(['.', '/']);
     if first.is_none_or(|at| name[at..].starts_with('.')) {

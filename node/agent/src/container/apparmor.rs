@@ -30,10 +30,11 @@ pub(crate) fn is_enabled(machine: &dyn MachineInfo) -> bool {
     enabled.is_some_and(|text| text.starts_with('Y'))
 }
 
-/// Returns the name of the container's profile, which is loaded in the kernel by then, or `None` to run unconfined.
+/// Returns the name of the container's profile, or `None` to run unconfined. A returned profile is
+/// loaded in the kernel.
 ///
 /// If the default profile is unavailable, a container with `RuntimeDefault` runs unconfined, with a
-/// warning. It is not refused, because earlier releases ran such pods on every node.
+/// warning. The container is not refused, because earlier releases ran such pods on every node.
 pub(crate) async fn profile(
     machine: &dyn MachineInfo,
     events: &Events,

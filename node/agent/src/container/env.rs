@@ -1,4 +1,5 @@
-//! The environment of a container: services, `envFrom`, `env`, in upstream's order of precedence.
+//! Builds a container's environment variables. As in upstream, `env` overrides `envFrom`, and both
+//! override the variables for Services.
 //!
 //! The only I/O is reading the files of `fileKeyRef`, because the caller has fetched the ConfigMaps and Secrets. Follows
 //! makeEnvironmentVariables of pkg/kubelet/kubelet_pods.go and pkg/kubelet/envvars.
@@ -100,6 +101,7 @@ pub(crate) fn environment(
         if value.contains(&0) {
             return Err(invalid(name, ExpandError::Nul));
         }
+        // `LONGEST` is Linux's limit on the length of one `NAME=VALUE`.
         if name.len() + 1 + value.len() >= LONGEST {
             return Err(invalid(name, ExpandError::TooLong));
         }
@@ -186,8 +188,8 @@ fn value_from(
     ))
 }
 
-/// Returns the `NAME_SERVICE_HOST` and Docker link variables. They always cover the `kubernetes` Service, and cover the namespace's
-/// Services if `links` (`enableServiceLinks`) is true.
+/// Returns the `NAME_SERVICE_HOST` and Docker link variables. The `kubernetes` Service always gets
+/// them. The Services of `namespace` get them if `links` (`enableServiceLinks`) is true.
 fn service_variables(
     namespace: &str,
     links: bool,
@@ -200,7 +202,8 @@ fn service_variables(
         let is_api_server = meta.namespace.as_deref() == Some("default")
             && meta.name.as_deref() == Some("kubernetes");
         if is_api_server {
-            // It comes first, so that a Service of the same name in the pod's namespace overrides it.
+            // Put `default/kubernetes` first, so that a Service of the same name in the pod's
+            // namespace overrides its variables.
             selected.insert(0, service);
         } else if links && meta.namespace.as_deref() == Some(namespace) {
             selected.push(service);

@@ -1,4 +1,5 @@
-//! `fileKeyRef`: a variable from a file that an earlier container wrote into an `emptyDir`. Follows `pkg/kubelet/util/env`.
+//! Implements `fileKeyRef`, which reads an environment variable from a file that an earlier
+//! container wrote into an `emptyDir`. Follows `pkg/kubelet/util/env`.
 //!
 //! An error never quotes the file's content, which may be secret.
 
@@ -51,7 +52,8 @@ pub(super) struct EnvFiles<'a> {
     bytes: usize,
 }
 
-/// The variables before a file's first invalid line. That line is an error only when a key is not among them.
+/// The variables before a file's first invalid line. The invalid line is reported only if a
+/// requested key is not among these variables.
 struct Parsed {
     values: HashMap<String, String>,
     error: Option<SyntaxError>,
@@ -76,7 +78,8 @@ impl<'a> EnvFiles<'a> {
         }
     }
 
-    /// Returns the key's value, or `None` if the key is optional and is missing or empty. This blocks on the file.
+    /// Returns the key's value, or `None` if the key is optional and is missing or empty. This
+    /// blocks while it reads the file.
     pub fn value(&mut self, source: &'a FileKeySelector) -> Result<Option<Vec<u8>>, EnvFileError> {
         let FileKeySelector {
             key,
@@ -102,6 +105,7 @@ impl<'a> EnvFiles<'a> {
                     all.any(|volume| volume.name == *volume_name && volume.empty_dir.is_some());
                 let volume = self.volumes.get(volume_name).filter(|_| is_empty_dir);
                 let volume = volume.ok_or_else(|| EnvFileError::NoVolume(volume_name.clone()))?;
+                // `read_inside` does not let the path or a symlink lead out of the volume.
                 let text = caravel_runtime::read_inside(volume, path)
                     .map_err(|error| read_error(error.into()))?;
                 self.bytes += text.len();
@@ -193,6 +197,7 @@ fn parse(text: &str, mut found: impl FnMut(&str, String)) -> Result<(), SyntaxEr
 mod tests {
     use super::*;
 
+    /// Each path is read only once, and the total size over all paths is limited.
     #[test]
     fn a_file_is_read_once_and_all_files_have_a_limit() {
         let directory = tempfile::tempdir().unwrap();

@@ -6,9 +6,9 @@ use k8s_openapi::api::core::v1::Container;
 
 /// Linux's limit on the length of one argument or variable (`MAX_ARG_STRLEN`).
 pub(crate) const LONGEST: usize = 128 * 1024;
-/// Linux's limit on all arguments and variables together, whatever the stack limit. It is enforced
-/// during expansion, because each variable can double the size of the previous one, as with
-/// `$(A)$(A)`.
+/// Linux's limit on all arguments and variables together, however large the stack limit is. It is
+/// enforced during expansion, because each variable can be twice as long as the previous one, as
+/// with `$(A)$(A)`.
 pub(crate) const TOTAL: usize = 6 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -51,7 +51,8 @@ pub(crate) fn expand<'a>(
     while let Some(at) = rest.find('$').filter(|_| out.len() < LONGEST) {
         out.extend(rest[..at].bytes());
         rest = &rest[at + 1..];
-        // Without a later `)`, skip the search for one, which would take quadratic time.
+        // If no `)` follows, do not search for one: repeating that search for each `$(` would take
+        // quadratic time.
         let can_close = text.len() - rest.len() < last_close;
         if let Some(after) = rest.strip_prefix('$') {
             out.push(b'$');

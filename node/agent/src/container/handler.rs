@@ -7,7 +7,8 @@ use caravel_node_state::api::{Api, message};
 use k8s_openapi::api::core::v1::{NodeRuntimeHandler, NodeRuntimeHandlerFeatures, Pod};
 use k8s_openapi::api::node::v1::RuntimeClass;
 
-/// The handlers that mean an ordinary Linux container. The built-in runtime serves them, unless the directory has a program of that name.
+/// The handlers that mean an ordinary Linux container. The built-in runtime serves them, unless the
+/// runtimes directory has a program of that name.
 const BUILT_IN: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 
 #[derive(Debug, thiserror::Error)]

@@ -9,12 +9,13 @@ use caravel_api::ObjectMetaExt;
 use caravel_net::{Nameserver, ResolvConf};
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
-const LONGEST_NAME: usize = 63;
+/// The length of a DNS label, to which the pod's own part of the host name is cut.
+const LONGEST_LABEL: usize = 63;
 const MAX_SERVERS: usize = 3;
-const MAX_SEARCH: usize = 32;
+const MAX_SEARCH_DOMAINS: usize = 32;
 /// Some resolvers abort on a longer search domain or search list.
 const LONGEST_DOMAIN: usize = 253;
-const LONGEST_SEARCH: usize = 2048;
+const LONGEST_SEARCH_LIST: usize = 2048;
 /// The kernel's limit on a host name.
 const LONGEST_HOSTNAME: usize = 64;
 
@@ -23,8 +24,9 @@ const LONGEST_HOSTNAME: usize = 64;
 pub(crate) struct DnsEnvironment<'a> {
     pub cluster_domain: &'a str,
     pub cluster_dns: IpAddr,
-    /// The contents of the host's `resolv.conf`. The next two fields are its `hosts` file and its host name.
+    /// The contents of the host's `resolv.conf`.
     pub host_resolv: &'a str,
+    /// The contents of the host's `/etc/hosts`.
     pub host_hosts: &'a str,
     pub host_name: &'a str,
 }
@@ -43,7 +45,7 @@ pub(crate) fn hostname(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
         .or_else(|| pod.metadata.name.clone())
         .unwrap_or_default();
     let name = name
-        .get(..LONGEST_NAME)
+        .get(..LONGEST_LABEL)
         .unwrap_or(&name)
         .trim_end_matches(['-', '.'])
         .to_owned();
@@ -197,14 +199,15 @@ fn with_pod_config(mut conf: ResolvConf, spec: &PodSpec) -> ResolvConf {
     seen.clear();
     conf.search.retain(|domain| seen.insert(domain.clone()));
     conf.search.retain(|domain| domain.len() <= LONGEST_DOMAIN);
-    conf.search.truncate(MAX_SEARCH);
-    while conf.search.join(" ").len() > LONGEST_SEARCH {
+    conf.search.truncate(MAX_SEARCH_DOMAINS);
+    while conf.search.join(" ").len() > LONGEST_SEARCH_LIST {
         conf.search.pop();
     }
     conf
 }
 
-/// Whether the file lists only systemd-resolved's stub resolver, which a pod cannot reach from its own network namespace.
+/// Whether this `resolv.conf` lists only systemd-resolved's stub resolver, which a pod cannot reach
+/// from its own network namespace.
 pub(crate) fn is_stub(resolv: &str) -> bool {
     ResolvConf::parse(resolv).nameservers == [IpAddr::from([127, 0, 0, 53]).into()]
 }

@@ -14,6 +14,7 @@ use crate::config::NodeConfig;
 pub(crate) struct NodeInfo {
     config: Arc<NodeConfig>,
     machine: Arc<dyn MachineInfo>,
+    /// The machine's capacity when the daemon started.
     at_start: Arc<Machine>,
 }
 
@@ -37,7 +38,6 @@ impl NodeInfo {
         &*self.machine
     }
 
-    /// Returns the machine's capacity when the daemon started.
     pub fn capacity(&self) -> &Machine {
         &self.at_start
     }
@@ -63,6 +63,7 @@ impl NodeInfo {
             .machine
             .system_file(&self.config.resolv_conf)
             .unwrap_or_default();
+        // A pod cannot reach systemd-resolved's stub resolver, so use the servers behind the stub.
         if is_stub(&resolv)
             && let Some(real) = read("/run/systemd/resolve/resolv.conf")
         {

@@ -1,7 +1,7 @@
 //! Enforces `runAsNonRoot` from the pod's security context and the image's `USER`.
 //!
-//! The image's passwd file is not read here, so a user name cannot be verified and is refused.
-//! Follows `verifyRunAsNonRoot` of pkg/kubelet/kuberuntime.
+//! The image's passwd file is not read here, so a non-numeric user cannot be verified and is
+//! refused. Follows `verifyRunAsNonRoot` of pkg/kubelet/kuberuntime.
 
 use caravel_runtime::UserSpec;
 use k8s_openapi::api::core::v1::{Container, Pod};
@@ -24,6 +24,7 @@ fn reason(user: &UserSpec) -> Option<String> {
     if let Some(uid) = user.uid {
         return (uid == 0).then(|| "container's runAsUser breaks non-root policy".to_owned());
     }
+    // `user.image` is the image's `USER`, in the form `user` or `user:group`.
     let name = user.image.split(':').next().unwrap_or_default();
     // The number is parsed as the runtime parses it, so `00` and `+0` are root too.
     let fault = match (name, name.parse::<u32>()) {

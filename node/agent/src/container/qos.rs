@@ -1,6 +1,7 @@
 //! Derives a pod's QoS class and its kernel settings: CPU shares, CPU quota, memory limits and OOM score.
 //!
-//! Pure. Follows pkg/apis/core/v1/helper/qos, pkg/kubelet/cm/helpers_linux.go and pkg/kubelet/qos/policy.go.
+//! This module does no I/O. Follows pkg/apis/core/v1/helper/qos, pkg/kubelet/cm/helpers_linux.go
+//! and pkg/kubelet/qos/policy.go.
 
 use std::collections::BTreeMap;
 
@@ -64,8 +65,9 @@ fn quota(milli: i64) -> i64 {
     (milli.saturating_mul(PERIOD) / 1000).max(MIN_QUOTA)
 }
 
-/// Returns a container's resources, with the pod-level CPU and memory limits filled in where it has none. Language runtimes size themselves
-/// by the limits of their own cgroup, and would not see the pod's.
+/// Returns a container's resources, with the pod-level CPU and memory limits filled in where the
+/// container has no limit of its own. Language runtimes size themselves by the limits of their own
+/// cgroup, and would not see the limits of the pod's cgroup.
 pub(crate) fn inherited(
     own: Option<&ResourceRequirements>,
     pod_level: Option<&ResourceRequirements>,
@@ -75,6 +77,7 @@ pub(crate) fn inherited(
     for (name, limit) in limits.into_iter().flatten() {
         let has_own = amount(own.and_then(|resources| resources.limits.as_ref()), name)
             .is_some_and(|quantity| !quantity.is_zero());
+        // The resizable resources are CPU and memory.
         if RESIZABLE.contains(&name.as_str()) && !has_own {
             let limits = resources
                 .get_or_insert_default()
@@ -123,6 +126,7 @@ pub(crate) fn container(container: &Container) -> Resources {
 
 /// The cgroup settings of the pod as a whole.
 pub(crate) fn pod(spec: &PodSpec) -> Resources {
+    // `ceiling` is the most that the pod can use of a resource, or `None` if that is unlimited.
     let cpu = ceiling(spec, "cpu").map(|cpu| cpu.milli());
     let requested = requests(spec).get("cpu").map(Quantity::milli);
     Resources {
@@ -185,9 +189,10 @@ pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i
     }
 }
 
-/// The bytes that lower a container's OOM score: its request, and an equal share of what the pod
-/// requests beyond its containers. A sidecar's request is raised to that of the smallest main
-/// container, so that it is not killed before the containers that depend on it.
+/// The bytes that lower a container's OOM score: its memory request, plus an equal share of the
+/// amount by which the pod-level request exceeds the containers' requests. A sidecar's request is
+/// raised to that of the smallest main container, so that the sidecar is not killed before the
+/// containers that depend on it.
 fn protected_memory(spec: &PodSpec, name: &str) -> i128 {
     let bytes = |amount: Option<Quantity>| amount.map_or(0, |amount| i128::from(amount.value()));
     let request = |container: &Container| bytes(amount(amounts(container).0, "memory"));
@@ -218,6 +223,8 @@ mod tests {
                 serde_json::json!([{"name": "c", "resources": serde_json::from_str::<serde_json::Value>(resources).unwrap()}]),
             )
         };
+        // Columns: the container's resources, and the expected QoS class, CPU shares, CPU quota,
+        // memory limit and OOM score. The machine has 1 GiB.
         for (resources, want, shares, quota, memory, score) in [
             ("{}", "BestEffort", 2, None, None, 1000),
             (

@@ -1,4 +1,5 @@
-//! Builds the runtime's sandbox and container specs from a Pod and its image. Pure: the caller has already bind-mounted the subPaths.
+//! Builds the runtime's sandbox and container specs from a Pod and its image. It does no I/O: the
+//! caller has already bind-mounted the subPaths.
 //!
 //! Follows generateContainerConfig of pkg/kubelet/kuberuntime, and the way that CRI runtimes interpret its result.
 
@@ -87,6 +88,7 @@ pub(crate) fn sandbox(pod: &Pod, hostname: String) -> SandboxSpec {
             .map(|sysctl| (dotted(&sysctl.name), sysctl.value.clone()))
             .collect(),
         qos: qos::qos(spec),
+        // The cgroup settings of the whole pod.
         resources: qos::pod(spec),
         shm_size: None,
         own_users: spec.host_users == Some(false),
@@ -134,7 +136,8 @@ pub(crate) fn container(
 
     for (source, target) in parts.files {
         if !taken(target, &mounts) {
-            // As upstream: the kubelet mounts /etc/hosts writable, and containerd mounts the others read-only if the root is.
+            // This matches upstream. The kubelet mounts /etc/hosts writable, and containerd mounts
+            // the other files read-only if the root file system is read-only.
             let read_only = security.read_only_root && target != "/etc/hosts";
             mounts.push(Mount::bind(source, target, read_only));
         }
@@ -154,6 +157,7 @@ pub(crate) fn container(
         id: parts.id,
         pod_uid: pod.metadata.uid().to_owned(),
         labels,
+        // The lower directories of the container's overlay file system.
         lower: parts.image.layers.clone(),
         args,
         env,
@@ -161,6 +165,7 @@ pub(crate) fn container(
         cwd: cwd.map(PathBuf::from),
         user,
         mounts,
+        // The image's `VOLUME`s are writable even if the root file system is read-only.
         writable: image.volumes.clone(),
         resources: qos::container(container),
         oom_score_adj: Some(qos::oom_score(spec, container, parts.machine_memory)),
@@ -288,7 +293,7 @@ fn volume_mounts(
 /// where the next update would discard a container's changes. It also holds for images, and for sources that set `readOnly` themselves.
 fn is_always_read_only(spec: &PodSpec, volume: &str) -> bool {
     let mut volumes = spec.volumes.iter().flatten();
-    let reads = |claim: &PersistentVolumeClaimVolumeSource| claim.read_only == Some(true);
+    let is_read_only = |claim: &PersistentVolumeClaimVolumeSource| claim.read_only == Some(true);
     volumes.any(|source| {
         source.name == volume
             && (has_written_files(source)
@@ -297,10 +302,14 @@ fn is_always_read_only(spec: &PodSpec, volume: &str) -> bool {
                     .csi
                     .as_ref()
                     .is_some_and(|csi| csi.read_only == Some(true))
-                || source.persistent_volume_claim.as_ref().is_some_and(reads))
+                || source
+                    .persistent_volume_claim
+                    .as_ref()
+                    .is_some_and(is_read_only))
     })
 }
 
+/// The cgroup permissions for a raw block volume: read only, or read, write and mknod.
 pub(crate) fn device_permissions(pod: &Pod, volume: &str) -> &'static str {
     match pod
         .spec
@@ -346,6 +355,7 @@ fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
     Mount {
         source,
         target: absolute(&mount.mount_path),
+        // The runtime creates no mount points inside a read-only source that is foreign to the pod.
         foreign: volumes.any(|volume| volume.name == mount.name && outlives_the_pod(volume)),
         read_only: mount.read_only == Some(true) || is_always_read_only(spec, &mount.name),
         options: mount.bind_mount_options.clone().unwrap_or_default(),
@@ -361,6 +371,7 @@ fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
     }
 }
 
+/// `image` is the `USER` of the container's image.
 fn user(spec: &PodSpec, container: &Container, image: String) -> UserSpec {
     let (own, pod) = (
         container.security_context.as_ref(),
@@ -499,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_arguments() {
+    fn the_container_overrides_the_images_command_and_environment() {
         let image = Image {
             id: "sha256:x".into(),
             references: vec![],

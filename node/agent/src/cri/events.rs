@@ -1,7 +1,8 @@
 //! The event stream of `GetContainerEvents`. Events are computed only as the client reads them.
 //!
 //! The runtime publishes *transitions*, such as the start of a container. A `Tracker` turns each
-//! transition into the CRI events that follow from it.
+//! transition into the CRI events that follow from it. An `Inventory` reads the current state of
+//! sandboxes and containers, which each event carries.
 
 use std::collections::VecDeque;
 
@@ -28,9 +29,9 @@ pub(super) async fn subscribe(
     inventory: Inventory,
     feed: &Feed,
 ) -> Result<BoxStream<'static, Result<ContainerEvent, Status>>, Status> {
-    let full = || Status::resource_exhausted("too many clients are watching events");
+    let too_many_clients = || Status::resource_exhausted("too many clients are watching events");
     // Subscribe before taking the snapshot, so that no transition is lost in between.
-    let transitions = feed.subscribe().ok_or_else(full)?;
+    let transitions = feed.subscribe().ok_or_else(too_many_clients)?;
     let exits = inventory.runtime.exits();
     let subscription = Subscription {
         tracker: Tracker::new(&inventory.all().await?),
@@ -65,8 +66,9 @@ impl Subscription {
         };
         let ids = self.tracker.containers_of(&event.pod);
         let snapshot = self.inventory.only(Some(&event.pod), &ids).await?;
-        // Starts and exits arrive on different channels, so the exit may have come first and been
-        // ignored. Check the container's state now, so that the client still gets the exit.
+        // Starts and exits arrive on different channels, so the tracker may have received the exit
+        // first, and ignored it because it did not know the container yet. Check the container's
+        // state now, so that the client still gets the exit.
         let has_exited =
             (snapshot.container(&event.id)).is_ok_and(|found| !found.state.is_running());
         if event.stage == Stage::Started && has_exited {

@@ -1,4 +1,5 @@
-//! The calls of the CRI's `ImageService`. Each may block: the listener runs them off the async workers.
+//! The calls of the CRI's `ImageService`. The calls may block, because the CRI listener does not
+//! run them on the async worker threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +31,7 @@ pub(super) struct Images {
     /// Limits the number of CRI calls that read from disk concurrently.
     readers: Arc<Semaphore>,
     /// Caches the size of the image directory, which is slow to measure.
-    walks: Walks,
+    size_cache: Walks,
     pulls: Semaphore,
 }
 
@@ -43,7 +44,7 @@ impl Images {
         Self {
             server,
             readers,
-            walks: Walks::default(),
+            size_cache: Walks::default(),
             pulls: Semaphore::new(MAX_PULLS),
         }
     }
@@ -92,8 +93,8 @@ impl ImageService for Images {
         Ok(Response::new(response))
     }
 
-    /// The caller's credentials are tried first, like a pod's pull secret. If the pull needs them,
-    /// only pods with the same credentials may use the image.
+    /// The caller's credentials are tried first, like a pod's pull secret. If the registry
+    /// requires them, only pods with the same credentials may use the image.
     async fn pull_image(
         &self,
         request: Request<cri::PullImageRequest>,
@@ -140,15 +141,17 @@ impl ImageService for Images {
         Ok(Response::new(Empty {}))
     }
 
-    /// Until the store has been measured, the sum of its images' compressed sizes is reported instead.
+    /// Reports the disk usage of the image store. Until that has been measured, it reports the sum
+    /// of the images' compressed sizes.
     async fn image_fs_info(&self, _: Request<Empty>) -> Reply<cri::ImageFsInfoResponse> {
         let store = &self.server.images;
         let directory = store.directory().to_owned();
         let walk = async {
             Some(spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await)
         };
+        // The cache has one entry, with an empty key. It runs `walk` if that entry is outdated.
         let used = match self
-            .walks
+            .size_cache
             .size("", Instant::now() + MEASUREMENT_WAIT, walk)
             .await
         {

@@ -1,4 +1,5 @@
-//! Reads a CRI snapshot: the runtime's sandboxes and containers, with their pods and images.
+//! Reads the `Snapshot` from which CRI calls are answered: the runtime's sandboxes and containers,
+//! with their pods and images.
 //!
 //! The data comes from the runtime, so that `crictl` works without an API server.
 
@@ -36,7 +37,7 @@ pub(super) fn is_whole_id(id: &str) -> bool {
     id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Reads snapshots. Its methods block.
+/// Reads snapshots. Its methods do blocking I/O, although they are async.
 #[derive(Clone)]
 pub(super) struct Inventory {
     pub runtime: Arc<dyn Runtime>,
@@ -62,8 +63,10 @@ impl Inventory {
         for id in ids {
             containers.extend(self.runtime.container(id).await.map_err(status)?);
         }
-        let of_containers = containers.iter().map(|found| found.spec.pod_uid.as_str());
-        let pods: BTreeSet<&str> = of_containers.chain(pod).collect();
+        let pods_of_containers = containers
+            .iter()
+            .map(|container| container.spec.pod_uid.as_str());
+        let pods: BTreeSet<&str> = pods_of_containers.chain(pod).collect();
         let mut sandboxes = Vec::new();
         for uid in pods {
             sandboxes.extend(self.runtime.sandbox_of(uid).await.map_err(status)?);
@@ -97,11 +100,11 @@ impl Inventory {
 
     fn assemble(
         &self,
-        of_runtime: Vec<caravel_runtime::Sandbox>,
-        found: Vec<caravel_runtime::Container>,
+        runtime_sandboxes: Vec<caravel_runtime::Sandbox>,
+        runtime_containers: Vec<caravel_runtime::Container>,
     ) -> Snapshot {
         let mut sandboxes = BTreeMap::new();
-        for runtime in of_runtime {
+        for runtime in runtime_sandboxes {
             let described = Sandbox {
                 created_at: runtime.created_at,
                 runtime: Some(runtime.clone()),
@@ -113,11 +116,11 @@ impl Inventory {
         let mut containers = Vec::new();
         for caravel_runtime::Container {
             mut spec, state, ..
-        } in found
+        } in runtime_containers
         {
             // A container from before a reboot has no sandbox any more, so one is made up from its
             // labels.
-            let of_earlier_boot = || {
+            let sandbox_from_labels = || {
                 let mut sandbox = self.sandbox(&spec.pod_uid, &spec.labels);
                 if let caravel_runtime::ContainerState::Exited(exit)
                 | caravel_runtime::ContainerState::Interrupted(exit) = &state
@@ -127,17 +130,17 @@ impl Inventory {
                 Arc::new(sandbox)
             };
             let sandbox = sandboxes.entry(spec.pod_uid.clone());
-            let sandbox = sandbox.or_insert_with(of_earlier_boot).clone();
-            let label = |key: &str| spec.labels.get(key).cloned().unwrap_or_default();
-            let name = label(label::CONTAINER);
-            let attempt = label(label::RESTART).parse().unwrap_or(0);
-            let image_ref = label(label::IMAGE_ID);
+            let sandbox = sandbox.or_insert_with(sandbox_from_labels).clone();
+            let label_value = |key: &str| spec.labels.get(key).cloned().unwrap_or_default();
+            let name = label_value(label::CONTAINER);
+            let attempt = label_value(label::RESTART).parse().unwrap_or(0);
+            let image_ref = label_value(label::IMAGE_ID);
             let image_id = image_ids.entry(image_ref.clone()).or_insert_with(|| {
                 let image = self.images.get(&image_ref).ok().flatten();
                 image.map_or_else(|| image_ref.clone(), |image| image.id)
             });
-            let image_asked = label(label::REQUESTED_IMAGE);
-            let image_name = label(label::IMAGE);
+            let image_asked = label_value(label::REQUESTED_IMAGE);
+            let image_name = label_value(label::IMAGE);
             let pod = sandbox.pod.as_deref();
             let declared = pod.and_then(|pod| declaration(pod, &name));
             if let Some(resized) = pod.and_then(|pod| resized(pod, &spec.id)) {
@@ -194,16 +197,21 @@ fn declaration(pod: &Pod, name: &str) -> Option<v1::Container> {
     (found.cloned()).or_else(|| order::ephemeral(spec).find(|container| container.name == name))
 }
 
-/// Returns a container's current limits from the pod's status. The runtime records only those from before any resize.
+/// Returns a container's current limits from the pod's status, because the runtime records only the
+/// limits from before any in-place resize.
 fn resized(pod: &Pod, id: &str) -> Option<caravel_runtime::Resources> {
     let status = pod.status.as_ref()?;
     let lists = [&status.container_statuses, &status.init_container_statuses];
     let has_id = |status: &&v1::ContainerStatus| {
         (status.container_id.as_ref()).is_some_and(|url| url.ends_with(id))
     };
-    let own = lists.into_iter().flatten().flatten().find(has_id)?;
+    let container_status = lists.into_iter().flatten().flatten().find(has_id)?;
+    // Fill in the pod-level limits where the container has none, and convert to cgroup values.
     let container = v1::Container {
-        resources: qos::inherited(Some(own.resources.as_ref()?), status.resources.as_ref()),
+        resources: qos::inherited(
+            Some(container_status.resources.as_ref()?),
+            status.resources.as_ref(),
+        ),
         ..v1::Container::default()
     };
     Some(qos::container(&container))

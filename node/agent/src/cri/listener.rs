@@ -95,7 +95,7 @@ pub(super) async fn serve(server: Arc<CriServer>) -> Result<(), ListenError> {
 async fn connection(stream: UnixStream, services: Services, budget: Budget) {
     let service = service_fn(move |request| {
         let response = call(services.clone(), budget.clone(), request);
-        // Most calls read files, and encode responses of any size.
+        // Most calls read files and encode responses of any size, so they run as blocking work.
         caravel_host::offload(async { Ok::<_, Infallible>(response.await) })
     });
     let served = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
@@ -104,6 +104,8 @@ async fn connection(stream: UnixStream, services: Services, budget: Budget) {
         .max_send_buf_size(SEND_BUFFER)
         .keep_alive_interval(PING)
         .keep_alive_timeout(PING)
+        // Go's gRPC clients send the socket's path as `:authority`, which hyper would reject, so
+        // `AuthorityRewriter` replaces that header.
         .serve_connection(TokioIo::new(AuthorityRewriter::new(stream)), service);
     if let Err(error) = served.await {
         tracing::debug!(%error, "CRI connection");
@@ -116,6 +118,7 @@ async fn call(
     request: Request<Incoming>,
 ) -> Response<Body> {
     let path = request.uri().path();
+    // Refuse the CRI methods that this server does not serve.
     if let Some(refusal) = caravel_cri::refusal(path) {
         return refusal.into_http();
     }
@@ -125,6 +128,8 @@ async fn call(
     } else {
         services.runtime.call(request).await
     };
+    // Event streams are not buffered. Neither are errors, which have their gRPC status in the
+    // headers.
     if is_stream || response.headers().contains_key(Status::GRPC_STATUS) {
         return response;
     }

@@ -1,4 +1,5 @@
-//! The calls of the CRI's `RuntimeService`. Each may block: the listener runs them off the async workers.
+//! Implements the CRI's `RuntimeService`, for `crictl` and monitoring agents. The calls may block,
+//! because the listener runs them outside the async worker threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,12 +27,16 @@ type Reply<T> = Result<Response<T>, Status>;
 
 pub(super) struct Containers {
     server: Arc<CriServer>,
+    /// Reads snapshots of the runtime's sandboxes and containers.
     inventory: Inventory,
+    /// Reads resource usage statistics.
     meter: Meter,
+    /// Serves exec, attach and port forwarding.
     streams: Streams,
 }
 
 impl Containers {
+    /// `readers` limits the number of calls that read a snapshot at once.
     pub fn new(server: Arc<CriServer>, readers: Arc<Semaphore>) -> Self {
         let CriServer { runtime, pods, .. } = &*server;
         Self {
@@ -67,6 +72,8 @@ impl Containers {
             (self.server.events).container(pod, name, Kind::Normal, "Killing", message);
         }
         let signal = container.spec.labels.get(label::STOP_SIGNAL);
+        // Without the container's spec, no hook runs. `after` would list containers that must exit
+        // first.
         let order = stop::Order {
             pod: pod.unwrap_or_default(),
             container: None,
@@ -90,8 +97,8 @@ impl Containers {
     }
 }
 
-/// Maps `NotFound` to `None` for a full ID, because the CRI requires that stopping a deleted object succeeds. An unknown prefix is more
-/// likely a typo, and stays an error.
+/// Maps `NotFound` to `None` for a full ID, because the CRI requires that stopping a deleted object
+/// succeeds. An unknown prefix of an ID is more likely a typo, and stays an error.
 fn unless_deleted<T>(found: Result<T, Status>, id: &str) -> Result<Option<T>, Status> {
     match found {
         Err(status) if status.code() == Code::NotFound && inventory::is_whole_id(id) => Ok(None),
@@ -114,6 +121,8 @@ impl RuntimeService for Containers {
 
     async fn status(&self, request: Request<cri::StatusRequest>) -> Reply<cri::StatusResponse> {
         let problems = self.server.health.borrow().problems.clone();
+        // Each row has the parts of the node that a condition depends on, the condition's type,
+        // and its reason if it is false.
         let conditions = [
             (&[Part::Runtime][..], "RuntimeReady", "RuntimeNotReady"),
             (
@@ -187,7 +196,8 @@ impl RuntimeService for Containers {
         }))
     }
 
-    /// Kills the pod's containers. The pod keeps its namespaces and its IP address, whereas a kubelet would recreate them.
+    /// Kills the pod's containers. The pod keeps its Linux namespaces and its IP address, whereas a
+    /// kubelet would recreate the sandbox.
     async fn stop_pod_sandbox(&self, request: Request<IdRequest>) -> Reply<Empty> {
         let id = request.into_inner().id;
         let snapshot = self.inventory.all().await?;

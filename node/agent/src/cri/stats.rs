@@ -60,7 +60,8 @@ impl Meter {
         let deadline = Instant::now() + MEASUREMENT_WAIT;
         let mut all = Vec::new();
         for sandbox in selected {
-            let Some(runtime) = &sandbox.runtime else {
+            // This is absent if only containers from before a reboot are left.
+            let Some(runtime_sandbox) = &sandbox.runtime else {
                 continue;
             };
             let Ok(counters) = self.runtime.pod_stats(&sandbox.uid).await else {
@@ -72,7 +73,9 @@ impl Meter {
                 containers.extend(self.container(container, deadline).await);
             }
             let pid = snapshot.containers_of(sandbox).find_map(Container::pid);
-            let interfaces = pid.filter(|_| runtime.netns.is_some()).map(interfaces);
+            let interfaces = pid
+                .filter(|_| runtime_sandbox.netns.is_some())
+                .map(interfaces);
             all.push(stats::of_sandbox(
                 sandbox,
                 &sample,
@@ -94,6 +97,7 @@ impl Meter {
         let sample = self.sample(id, self.runtime.stats(id).await.ok()?);
         let runtime = self.runtime.clone();
         let owned_id = id.to_owned();
+        // `Runtime::written` measures the writable layer by walking its directories.
         let walk = async move { runtime.written(&owned_id).await.ok() };
         let written = self.walks.size(id, deadline, walk).await;
         let directory = &self.data_dir;
@@ -102,6 +106,7 @@ impl Meter {
     }
 
     fn sample(&self, id: &str, stats: Stats) -> Sample {
+        // Record this reading, so that `rates.of` returns the updated CPU usage rate.
         self.rates
             .rate(id, stats.cpu_nanos, std::time::Instant::now());
         Sample {
@@ -114,10 +119,10 @@ impl Meter {
     /// Forgets the measurements of containers and pods that no longer exist.
     fn prune(&self) {
         self.walks.prune();
-        let views = self.pods.list();
-        let containers = views.iter().flat_map(|view| view.containers.values());
+        let pods = self.pods.list();
+        let containers = pods.iter().flat_map(|pod| pod.containers.values());
         let ids = containers.filter_map(|container| container.id.as_deref());
-        let known = BTreeSet::from_iter(ids.chain(views.iter().map(|view| view.uid.as_str())));
+        let known = BTreeSet::from_iter(ids.chain(pods.iter().map(|pod| pod.uid.as_str())));
         self.rates.retain(&known);
     }
 }

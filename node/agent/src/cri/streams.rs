@@ -1,4 +1,5 @@
-//! Exec, attach and port-forward for CRI clients, over the same protocols as on the node's own server.
+//! Serves exec, attach and port-forward to CRI clients, over the same streaming protocols as the
+//! node's kubelet API.
 
 mod url;
 
@@ -128,7 +129,8 @@ impl Streams {
         })
     }
 
-    /// Runs a command to completion. It is killed with its children at its timeout, or when the client cancels the call.
+    /// Runs a command to completion. The command and its children are killed at the request's
+    /// timeout, or when the client cancels the call.
     pub async fn exec_sync(
         &self,
         id: &str,
@@ -194,8 +196,9 @@ async fn read_limited(output: Option<Output>) -> Vec<u8> {
     bytes
 }
 
-/// Makes the session fail if the client stops reading. Otherwise the container's shim would wait
-/// for this client, and block the container's output for minutes.
+/// Makes the session fail if the client stops reading. Otherwise the shim, the process that
+/// supervises the container, would wait for this client, and block the container's output for
+/// minutes.
 fn disconnect_when_stalled(mut session: Session) -> Session {
     let stdout = relay(&mut session.stdout);
     let stderr = relay(&mut session.stderr);

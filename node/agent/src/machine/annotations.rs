@@ -1,5 +1,5 @@
-//! Maintains the Node's annotations, from which other nodes and the control plane learn its network
-//! details and its free disk space.
+//! Maintains the Node's annotations, from which other nodes and the control plane learn this node's
+//! network details and its free disk space.
 
 pub(crate) mod free_space;
 
@@ -18,7 +18,8 @@ use kube::runtime::reflector::{ObjectRef, Store};
 /// comparison needs no API request.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// The value of the annotation `POD_NETWORK`. A node with the built-in network does not have it.
+/// The value of the annotation `POD_NETWORK`. A node with the built-in pod network has no such
+/// annotation.
 fn pod_network(mode: NetworkMode) -> Option<String> {
     match mode {
         NetworkMode::Builtin => None,
@@ -32,6 +33,7 @@ pub(crate) struct Annotator {
     pub node: String,
     pub network_mode: NetworkMode,
     pub api: Api,
+    /// The wanted annotations, which other tasks of the node set. A value of `None` removes one.
     pub annotations: Annotations,
     pub nodes: Store<Node>,
 }
@@ -66,6 +68,7 @@ impl Annotator {
                         tracing::warn!(%error, "the node's annotations are not written");
                     }
                 }
+                // This stays true only if the wanted values change before the wait below times out.
                 changed_after_write = differs;
             }
             changed_after_write &= tokio::time::timeout(PERIOD, changes.changed())

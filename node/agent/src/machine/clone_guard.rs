@@ -1,8 +1,9 @@
-//! Detects a clone, which is a machine with a copy of a running node's disk. The clone must not register as that node and start its pods.
+//! Detects a clone, which is a machine with a copy of a running node's disk. The clone must not
+//! register as that node, or start that node's pods.
 //!
 //! A clone is indistinguishable from a node that rebooted with a new address, until one of two
-//! things happens. If the Lease is renewed, the *original* machine is still running, and this one
-//! is a clone. If the Lease expires, this machine may register.
+//! things happens. If the node's Lease is renewed, the *original* machine is still running, and
+//! this machine is a clone. If the Lease expires, this machine may register.
 
 use std::time::Duration;
 
@@ -26,8 +27,8 @@ pub(super) enum Conflict {
 
 const PAUSE: Duration = Duration::from_secs(3);
 
-/// Fails while `node` belongs to another machine. It sleeps before it fails, to slow down the
-/// caller's retries.
+/// Fails while `node` belongs to another machine. This function sleeps before it fails, to slow
+/// down the caller's retries.
 pub(super) async fn check(
     config: &NodeConfig,
     boot_id: &str,
@@ -35,11 +36,14 @@ pub(super) async fn check(
     node: &Node,
 ) -> kube::Result<()> {
     let addresses = Vec::from_iter(config.node_ips());
+    // The address of the machine that last wrote the Node's status, unless that is this machine.
     let Some(other) = other_machine(node, &addresses, boot_id) else {
         return Ok(());
     };
     let leases = api.namespaced::<Lease>("kube-node-lease");
     let lease = api.request(leases.get_opt(&config.name)).await?;
+    // This state persists between calls. It becomes `Exists` once `observe` has seen two different
+    // renewal times.
     let original = &config.daemon.original;
     if let Some(renewed) = lease.and_then(|lease| lease.spec?.renew_time) {
         original.lock().observe(renewed);

@@ -1,5 +1,5 @@
 //! Prepares the Node for a cloud controller manager, which then maintains the Node's addresses.
-//! Pure.
+//! This module does no I/O.
 //!
 //! Upstream: `initialNode` in pkg/kubelet/kubelet_node_status.go, and `NodeAddress` in pkg/kubelet/nodestatus/setters.go.
 
@@ -28,12 +28,14 @@ pub(super) fn prepare(node: &mut Node, own: &[IpAddr]) {
     }
 }
 
-/// Adapts a patch of the Node's status. `known` is the current Node. `own` has the machine's own IP
-/// addresses if it has a cloud provider, and is `None` otherwise.
+/// Adapts a patch of the Node's status, and keeps the annotation `PROVIDED_NODE_IP` up to date.
+/// `known` is the current Node. `own` has the machine's own IP addresses if the machine has a cloud
+/// provider, and is `None` otherwise.
 ///
-/// With a cloud provider, `status.addresses` is normally removed from the patch, so that it does
-/// not overwrite the addresses that the cloud controller has set. It stays in the patch if the
-/// machine's own addresses have changed, because the cloud controller's are then outdated too.
+/// With a cloud provider, `status.addresses` is normally removed from the patch, so that the patch
+/// does not overwrite the addresses that the cloud controller has set. The field stays in the patch
+/// if the machine's own addresses have changed, because the cloud controller's addresses are then
+/// outdated too.
 pub(super) fn adapt(patch: &mut Value, known: &Node, own: Option<&[IpAddr]>) {
     let wanted = own.map(annotation);
     let annotations = known.metadata.annotations.as_ref();

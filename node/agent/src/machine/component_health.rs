@@ -9,8 +9,8 @@ use caravel_node_state::health::{self, Health, Part};
 use caravel_supervisor::Statuses;
 use tokio::sync::watch;
 
-/// The names of the two components that report a problem. The first detects it, and the second
-/// writes the Node's status.
+/// The names of the two components that are needed to report NotReady. `component-health` detects
+/// that another component is down, and `node-status` writes the Node's status.
 pub(crate) const COMPONENT_HEALTH: &str = "component-health";
 pub(crate) const NODE_STATUS: &str = "node-status";
 
@@ -31,9 +31,9 @@ impl ComponentHealth {
     }
 }
 
-/// Returns the name of one of the two reporting components if it is down. The node cannot report
-/// NotReady then, so it stops renewing its Lease instead, and the control plane marks it as
-/// unhealthy.
+/// Returns the name of `node-status` or `component-health` if that component is down. The node
+/// cannot report NotReady then. It stops renewing its Lease instead, so that the control plane
+/// marks the node as unhealthy.
 pub(super) fn failed_reporter(statuses: &Statuses) -> Option<&'static str> {
     [NODE_STATUS, COMPONENT_HEALTH]
         .into_iter()
@@ -57,6 +57,7 @@ mod tests {
                 statuses: statuses.clone(),
                 health: health.clone(),
             };
+            // The component stays busy for longer than it announces, and so counts as stalled.
             let stall = async {
                 let _stall_guard = busy_for(PERIOD);
                 sleep(PERIOD * 5).await;

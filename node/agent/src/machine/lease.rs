@@ -1,9 +1,11 @@
-//! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s, and more often while
-//! fenced pods run. An idle node sends nothing else.
+//! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s. An idle node sends nothing
+//! else.
 //!
-//! A *fenced* pod has opted in to run only while the node keeps renewing. The *ledger* has each
-//! such pod's deadline, which every renewal moves. The *enforcer* is a process outside the daemon
-//! that kills the pod if the deadline passes, and can use a watchdog device to reset the machine.
+//! A *fenced* pod has opted in to run only while the node keeps renewing its Lease. Renewals are
+//! more frequent while such pods run. The *ledger* has each fenced pod's deadline, which every
+//! renewal extends. Its `time_left` is the time until the last of these deadlines. The *enforcer*
+//! is a process outside the daemon that kills the pod if the deadline passes, and can arm a
+//! watchdog device that resets the machine.
 //!
 //! The renewer has its own thread and its own connection, so a node that is busy with pods stays
 //! Ready. Follows pkg/kubelet's use of component-helpers/apimachinery/lease.
@@ -67,9 +69,10 @@ impl Renewer {
     }
 
     async fn renew_periodically(mut self) -> Infallible {
-        // Registration fails on a machine whose disk was cloned from a running node. Waiting for it
-        // keeps such a clone from renewing the original's Lease. A node with running fenced pods
-        // cannot be a clone, because no deadline survives a boot, and it must renew immediately.
+        // Registration fails on a machine whose disk was cloned from a running node. Waiting for
+        // the registration keeps such a clone from renewing the original's Lease. A node with
+        // running fenced pods does not wait, because it must renew immediately. It cannot be a
+        // clone, since no deadline survives a boot.
         if self.ledger.time_left().is_zero() {
             _ = self
                 .registered
@@ -84,7 +87,7 @@ impl Renewer {
         loop {
             if let Some(lease) = self.try_renew(&api, last.as_ref(), failures).await {
                 // An API server that is configured with a shorter node grace period lowers the
-                // Lease's duration. Renew at least four times within the duration that it stored.
+                // Lease's duration. Renew at least four times within the stored duration.
                 let spec = lease.spec.as_ref();
                 let seconds = spec
                     .and_then(|spec| spec.lease_duration_seconds)
@@ -100,6 +103,8 @@ impl Renewer {
             self.heartbeat
                 .lock()
                 .record(failures == 0, std::time::Instant::now());
+            // With fenced pods, pause for at most the shorter renewal period of fencing. While a
+            // deadline is still running, also keep the back-off short.
             let pause = if self.ledger.is_empty() {
                 pause(period, failures)
             } else if self.ledger.time_left().is_zero() {
@@ -107,11 +112,13 @@ impl Renewer {
             } else {
                 pause(period, failures.min(2)).min(self.ledger.settings().period())
             };
+            // The pause ends early if a fenced pod needs a renewal before it can start.
             _ = tokio::time::timeout(pause, self.ledger.until_urgent()).await;
         }
     }
 
-    /// Emits an Event if the watchdog is unreliable. Fenced pods keep running, because they are as safe as on a node without a watchdog.
+    /// Emits an Event if the watchdog is unreliable. Fenced pods keep running, because they are no
+    /// less safe than on a node without a watchdog.
     fn warn_of_watchdog(&self, warned_at: &mut Option<Instant>) {
         if !self.ledger.is_empty()
             && warned_at.is_none_or(|at| at.elapsed() > WARN_EVERY)
@@ -128,6 +135,8 @@ impl Renewer {
         // The supervisor reports a stall if this guard is held for too long. That cannot happen
         // merely because a server is slow, since each request has a deadline.
         let _stall_guard = busy();
+        // The enforcer runs only while there are fenced pods. `ensure` starts it if necessary, and
+        // returns the watchdog's timeout, which is zero without a watchdog.
         let watchdog = if self.ledger.is_empty() {
             self.enforcer.dismiss();
             Ok(None)
@@ -156,6 +165,7 @@ impl Renewer {
         } else {
             renew(api, &self.node, last).await
         };
+        // Tell the fenced pods that this attempt is over, and why it failed if it did.
         let problem = watchdog
             .inspect_err(|error| tracing::error!(%error, "fenced pods cannot run"))
             .err();
@@ -186,7 +196,8 @@ fn spec(name: &str, now: Timestamp) -> LeaseSpec {
 }
 
 /// Renews the Lease on a node without fenced pods, and removes the annotation in which earlier
-/// renewals listed such pods. `last` is the result of the previous renewal.
+/// renewals listed such pods. `last` is the result of the previous renewal. `api.heartbeat` runs a
+/// request with a short deadline.
 async fn renew(api: &Api, name: &str, last: Option<&Lease>) -> kube::Result<Lease> {
     let leases = api.namespaced::<Lease>(NAMESPACE);
     let spec = spec(name, time::now_micro());
@@ -205,6 +216,7 @@ async fn renew(api: &Api, name: &str, last: Option<&Lease>) -> kube::Result<Leas
             // The owner must be the current Node, or the Lease would be garbage collected.
             let nodes = caravel_client::Api::<Node>::all(api.client());
             let Some(node) = api.heartbeat(nodes.get_opt(name)).await? else {
+                // The Node does not exist, so no Lease is created.
                 return Ok(Lease::default());
             };
             let owner = OwnerReference {

@@ -1,4 +1,4 @@
-//! Removes the temporary files of writes that the previous daemon did not finish.
+//! Removes the temporary files of writes that the daemon did not finish before it last exited.
 
 use std::fs;
 use std::path::Path;
@@ -6,7 +6,8 @@ use std::path::Path;
 use caravel_host::files::is_temporary;
 
 /// The directories to clean, relative to the data directory. The daemon writes to them whenever
-/// pods are added or removed. No other process does, so any temporary file in them is a leftover.
+/// pods are added or removed. No other process writes to them, so any temporary file in them is a
+/// leftover.
 const DIRECTORIES: [&str; 2] = [".", "fencing"];
 
 /// Call this before anything is written to the data directory.
@@ -29,8 +30,9 @@ mod tests {
 
     #[test]
     fn only_the_daemons_unfinished_writes_are_removed() {
-        // Each file gets two unfinished replacements beside it. `volumes` is not cleaned, so all
-        // three entries stay there.
+        // Each `Replacement` is an unfinished write, and creates a temporary file next to the real
+        // file. The directory `volumes` is not cleaned, so it keeps the file and both temporary
+        // files.
         for (file, entries_left) in [("csi.json", 1), ("fencing/uid", 1), ("volumes/a.part", 3)] {
             let top = tempfile::tempdir().unwrap();
             let path = top.path().join(file);

@@ -1,4 +1,4 @@
-//! Computes the Node's status: capacity, versions, addresses, images, conditions. Pure.
+//! Computes the Node's status: capacity, versions, addresses, images, conditions. It does no I/O.
 //!
 //! Reasons and messages follow pkg/kubelet/nodestatus/setters.go.
 
@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{
     ContainerImage, DaemonEndpoint, Node, NodeAddress, NodeCondition, NodeDaemonEndpoints,
     NodeFeatures, NodeStatus, NodeSwapStatus, NodeSystemInfo,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityText;
 use sha2::{Digest as _, Sha256};
 
 use crate::config::NodeConfig;
@@ -44,7 +44,8 @@ pub(crate) fn labels(config: &NodeConfig) -> BTreeMap<String, String> {
         .collect()
 }
 
-/// A node's name may have 253 characters, but a label's value only 63. A digest keeps shortened names apart.
+/// A node's name may have 253 characters, but a label's value only 63. A long name is
+/// truncated, and a hash is appended to keep it unique.
 fn hostname_label(name: &str) -> String {
     if name.len() <= 63 {
         return name.to_owned();
@@ -75,13 +76,13 @@ pub(crate) fn status(
     known: &Node,
     now: Timestamp,
 ) -> NodeStatus {
-    let kib = |bytes: i64| Text(format!("{}Ki", bytes.max(0) / 1024));
-    let amounts = |cpu: i64, memory: i64, storage: i64| -> BTreeMap<String, Text> {
+    let kib = |bytes: i64| QuantityText(format!("{}Ki", bytes.max(0) / 1024));
+    let amounts = |cpu: i64, memory: i64, storage: i64| -> BTreeMap<String, QuantityText> {
         [
-            ("cpu", Text(Quantity::from_milli(cpu).canonical())),
+            ("cpu", QuantityText(Quantity::from_milli(cpu).canonical())),
             ("memory", kib(memory)),
             ("ephemeral-storage", kib(storage)),
-            ("pods", Text(config.max_pods.to_string())),
+            ("pods", QuantityText(config.max_pods.to_string())),
         ]
         .into_iter()
         .map(|(name, amount)| (name.to_owned(), amount))
@@ -158,12 +159,13 @@ pub(crate) fn status(
 }
 
 /// Makes a status patch replace the address list, keeping the addresses that other clients have
-/// added. A strategic merge would not work, because it merges by type, which both addresses of a
-/// dual-stack node share.
+/// added. A strategic merge would not work, because it merges addresses by their type, and both
+/// addresses of a dual-stack node have the same type.
 ///
 /// `sets_external` is whether this node is configured with external IPs. The annotation
-/// `SETS_EXTERNAL_IP` remembers that, so that those addresses are removed when the setting is,
-/// while a cloud controller's are kept.
+/// `SETS_EXTERNAL_IP` records this on the Node. If the setting is later removed, the annotation
+/// shows that the external IPs are the node's own and must be removed too. External IPs that a
+/// cloud controller has added to a node without the setting are kept.
 pub(crate) fn replace_addresses(patch: &mut serde_json::Value, known: &Node, sets_external: bool) {
     let annotations = known.metadata.annotations.as_ref();
     let has_set_external = annotations.is_some_and(|all| all.contains_key(SETS_EXTERNAL_IP));
@@ -218,6 +220,7 @@ pub(crate) fn has_same_facts(a: Option<&NodeStatus>, b: Option<&NodeStatus>) -> 
 }
 
 fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeCondition> {
+    // `healthy` and `unhealthy` are each a reason and a message.
     let pressure = |kind: &'static str,
                     is_under_pressure: bool,
                     healthy: [&'static str; 2],

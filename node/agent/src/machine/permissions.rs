@@ -1,4 +1,4 @@
-//! Denies other users of the machine access to the node's directories, which hold pods' Secrets,
+//! Keeps the machine's other users out of the node's directories, which hold pods' Secrets,
 //! tokens and environments. Permissions that an earlier release left open are tightened at the next
 //! start.
 

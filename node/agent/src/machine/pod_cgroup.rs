@@ -1,4 +1,5 @@
-//! Limits the cgroup of all pods to the node's allocatable resources, and follows changes of the machine's size.
+//! Limits the cgroup of all pods to the node's allocatable resources, and updates the limits when
+//! the machine's CPUs or memory change.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -32,6 +33,7 @@ pub(crate) struct PodCgroup {
 
 impl PodCgroup {
     pub async fn run(self) -> Infallible {
+        // This sets `limited` even if the task panics.
         let _gate = OpenOnDrop(self.limited.clone());
         // Lift any PID limit from an earlier configuration. This fails harmlessly on a machine without the pids controller.
         _ = self.shims.limit_all_pods(&Resources {
@@ -40,16 +42,16 @@ impl PodCgroup {
         });
         let mut applied = None;
         loop {
-            // A warning is shown to the administrator for as long as its value is alive, which is
-            // until the next check.
+            // A warning is shown to the administrator until it is dropped. This one is dropped just
+            // before the next check.
             let _warning = blocking(|| self.reconcile(&mut applied));
             self.limited.send_replace(true);
             tokio::time::sleep(PERIOD).await;
         }
     }
 
-    /// Writes the limits if they differ from `applied`. That fails if the pods already use more
-    /// than the new limits. It must not keep the node from starting, so a failure is only a
+    /// Writes the limits if they differ from `applied`. The write fails if the pods already use
+    /// more than the new limits. A failure must not keep the node from starting, so it is only a
     /// warning.
     fn reconcile(&self, applied: &mut Option<Resources>) -> Option<Warning> {
         let reserved = &self.reserved;

@@ -42,6 +42,7 @@ pub(super) async fn find<F: Future<Output = kube::Result<()>>>(
 }
 
 fn is_suspect(key: &str, value: &str) -> bool {
+    // `qualified_name` and `label_value` return lists of validation errors.
     key.contains("kubernetes.io/")
         || key.contains("k8s.io/")
         || !qualified_name(key).is_empty()
@@ -62,7 +63,8 @@ mod tests {
             ("team", "a"),
         ];
         let labels = Labels::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
-        // The fake server rejects a Node that has one of the keys with this status code.
+        // The fake server responds with `code` if the Node has one of `keys`. The last column has
+        // the labels that must be dropped.
         for (code, keys, expected) in [
             (403, vec![ROLE], vec![ROLE]),
             (422, vec!["worker"], vec!["worker"]),

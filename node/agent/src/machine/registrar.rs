@@ -50,6 +50,8 @@ impl Registrar {
         }
     }
 
+    /// Uses dry runs to find the configured labels that the API server refuses. Removes each of
+    /// them from `labels`, with a warning.
     async fn drop_refused_labels(&self, labels: &mut Labels) {
         let dry_run = |labels| self.dry_run(labels);
         let refused = refused_labels::find(labels, &self.config.labels, dry_run).await;
@@ -102,7 +104,7 @@ impl Registrar {
             }
             found => found?,
         };
-        // The client talks to the node's local cache of API objects, which is read-only.
+        // An offline node reads from its local cache of API objects, and cannot update the Node.
         if self.config.is_offline() {
             return Ok(node);
         }
@@ -128,7 +130,8 @@ impl Registrar {
             .await
     }
 
-    /// Gives an existing Node the configured provider ID, unless it has one: the field cannot be changed.
+    /// Gives an existing Node the configured provider ID, unless the Node already has a provider
+    /// ID, which cannot be changed.
     async fn set_provider_id(&self, node: Node) -> kube::Result<Node> {
         let Some(wanted) = &self.config.provider_id else {
             return Ok(node);
@@ -151,6 +154,7 @@ impl Registrar {
     }
 
     fn new_node(&self, labels: &Labels) -> Node {
+        // These are the annotations that the agent's other components want on the Node.
         let desired = self.annotations.subscribe().borrow().clone();
         let annotations = desired
             .into_iter()
@@ -173,8 +177,9 @@ impl Registrar {
             }),
             status: Some(status),
         };
-        if let Some(own) = self.config.provided_ips() {
-            cloud_provider::prepare(&mut node, &own);
+        // With a cloud provider, taint the Node as uninitialized, and annotate it with its IPs.
+        if let Some(node_ips) = self.config.provided_ips() {
+            cloud_provider::prepare(&mut node, &node_ips);
         }
         node
     }

@@ -1,6 +1,6 @@
-//! Registers the node at start-up, which most of the agent waits for. If no API server responds in
-//! time, the node is *standalone* until one does: it runs its static pods on the pod network that
-//! it saved earlier (ADR 53).
+//! Registers the node at start-up. Most of the agent waits for the registration. If no API server
+//! responds in time, the node is *standalone* until one does: it runs its static pods on the pod
+//! network that it saved earlier (ADR 53).
 
 use std::time::Duration;
 
@@ -23,10 +23,12 @@ const WAIT_FOR_SERVER: Duration = Duration::from_secs(10);
 pub(crate) struct Registration {
     pub registrar: Registrar,
     pub connectivity: Connectivity,
+    /// The static pods that the node should run.
     pub statics: watch::Receiver<DesiredPods>,
+    /// Sets up the pod network while the node is standalone.
     pub network: Standalone,
     pub health: watch::Sender<Health>,
-    /// Receives the registered Node, before `registered` becomes true.
+    /// The registered Node is sent on this channel before `registered` becomes true.
     pub node: watch::Sender<Node>,
     pub registered: watch::Sender<bool>,
 }
@@ -56,6 +58,7 @@ impl Registration {
             }
             () = &mut register => {}
         }
+        // An offline node has only talked to its local cache of the API, not to an API server.
         if !self.connectivity.is_offline() {
             tracing::info!(node = self.registrar.config.name, "node registered");
         }

@@ -24,7 +24,9 @@ pub(crate) struct ImageFiles {
     pub node: String,
     pub node_events: Events,
     pub images: ImageStore,
+    /// The path of `registries.yaml`.
     pub registries: PathBuf,
+    /// The directories of image archives.
     pub directories: Vec<PathBuf>,
     /// Becomes true once the archives that were present at start-up are imported. Only pods whose image is missing wait for that.
     pub imported: watch::Sender<bool>,
@@ -32,6 +34,7 @@ pub(crate) struct ImageFiles {
 
 impl ImageFiles {
     pub async fn run(self) -> Infallible {
+        // Set `imported` to true even if this task panics, so that no pod waits forever.
         let _gate = OpenOnDrop(self.imported.clone());
         caravel_host::offload(Box::pin(follow(self))).await
     }
@@ -48,9 +51,10 @@ async fn follow(inputs: ImageFiles) -> Infallible {
     } = inputs;
     let events = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).ok();
     let events = events.and_then(|descriptor| caravel_runtime::async_fd(descriptor).ok());
-    let (mut loaded, mut imported_listing) = (None, None);
-    // A warning is shown to the administrator for as long as its value is alive.
+    let (mut loaded_version, mut imported_listing) = (None, None);
+    // A `Warning` is shown to the administrator until it is dropped.
     let mut registries_warning = None;
+    // Whether `registries.yaml` names a missing file. If so, it is loaded again in every round.
     let mut lacks_files = false;
     let mut archive_warnings = Vec::new();
     loop {
@@ -64,8 +68,8 @@ async fn follow(inputs: ImageFiles) -> Infallible {
             let _ = inotify::add_watch(events.get_ref(), directory, flags);
         }
         let current = Some(version(&registries));
-        if loaded != current || std::mem::take(&mut lacks_files) {
-            loaded = current;
+        if loaded_version != current || std::mem::take(&mut lacks_files) {
+            loaded_version = current;
             drop(registries_warning.take());
             match Registries::load(&registries) {
                 Ok(valid) => {

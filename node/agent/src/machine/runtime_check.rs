@@ -1,7 +1,7 @@
 //! Keeps the node NotReady while it cannot run a container.
 //!
-//! The check runs a *trial*, which is a throwaway container. It runs when the daemon starts, repeatedly while it fails, and after a pod's
-//! container has failed to start.
+//! The check runs a *trial*, which is a throwaway container. A trial runs when the daemon starts,
+//! and after a pod's container has failed to start. A failed trial is repeated until one succeeds.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -34,16 +34,16 @@ pub(crate) struct RuntimeCheck {
 }
 
 impl RuntimeCheck {
-    /// Runs the trials. Start-up waits for the first one only if the node has no pod sandboxes. A
-    /// node that has some has merely restarted its daemon, and a single failed trial must not
-    /// remove its pods from their Services.
+    /// Runs the trials. The daemon's start-up waits for the first trial only if the node has no pod
+    /// sandboxes. A node with sandboxes has merely restarted its daemon, and a single failed trial
+    /// must not remove its pods from their Services.
     pub async fn run(self) -> Infallible {
         let sandboxes = self.runtime.sandboxes().await;
         if sandboxes.is_ok_and(|sandboxes| !sandboxes.is_empty()) {
             self.checked.send_replace(true);
         }
         // A node that is known to run containers tolerates a few failures. Any other node is
-        // NotReady after the first.
+        // NotReady after the first failure.
         let has_run_containers =
             *self.checked.borrow() && !self.health.borrow().problems.contains_key(&Part::Runtime);
         let mut failures = if has_run_containers {
@@ -74,7 +74,8 @@ impl RuntimeCheck {
 async fn problem(runtime: &dyn Runtime, runtimes_dir: &Path) -> Option<String> {
     // The supervisor reports a stall if this guard is held for too long.
     let _stall_guard = caravel_supervisor::busy();
-    // With an external default runtime, the trial only tests mounting a root file system.
+    // If `runtimes_dir` configures an external OCI runtime as the default, the trial only tests
+    // mounting a root file system.
     let is_external = caravel_host::blocking(|| handler::default(runtimes_dir)).is_some();
     let problem = match runtime.trial(is_external).await {
         // A full disk is reported as DiskPressure instead. NotReady would also remove the running pods from their Services.
@@ -84,6 +85,7 @@ async fn problem(runtime: &dyn Runtime, runtimes_dir: &Path) -> Option<String> {
             error.remedy()
         )),
     };
+    // Record the result for the readiness check of an upgrade.
     caravel_upgrade::readiness::runs_containers(problem.is_none());
     problem
 }

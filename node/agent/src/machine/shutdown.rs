@@ -1,10 +1,10 @@
 //! Graceful node shutdown: stops pods in order of priority, lowest first, within one time budget.
 //!
 //! Upstream (`pkg/kubelet/nodeshutdown`) fails every pod. We fail only the pods that never restart,
-//! and those that a built-in controller replaces. The others are *suspended*: they are stopped now
-//! and run again after the boot. If the node keeps an *offline cache* of API objects, to run its
-//! pods without an API server, the pods of controllers are suspended too, because the control plane
-//! may be unreachable after the boot.
+//! and those that a built-in controller replaces. The other pods are *suspended*: they are stopped
+//! now and run again after the boot. A node can keep an *offline cache* of API objects, in order to
+//! run its pods without an API server. Such a node also suspends the pods that a controller would
+//! replace, because the control plane may be unreachable after the boot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,6 +36,7 @@ const POLL: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(crate) struct GracefulShutdown {
+    /// The signal that the machine is shutting down, and the time budget.
     pub drain: Drain,
     pub offline: OfflineMode,
     pub pods: Pods,
@@ -50,6 +51,7 @@ pub(crate) struct GracefulShutdown {
 impl GracefulShutdown {
     /// Waits for the machine's shutdown, and returns when the pods have stopped.
     pub async fn run(self) {
+        // Whoever requests the shutdown waits for this lock, and so for the pods to stop.
         let _pending = self.drain.pending.lock().await;
         self.drain.requested.cancelled().await;
         self.stop_pods(self.drain.grace).await;
@@ -86,6 +88,8 @@ impl GracefulShutdown {
                     .send_modify(|all| drop(all.insert(view.uid.clone(), demand)));
             }
             let until = Instant::now() + Duration::from_secs(grace.unsigned_abs());
+            // `stopped` has the pods that were told to stop. Wait until none of them has a running
+            // container.
             let has_stopped = |view: &PodView| !stopped.contains(&view.uid) || !view.runs;
             self.wait_for_all(until.min(deadline) + SLACK, has_stopped)
                 .await;
@@ -94,9 +98,11 @@ impl GracefulShutdown {
             let unmounted = futures::future::join_all(group.iter().map(|view| self.unmount(view)));
             let _ = tokio::time::timeout_at(until, unmounted).await;
         }
+        // A node that runs from its offline cache has no API server to report to.
         if matches!(self.offline, OfflineMode::Active(_)) {
             return;
         }
+        // Wait until the API server has each pod's final status, and then the Node's condition.
         let is_reported = |view: &PodView| !view.runs && view.reported;
         let until = Instant::now() + REPORT;
         self.wait_for_all(until, is_reported).await;
@@ -115,8 +121,8 @@ impl GracefulShutdown {
         }
     }
 
-    async fn wait_for_all(&self, until: Instant, holds: impl Fn(&PodView) -> bool) {
-        while Instant::now() < until && !self.pods.list().iter().all(|view| holds(view)) {
+    async fn wait_for_all(&self, until: Instant, condition: impl Fn(&PodView) -> bool) {
+        while Instant::now() < until && !self.pods.list().iter().all(|view| condition(view)) {
             tokio::time::sleep(POLL).await;
         }
     }
@@ -130,8 +136,9 @@ fn longest_grace(group: &[Arc<PodView>]) -> i64 {
         .unwrap_or(0)
 }
 
-/// Returns the grace period for the next priority group. `wanted` has the seconds that each remaining group wants, and `left` is the
-/// remaining budget. The group gets what the later groups leave over, but at least an equal share, and never more than it wants.
+/// Returns the grace period for the next priority group. `wanted` has the seconds that each
+/// remaining group wants, and `left` is the remaining budget. The next group gets the budget minus
+/// what the later groups want, but at least an equal share, and never more than it wants.
 fn grace_for_next_group(left: i64, wanted: &[i64]) -> i64 {
     let Some((first, later)) = wanted.split_first() else {
         return 0;

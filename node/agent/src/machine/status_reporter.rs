@@ -1,4 +1,5 @@
-//! Writes the Node's status when it changes, when another client has changed it, and at long intervals otherwise.
+//! Writes the Node's status: when the node's state changes, when another client has overwritten the
+//! status, and at long intervals otherwise.
 //!
 //! Never removes a label, taint or condition that somebody else set. Upstream: pkg/kubelet/kubelet_node_status.go.
 
@@ -27,7 +28,7 @@ use super::{cloud_provider, extended_resources, node_status};
 use crate::config::NodeConfig;
 use crate::container::handler;
 
-const RETRY: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often the machine's state is read.
 const PERIOD: Duration = Duration::from_secs(10);
 /// How often the cached Node is checked, which needs no API request.
@@ -45,10 +46,11 @@ pub(crate) struct StatusReporter {
     pub images: Arc<dyn Images>,
     pub devices: Devices,
     pub health: watch::Receiver<Health>,
-    /// Receives the health that was last written.
+    /// Publishes the health that was last written to the API.
     pub reported_health: watch::Sender<Health>,
     pub registered_node: watch::Receiver<Node>,
-    /// The watched Node. It shows what others have written, such as `Ready=Unknown` after the node was unreachable.
+    /// The watch cache, which holds this Node. It shows what others have written, such as
+    /// `Ready=Unknown` after the node was unreachable.
     pub nodes: Store<Node>,
     /// Registers a deleted Node again.
     pub registrar: Registrar,
@@ -80,11 +82,12 @@ impl StatusReporter {
         if !self.has_started.swap(true, Ordering::Relaxed) {
             self.start(&node).await;
         }
-        let mut last: Option<Observed> = None;
+        let mut last_written: Option<Observed> = None;
         let mut was_cached = false;
-        // The status in the response to the last write, and when that arrived.
+        // The status in the response to the last write, and the time of that response.
         let mut stored = node.status.clone();
         let mut written_at = Instant::now();
+        // The version from the watch cache that last replaced `node`.
         let mut last_adopted: Option<Arc<Node>> = None;
         let mut devices = self.devices.counts();
         loop {
@@ -96,9 +99,9 @@ impl StatusReporter {
             // If the Node has left the cache, write anyway: a 404 confirms the deletion, and the node then registers again.
             let is_deleted = was_cached && watched.is_none();
             was_cached = watched.is_some();
-            // Use the watched Node as the current one if it is newer than `node`. If it is still
-            // older a whole `PERIOD` after our last write, the datastore was restored from a
-            // backup, so use it then too.
+            // Replace `node` with the watched Node if the watched one is newer. Also do so if it is
+            // still older a whole `PERIOD` after the last write, which means that the datastore was
+            // restored from a backup.
             if let Some(watched) = watched
                 && last_adopted
                     .as_ref()
@@ -108,11 +111,14 @@ impl StatusReporter {
                 node = (*watched).clone();
                 last_adopted = Some(watched);
             }
+            // `has_same_facts` compares the statuses apart from their conditions and volumes.
             if is_deleted
-                || last.as_ref().is_none_or(|last| last.differs(&observed))
+                || last_written
+                    .as_ref()
+                    .is_none_or(|last| last.differs(&observed))
                 || !node_status::has_same_facts(node.status.as_ref(), stored.as_ref())
                 || !node_status::has_conditions_of(&node, &observed.health)
-                || !self.extended_changes(&node).is_empty()
+                || !self.extended_resource_changes(&node).is_empty()
                 || written_at.elapsed() >= self.config.status_report
             {
                 match Box::pin(self.write(&node, &observed)).await {
@@ -120,16 +126,16 @@ impl StatusReporter {
                         node = written;
                         stored.clone_from(&node.status);
                         written_at = Instant::now();
-                        last = Some(observed);
+                        last_written = Some(observed);
                     }
                     Err(error) => {
                         drop(stall_guard);
                         tracing::warn!(%error, "node status not written");
                         if code(&error) == Some(404) {
                             node = self.registrar.register().await;
-                            last = None;
+                            last_written = None;
                         }
-                        sleep(RETRY).await;
+                        sleep(RETRY_DELAY).await;
                         continue;
                     }
                 }
@@ -139,7 +145,7 @@ impl StatusReporter {
             tokio::select! {
                 Ok(()) = health.changed() => {}
                 Ok(()) = devices.changed() => sleep(DEVICE_DEBOUNCE).await,
-                () = self.until_contradicted(&node) => {}
+                () = self.wait_for_wrong_status(&node) => {}
                 () = sleep(PERIOD) => {}
             }
         }
@@ -180,7 +186,8 @@ impl StatusReporter {
         }
     }
 
-    fn extended_changes(&self, node: &Node) -> BTreeMap<String, Option<String>> {
+    /// The extended resources whose `allocatable` must be corrected. `None` removes the entry.
+    fn extended_resource_changes(&self, node: &Node) -> BTreeMap<String, Option<String>> {
         extended_resources::changes(node, |name| self.devices.manages(name))
     }
 
@@ -196,8 +203,9 @@ impl StatusReporter {
         status.runtime_handlers = Some(blocking(|| handler::all(&self.config.runtimes_dir)));
         let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
         node_status::replace_addresses(&mut patch, node, !self.config.external_ips.is_empty());
+        // With a cloud provider, leave the addresses to the cloud controller manager.
         cloud_provider::adapt(&mut patch, node, self.config.provided_ips().as_deref());
-        for (resource, amount) in self.extended_changes(node) {
+        for (resource, amount) in self.extended_resource_changes(node) {
             patch["status"]["allocatable"][resource] = amount.into();
         }
         for (resource, [capacity, allocatable]) in devices {
@@ -226,17 +234,18 @@ impl StatusReporter {
         Ok(written)
     }
 
-    /// Waits for a Node that is newer than `known` and needs correcting: it is not Ready, which would get its pods evicted, or its extended
-    /// resources have changed.
-    async fn until_contradicted(&self, known: &Node) {
+    /// Waits until the watched Node is newer than `known` and needs correcting. That is the case if
+    /// the Node is not Ready, which would get its pods evicted, or if its extended resources have
+    /// changed.
+    async fn wait_for_wrong_status(&self, known: &Node) {
         let name = ObjectRef::new(&self.config.name);
-        let contradicts = |watched: Arc<Node>| {
+        let needs_correction = |watched: Arc<Node>| {
             revision(&watched) > revision(known)
-                && (!is_ready(&watched) || !self.extended_changes(&watched).is_empty())
+                && (!is_ready(&watched) || !self.extended_resource_changes(&watched).is_empty())
         };
         loop {
             sleep(WATCH_PERIOD).await;
-            if self.nodes.get(&name).is_some_and(contradicts) {
+            if self.nodes.get(&name).is_some_and(needs_correction) {
                 return;
             }
         }

@@ -1,7 +1,8 @@
-//! The ConfigMaps, Secrets and tokens that this node's pods use. They are fetched on demand, and again when they change.
+//! The ConfigMaps, Secrets and tokens that this node's pods use. They are fetched on demand, and
+//! fetched again when they change.
 //!
-//! An object is absent only if the API server responds with 404. Any other failure is an error. A token is reused for four fifths of its
-//! lifetime, as in the kubelet's token manager.
+//! An object counts as absent only if the API server responds with 404. Any other failure is an
+//! error. A token is reused for four fifths of its lifetime, as in the kubelet's token manager.
 //!
 //! The *offline cache* is a local, read-only copy of API objects, which lets a node run its pods
 //! without an API server.
@@ -30,12 +31,14 @@ use environments::{Environments, FALLBACK_TIMEOUT};
 
 /// The ConfigMap with the cluster's CA. Every namespace has it, and every pod with a token mounts it.
 const ROOT_CA: &str = "kube-root-ca.crt";
+/// How often a pod's ClusterTrustBundles are read again.
 const BUNDLES_PERIOD: SignedDuration = SignedDuration::from_secs(60);
 
 pub(crate) struct ObjectCache {
     api: Api,
     offline_cache: Option<CachedObjects>,
     watches: WatchManager,
+    /// The objects that were last read for each container's environment, for use during an outage.
     environments: Environments,
     /// The service account tokens, by pod UID and request.
     tokens: Mutex<BTreeMap<(String, TokenRequest), Token>>,
@@ -52,8 +55,9 @@ struct Token {
 /// What to do if the API server does not respond.
 #[derive(Clone, Copy, Default)]
 struct Fallback<'a> {
-    /// A shorter timeout than the usual one of a request.
+    /// A request timeout that is shorter than usual.
     deadline: Option<Duration>,
+    /// The offline cache, to read the object from instead.
     cache: Option<&'a CachedObjects>,
 }
 
@@ -81,6 +85,8 @@ impl ObjectCache {
     pub fn new(api: Api, offline: OfflineMode) -> Self {
         Self {
             api,
+            // On standby, the offline cache is a fallback. When it is active, `api` already reads
+            // from it.
             offline_cache: match offline {
                 OfflineMode::Standby(cache) => Some(cache),
                 OfflineMode::Disabled | OfflineMode::Active(_) => None,
@@ -93,8 +99,8 @@ impl ObjectCache {
     }
 
     /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and
-    /// fails only the volumes that need it. The caller must then retry by itself, because the
-    /// object counts as read even so: [`Self::stale`] stays false until it changes again.
+    /// fails only the volumes that need it. The caller must then retry by itself, because
+    /// [`Self::stale`] does not report the failure. It stays false until the object changes again.
     pub async fn of_volumes(&self, pod: &Pod) -> Objects {
         let needs = caravel_volumes::needs(pod);
         let uid = pod.metadata.uid();
@@ -102,7 +108,8 @@ impl ObjectCache {
         let watched_keys = keys_to_watch(pod, &needs);
         self.watches.hold(&self.api, uid, &watched_keys);
         for key in &watched_keys {
-            // The read below returns at least the revision that the watch has seen.
+            // Record the revision that the pod's volumes will reflect. The read below returns at
+            // least the newest revision that the watch has seen.
             self.watches.used(uid, key, self.watches.newest(key));
         }
         let tokens = needs.tokens.into_iter().map(|request| async move {
@@ -144,8 +151,9 @@ impl ObjectCache {
         objects
     }
 
-    /// Fetches the objects that a container's environment refers to, which are none for most containers. During an outage, they come from
-    /// the offline cache, or else from the previous read for this container.
+    /// Fetches the objects that a container's environment refers to. Most containers refer to none.
+    /// During an outage of the API servers, the objects come from the offline cache, or else from
+    /// the previous read for this container.
     pub async fn of_environment(
         &self,
         pod: &Pod,
@@ -173,6 +181,7 @@ impl ObjectCache {
         let fallback = Fallback { deadline, cache };
         let (objects, error) = fetch(&self.api, fallback, pod, maps, secrets).await;
         let fetched = error.map_or(Ok(objects), Err);
+        // Remember a success. During an outage, fall back to the remembered objects.
         self.environments.resolve(uid, &container.name, fetched)
     }
 
@@ -203,7 +212,8 @@ impl ObjectCache {
         self.watches.stale(uid)
     }
 
-    /// The notification that wakes the task that runs the pod when its volumes become stale.
+    /// Returns the `Notify` that is triggered when the pod's volumes become stale. The pod's task
+    /// waits on it.
     pub fn waker(&self, uid: &str) -> Arc<Notify> {
         self.watches.waker(uid)
     }
@@ -394,6 +404,8 @@ where
                 .cache
                 .filter(|_| is_outage(&error))
                 .and_then(|cache| {
+                    // The lookup returns `None` if the cache does not know, and `Some(None)` if it
+                    // knows that the object does not exist.
                     let json = cache.0(K::URL_PATH_SEGMENT, namespace, &name)?;
                     let decode = |json: String| caravel_codec::from_slice(json.as_bytes());
                     caravel_host::blocking(|| json.map(decode)).transpose().ok()

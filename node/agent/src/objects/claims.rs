@@ -1,4 +1,5 @@
-//! Acquires and releases a pod's PersistentVolumeClaims and CSI volumes. The claims are read again for each setup.
+//! Acquires and releases a pod's PersistentVolumeClaims and CSI volumes. The claims are fetched
+//! from the API server each time that the pod's volumes are set up.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -60,29 +61,34 @@ impl Claims {
         }
     }
 
-    /// Checks that the pod may use its claims on this node, publishes its CSI volumes, and adds both to `objects`.
+    /// Checks that the pod may use its claims on this node, and publishes its CSI volumes. Adds the
+    /// claims and the published volumes to `objects`, the inputs for setting up the pod's volumes.
     pub async fn acquire(&self, pod: &Pod, objects: &mut Objects) -> Result<(), ClaimsError> {
         objects.claims = claims::of_pod(&self.api, pod).await?;
-        check_not_held(&objects.claims)?;
+        check_not_locked(&objects.claims)?;
         check_node_affinity(&self.api, &self.node_name, &objects.claims).await?;
+        // Reserve the `ReadWriteOncePod` claims, unless another pod on this node has them.
         self.exclusive
             .take(pod, &objects.claims, || self.pods.all())?;
         objects.published = Box::pin(self.csi.publish(pod, objects)).await?;
         Ok(())
     }
 
-    /// Remounts the volumes that `container` needs if one of the pod's *shares*, its mounts of NFS,
-    /// CephFS or GlusterFS, is broken. Otherwise the container would get the empty local directory
-    /// below the mount.
+    /// Remounts the volumes that `container` needs if one of the pod's *shares* is broken. A share
+    /// is a mount of NFS, CephFS or GlusterFS. Without the remount, the container would get the
+    /// empty local directory of the mount point.
     pub async fn repair_shares(&self, pod: &Pod, container: &str) -> Result<(), ClaimsError> {
         if Box::pin(self.csi.has_broken_share(pod.metadata.uid())).await {
+            // This copy of the pod declares only the volumes of its init and main containers, and
+            // those of `container` if that is an ephemeral container.
             let restricted = Box::new(restrict(pod, used_with(pod, &|name| name == container)));
             Box::pin(self.acquire(&restricted, &mut Objects::default())).await?;
         }
         Ok(())
     }
 
-    /// Runs the periodic work for the pod's published CSI volumes. Returns once the pod has none.
+    /// Runs the periodic work for the pod's published CSI volumes. Returns once all of them are
+    /// unpublished.
     pub async fn maintain(&self, pod: &Pod) {
         self.csi.maintain(pod).await;
     }
@@ -92,8 +98,8 @@ impl Claims {
     }
 }
 
-/// Corrects the paths of local-path volumes after the node's data directory was moved. Their
-/// PersistentVolumes still have the old path. This function blocks.
+/// Corrects the paths of local-path volumes after the node's data directory was moved. The
+/// PersistentVolume objects still have the old path. This function blocks.
 pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: &Path) {
     let root = data_dir.join(local_path::DIRECTORY);
     for volume in claims
@@ -101,6 +107,7 @@ pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: 
         .filter_map(|claimed| claimed.volume.as_mut())
     {
         let volume = Arc::make_mut(volume);
+        // A volume with the annotation `NODE_PATH` is in a custom directory, outside `data_dir`.
         if annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH)
             && annotation(&volume.metadata, NODE_PATH).is_none()
             && let Some(local) = volume.spec.as_mut().and_then(|spec| spec.local.as_mut())
@@ -121,7 +128,7 @@ pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: 
 }
 
 /// Fails if a volume is locked because it is being moved or restored.
-fn check_not_held(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsError> {
+fn check_not_locked(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsError> {
     let mut volumes = claims.values().filter_map(|claim| claim.volume.as_deref());
     match volumes.find(|volume| caravel_backup::operation::is_held(volume)) {
         Some(volume) => Err(ClaimsError::Held(volume.metadata.name().to_owned())),
@@ -129,8 +136,8 @@ fn check_not_held(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsError>
     }
 }
 
-/// Fails if a volume's node affinity excludes this node. A pod with `spec.nodeName` bypasses the scheduler, and the volume's path on this
-/// machine could hold somebody else's data.
+/// Fails if a volume's node affinity excludes this node. A pod with `spec.nodeName` bypasses the
+/// scheduler's check, and on the wrong machine the volume's path could hold somebody else's data.
 async fn check_node_affinity(
     api: &Api,
     node: &str,

@@ -104,8 +104,8 @@ impl Credentials {
         keyring
     }
 
-    /// Asks one credential provider plugin. If the plugin is configured for it, it gets a token of
-    /// the pod's service account.
+    /// Asks one credential provider plugin. If the plugin is configured with `tokenAttributes`, it
+    /// is passed a token of the pod's service account.
     async fn provided(
         &self,
         pod: &Pod,
@@ -126,6 +126,7 @@ impl Credentials {
             .api
             .namespaced::<ServiceAccount>(pod.metadata.namespace());
         let metadata = self.api.request(accounts.get(name)).await?.metadata;
+        // The plugin is not run if the service account lacks a required annotation.
         let Some(annotations) = attributes.annotations(&metadata.annotations.unwrap_or_default())
         else {
             return Ok(Vec::new());

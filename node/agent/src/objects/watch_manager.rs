@@ -44,7 +44,7 @@ pub(crate) struct Key {
     pub name: String,
 }
 
-/// The watches of the objects that this node's pods use. They stop when it is dropped.
+/// The watches of the objects that this node's pods use. They stop when the manager is dropped.
 #[derive(Default)]
 pub(crate) struct WatchManager {
     known: Arc<Mutex<Known>>,
@@ -57,7 +57,7 @@ struct Watches {
     running: JoinSet<()>,
 }
 
-/// Which pod holds which object, and at which revision. Pure.
+/// Which pod holds which object, and at which revision. It does no I/O.
 #[derive(Default)]
 struct Known {
     objects: BTreeMap<Key, Object>,

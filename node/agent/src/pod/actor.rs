@@ -2,8 +2,11 @@
 //! plans the next steps, starts them, and waits for a change.
 //!
 //! A *step* is one action on a pod, such as pulling an image or starting a container. Each step
-//! runs in its own task, which the actor owns. Every wake-up syncs the whole pod. `dispatch` starts
-//! the steps, and `outcomes` records their results.
+//! runs in its own task, which the actor owns. Every wake-up syncs the whole pod. The submodule
+//! `dispatch` starts the steps, and `outcomes` records their results.
+//!
+//! A *fenced* pod has opted in to run only while its node keeps renewing its Lease. A *suspended*
+//! pod's containers are stopped, but the pod is not terminated.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -63,8 +66,8 @@ mod view;
 /// Status writes are limited by a token bucket, which gains a token at this interval and holds up to `BURST`.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
 const BURST: u32 = 6;
-/// How long an unready status is held back after an image change. The kubelet replaces such a container within one sync, so its pod does
-/// not turn unready in between.
+/// How long an unready status is held back after a container's image is changed. The kubelet
+/// replaces the container within one sync, so its pods do not turn unready either.
 const REPLACEMENT: SignedDuration = SignedDuration::from_secs(2);
 /// The delay before a failed refresh of the volumes is retried.
 const REFRESH: Duration = Duration::from_secs(60);
@@ -117,8 +120,7 @@ pub(crate) struct NodeHandles {
     pub pods: Pods,
     pub events: Events,
     pub health: watch::Receiver<Health>,
-    /// The pods that the node wants stopped for an eviction or a shutdown, by UID. An actor removes
-    /// its entry when it exits.
+    /// The pods that the node wants stopped for an eviction or a shutdown, by UID.
     pub demands: watch::Sender<BTreeMap<String, Demand>>,
 }
 
@@ -137,7 +139,7 @@ enum StepResult {
     Deleted,
     /// The status that was sent, and the API server's response.
     Wrote(Box<PodStatus>, Result<Box<Pod>, StepError<kube::Error>>),
-    /// The message of each volume that could not be updated.
+    /// The error message of each volume that could not be updated.
     Refreshed(Vec<String>),
     Resized(Box<Change>, Result<(), StepError<ResizeError>>),
     /// The pod has exceeded a storage limit. The text is the eviction message.
@@ -161,7 +163,7 @@ pub(crate) struct Actor {
     last: Option<PodStatus>,
     /// Tracks whether the API server has the current status.
     reported: Reported,
-    /// A status write is in progress.
+    /// Whether a status write is in progress.
     writing: bool,
     /// Until this time, a status that is not Ready is held back. See `REPLACEMENT`.
     replaced_by: Option<Timestamp>,
@@ -233,16 +235,19 @@ impl Actor {
         let mut seen = Observed {
             gone: update.gone,
             refused,
+            // During a shutdown, the pod is suspended with a grace period of 0 seconds.
             suspended: node.health.borrow().is_shutting_down().then_some(0),
             ..recovery::recover(&pod, &found, sandbox.as_ref(), node_ip, now)
         };
         executors.images.adopt(&pod, &found);
+        // Restore which existing containers were in their postStart hook or were stopping.
         if !seen.attempts.is_empty() {
             let directory = node.paths.directory(&pod);
             caravel_host::blocking(|| checkpoint::restore(&directory, &mut seen, now));
         }
         seen.resize.pending.clone_from(&update.pending);
         if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
+            // A previous daemon may have recorded on disk that the node terminates this pod.
             let uid = pod.metadata.uid();
             seen.termination =
                 caravel_host::blocking(|| marker::termination(node.paths.data_dir(), uid));
@@ -291,46 +296,53 @@ impl Actor {
         }
     }
 
-    /// Runs until the pod has terminated and is deleted. Dropping the future leaves its containers running.
+    /// Runs until the pod has terminated and is deleted. Dropping the future stops no container.
     pub async fn run(mut self, mut updates: watch::Receiver<PodUpdate>) {
         let mut exits = self.executors.containers.runtime().exits();
         let uid = self.uid().to_owned();
-        let outdated = self.executors.volumes.changes(&uid);
+        let volumes_outdated = self.executors.volumes.changes(&uid);
         let mut demands = self.node.demands.subscribe();
-        let mut renewals = self.executors.fencing.attempts();
+        let mut lease_renewals = self.executors.fencing.attempts();
         let mut health = self.node.health.clone();
         let mut network = self.executors.network.changes();
         let connectivity = self.executors.status.connectivity().clone();
         let mut devices = self.executors.sandboxes.devices().counts();
         let log_directory = self.node.paths.log_directory(&self.pod);
         caravel_host::blocking(|| {
+            // The marker is a symlink by which a later daemon finds this pod's directories.
             marker::create(self.node.paths.data_dir(), &uid, &log_directory);
             self.executors.logs.track(&self.pod);
         });
+        // Take over the IP address and the probes of a pod that ran before this daemon started.
+        // Then monitor the pod's storage limits, and warn if its fencing annotation is invalid.
         self.adopt_address();
         self.adopt_probes();
         self.watch_limits();
         self.check_fencing_value();
         loop {
             let began = std::time::Instant::now();
+            // A standalone node has not registered with an API server yet.
             let is_standalone = connectivity.is_standalone();
             self.inspect().await;
             let now = caravel_api::time::now_micro();
             super::plan::restart_all::observe(&self.pod, &mut self.seen, now);
             self.seen.holds_claims = self.executors.sandboxes.holds_claims(&uid);
+            // Apply the node's demand to terminate or suspend the pod, if there is one.
             let demand = demands.borrow_and_update().get(&uid).cloned();
             if let Some(demand) = demand {
                 self.follow(demand, now);
             }
+            // Restart the pod with a new IP address if its address is outside the node's pod CIDR.
             self.follow_pod_range(now);
-            let problem = renewals.borrow_and_update().clone();
-            self.follow_lease(problem, now);
+            let renewal_error = lease_renewals.borrow_and_update().clone();
+            self.follow_lease(renewal_error, now);
             let mut again = self.report_status(now);
             self.measure_start();
             if plan::is_ending(&self.pod, &self.seen, now) || self.seen.suspended.is_some() {
                 self.seen.ending.get_or_insert(now);
             }
             let steps = plan(&self.pod, &self.seen, now);
+            // Update the node's list of pods, and tell it whether a container is about to start.
             self.publish(steps.iter().any(|step| matches!(step, Step::Start { .. })));
             if self.seen.gone && self.seen.cleaned {
                 break;
@@ -351,10 +363,10 @@ impl Actor {
                     let new = updates.borrow_and_update().clone();
                     self.apply_update(new);
                 }
-                Some(done) = self.jobs.join_next() => {
-                    match done {
-                        Ok(done) => self.done(done),
-                        // The step's result is lost, so the pod source restarts this actor from the runtime's state.
+                Some(joined) = self.jobs.join_next() => {
+                    match joined {
+                        Ok(step_result) => self.done(step_result),
+                        // The result is lost, so this actor must restart from the runtime's state.
                         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                         Err(_) => {}
                     }
@@ -362,9 +374,9 @@ impl Actor {
                 Some(verdict) = self.verdicts.1.recv() => self.record_verdict(&verdict),
                 Some(lost) = self.lost_mounts.1.recv() => self.restart_for_mount(&lost),
                 () = own_exit(&mut exits, &uid) => {}
-                () = outdated.notified() => {}
+                () = volumes_outdated.notified() => {}
                 Ok(()) = demands.changed() => {}
-                Ok(()) = renewals.changed(), if self.seen.permit != Permit::NotFenced => {}
+                Ok(()) = lease_renewals.changed(), if self.seen.permit != Permit::NotFenced => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = network.changed() => {}
                 () = connectivity.until_standalone_ends(), if is_standalone => {}
@@ -377,8 +389,7 @@ impl Actor {
         spawn_blocking(move || logs.retire(&pod)).await;
         caravel_host::blocking(|| marker::remove(self.node.paths.data_dir(), &uid));
         self.node.pods.remove(self.uid());
-        // Remove this pod's entry. The closure returns false, so that the other pods' actors are
-        // not woken.
+        // Remove this pod's entry. Returning false avoids waking the other pods' actors.
         self.node.demands.send_if_modified(|all| {
             all.remove(&uid);
             false
@@ -400,9 +411,11 @@ impl Actor {
         if let Some(at) = self.refresh_at.filter(|at| *at > base) {
             next_sync = next_sync.min(at);
         }
+        // From this time, the watched Pod counts as the API server's current state.
         if let Some(at) = self.reported.trusted_at().filter(|at| *at > base) {
             next_sync = next_sync.min(at);
         }
+        // If the current status is not written yet, sync when the next token is available.
         if !self.seen.written
             && !self.seen.gone
             && !self.writing
@@ -413,6 +426,7 @@ impl Actor {
         next_sync.max(base + Duration::from_millis(1))
     }
 
+    /// The container with this name, including the limits that it inherits from the pod.
     fn container(&self, name: &str) -> Option<Container> {
         let spec = self.pod.spec.as_ref()?;
         let own = caravel_pod::spec::containers(spec).find(|container| container.name == name);
@@ -435,8 +449,8 @@ impl Actor {
         self.seen.written = self
             .reported
             .is_current(&new, is_node_ready, Instant::now());
-        let held = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
-        let is_due = !self.seen.written && !self.seen.gone && held.is_none();
+        let held_until = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
+        let is_due = !self.seen.written && !self.seen.gone && held_until.is_none();
         if is_due
             && !self.writing
             && self.tokens > 0
@@ -466,7 +480,7 @@ impl Actor {
         self.seen.start_time = new.start_time.as_ref().map(|time| time.0);
         self.last = Some(new);
         // A failed pull shows as ErrImagePull at first, and as ImagePullBackOff after `SHOW_PULL_ERROR`.
-        let mut next = held;
+        let mut next = held_until;
         for (container, state) in &self.seen.images {
             let ImageState::Failed {
                 image,
@@ -478,14 +492,17 @@ impl Actor {
             else {
                 continue;
             };
-            let shown = again
+            // `again` is the retry time. Subtracting the back-off gives the failure time.
+            let shown_at = again
                 .saturating_sub(SignedDuration::from_secs(backoff::after_failures(
                     *failures,
                 )))
                 .and_then(|at| at.saturating_add(SHOW_PULL_ERROR));
-            let Ok(shown) = shown else { continue };
-            if shown > now {
-                next = Some(next.map_or(shown, |known: Timestamp| known.min(shown)));
+            let Ok(shown_at) = shown_at else {
+                continue;
+            };
+            if shown_at > now {
+                next = Some(next.map_or(shown_at, |known: Timestamp| known.min(shown_at)));
             } else if self
                 .reported_backoffs
                 .insert(format!("pull {container} {failures}"))
@@ -533,6 +550,7 @@ impl Actor {
             self.relabelled = true;
         }
         if let Some((old, new)) = specs {
+            // A new image or new resources may fix a container, so its back-offs are reset.
             for name in backoff::forget_repaired(old, new, &mut self.seen) {
                 self.image_failures.remove(&name);
             }
@@ -547,7 +565,7 @@ impl Actor {
             self.check_fencing_value();
         }
         // A datastore restore can bring back an earlier phase. A finished pod must stay finished,
-        // although the runtime no longer has its containers to show that.
+        // although the runtime no longer has the exited containers that would prove it.
         if caravel_pod::status::is_terminal(&old) && !caravel_pod::status::is_terminal(&self.pod) {
             Arc::make_mut(&mut self.pod)
                 .status

@@ -1,9 +1,11 @@
-//! Records a postStart hook or a stop that is in progress, so that the daemon can finish it after a restart.
+//! Records that a container's postStart hook is running, or that the container is being stopped.
+//! The node daemon can then finish the hook or the stop after its own restart.
 //!
 //! The records are the files `ID.post-start` and `ID.stop` in `containers/NAME` of the pod's
-//! directory, where `ID` is the container ID. If a file is missing, the hook counts as finished, or
-//! the container as not stopping. That is also right for containers from releases that did not
-//! write these files. Writes are best effort. The format is described in `docs/adr/013-*`.
+//! directory, where `ID` is the container ID. Without the first file, the hook counts as finished.
+//! Without the second, the container counts as not stopping. These defaults also suit containers
+//! from releases that did not write the files. Writes are best effort. The format is described in
+//! `docs/adr/013-*`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -29,7 +31,8 @@ pub(super) struct Stopping {
 }
 
 impl Stopping {
-    /// Resumes the stop with the rest of its grace period, but at least two seconds. A clock that was set back does not prolong it.
+    /// Resumes the stop with the rest of its grace period, but at least two seconds. A clock that
+    /// was set back does not prolong the grace period.
     fn resumed(self, now: Timestamp) -> KillRequest {
         let used = now.duration_since(self.since).as_secs().max(0);
         KillRequest {
@@ -98,14 +101,17 @@ impl Checkpoint {
 }
 
 /// Adds the hooks and stops that the previous daemon left unfinished to the pod's observed state,
-/// `seen`. A container whose stop was unfinished is marked to be killed. This function blocks.
+/// `seen`. A container whose stop was unfinished is added to `seen.condemned`, the containers to
+/// be killed. This function blocks.
 pub(super) fn restore(pod_directory: &Path, seen: &mut Observed, now: Timestamp) {
+    // An attempt is one run of a container.
     for (name, attempts) in &mut seen.attempts {
         let Some(last) = attempts.last_mut() else {
             continue;
         };
         let checkpoint = Checkpoint::new(pod_directory, name, &last.id);
         if let Some(probes) = seen.probes.get_mut(&last.id) {
+            // `hooked` means that the postStart hook has finished, or that there is none.
             probes.hooked = !checkpoint.path(POST_START).exists();
         }
         if let Some(stopping) = checkpoint.stopping() {

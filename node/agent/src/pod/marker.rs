@@ -1,12 +1,13 @@
 //! Maintains a *marker* for each pod: a symlink in the node's data directory, which is named by the
-//! pod's UID and points to its log directory.
+//! pod's UID and points to the pod's log directory.
 //!
-//! The marker tells a later daemon which pod and log directories are Caravel's. That daemon can then clean up after pods that were deleted
-//! while the node was down, without touching the directories of another kubelet.
+//! The marker tells a later daemon which pod directories and log directories are Caravel's. That
+//! daemon can then clean up after pods that were deleted while the node was down, without touching
+//! the directories of another kubelet.
 //!
 //! A second file, `UID.termination`, records why the node terminates the pod. The machine may shut
-//! down before that reason is written to the pod's status, and it is then reported after the next
-//! boot.
+//! down before that reason is written to the pod's status, and the reason is then reported after
+//! the next boot.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,7 +37,8 @@ fn termination_file(data_dir: &Path, uid: &str) -> PathBuf {
     directory(data_dir).join(format!("{uid}.termination"))
 }
 
-/// Records the termination. Errors are ignored: without the file, the restart policy decides after a boot.
+/// Records the termination. Errors are ignored. If the file is missing after a reboot, the pod's
+/// restart policy decides whether its containers run again.
 pub(crate) fn save_termination(data_dir: &Path, uid: &str, termination: &Termination) {
     if let Ok(json) = serde_json::to_vec(termination) {
         let _ = fs::write(termination_file(data_dir, uid), json);
@@ -52,6 +54,7 @@ pub(crate) fn all(data_dir: &Path) -> BTreeMap<String, Name> {
     let pod = |entry: fs::DirEntry| {
         let uid = entry.file_name().into_string().ok()?;
         let target = fs::read_link(entry.path()).ok()?;
+        // The log directory is named `NAMESPACE_NAME_UID`.
         let rest = target.file_name()?.to_str()?.strip_suffix(&uid)?;
         let (namespace, name) = rest.strip_suffix('_')?.split_once('_')?;
         Some((uid, (namespace.to_owned(), name.to_owned())))
@@ -65,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_termination_format_still_opens() {
+    fn a_termination_file_in_the_original_format_is_still_read() {
         let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/run-record");
         let found = termination(&data, "0f0e0d0c-1111-4222-8333-444444444444").unwrap();
         assert_eq!(found.cause.reason(), "Terminated");

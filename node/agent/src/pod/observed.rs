@@ -1,9 +1,11 @@
-//! What a pod's *actor*, the task that runs it, knows about the pod: the state of containers,
-//! images, volumes and probes, and the steps that are in progress.
+//! The observed state of a pod: its containers, images, volumes and probes, and the steps that are
+//! in progress. The task that runs the pod maintains this state.
 //!
-//! These are plain values. Together with the Pod, they are the only input of `plan` and `status`.
+//! These are plain values. Together with the Pod, they are the only input of the modules `plan`,
+//! which decides the next steps, and `status`, which computes the pod's status.
 //!
-//! An *attempt* is one run of a container, with its own container ID. A *streak* is a count of consecutive restarts (see `backoff`).
+//! An *attempt* is one run of a container, with its own container ID. A *fenced* pod has opted in
+//! to run only while the node keeps renewing its Lease.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -26,13 +28,12 @@ pub(crate) struct Observed {
     pub termination: Option<Termination>,
     /// If set, no container may run for now, and running ones have at most this many seconds to stop.
     pub suspended: Option<i64>,
-    /// Whether the pod may run, if it is *fenced*: it has opted in to run only while the node keeps
-    /// renewing its Lease.
+    /// For a fenced pod, whether the node's Lease currently allows it to run.
     pub permit: caravel_fencing::Permit,
     /// Whether the pod was stopped because the Lease was not renewed in time, and has not resumed
     /// since. The value no longer changes once the pod is terminating.
     pub is_fenced: bool,
-    /// The error, if any, that keeps `permit` from allowing starts.
+    /// The error, if any, because of which `permit` does not allow containers to start.
     pub lease_problem: Option<String>,
     /// All containers are being killed for a `RestartAllContainers` rule.
     pub restarting: bool,
@@ -67,7 +68,8 @@ pub(crate) struct Observed {
     pub hooks_begun: std::collections::BTreeSet<String>,
     /// The names of the containers that are being started.
     pub starting: std::collections::BTreeSet<String>,
-    /// The `startTime` that this node has computed. The watched pod lacks it while the node cannot reach the API.
+    /// The `startTime` that this node has computed. The Pod object lacks it while the node cannot
+    /// write to the API server.
     pub start_time: Option<Timestamp>,
     /// The phase that this node wrote last. The watch may still deliver older copies of the pod.
     pub written_phase: Option<String>,
@@ -77,11 +79,12 @@ pub(crate) struct Observed {
     pub unpreparing: bool,
     /// Whether the step that releases the pod's containers, network and volumes has started.
     pub cleaning: bool,
-    /// Whether that cleanup has finished.
+    /// Whether the step that `cleaning` describes has finished.
     pub cleaned: bool,
     /// Whether the step that deletes the Pod object has started.
     pub deleting: bool,
-    /// The API server has the current status, which must be the case before the pod is deleted.
+    /// Whether the current status has been written to the API server. The pod is not deleted before
+    /// that.
     pub written: bool,
     /// The Pod object does not exist in the API: it was deleted, or the pod is known only from
     /// containers that were found in the runtime.
@@ -129,9 +132,9 @@ pub(crate) struct Resize {
     pub pod_level: Option<ResourceRequirements>,
     /// What each container's cgroup enforces, by container ID.
     pub containers: BTreeMap<String, ResourceRequirements>,
-    /// Whether the cgroups' actual values are unknown, so that all must be written again. That is
-    /// so after a failed resize, and after a restart of the daemon, which may have written the
-    /// cgroups without updating the status.
+    /// Whether the cgroups' actual values are unknown, so that all must be written again. This is
+    /// the case after a failed resize, and after a restart of the daemon, which may have written
+    /// the cgroups without updating the status.
     pub is_uncertain: bool,
     /// The state of the resize step. It is never `Ready`, and returns to `Absent` after a success.
     pub stage: Stage<()>,
@@ -166,7 +169,7 @@ pub(crate) struct Attempt {
     pub id: String,
     /// The container's restart count.
     pub restart: u32,
-    /// The number of consecutive restarts that led to this attempt.
+    /// The number of consecutive restarts that led to this attempt, which determines the back-off.
     pub streak: u32,
     pub image: String,
     pub image_id: String,
@@ -182,9 +185,11 @@ pub(crate) struct Attempt {
     pub start_failed: bool,
     /// The attempt ran in a sandbox that no longer exists: before a reboot, or with an IP address that the node has lost.
     pub stale: bool,
-    /// The node stops this attempt in order to restart it, so another follows regardless of its exit code.
+    /// The node stops this attempt in order to restart the container, so a new attempt follows
+    /// regardless of the exit code.
     pub must_restart: bool,
-    /// The attempt began before a `RestartAllContainers` restart, so another follows regardless of its exit code.
+    /// The attempt began before a `RestartAllContainers` restart, so a new attempt follows
+    /// regardless of the exit code.
     pub superseded: bool,
 }
 
@@ -240,7 +245,8 @@ pub(crate) enum ImageState {
     Unknown,
     Pulling,
     Present,
-    /// `reason` is ErrImagePull, InvalidImageName or ErrImageNeverPull.
+    /// The pull has failed `failures` times, and is retried at `again`. `reason` is ErrImagePull,
+    /// InvalidImageName or ErrImageNeverPull.
     Failed {
         /// The container's image, or that of a volume which it mounts.
         image: String,
@@ -251,7 +257,7 @@ pub(crate) enum ImageState {
     },
 }
 
-/// A container that could not be created or started.
+/// A container that could not be created or started. The next try is at `again`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StartFailure {
     pub reason: &'static str,
@@ -306,7 +312,8 @@ impl ProbeType {
 
 #[cfg(test)]
 mod tests {
-    /// The runtime writes this message without depending on the crate that parses it.
+    /// `caravel_runtime` formats this message and `caravel_pod` parses it. The two share no code
+    /// for the format, so this test keeps them in agreement.
     #[test]
     fn the_cause_of_a_failed_start_can_be_read_from_its_message() {
         let error = caravel_runtime::RuntimeError::Start {

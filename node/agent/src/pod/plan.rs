@@ -1,12 +1,9 @@
-//! Decides the next steps for a pod, from the Pod, its observed state (`seen`) and the time. Pure.
+//! Decides the next steps for a pod, such as pulling an image or starting a container. The inputs
+//! are the Pod, its observed state (`seen`) and the time. This module does no I/O. It follows
+//! computePodActions and syncPod of pkg/kubelet.
 //!
-//! A *step* is one action on a pod, such as pulling an image or starting a container. An *attempt*
-//! is one run of a container, and a *streak* is the number of consecutive restarts, which
-//! determines the back-off. A *suspended* pod has its containers stopped for now, as for a reboot,
-//! and runs again later.
-//!
-//! Follows computePodActions and syncPod of pkg/kubelet. A step that is in progress is visible in `Observed` and is not planned again, so
-//! `plan` can be called at any time. A new pod goes through these plans:
+//! An *attempt* is one run of a container. A step that is in progress is visible in `seen` and is
+//! not planned again, so `plan` can be called at any time. A new pod goes through these plans:
 //!
 //! ```text
 //! nothing exists yet                     CreateSandbox, SetUpVolumes, GetImage
@@ -46,7 +43,9 @@ pub(crate) enum Step {
     },
     Start {
         container: String,
+        /// The container's new restart count.
         restart: u32,
+        /// The number of consecutive restarts, which determines the next back-off.
         streak: u32,
     },
     /// Run a postStart hook that a restart of the daemon interrupted.
@@ -84,7 +83,8 @@ pub(crate) struct Stop {
     pub message: String,
     /// Whether the container restarts regardless of its exit code.
     pub restarts: bool,
-    /// The stop signal waits until these containers have exited, by ID. The preStop hook does not wait.
+    /// The IDs of the containers that must exit before this container gets its stop signal. Its
+    /// preStop hook runs without waiting for them.
     pub after: Vec<String>,
 }
 
@@ -102,11 +102,13 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     if is_ending(pod, seen, now) {
         return end(pod, spec, seen, now);
     }
+    // A *suspended* pod is stopped for now, as for a reboot, and runs again later. `restarting`
+    // means that a `RestartAllContainers` rule has matched.
     if seen.suspended.is_some() || seen.restarting {
         return stop_all(pod, spec, seen, now);
     }
-    // A pod that has opted in to fencing starts nothing while the node's Lease is not confirmed as
-    // renewed.
+    // A pod can opt in to *fencing*, which lets it run only while the node renews its Lease. Such a
+    // pod starts no containers until a renewal is confirmed.
     if !seen.permit.allows_starts() {
         return Vec::new();
     }
@@ -117,28 +119,29 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     if resize::is_due(spec, seen) {
         retry(&seen.resize.stage, now, Step::Resize, &mut steps);
     }
+    // Plan again when `activeDeadlineSeconds` expires.
     if let Some(deadline) = phase::deadline(pod, seen) {
         steps.push(Step::Again(deadline));
     }
 
-    let incomplete = order::incomplete(pod, seen);
-    let mut earlier_done = true;
-    let mut earlier_hook = false;
+    let incomplete_init = order::incomplete(pod, seen);
+    let mut earlier_init_done = true;
+    let mut earlier_hook_due = false;
     for (container, role) in order::containers(spec) {
-        let is_done = !incomplete.contains(&container.name);
+        let is_done = !incomplete_init.contains(&container.name);
         // A completed init container is not run again, even if the runtime no longer has it.
         let is_past = role == Role::Init && is_done;
-        if earlier_done && !is_past {
+        if earlier_init_done && !is_past {
             let first = steps.len();
             plan_container(pod, spec, container, role, seen, now, &mut steps);
             let is_hook_due = is_hook_due(container, seen, &steps[first..]);
-            if earlier_hook {
+            if earlier_hook_due {
                 // An earlier container's postStart hook delays this start, but not the image pull.
                 steps.pop_if(|step| matches!(step, Step::Start { container: name, .. } if *name == container.name));
             }
-            earlier_hook |= is_hook_due;
+            earlier_hook_due |= is_hook_due;
         }
-        earlier_done &= is_done;
+        earlier_init_done &= is_done;
         for old in seen
             .attempts
             .get(&container.name)
@@ -168,6 +171,7 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
 }
 
 fn is_deleted(pod: &Pod, seen: &Observed) -> bool {
+    // `gone` means that the Pod object no longer exists in the API.
     seen.gone || pod.metadata.deletion_timestamp.is_some()
 }
 
@@ -237,6 +241,8 @@ fn plan_container(
     let (restart, streak) = match last {
         None => (known_restarts(pod, name), 0),
         Some(last) => {
+            // An init container runs again if its last attempt was in an earlier sandbox, unless
+            // the restart policy is Never. `counts` is false for such an attempt.
             let initializes_again = role == Role::Init && !order::counts(spec, last);
             if !initializes_again && !restarts(spec, container, role, last) {
                 return;
@@ -271,6 +277,7 @@ fn plan_container(
         ImageState::Failed { again, .. } if *again > now => steps.push(Step::Again(*again)),
         ImageState::Failed { .. } => steps.push(get_image(container)),
         ImageState::Present => {
+            // A container's limits may not exceed the pod's, so the pod's cgroup is resized first.
             let is_resizing = resize::holds_starts(spec, seen) || steps.contains(&Step::Resize);
             if seen.sandbox.is_ready() && seen.volumes.is_ready() && !is_resizing {
                 steps.push(Step::Start {
@@ -283,7 +290,8 @@ fn plan_container(
     }
 }
 
-/// The longest grace period, in seconds, that an eviction or a shutdown leaves to the pod's containers.
+/// The longest grace period, in seconds, that an eviction or a shutdown leaves to the pod's
+/// containers. `seen.suspended` holds the grace period of a suspension.
 pub(crate) fn grace_limit(seen: &Observed) -> i64 {
     let of_termination = seen
         .termination
@@ -295,6 +303,7 @@ pub(crate) fn grace_limit(seen: &Observed) -> i64 {
 
 /// Stops every container within one grace period. All preStop hooks run concurrently, and sidecars get their signal last.
 fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
+    // `ending` is the time at which the pod began to terminate.
     let elapsed = seen
         .ending
         .map_or(0, |since| now.duration_since(since).as_secs().max(0));
@@ -309,6 +318,8 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
         .iter()
         .flat_map(|(name, list)| list.iter().map(move |attempt| (name, attempt)))
     {
+        // `RestartAllContainers` stops only the `superseded` attempts, which began before it
+        // matched.
         if !attempt.running()
             || seen.restarting && !attempt.superseded
             || seen.stopping.contains_key(&attempt.id)
@@ -316,7 +327,8 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
             continue;
         }
         let after = order::dependents(spec, seen, container);
-        // Without a grace period the stop would not wait for its dependents, so it is planned after they have exited.
+        // A sidecar stops after its dependents, the containers that started later. A stop without a
+        // grace period would not wait for them, so it is planned only once they have exited.
         if grace == 0 && !after.is_empty() {
             continue;
         }
@@ -326,6 +338,8 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
             .condemned
             .get(&attempt.id)
             .and_then(|request| request.grace);
+        // `interrupts_work` is true if the container must run again after the suspension even if it
+        // exits with 0, because its interrupted work would otherwise count as finished.
         steps.push(Step::Stop(Stop {
             container: container.clone(),
             id: attempt.id.clone(),
@@ -342,19 +356,21 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
 fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let mut steps = stop_all(pod, spec, seen, now);
     let stages = [&seen.sandbox, &seen.volumes, &seen.resize.stage];
-    // Clean up only when nothing runs and no step is in progress. If the pod's fencing deadline has
-    // expired, also wait until it is confirmed as killed, because unmounting its volumes could
-    // flush stale writes.
+    // Clean up only when nothing runs and no step is in progress (`Stage::Making`).
+    //
+    // `Permit::Expired` means that the node failed to renew its Lease, and fencing is still killing
+    // the pod. Unmounting now could flush pending writes to a volume that another node is using.
     if seen.runs() || stages.contains(&&Stage::Making) || seen.permit == Permit::Expired {
         return steps;
     }
 
     if !seen.cleaned {
-        // The final container statuses are written before the cleanup removes the containers. An
-        // eviction does not wait for that write. The API server may run on this machine's full
-        // disk, and could not accept the write until the cleanup has freed space.
+        // The cleanup removes the containers, so it waits until their final statuses are `written`
+        // to the API. An eviction does not wait for that write, because the API server may run on
+        // this machine's full disk and need the space that the cleanup frees.
         let evicted = (seen.termination.as_ref())
             .is_some_and(|termination| termination.cause != Cause::Shutdown);
+        // `holds_claims` means that a DRA driver may still have devices prepared for the pod.
         if seen.holds_claims && !seen.gone && !evicted {
             steps.extend((!seen.unpreparing).then_some(Step::Unprepare));
         } else if !seen.cleaning && (seen.written || seen.gone || evicted) {
@@ -413,7 +429,8 @@ pub(crate) fn grace(pod: &Pod) -> i64 {
         .clamp(0, LONGEST_GRACE)
 }
 
-/// The restart count for a container of which the runtime has no attempt. After a reboot, it continues from the pod's status.
+/// The restart count for a container of which the runtime has no attempt. After a reboot, the count
+/// continues from the pod's status.
 fn known_restarts(pod: &Pod, container: &str) -> u32 {
     let status = pod.status.as_ref();
     let all = status.into_iter().flat_map(|status| {

@@ -1,4 +1,4 @@
-//! Rebuilds a pod's `Observed` state after the daemon has restarted. Pure.
+//! Rebuilds a pod's `Observed` state after the daemon has restarted. It does no I/O.
 //!
 //! An *attempt* is one run of a container. The runtime's records of containers are the primary
 //! source. The pod's status in the API fills in the attempts that have no record: those whose
@@ -17,7 +17,8 @@ use crate::container::label;
 use crate::container::qos::inherited;
 use crate::pod::termination::Termination;
 
-/// Builds the observed state. `found` and `sandbox` are what the runtime has for this pod.
+/// Builds the observed state. `found` and `sandbox` are the runtime's records of this pod's
+/// containers and of its sandbox. A node has a second IP address if it is dual-stack.
 pub(super) fn recover(
     pod: &Pod,
     found: &[RuntimeContainer],
@@ -25,19 +26,20 @@ pub(super) fn recover(
     (node_ip, second_node_ip): (IpAddr, Option<IpAddr>),
     now: Timestamp,
 ) -> Observed {
-    let mut seen = Observed {
+    let mut observed = Observed {
         host_ip: Some(node_ip),
         second_host_ip: second_node_ip,
         termination: Termination::in_status(pod),
         ..Observed::default()
     };
+    // Reuse the sandbox only if one of its containers was created since the last reboot.
     if let Some(sandbox) = sandbox.filter(|_| found.iter().any(|container| !container.earlier_boot))
     {
         let reported = pod
             .status
             .as_ref()
             .and_then(|status| status.pod_ip.as_ref());
-        seen.ip = match sandbox.spec.host_network {
+        observed.ip = match sandbox.spec.host_network {
             true => Some(node_ip),
             false => reported.and_then(|ip| ip.parse().ok()),
         };
@@ -45,14 +47,16 @@ pub(super) fn recover(
             .status
             .as_ref()
             .and_then(|status| status.pod_ips.as_ref()?.get(1));
-        seen.second_ip = match sandbox.spec.host_network {
+        observed.second_ip = match sandbox.spec.host_network {
             true => second_node_ip,
             false => reported.and_then(|entry| entry.ip.parse().ok()),
         };
-        seen.sandbox = seen.ip.map_or(Stage::Absent, |_| Stage::Ready(()));
-        seen.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
-        seen.resize.is_uncertain = caravel_pod::resize::may_be_resized(pod);
-        seen.resize.pod_level = match seen.resize.is_uncertain {
+        observed.sandbox = observed.ip.map_or(Stage::Absent, |_| Stage::Ready(()));
+        observed.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
+        // The previous daemon may have resized the cgroups without updating the status. If the pod
+        // may have been resized, all cgroup values are therefore written again.
+        observed.resize.is_uncertain = caravel_pod::resize::may_be_resized(pod);
+        observed.resize.pod_level = match observed.resize.is_uncertain {
             true => pod
                 .status
                 .as_ref()
@@ -70,7 +74,8 @@ pub(super) fn recover(
         let spec = all.find(|declared| declared.name == *name);
         let started = match (status, &container.state) {
             (Some(status), _) => status.started.unwrap_or(false),
-            // A static pod has no status without an API server, so infer the startup probe's result from the container's age.
+            // Without an API server, a static pod has no status. Infer the result of the startup
+            // probe from the container's age.
             (None, ContainerState::Running(run)) => spec
                 .and_then(|declared| declared.startup_probe.as_ref())
                 .is_some_and(|probe| {
@@ -79,24 +84,31 @@ pub(super) fn recover(
             (None, _) => false,
         };
         let probes = Probes {
+            // The postStart hook counts as finished.
             hooked: true,
             started,
             ready: status.is_some_and(|status| status.ready),
         };
-        seen.probes.insert(attempt.id.clone(), probes);
-        // A container without a status is assumed to have started with the resources that are allocated now.
+        observed.probes.insert(attempt.id.clone(), probes);
+        // A container without a status is assumed to run with the resources in its spec.
+        // `inherited` fills in missing limits from the pod-level limits.
         let resources = (status.and_then(|status| status.resources.clone()))
             .or_else(|| spec?.resources.clone());
-        let resources = inherited(resources.as_ref(), seen.resize.pod_level.as_ref());
-        (seen.resize.containers).insert(attempt.id.clone(), resources.unwrap_or_default());
-        seen.attempts.entry(name.clone()).or_default().push(attempt);
+        let resources = inherited(resources.as_ref(), observed.resize.pod_level.as_ref());
+        (observed.resize.containers).insert(attempt.id.clone(), resources.unwrap_or_default());
+        observed
+            .attempts
+            .entry(name.clone())
+            .or_default()
+            .push(attempt);
     }
-    // A finished pod's status is left as it is, unless the runtime still has records from which to compute it.
-    let is_final = caravel_pod::status::is_terminal(pod) && seen.attempts.is_empty();
+    // Add the attempts that only the status shows. Skip this for a finished pod of which the
+    // runtime has no records, so that its status is left as it is.
+    let is_final = caravel_pod::status::is_terminal(pod) && observed.attempts.is_empty();
     for status in statuses(pod).filter(|_| !is_final) {
         for attempt in attempts_from_status(status, sandbox.map(|sandbox| sandbox.created_at), now)
         {
-            let known = seen.attempts.entry(status.name.clone()).or_default();
+            let known = observed.attempts.entry(status.name.clone()).or_default();
             if !known
                 .iter()
                 .any(|other| other.id == attempt.id || other.restart == attempt.restart)
@@ -105,10 +117,10 @@ pub(super) fn recover(
             }
         }
     }
-    for attempts in seen.attempts.values_mut() {
+    for attempts in observed.attempts.values_mut() {
         attempts.sort_by_key(|attempt| attempt.restart);
     }
-    seen
+    observed
 }
 
 /// Whether a container that has run for `seconds` must have passed this startup probe, because it
@@ -143,17 +155,20 @@ fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
     let mut attempt = Attempt {
         id: found.id().to_owned(),
         restart: text(label::RESTART).parse().unwrap_or(0),
+        // The number of consecutive restarts, which determines the back-off.
         streak: text(label::STREAK).parse().unwrap_or(0),
         image: text(label::IMAGE),
         image_id: text(label::IMAGE_ID),
+        // The image name as the spec wrote it, before normalization.
         asked: text(label::REQUESTED_IMAGE),
-        // An exited container is entered as Creating. The actor then reads its state immediately, and so handles an exit that happened
-        // while the daemon was down like any other.
+        // An exited container is recorded as `Creating`, which makes the pod's task query its state
+        // at once. An exit during the daemon's downtime is then handled like any other exit.
         state: match found.state.is_running() {
             true => found.state.clone(),
             false => ContainerState::Creating,
         },
         message: None,
+        // Serves as the exit time if the runtime has recorded none.
         seen: now,
         start_failed: false,
         stale: false,
@@ -168,7 +183,7 @@ fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
 
 /// Builds the last two attempts of a container from its status. An attempt that the status shows as
 /// running counts as interrupted. `sandbox_since` is when the current sandbox was created, and an
-/// attempt from before then is marked as stale.
+/// earlier attempt is marked as `stale`, which means that its sandbox no longer exists.
 fn attempts_from_status(
     status: &ContainerStatus,
     sandbox_since: Option<Timestamp>,
@@ -179,7 +194,7 @@ fn attempts_from_status(
     };
     let state = status.state.as_ref();
     let started = state.and_then(|state| state.running.as_ref()?.started_at.as_ref());
-    let run = |id: &str, restart: u32, ended: Option<&ContainerStateTerminated>| {
+    let attempt = |id: &str, restart: u32, ended: Option<&ContainerStateTerminated>| {
         let reason = ended.and_then(|terminated| terminated.reason.as_deref());
         let finished_at = ended
             .and_then(|terminated| terminated.finished_at.as_ref())
@@ -220,15 +235,15 @@ fn attempts_from_status(
     let last_id = last.and_then(|terminated| id_of(&terminated.container_id));
     if last_id == Some(id) {
         // The container is waiting to restart, so `lastState` describes its latest attempt.
-        return vec![run(id, restart, last)];
+        return vec![attempt(id, restart, last)];
     }
-    let current = run(
+    let current = attempt(
         id,
         restart,
         state.and_then(|state| state.terminated.as_ref()),
     );
     let previous = last_id.zip(restart.checked_sub(1));
-    let previous = previous.map(|(id, restart)| run(id, restart, last));
+    let previous = previous.map(|(id, restart)| attempt(id, restart, last));
     previous.into_iter().chain([current]).collect()
 }
 
@@ -237,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_has_started_once_its_startup_probe_would_have_killed_it() {
+    fn a_container_counts_as_started_once_it_outlives_its_startup_probe_deadline() {
         let probe = Probe {
             initial_delay_seconds: Some(5),
             failure_threshold: Some(30),

@@ -4,8 +4,9 @@
 //! the cgroups, and then containers may start again. Follows `doPodResizeAction` of
 //! pkg/kubelet/kuberuntime.
 //!
-//! `spec` always has the allocated resources. `seen` is the pod's observed state, which has the
-//! values that the cgroups currently enforce.
+//! `spec` always has the allocated resources. `seen` is the pod's observed state, and `seen.resize`
+//! has the values that the cgroups currently enforce. An `Attempt` is one run of a container. The
+//! module `qos` computes cgroup settings from a spec.
 
 use caravel_pod::resize::changed;
 use caravel_pod::spec::containers;
@@ -20,8 +21,9 @@ use crate::container::qos;
 pub(crate) struct Change {
     pub from: Resources,
     pub to: Resources,
+    /// The pod's own `spec.resources`.
     pub pod_level: Option<ResourceRequirements>,
-    /// The running containers, by ID.
+    /// The ID and the spec of each running container.
     pub containers: Vec<(String, Container)>,
 }
 
@@ -46,7 +48,8 @@ fn running<'a>(
     })
 }
 
-/// The resources in which a running container differs from its allocation.
+/// The names of the resources, such as `memory`, in which a running container's cgroup differs from
+/// its allocation.
 fn outdated(spec: &PodSpec, container: &Container, id: &str, seen: &Observed) -> Vec<&'static str> {
     let allocated = qos::inherited(container.resources.as_ref(), spec.resources.as_ref());
     let actual = seen.resize.containers.get(id);
@@ -65,7 +68,8 @@ pub(super) fn needs_restart(
     })
 }
 
-/// The `resources` of a container's status: those in effect, without the limits that it only inherits from the pod.
+/// Returns the `resources` for a container's status. They are the resources in effect (`actual`),
+/// without the limits that the container only inherits from the pod.
 pub(super) fn reported(
     container: &Container,
     actual: Option<&ResourceRequirements>,
@@ -96,7 +100,9 @@ pub(super) fn is_in_progress(spec: &PodSpec, seen: &Observed) -> bool {
             .any(|(container, last)| !outdated(spec, container, &last.id, seen).is_empty())
 }
 
-/// Whether the cgroups should be written now.
+/// Whether the cgroups should be written now. `is_uncertain` means that their values are unknown,
+/// after a failed resize or a restart of the daemon. The write waits for containers that are
+/// starting, and for those that must be stopped first.
 pub(super) fn is_due(spec: &PodSpec, seen: &Observed) -> bool {
     (seen.resize.is_uncertain || is_in_progress(spec, seen))
         && seen.sandbox.is_ready()
@@ -110,6 +116,7 @@ pub(super) fn is_due(spec: &PodSpec, seen: &Observed) -> bool {
 /// cannot shrink, does not block starts.
 pub(super) fn holds_starts(spec: &PodSpec, seen: &Observed) -> bool {
     match seen.resize.stage {
+        // The cgroups are being written right now.
         Stage::Making => true,
         _ => seen.resize.error.is_none() && is_in_progress(spec, seen),
     }

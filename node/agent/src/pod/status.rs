@@ -1,10 +1,11 @@
-//! Computes a pod's status from its observed state, `seen`. Pure.
+//! Computes a pod's status from its observed state, `seen`. It does no I/O.
 //!
 //! An *attempt* is one run of a container. The pod's *outcome* is the phase that it is heading for,
 //! which can be Succeeded or Failed while containers still run.
 //!
 //! Phases, reasons and messages follow pkg/kubelet (getPhase, convertToAPIContainerStatuses) and
-//! pkg/kubelet/status/generate.go. Conditions that others own (readiness gates) are never touched.
+//! pkg/kubelet/status/generate.go. Conditions that other components own, such as those of readiness
+//! gates, are never changed.
 
 pub mod conditions;
 pub mod patch;
@@ -15,7 +16,7 @@ use std::net::IpAddr;
 
 use caravel_api::time;
 use caravel_pod::qos;
-use caravel_pod::resources::{requests, written};
+use caravel_pod::resources::{requests, written as to_api_quantities};
 use caravel_pod::restart::{may_restart_all, should_restart};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
@@ -35,7 +36,8 @@ use waiting::waiting;
 /// How long a failed pull shows as ErrImagePull before it shows as ImagePullBackOff.
 pub(crate) const SHOW_PULL_ERROR: SignedDuration = SignedDuration::from_secs(3);
 
-/// Computes the whole status. `previous` is the last computed status, from which transition times are kept.
+/// Computes the whole status. `previous` is the last computed status. Its transition times are kept
+/// for the conditions that have not changed.
 pub(crate) fn status(
     pod: &Pod,
     seen: &Observed,
@@ -46,10 +48,10 @@ pub(crate) fn status(
     let Some(spec) = &pod.spec else {
         return PodStatus::default();
     };
-    let phase = phase::outcome(pod, seen, now);
+    let outcome = phase::outcome(pod, seen, now);
     let (reason, message) = reason_and_message(pod, seen, now);
     // A pod that was rejected never had containers, so it has no container statuses.
-    let never_ran = phase.is_final()
+    let never_ran = outcome.is_final()
         && seen.attempts.is_empty()
         && previous.is_none_or(|old| {
             old.container_statuses.is_none() && old.init_container_statuses.is_none()
@@ -58,14 +60,14 @@ pub(crate) fn status(
                        before: Option<&Vec<ContainerStatus>>|
      -> Option<Vec<ContainerStatus>> {
         let statuses: Vec<_> = list
-            .map(|(c, role)| {
+            .map(|(container_spec, role)| {
                 container(
                     pod,
-                    c,
+                    container_spec,
                     role,
                     seen,
-                    before.and_then(|all| all.iter().find(|old| old.name == c.name)),
-                    phase,
+                    before.and_then(|all| all.iter().find(|old| old.name == container_spec.name)),
+                    outcome,
                     now,
                 )
             })
@@ -96,11 +98,11 @@ pub(crate) fn status(
         .filter(|status| !status.ready)
         .map(|status| status.name.clone())
         .collect();
-    let facts = condition_facts(pod, spec, seen, previous, phase, unready);
+    let facts = condition_facts(pod, spec, seen, previous, outcome, unready);
     let ips = pod_ips(seen, previous);
     let hosts = host_ips(seen, previous);
     PodStatus {
-        phase: Some(phase::phase(pod, seen, phase).as_str().into()),
+        phase: Some(phase::phase(pod, seen, outcome).as_str().into()),
         conditions: Some(conditions::conditions(pod, &facts, previous, now)),
         message: message.or_else(|| previous.and_then(|old| old.message.clone())),
         reason: reason.or_else(|| previous.and_then(|old| old.reason.clone())),
@@ -120,8 +122,9 @@ pub(crate) fn status(
                 .unwrap_or_else(|| qos::class(spec).to_owned()),
         ),
         observed_generation: pod.metadata.generation,
-        allocated_resources: Some(written(&requests(spec)))
+        allocated_resources: Some(to_api_quantities(&requests(spec)))
             .filter(|resources| !resources.is_empty()),
+        // Once the pod has a cgroup, report the pod-level resources that the cgroup enforces.
         resources: match seen.resize.pod {
             Some(_) => seen.resize.pod_level.clone(),
             None => spec.resources.clone(),
@@ -162,7 +165,7 @@ fn condition_facts(
     spec: &PodSpec,
     seen: &Observed,
     previous: Option<&PodStatus>,
-    phase: Phase,
+    outcome: Phase,
     unready: Vec<String>,
 ) -> Facts {
     let was_initialized = previous
@@ -170,23 +173,28 @@ fn condition_facts(
         .flat_map(|status| status.conditions.iter().flatten())
         .any(|condition| condition.type_ == "Initialized" && condition.status == "True");
     Facts {
-        phase,
-        // A restarted daemon sets up the volumes again, which must not change the condition of a pod that has run.
+        phase: outcome,
+        // `sandbox` becomes the condition PodReadyToStartContainers. A restarted daemon sets up the
+        // volumes again, which must not change that condition for a pod that has already run.
         sandbox: seen.sandbox.is_ready()
             && (seen.volumes.is_ready() || !seen.attempts.is_empty())
             && !seen.cleaned,
-        incomplete: match was_initialized {
+        incomplete: if was_initialized {
             // A pod stays Initialized even if a sidecar stops or its init containers run again.
-            true => Vec::new(),
-            false => order::incomplete(pod, seen),
+            Vec::new()
+        } else {
+            // The names of the init containers that have not completed.
+            order::incomplete(pod, seen)
         },
+        // `is_fenced` means that the node stopped the pod because the node's Lease was not renewed.
         disruption: (seen.termination.as_ref())
             .filter(|termination| termination.cause.is_disruption())
             .map(|termination| termination.message.clone())
-            .or_else(|| (seen.is_fenced && phase == Phase::Failed).then(|| FENCED.to_owned())),
-        restarting: may_restart_all(spec).then_some(seen.restarting && !phase.is_final()),
-        resize_pending: seen.resize.pending.clone().filter(|_| !phase.is_final()),
-        is_resizing: !phase.is_final() && resize::is_in_progress(spec, seen),
+            .or_else(|| (seen.is_fenced && outcome == Phase::Failed).then(|| FENCED.to_owned())),
+        // This says whether a `RestartAllContainers` rule is being applied, if the pod has one.
+        restarting: may_restart_all(spec).then_some(seen.restarting && !outcome.is_final()),
+        resize_pending: seen.resize.pending.clone().filter(|_| !outcome.is_final()),
+        is_resizing: !outcome.is_final() && resize::is_in_progress(spec, seen),
         resize_error: seen.resize.error.clone(),
         unready,
     }
@@ -209,14 +217,14 @@ fn addresses(first: Option<IpAddr>, second: Option<IpAddr>) -> Option<Vec<String
     first.map(|first| Vec::from_iter([first].iter().chain(&second).map(ToString::to_string)))
 }
 
-/// Computes the status of one container. `before` is its previous status, and `phase` is the pod's outcome.
+/// Computes the status of one container. `before` is the container's previous status.
 fn container(
     pod: &Pod,
     spec: &Container,
     role: Role,
     seen: &Observed,
     before: Option<&ContainerStatus>,
-    phase: Phase,
+    outcome: Phase,
     now: Timestamp,
 ) -> ContainerStatus {
     let attempts = seen.attempts.get(&spec.name).map_or(&[][..], Vec::as_slice);
@@ -226,21 +234,22 @@ fn container(
     {
         return lost(before);
     }
-    // The runtime's records may be gone after a reboot or a cleanup, while the API still has the container's status.
+    // The runtime's records may be gone after a reboot or a cleanup, while the API still has the
+    // container's status.
     if last.is_none()
         && let Some(before) = before
         && (before
             .state
             .as_ref()
             .is_some_and(|state| state.terminated.is_some())
-            || phase.is_final())
+            || outcome.is_final())
     {
         let ran = before.container_id.is_some();
-        if phase.is_final() && (ran || role == Role::Main && order::initialized(pod, seen)) {
+        if outcome.is_final() && (ran || role == Role::Main && order::initialized(pod, seen)) {
             return lost(before);
         }
         let mut kept = before.clone();
-        if phase.is_final() || role == Role::Init {
+        if outcome.is_final() || role == Role::Init {
             return kept;
         }
         kept.last_state = kept.state.take();
@@ -250,15 +259,16 @@ fn container(
         return kept;
     }
     let running = last.is_some_and(Attempt::running);
-    let (state, last_state) = states(pod, spec, role, seen, attempts, phase, now);
+    let (state, last_state) = states(pod, spec, role, seen, attempts, outcome, now);
     if let Some(completed) =
-        completed_for_good(pod, spec, role).filter(|_| state.terminated.is_none())
+        final_init_status(pod, spec, role).filter(|_| state.terminated.is_none())
     {
         return completed.clone();
     }
     let probes = last
         .filter(|_| running)
         .and_then(|attempt| seen.probes.get(&attempt.id));
+    // `hooked` means that the postStart hook has succeeded, or that there is none.
     let started = running && probes.is_some_and(|probes| probes.started && probes.hooked);
     let ready = match role {
         Role::Init => last
@@ -267,7 +277,7 @@ fn container(
         Role::Ephemeral => false,
         Role::Sidecar | Role::Main => started && probes.is_some_and(|probes| probes.ready),
     };
-    let actual =
+    let enforced_resources =
         (last.filter(|_| running)).and_then(|attempt| seen.resize.containers.get(&attempt.id));
     // After a reboot, only the previous status still has the user that an attempt ran as.
     let user = last.and_then(|attempt| {
@@ -301,7 +311,7 @@ fn container(
             .resources
             .as_ref()
             .and_then(|resources| resources.requests.clone()),
-        resources: Some(resize::reported(spec, actual)),
+        resources: Some(resize::reported(spec, enforced_resources)),
         volume_mounts: mounts(spec),
         ..ContainerStatus::default()
     }
@@ -314,25 +324,27 @@ fn states(
     role: Role,
     seen: &Observed,
     attempts: &[Attempt],
-    phase: Phase,
+    outcome: Phase,
     now: Timestamp,
 ) -> (ApiState, Option<ApiState>) {
     let last = attempts.last();
     let previous = attempts.iter().rev().nth(1).and_then(terminated);
-    // The API rejects a status that shows a container running again after it has terminated permanently under its restart policy. So a
-    // container that restarts against its policy is shown as waiting, never as terminated.
+    // The node sometimes restarts a container regardless of its restart policy (`must_restart`).
+    // Such a container is shown as waiting, never as terminated, because the API rejects a status
+    // in which a container runs again after it has terminated permanently under its policy.
     let overrides_policy = pod.spec.as_ref().zip(last).is_some_and(|(pod_spec, last)| {
         let code = last.exit().map_or(0, |exit| exit.code);
         last.must_restart && !should_restart(pod_spec, spec, code)
     });
-    let policy_restarts = !phase.is_final()
+    // `seen.suspended` is set while no container of the pod may run.
+    let will_restart = !outcome.is_final()
         && (seen.suspended.is_none() || overrides_policy)
         && pod.metadata.deletion_timestamp.is_none()
         && pod
             .spec
             .as_ref()
             .zip(last)
-            .is_some_and(|(s, last)| phase::restarts(s, spec, role, last));
+            .is_some_and(|(pod_spec, last)| phase::restarts(pod_spec, spec, role, last));
     match last {
         None => (waiting(pod, spec, seen, None, now), previous),
         Some(attempt) => match &attempt.state {
@@ -351,18 +363,23 @@ fn states(
                     previous,
                 )
             }
-            _ if policy_restarts && (overrides_policy || is_held(spec, attempt, seen, now)) => (
-                waiting(pod, spec, seen, Some(attempt), now),
-                terminated(attempt),
-            ),
+            _ if will_restart
+                && (overrides_policy || is_restart_delayed(spec, attempt, seen, now)) =>
+            {
+                (
+                    waiting(pod, spec, seen, Some(attempt), now),
+                    terminated(attempt),
+                )
+            }
             _ => (terminated(attempt).unwrap_or_default(), previous),
         },
     }
 }
 
-/// Returns the stored status of an init container that has completed, if it must be kept. Unless the pod's policy is Always, the API
-/// rejects a status that shows such a container running again after a reboot.
-fn completed_for_good<'a>(
+/// Returns the stored status of an init container that has completed, if that status must be kept.
+/// Init containers run again after a reboot, but the API rejects a status that shows this, unless
+/// the pod's restart policy is Always.
+fn final_init_status<'a>(
     pod: &'a Pod,
     spec: &Container,
     role: Role,
@@ -384,7 +401,8 @@ fn completed_for_good<'a>(
     (role == Role::Init && policy != "Always" && code == 0).then_some(known)
 }
 
-/// The status of a container that will not be started again, and of which the runtime has no record.
+/// The status of a container that will not be started again, and of which the runtime has no
+/// record.
 fn lost(before: &ContainerStatus) -> ContainerStatus {
     let mut kept = before.clone();
     let state = kept.state.get_or_insert_default();
@@ -421,8 +439,10 @@ fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
     Some(mounts.iter().map(one).collect())
 }
 
-/// Whether the restart of an exited container is delayed, for example by a back-off or a failed pull.
-fn is_held(spec: &Container, last: &Attempt, seen: &Observed, now: Timestamp) -> bool {
+/// Whether the restart of an exited container is delayed. The causes are, in order: a back-off, a
+/// restart of all containers, a problem with the node's Lease, a failed creation, and a failed
+/// pull.
+fn is_restart_delayed(spec: &Container, last: &Attempt, seen: &Observed, now: Timestamp) -> bool {
     backoff::after(spec, last).is_some_and(|next| next.waits(now))
         || last.superseded
         || seen.lease_problem.is_some()

@@ -1,4 +1,5 @@
-//! The reasons for which the node itself stops a pod that nobody deleted. Reasons and messages are the kubelet's.
+//! The reasons for which the node itself stops a pod that nobody deleted. The reasons and messages
+//! match the kubelet's.
 
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
@@ -6,8 +7,8 @@ use serde::{Deserialize, Serialize};
 /// The grace period, in seconds, of an eviction that must free a resource immediately.
 pub(crate) const IMMEDIATE: i64 = 2;
 pub(crate) const DISRUPTION_REASON: &str = "TerminationByKubelet";
-/// The message for a pod that opted in to run only while its node renews its Lease, and was stopped
-/// for that reason.
+/// The message for a pod that was stopped by fencing. Such a pod has opted in to run only while its
+/// node renews its Lease.
 pub(crate) const FENCED: &str = "The node's lease expired, so the pod was stopped";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,14 +28,15 @@ impl Cause {
         }
     }
 
-    /// Whether the pod gets the condition `DisruptionTarget`, which means that it is not at fault.
+    /// Whether the pod gets the condition `DisruptionTarget`, which means that the pod is not at
+    /// fault.
     pub fn is_disruption(self) -> bool {
         self != Self::StorageLimit
     }
 }
 
 /// The node's decision to terminate a pod. It is stored on disk and read by later releases, so
-/// fields may only be added, and need a default.
+/// fields may be added but not changed, and a new field needs a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Termination {
     pub cause: Cause,
@@ -44,7 +46,8 @@ pub(crate) struct Termination {
 }
 
 impl Termination {
-    /// Recovers from the pod's status a termination that an earlier daemon began and reported, but did not complete.
+    /// Reconstructs a termination from the pod's status. It finds one that the daemon began and
+    /// reported before a restart, but did not complete.
     pub fn in_status(pod: &Pod) -> Option<Self> {
         let status = pod.status.as_ref()?;
         let disrupted = caravel_pod::status::condition(pod, "DisruptionTarget")
@@ -68,7 +71,8 @@ impl Termination {
 pub(crate) enum Demand {
     /// Stop the containers, and move the pod to a final phase.
     Terminate(Termination),
-    /// Stop the containers within this many seconds. The restart policy applies after the next boot.
+    /// Stop the containers within this many seconds, without ending the pod. After the next boot,
+    /// its restart policy decides whether they start again.
     Suspend(i64),
 }
 

@@ -1,4 +1,5 @@
-//! Table tests of `plan` and `status`: an observed state, and the steps and status that follow from it. Times are in seconds.
+//! Table tests of `plan` and `status`, which compute a pod's next steps and its status from its
+//! observed state. Times are in seconds.
 //!
 //! `seen` is the observed state. An *attempt* is one run of a container, and its *streak* is the
 //! number of consecutive restarts, which determines the back-off.
@@ -41,6 +42,7 @@ fn deleted(mut pod: Pod, grace: i64) -> Pod {
     pod
 }
 
+/// Builds an attempt whose restart count is `restart`.
 fn attempt(restart: u32, streak: u32, state: ContainerState) -> Attempt {
     Attempt {
         id: format!("id{restart}"),
@@ -86,7 +88,8 @@ fn ended(restart: u32, streak: u32, code: i32, from: i64, to: i64) -> Attempt {
     )
 }
 
-/// The sandbox and the volumes are set up, and the image is present.
+/// Builds a state in which the sandbox and the volumes are set up, the images are present, and the
+/// status has been `written` to the API server.
 fn ready() -> Observed {
     let mut seen = Observed {
         sandbox: Stage::Ready(()),
@@ -101,7 +104,8 @@ fn ready() -> Observed {
     seen
 }
 
-/// Sets the attempts of the container `name`. Running ones have passed their probes.
+/// Sets the attempts of the container `name`. A running attempt has passed its postStart hook and
+/// its probes.
 fn with(mut seen: Observed, name: &str, attempts: Vec<Attempt>) -> Observed {
     for attempt in attempts.iter().filter(|a| a.running()) {
         seen.probes.insert(
@@ -117,7 +121,8 @@ fn with(mut seen: Observed, name: &str, attempts: Vec<Attempt>) -> Observed {
     seen
 }
 
-/// Formats the steps. A start is `start CONTAINER RESTART_COUNT/STREAK`.
+/// Formats the steps. A start is `start CONTAINER RESTART_COUNT/STREAK`, and `again at TIME` says
+/// when the pod is to be planned again.
 fn shown(steps: &[Step]) -> String {
     let describe = |step: &Step| match step {
         Step::CreateSandbox => "sandbox".into(),
@@ -156,12 +161,12 @@ fn plans() {
             json!({"initContainers": [{"name": "side", "image": "a:1", "restartPolicy": "Always"}], "containers": [{"name": "main", "image": "a:1"}]}),
         )
     };
-    let never_init = || {
+    let init_without_restarts = || {
         pod(
             json!({"restartPolicy": "Never", "initContainers": [{"name": "init", "image": "a:1"}], "containers": [{"name": "main", "image": "a:1"}]}),
         )
     };
-    let late = || {
+    let with_deadline = || {
         let mut pod = pod(
             json!({"activeDeadlineSeconds": 5, "containers": [{"name": "main", "image": "a:1"}]}),
         );
@@ -170,7 +175,7 @@ fn plans() {
         );
         pod
     };
-    let changed = || pod(json!({"containers": [{"name": "main", "image": "b:2"}]}));
+    let changed_image = || pod(json!({"containers": [{"name": "main", "image": "b:2"}]}));
     let failed_pull = |again| {
         let mut seen = ready();
         seen.images.insert(
@@ -190,8 +195,9 @@ fn plans() {
         seen.stopping.insert("id0".into(), at(30));
         seen
     };
-    let condemned = {
+    let unhealthy = {
         let mut seen = with(ready(), "main", vec![running(0)]);
+        // `condemned` lists the running containers that must be killed.
         seen.condemned.insert(
             "id0".into(),
             KillRequest {
@@ -215,7 +221,8 @@ fn plans() {
         );
         seen
     };
-    for (story, pod, seen, now, want) in [
+    // The calls of `ended` read: restart count, streak, exit code, start time, exit time.
+    for (case, pod, seen, now, want) in [
         (
             "a new pod",
             one("Always"),
@@ -373,8 +380,8 @@ fn plans() {
             "start init 1/1",
         ),
         (
-            "init failed for good",
-            never_init(),
+            "init failed under Never",
+            init_without_restarts(),
             with(ready(), "init", vec![ended(0, 0, 1, 0, 1)]),
             1,
             "clean up",
@@ -388,7 +395,7 @@ fn plans() {
         ),
         (
             "a changed image",
-            changed(),
+            changed_image(),
             with(ready(), "main", vec![running(0)]),
             0,
             "stop id0 30s (Container main definition changed, will be restarted)",
@@ -396,7 +403,7 @@ fn plans() {
         (
             "an unhealthy container",
             one("Always"),
-            condemned,
+            unhealthy,
             0,
             "stop id0 7s (unhealthy)",
         ),
@@ -448,25 +455,25 @@ fn plans() {
         ),
         (
             "over its deadline",
-            late(),
+            with_deadline(),
             with(ready(), "main", vec![running(0)]),
             6,
             "stop id0 30s (Stopping container main)",
         ),
         (
             "before its deadline",
-            late(),
+            with_deadline(),
             with(ready(), "main", vec![running(0)]),
             2,
             "again at 5",
         ),
     ] {
-        assert_eq!(shown(&plan(&pod, &seen, at(now))), want, "{story}");
+        assert_eq!(shown(&plan(&pod, &seen, at(now))), want, "{case}");
     }
 }
 
 /// Formats the status as `PHASE | CONTAINERS | CONDITIONS THAT ARE NOT TRUE`. A container is `NAME
-/// STATE last LAST_STATE xRESTARTS`, followed by `ready` if it is.
+/// STATE last LAST_STATE xRESTARTS`, followed by `ready` if the container is ready.
 fn status_summary(pod: &Pod, seen: &Observed, now: i64) -> String {
     let status = status(pod, seen, None, at(now));
     let container = |s: &k8s_openapi::api::core::v1::ContainerStatus| {

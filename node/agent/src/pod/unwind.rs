@@ -1,6 +1,6 @@
 //! Catches a panic in a step. A *step* is one action on a pod, such as pulling an image or starting
-//! a container. Without this, the task that runs the pod would never get the step's result. With
-//! it, the step fails or restarts, and the pod's other steps continue.
+//! a container. If the panic were not caught, the task that runs the pod would never get the step's
+//! result. Instead, the step fails or restarts, and the pod's other steps continue.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -56,6 +56,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_counts_as_a_failure() {
+        // `None` makes the step panic.
         for (result, expected) in [
             (Some(Ok(1)), Ok(1)),
             (Some(Err(2)), Err(StepError::Failed(2))),

@@ -1,7 +1,9 @@
 //! Node-pressure eviction: sets the pressure conditions, deletes unused images, containers and
 //! logs, and then evicts pods one at a time.
 //!
-//! Follows `pkg/kubelet/eviction`.
+//! Follows `pkg/kubelet/eviction`. A [`Shortage`] is a hard or soft eviction threshold that has
+//! been met for its whole grace period. A pod is *cleaned* once its containers, IP address and
+//! volumes have been released.
 
 pub(crate) mod admission;
 mod measure;
@@ -70,9 +72,9 @@ struct LastEviction {
 }
 
 impl Eviction {
-    /// Returns the eviction loop as a supervised task. The supervisor lets it block for any time
-    /// while it measures and deletes pods' files. Otherwise a pod with very many files could make
-    /// it count as stalled, which would make the node NotReady.
+    /// Returns the eviction loop as a supervised task. The task may block for any time while it
+    /// measures and deletes pods' files. Otherwise a pod with very many files could make the
+    /// supervisor report the task as stalled, which would make the node NotReady.
     pub fn component(self) -> Component {
         let inputs = (Arc::new(self), Arc::default());
         Component::restarting("eviction", inputs, |(eviction, state)| {
@@ -90,11 +92,12 @@ impl Eviction {
     }
 
     async fn synchronize(&self, state: &mut State) {
-        let mut due = self.observe(state);
+        let mut shortages = self.observe(state);
+        // After a restart of the daemon, wait until the existing pods have been recovered.
         if !self.pods.are_known() {
             return;
         }
-        let mut resources: Vec<_> = due
+        let mut resources: Vec<_> = shortages
             .iter()
             .map(|shortage| shortage.signal.resource())
             .collect();
@@ -105,16 +108,16 @@ impl Eviction {
             self.events
                 .warn_node(&self.node, "EvictionThresholdMet", message);
         }
-        if due.iter().any(|shortage| shortage.signal.is_disk()) {
-            self.reclaim_disk(&due).await;
-            due = self.observe(state);
-            while self.release_kept_logs(&due).await {
-                due = self.observe(state);
+        if shortages.iter().any(|shortage| shortage.signal.is_disk()) {
+            self.reclaim_disk(&shortages).await;
+            shortages = self.observe(state);
+            while self.release_kept_logs(&shortages).await {
+                shortages = self.observe(state);
             }
-            self.delete_logs(&due, |_| true).await;
-            due = self.observe(state);
+            self.delete_logs(&shortages, |_| true).await;
+            shortages = self.observe(state);
         }
-        for shortage in due {
+        for shortage in shortages {
             if self.is_waiting(state, shortage) || self.evict_one(state, shortage).await {
                 return;
             }
@@ -128,25 +131,26 @@ impl Eviction {
         let _stall_guard = busy();
         let now = Instant::now();
         let levels = caravel_host::blocking(|| measure::node_levels(self));
-        let due = state.history.observe(&self.policy, &levels, now);
+        let shortages = state.history.observe(&self.policy, &levels, now);
         let pressures = state.history.pressures(self.policy.transition, now);
         self.health.send_if_modified(|health| {
             std::mem::replace(&mut health.pressures, pressures) != pressures
         });
-        due
+        shortages
     }
 
     /// Whether one of the shortages concerns the file system of `path`.
-    fn is_short_of_space(&self, due: &[Shortage], path: &Path) -> bool {
-        due.iter()
+    fn is_short_of_space(&self, shortages: &[Shortage], path: &Path) -> bool {
+        shortages
+            .iter()
             .any(|shortage| measure::is_measured_by(&self.paths, shortage.signal, path))
     }
 
     /// Deletes the logs of evicted pods, the writable layers of exited containers, and unused images.
-    async fn reclaim_disk(&self, due: &[Shortage]) {
-        self.delete_logs(due, |reason| reason == Some("Evicted"))
+    async fn reclaim_disk(&self, shortages: &[Shortage]) {
+        self.delete_logs(shortages, |reason| reason == Some("Evicted"))
             .await;
-        if self.is_short_of_space(due, self.paths.data_dir()) {
+        if self.is_short_of_space(shortages, self.paths.data_dir()) {
             if let Err(error) = self.runtime.prune().await {
                 tracing::warn!(%error, "exited containers not collected");
             }
@@ -155,18 +159,18 @@ impl Eviction {
     }
 
     /// Deletes half of the archived logs if their file system is short of space. Returns false if
-    /// it is not, or if none are left.
-    async fn release_kept_logs(&self, due: &[Shortage]) -> bool {
+    /// there is enough space, or if no archived logs are left.
+    async fn release_kept_logs(&self, shortages: &[Shortage]) -> bool {
         let directory = self.paths.data_dir();
         let logs = self.kept_logs.clone();
-        self.is_short_of_space(due, directory)
+        self.is_short_of_space(shortages, directory)
             && spawn_blocking(move || logs.archive.release_half()).await
     }
 
     /// Deletes the logs of terminated pods, if the logs' file system is short of space. `selects`
     /// chooses the pods by their `status.reason`.
-    async fn delete_logs(&self, due: &[Shortage], selects: fn(Option<&str>) -> bool) {
-        if !self.is_short_of_space(due, self.paths.pod_logs()) {
+    async fn delete_logs(&self, shortages: &[Shortage], selects: fn(Option<&str>) -> bool) {
+        if !self.is_short_of_space(shortages, self.paths.pod_logs()) {
             return;
         }
         let paths = self.paths.clone();
@@ -186,7 +190,8 @@ impl Eviction {
         .await;
     }
 
-    /// Whether the last eviction has yet to take effect. A hard threshold does not wait for a soft eviction.
+    /// Whether `shortage` must wait for the last eviction to take effect. A hard threshold does not
+    /// wait for a pod that is being evicted for a soft threshold.
     fn is_waiting(&self, state: &State, shortage: Shortage) -> bool {
         state.last.as_ref().is_some_and(|last| {
             let is_recent = last.at.elapsed() < CLEANUP;
@@ -204,8 +209,10 @@ impl Eviction {
     /// Selects one pod and requests its eviction. Returns false if no pod can be evicted.
     async fn evict_one(&self, state: &mut State, shortage: Shortage) -> bool {
         let Shortage { signal, soft, .. } = shortage;
-        // Measuring the pods' disk usage can take any time, so it is not checked for stalls.
+        // Measuring the pods' disk usage can take any time, so for a disk signal the supervisor
+        // does not check for a stall.
         let _stall_guard = (!signal.is_disk()).then(busy);
+        // The grace period in seconds. A negative `max_pod_grace` means no limit.
         let grace = match self.policy.max_pod_grace {
             _ if !soft => IMMEDIATE,
             ..0 => i64::MAX,

@@ -49,7 +49,8 @@ pub(crate) struct CollectorState {
     /// When each image was first seen and last used. The lock is held for the whole of a
     /// collection.
     records: Mutex<Records>,
-    /// Whether a CRI client has ever removed an image. Each removal sets it again, which triggers the freeing of layers.
+    /// Whether a CRI client has ever removed an image. Every removal sends `true`, which wakes the
+    /// task that frees layers.
     has_removed: watch::Sender<bool>,
 }
 
@@ -69,13 +70,16 @@ pub(crate) enum CollectionError {
     Store(#[from] StoreError),
 }
 
-/// The layers that are mounted, and the IDs of the images that pods name or containers were started from.
+/// The layers and images that are in use.
 struct Usage {
+    /// The layers that are mounted.
     layers: BTreeSet<PathBuf>,
-    named: BTreeSet<String>,
+    /// The IDs of the images that a pod's spec names, or that a container was started from.
+    image_ids: BTreeSet<String>,
 }
 
 impl ImageCollector {
+    /// Returns the collector as a supervised task. The node stays Ready if it fails.
     pub fn component(self) -> Component {
         Component::restarting("image-collection", self, Self::run).auxiliary()
     }
@@ -83,7 +87,7 @@ impl ImageCollector {
     async fn run(self) {
         tokio::select! {
             () = self.collect_periodically() => {}
-            () = self.free_removed() => {}
+            () = self.free_layers_after_removals() => {}
         }
     }
 
@@ -93,7 +97,7 @@ impl ImageCollector {
         if !self.pods.are_known() {
             return Err(CollectionError::PodsUnknown);
         }
-        if self.usage().await?.named.contains(&image.id) {
+        if self.usage().await?.image_ids.contains(&image.id) {
             return Err(CollectionError::InUse);
         }
         let store = self.images.clone();
@@ -121,7 +125,7 @@ impl ImageCollector {
     }
 
     /// Frees layers after each removal by a CRI client. Removals that arrive during one pass are handled together by the next.
-    async fn free_removed(&self) {
+    async fn free_layers_after_removals(&self) {
         let mut has_removed = self.state.has_removed.subscribe();
         // An image may have been removed before this task started or restarted.
         if *has_removed.borrow() {
@@ -177,6 +181,7 @@ impl ImageCollector {
 
     async fn usage(&self) -> Result<Usage, RuntimeError> {
         let containers = self.runtime.list().await?;
+        // Collect the containers' overlay lower directories, and the layers of image volumes.
         let layers: BTreeSet<PathBuf> = containers
             .iter()
             .flat_map(|container| container.spec.lower.iter().cloned())
@@ -198,8 +203,8 @@ impl ImageCollector {
             .collect();
         let store = self.images.clone();
         let id = move |name: &String| Some(store.get(name).ok()??.id);
-        let named = spawn_blocking(move || names.iter().filter_map(id).collect()).await;
-        Ok(Usage { layers, named })
+        let image_ids = spawn_blocking(move || names.iter().filter_map(id).collect()).await;
+        Ok(Usage { layers, image_ids })
     }
 
     /// Deletes unused images according to `limits`. Returns a warning message if too little could be freed.
@@ -210,9 +215,11 @@ impl ImageCollector {
         let (found, pinned) = spawn_blocking(move || (store.list(), store.pinned())).await;
         let found = found?;
         let used = |image: &Image| {
-            usage.named.contains(&image.id)
+            usage.image_ids.contains(&image.id)
                 || (image.layers.first()).is_some_and(|top| usage.layers.contains(top))
         };
+        // Update the times of first sight and last use, from which `plan` chooses the images to
+        // delete.
         let seen = records.observe(&found, &used, &pinned, caravel_api::time::local());
         let disk = caravel_host::blocking(|| self.machine.disk(self.paths.data_dir()))
             .ok_or(CollectionError::DiskUnreadable)?;

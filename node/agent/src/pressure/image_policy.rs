@@ -21,9 +21,10 @@ pub(super) struct ImageRecord {
     size: u64,
     pinned: bool,
     in_use: bool,
-    /// When it was first seen. `None` if it was present at the first collection.
+    /// When the image was first seen. `None` if the image was already present at the daemon's first
+    /// garbage collection.
     first: Option<Timestamp>,
-    /// When it was last in use.
+    /// When the image was last in use.
     used: Option<Timestamp>,
 }
 
@@ -76,6 +77,7 @@ pub(super) fn plan(
 #[derive(Default)]
 pub(super) struct Records {
     has_observed: bool,
+    /// The pair (first seen, last used) by image ID.
     images: BTreeMap<String, (Option<Timestamp>, Option<Timestamp>)>,
 }
 
@@ -91,7 +93,7 @@ impl Records {
         self.has_observed = true;
         self.images
             .retain(|id, _| found.iter().any(|image| image.id == *id));
-        let one = |image: &Image| {
+        let to_record = |image: &Image| {
             let in_use = used(image);
             let times = self.images.entry(image.id.clone()).or_insert((first, None));
             if in_use {
@@ -106,7 +108,7 @@ impl Records {
                 used: times.1,
             }
         };
-        found.iter().map(one).collect()
+        found.iter().map(to_record).collect()
     }
 }
 
@@ -166,15 +168,15 @@ mod tests {
         let mut in_use = record("in use", None, Some(999));
         in_use.in_use = true;
         let images = vec![
-            record("used late", None, Some(900)),
+            record("used recently", None, Some(900)),
             record("young", Some(900), None),
-            record("came late", Some(500), None),
+            record("pulled later", Some(500), None),
             in_use,
             record("old", None, None),
             pinned,
-            record("used early", Some(100), Some(200)),
+            record("used long ago", Some(100), Some(200)),
         ];
-        let everything = ["old", "came late", "used early", "used late"];
+        let everything = ["old", "pulled later", "used long ago", "used recently"];
         assert_eq!(planned(0, images.clone()).unwrap(), everything);
         assert_eq!(
             planned(150, images).unwrap().len(),

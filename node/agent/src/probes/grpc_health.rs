@@ -47,12 +47,14 @@ pub(crate) async fn check(
 }
 
 async fn read(response: http::Response<Incoming>) -> Result<(), ActionError> {
-    let head = response.headers().get("grpc-status").cloned();
+    // The status is in the headers if the response has no message, and otherwise in the trailers.
+    let header_status = response.headers().get("grpc-status").cloned();
+    // `OUTPUT` is the limit on the bytes of a probe's response.
     let body = Limited::new(response.into_body(), handler::OUTPUT)
         .collect()
         .await
         .map_err(ActionError::Body)?;
-    let status = head.or_else(|| body.trailers()?.get("grpc-status").cloned());
+    let status = header_status.or_else(|| body.trailers()?.get("grpc-status").cloned());
     match status.as_ref().and_then(|status| status.to_str().ok()) {
         Some("0") => check_serving(&body.to_bytes()),
         Some("12") => Err(ActionError::GrpcUnimplemented),

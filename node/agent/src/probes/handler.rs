@@ -1,6 +1,7 @@
 //! The actions of probes and lifecycle hooks: exec, HTTP GET, TCP connect and sleep.
 //!
-//! The caller limits their time, and this module limits their output. Follows pkg/probe and pkg/kubelet/lifecycle, including the messages.
+//! The caller limits an action's duration, and this module limits its output. The behaviour and the
+//! error messages follow Kubernetes' `pkg/probe` and `pkg/kubelet/lifecycle`.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -82,7 +83,7 @@ pub(crate) enum ActionError {
     NotServing(&'static str),
 }
 
-/// Runs a lifecycle hook.
+/// Runs a lifecycle hook of the container with the ID `id`. `ip` is the pod's address.
 pub(crate) async fn run(
     runtime: &dyn Runtime,
     id: &str,
@@ -168,8 +169,8 @@ fn host_and_port(url: &Url) -> String {
     format!("{}:{port}", url.host_str().unwrap_or_default())
 }
 
-/// Builds the request's headers. The pod's own headers replace the defaults of the same name, and
-/// an empty value removes the default.
+/// Builds the request's headers. The headers in the pod spec replace the defaults of the same name,
+/// and an empty value removes the default.
 fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     for own in get.http_headers.iter().flatten() {

@@ -2,8 +2,9 @@
 //! like the kubelet's pod worker. The pods come from the API server's watch, and from the
 //! containers that the runtime already has.
 //!
-//! Pods are keyed by UID. A pod that the API server no longer has is stopped, and so is an *orphan*, which is known only from containers or
-//! files on this node. New pods are admitted one at a time, so that no two are given the same resources.
+//! Pods are keyed by UID. A pod that the API server no longer has is stopped. So is an *orphan*, a
+//! pod that is known only from containers or files on this node. New pods are admitted one at a
+//! time, so that no two are given the same resources.
 
 mod offline;
 mod resizes;
@@ -46,26 +47,31 @@ use crate::sources::static_pods::mirror::{self, Mirrors};
 /// The delay before an actor that panicked is restarted.
 const RESTART: Duration = Duration::from_secs(10);
 
-/// The inputs of this supervised task. When it restarts, it recovers the pods from the runtime, as
-/// a new daemon does.
+/// The task that runs this node's pods, with its inputs. If the daemon's supervisor restarts the
+/// task, the task recovers the pods from the container runtime, as it does at start-up.
 #[derive(Clone)]
 pub(crate) struct PodSource {
     pub config: Arc<NodeConfig>,
     pub api: Api,
     pub connectivity: Connectivity,
     pub runtime: Arc<dyn Runtime>,
+    /// The components that carry out the actors' steps, such as setting up a pod's network.
     pub executors: Arc<Executors>,
+    /// The node's shared state: the in-memory pod table, the node's health and the Event recorder.
     pub node: NodeHandles,
     pub nodes: Store<Node>,
-    /// The Node that the configuration describes, or the API server's once it is registered. It is
-    /// used until `nodes` has this node.
+    /// The Node to use until the watch behind `nodes` has delivered it. It is built from the
+    /// configuration, and replaced by the API server's copy when the node registers.
     pub initial_node: watch::Receiver<Node>,
     pub registered: watch::Receiver<bool>,
     /// The static pods that the manifests describe.
     pub statics: watch::Receiver<DesiredPods>,
+    /// This node's mirror pods, or `None` until the pods have been listed.
     pub mirrors: watch::Sender<Mirrors>,
     pub network: OpenedNetwork,
+    /// The enforcement of NetworkPolicies.
     pub policies: Policies,
+    /// Requests a sync of the rules for Services and host ports.
     pub rules_changed: Arc<Notify>,
     pub stop: CancellationToken,
 }
@@ -89,23 +95,25 @@ impl PodSource {
     }
 }
 
-/// The running pod source: the actors, and what was found on the node that no actor has taken over yet.
+/// The state of a running [`PodSource`]: the actors of the bound pods, and the containers and files
+/// that no actor has taken over yet.
 struct Bound {
     inputs: PodSource,
     /// The channel to each pod's actor, by UID.
     actors: BTreeMap<String, watch::Sender<PodUpdate>>,
     /// The actors' tasks. Each yields its pod's UID, and whether the actor panicked.
     running: JoinSet<(String, bool)>,
-    /// The rejected pods, which have actors but use no resources.
+    /// The UIDs of the pods that admission refused. These pods have actors but use no resources.
     refused: BTreeSet<String>,
     /// The pods whose resize is pending, with the resources that their spec requests.
     resizes: IndexMap<String, Arc<Pod>>,
-    /// The containers and sandboxes that the runtime had at start-up, by pod UID. A pod's actor takes its entries.
+    /// The containers and sandboxes that the runtime had at start-up, by pod UID. A pod's entries
+    /// are moved to its actor when the actor starts.
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
     /// The pods that left an IP address or directories behind, by UID. After a reboot, nothing else
-    /// remains of a pod that finished or never started. The value is the pod's name if it has a
-    /// *marker*, the symlink that the node keeps for each of its pods.
+    /// remains of a pod that finished or never started. The value is the pod's namespace and name,
+    /// if the pod has a *marker*. A marker is a symlink in which the node records each pod.
     leftovers: BTreeMap<String, Option<marker::Name>>,
 }
 
@@ -175,6 +183,7 @@ impl Bound {
             loop {
                 tokio::select! {
                     Some(exit) = self.running.join_next() => {
+                        // `follow_statics` starts and stops actors to match the static pods.
                         self.actor_exited(exit).await;
                         Box::pin(self.follow_statics()).await;
                     }
@@ -183,6 +192,7 @@ impl Bound {
                         Some(Ok(event)) => Box::pin(self.handle(event, &mut listed)).await,
                         Some(Err(error)) => {
                             tracing::warn!(%error, "watch of this node's pods interrupted");
+                            // Unless the watch can resume, start a new one, which lists again.
                             if !self.inputs.api.resumes(&error).await {
                                 break;
                             }
@@ -197,7 +207,7 @@ impl Bound {
         }
     }
 
-    /// Handles the exit of an actor, and restarts it if it panicked.
+    /// Handles the exit of an actor, and restarts the actor if it panicked.
     async fn actor_exited(&mut self, exit: Result<(String, bool), JoinError>) {
         let Ok((uid, panicked)) = exit else { return };
         let actor = self.actors.remove(&uid);
@@ -208,6 +218,7 @@ impl Bound {
         }
     }
 
+    /// Handles a watch event. `listed` collects the pods of a list until the list is complete.
     async fn handle(&mut self, event: Event<Pod>, listed: &mut BTreeMap<String, Pod>) {
         match event {
             Event::Init => listed.clear(),
@@ -217,6 +228,7 @@ impl Bound {
                 }
             }
             Event::InitDone => self.all_listed(std::mem::take(listed)).await,
+            // A mirror pod gets no actor. `mirrored` records whether it exists.
             Event::Apply(pod) if mirror::static_uid(&pod).is_some() => {
                 Box::pin(self.mirrored(pod, true)).await
             }
@@ -231,12 +243,15 @@ impl Bound {
                     .as_ref()
                     .and_then(|uid| self.actors.get(uid))
                 {
-                    actor.send_replace(PodUpdate::new(Arc::new(pod), true));
+                    let is_gone = true;
+                    actor.send_replace(PodUpdate::new(Arc::new(pod), is_gone));
                 }
             }
         }
     }
 
+    /// Sends a pod to its actor, or admits a new pod and starts an actor for it. `allocate` and
+    /// `recover_allocation` build the update, with the resources that the node grants to the pod.
     async fn apply(&mut self, pod: Pod) {
         let _stall_guard = busy();
         let Some(uid) = pod.metadata.uid.clone() else {
@@ -255,7 +270,8 @@ impl Bound {
         }
     }
 
-    /// Why this node rejects the pod. A pod that was admitted once stays admitted.
+    /// Returns why this node refuses the pod, or `None` if the pod is admitted. A pod that was
+    /// admitted once stays admitted.
     async fn refusal(&self, uid: &str, pod: &Pod) -> Option<Refusal> {
         let begun = pod
             .status
@@ -291,6 +307,7 @@ impl Bound {
 
         let sysctls = &self.inputs.config.sysctls;
         let mut refusal = admission::admit(pod, &self.node(), &others, sysctls).err()?;
+        // A *standalone* node has not registered with an API server, and so has no Node to read.
         if refusal.depends_on_node() && !self.inputs.connectivity.is_standalone() {
             // The watch may not show the latest change of the Node yet.
             let nodes = caravel_client::Api::<Node>::all(self.inputs.api.client());
@@ -317,7 +334,7 @@ impl Bound {
         (!update.gone && !has_terminated && !self.refused.contains(uid)).then(|| update.pod.clone())
     }
 
-    /// Starts the pod's actor.
+    /// Starts the pod's actor, and hands it the pod's existing containers and sandbox.
     fn start_actor(&mut self, uid: String, update: PodUpdate, refused: Option<Refusal>) {
         if refused.is_some() {
             self.refused.insert(uid.clone());
@@ -334,9 +351,11 @@ impl Bound {
             &update,
             initial,
         );
+        // Add a running pod to the pod table at once, so that its host ports stay open.
         actor.show_if_running();
         let (sender, receiver) = watch::channel(update);
         self.actors.insert(uid.clone(), sender);
+        // `isolated` catches a panic, and then yields `None`.
         let run = isolated(actor.run(receiver));
         self.running.spawn(async move {
             let panicked = run.await.is_none();
@@ -348,13 +367,15 @@ impl Bound {
         });
     }
 
-    /// Restarts an actor that panicked. Without one, the pod would ignore deletion, eviction and shutdown.
+    /// Restarts an actor that panicked. Without an actor, the pod would ignore deletion, eviction
+    /// and shutdown.
     async fn restart(&mut self, uid: String, update: PodUpdate) {
         let _stall_guard = busy();
         let runtime = &self.inputs.runtime;
         let (Ok(mut containers), Ok(sandboxes)) = (runtime.list().await, runtime.sandboxes().await)
         else {
             tracing::error!(uid, "cannot read the runtime to restart a pod's actor");
+            // Try again later, through a task that reports another panic.
             self.actors.insert(uid.clone(), watch::Sender::new(update));
             self.running.spawn(async move {
                 tokio::time::sleep(RESTART).await;
@@ -375,8 +396,9 @@ impl Bound {
         self.start_actor(uid, update, refused);
     }
 
-    /// Handles a complete list. It marks the missing pods as deleted, which frees their resources, applies the others oldest first, and
-    /// terminates the orphans.
+    /// Handles a complete list of this node's pods. Pods that are missing from the list are marked
+    /// as gone, which frees their resources. Then the listed pods are applied, oldest first, and
+    /// the orphans are terminated.
     async fn all_listed(&mut self, mut listed: BTreeMap<String, Pod>) {
         let mirrors = listed.extract_if(.., |_, pod| mirror::static_uid(pod).is_some());
         let mirrors = mirrors.map(|(uid, pod)| (uid, Arc::new(pod))).collect();
@@ -387,6 +409,8 @@ impl Bound {
             }
         }
         let mut pods: Vec<Pod> = listed.into_values().collect();
+        // While the node is offline, the list comes from a local cache, which may be outdated. Only
+        // the pods that are safe to resume from the node's own records are applied then.
         let is_offline = self.inputs.connectivity.is_offline();
         pods.retain(|pod| !is_offline || self.may_resume(pod));
         let begun = |pod: &Pod| {
@@ -395,15 +419,17 @@ impl Bound {
                 .is_some_and(|status| status.start_time.is_some())
         };
         let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        // Admitted pods are counted before any new one.
+        // Pods that were already admitted come first, so that their resources count when a new pod
+        // is admitted.
         pods.sort_by_key(|pod| (!begun(pod), created(pod)));
         for pod in pods {
             self.apply(pod).await;
         }
-        // Only an API server can confirm that a pod was deleted. While the node is offline, the
-        // list comes from a local cache, which may be outdated.
+        // Only an API server can confirm that a pod was deleted, so an offline node keeps its
+        // orphans.
         self.end_orphans(|uid| !is_static(uid) && !is_offline);
         self.follow_statics().await;
+        // Tell the pod table's readers that it now has all of this node's pods.
         self.inputs.node.pods.mark_known();
         self.inputs.rules_changed.notify_one();
         self.inputs.policies.request_sync();
@@ -449,7 +475,8 @@ impl Bound {
                 spec: Some(Default::default()),
                 status: None,
             };
-            self.start_actor(uid, PodUpdate::new(Arc::new(pod), true), None);
+            let is_gone = true;
+            self.start_actor(uid, PodUpdate::new(Arc::new(pod), is_gone), None);
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Static pods, which come from this node's own manifests: files in a directory, or the response from a URL.
+//! Static pods, which come from this node's own manifests. The *source* of a manifest is a file in
+//! a directory, or the response from a URL.
 //!
-//! A static pod's UID is a hash of its manifest, so a changed manifest is a different pod. The API only shows the pod, through a mirror
-//! pod. Follows `pkg/kubelet/config`.
+//! A static pod's UID is a hash of its manifest, so a changed manifest is a different pod. The API
+//! has only a read-only copy of the pod, the mirror pod. Follows `pkg/kubelet/config`.
 
 pub(crate) mod mirror;
 pub(crate) mod sources;
@@ -18,13 +19,13 @@ use sha2::{Digest, Sha256};
 
 use crate::pod::steps::status_writer::MIRROR;
 
-const SOURCE: &str = "kubernetes.io/config.source";
-const HASH: &str = "kubernetes.io/config.hash";
-/// The first digit of a static pod's UID says whether it came from the URL or from a file. After a
-/// restart, the daemon needs to know that for pods that it finds in the runtime, which does not
-/// record it.
-const OF_URL: char = 'e';
-const OF_FILE: char = 'f';
+const SOURCE_ANNOTATION: &str = "kubernetes.io/config.source";
+const HASH_ANNOTATION: &str = "kubernetes.io/config.hash";
+/// The first hex digit of a static pod's UID says whether the pod came from the URL or from a file.
+/// After a restart, the daemon needs the source of each pod that it finds in the runtime, and the
+/// runtime does not record the source.
+const URL_UID_PREFIX: char = 'e';
+const FILE_UID_PREFIX: char = 'f';
 /// The fields of a pod's spec that name API objects. Static pods may not use them.
 const REFERENCES: [&str; 4] = [
     "imagePullSecrets",
@@ -32,10 +33,10 @@ const REFERENCES: [&str; 4] = [
     "serviceAccount",
     "serviceAccountName",
 ];
-/// The fields of a spec that choose between several kinds of source, each with the space-separated
-/// keys that need no API object. Any other key is refused, so a kind of source that Kubernetes adds
-/// later is refused too.
-const SOURCES: [(&str, &str); 4] = [
+/// An allowlist for volumes, projected volumes and environment variables. Each row has the name of
+/// a field, and the keys that a static pod may use in that field, separated by spaces. Any other
+/// key may need an API object and is refused, including keys that Kubernetes adds later.
+const ALLOWED_KEYS: [(&str, &str); 4] = [
     (
         "volumes",
         "name downwardAPI emptyDir hostPath image nfs projected",
@@ -50,15 +51,16 @@ const SOURCES: [(&str, &str); 4] = [
 pub(crate) struct DesiredPods {
     /// The pods, by UID.
     pub pods: BTreeMap<String, Arc<Pod>>,
-    /// Whether the directory has been listed, and whether the URL has responded, since the daemon started.
+    /// Whether the directory has been listed since the daemon started.
     pub has_files: bool,
+    /// Whether the URL has responded since the daemon started.
     pub has_url: bool,
 }
 
 impl DesiredPods {
-    /// Whether this static pod's source has been read and does not contain it.
+    /// Whether this static pod's source has been read and does not contain the pod.
     pub fn lacks(&self, uid: &str) -> bool {
-        let is_read = if uid.starts_with(OF_URL) {
+        let is_read = if uid.starts_with(URL_UID_PREFIX) {
             self.has_url
         } else {
             self.has_files
@@ -93,7 +95,7 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     if let Some(field) = REFERENCES
         .into_iter()
         .find(is_set)
-        .or_else(|| source_needing_api(&spec, None))
+        .or_else(|| first_forbidden_key(&spec, None))
     {
         return Err(InvalidPod::Reference(field.to_owned()));
     }
@@ -107,10 +109,20 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
         spec
     ]);
     let mut uid = hex::encode(Sha256::digest(identity.to_string()));
-    uid.insert(0, if source == "http" { OF_URL } else { OF_FILE });
+    uid.insert(
+        0,
+        if source == "http" {
+            URL_UID_PREFIX
+        } else {
+            FILE_UID_PREFIX
+        },
+    );
     uid.truncate(STATIC_UID_DIGITS);
     let annotations = pod.metadata.annotations.get_or_insert_default();
-    annotations.extend([(SOURCE.into(), source.into()), (HASH.into(), uid.clone())]);
+    annotations.extend([
+        (SOURCE_ANNOTATION.into(), source.into()),
+        (HASH_ANNOTATION.into(), uid.clone()),
+    ]);
     (pod.metadata.name, pod.metadata.uid, pod.status) = (Some(name), Some(uid), None);
     let spec = pod.spec.get_or_insert_default();
     spec.node_name = Some(node.to_owned());
@@ -123,19 +135,19 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     Ok(pod)
 }
 
-/// Searches `value` recursively, and returns the first key that names a source which may need an
-/// API object. `allowed` lists the keys that `value` itself may have, if they are restricted.
-fn source_needing_api<'a>(value: &'a Value, allowed: Option<&str>) -> Option<&'a str> {
+/// Searches `value` recursively, and returns the first key that `ALLOWED_KEYS` forbids. `allowed`
+/// lists the keys that `value` itself may have, or is `None` if it may have any key.
+fn first_forbidden_key<'a>(value: &'a Value, allowed: Option<&str>) -> Option<&'a str> {
     match value {
         Value::Array(items) => items
             .iter()
-            .find_map(|item| source_needing_api(item, allowed)),
+            .find_map(|item| first_forbidden_key(item, allowed)),
         Value::Object(members) => members.iter().find_map(|(name, member)| {
             if allowed.is_some_and(|allowed| allowed.split(' ').all(|field| field != name)) {
                 return Some(name.as_str());
             }
-            let inner = SOURCES.iter().find(|(field, _)| field == name);
-            source_needing_api(member, inner.map(|(_, allowed)| *allowed))
+            let inner = ALLOWED_KEYS.iter().find(|(field, _)| field == name);
+            first_forbidden_key(member, inner.map(|(_, allowed)| *allowed))
         }),
         _ => None,
     }
@@ -190,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sources_that_need_no_object_are_accepted() {
+    fn volumes_and_variables_that_need_an_api_object_are_refused() {
         let projected =
             |source: &str| json!({"volumes": [{"projected": {"sources": [{source: {}}]}}]});
         let variable =

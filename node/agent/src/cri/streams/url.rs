@@ -29,7 +29,8 @@ const MAX_STREAMS: usize = 128;
 /// How long an unused URL is valid, as in containerd.
 const LIFETIME: Duration = Duration::from_secs(60);
 /// The limit on connections to one URL's port that have not sent a request yet. Any local user can
-/// open them, so a further connection closes the oldest.
+/// open such connections. At the limit, a new connection is therefore not refused, and the oldest
+/// one is closed instead.
 const MAX_WAITING: usize = 16;
 /// How long a connection may take to send its request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -49,7 +50,8 @@ impl Default for Urls {
 }
 
 impl Urls {
-    /// Creates a URL. `upgrade` receives the first request for it, and a permit to hold until the session is over.
+    /// Creates a URL. `upgrade` receives the first request for that URL, and a permit that it must
+    /// hold until the session is over.
     pub fn offer(
         &self,
         verb: &str,

@@ -34,7 +34,8 @@ impl FreeSpace {
     pub async fn run(self) -> Infallible {
         let mut published = Disks::new();
         loop {
-            // The supervisor reports a stall if this guard is held for too long.
+            // The daemon's supervisor reports this loop as stalled if the guard is held for too
+            // long.
             let stall_guard = caravel_supervisor::busy();
             let all = self.classes.state();
             let local_classes = all.iter().filter(|class| class.provisioner == LOCAL_PATH);
@@ -46,8 +47,8 @@ impl FreeSpace {
                 let last = published.get(&path).copied().flatten();
                 let this = &self;
                 async move {
-                    let now = this.measure(&path, last.is_none()).await;
-                    (path, now.map(|now| smoothed(last, now)))
+                    let measured = this.measure(&path, last.is_none()).await;
+                    (path, measured.map(|disk| smoothed(last, disk)))
                 }
             });
             published = Disks::from_iter(futures::future::join_all(measurements).await);
@@ -59,11 +60,11 @@ impl FreeSpace {
     }
 
     /// Measures the disk of one directory. Returns `None` if the directory is missing, read-only or
-    /// does not respond. `is_new` means that there is no earlier measurement, in which case
-    /// unfinished deletions of volumes are resumed too.
+    /// does not respond. `is_new` means that there is no earlier measurement, in which case this
+    /// also resumes unfinished deletions of volumes, except in the default location.
     ///
     /// `detached` runs each file system call on its own thread, so that a hung disk blocks nothing
-    /// else.
+    /// else. The call continues if its future is dropped.
     async fn measure(&self, node_path: &str, is_new: bool) -> Option<Disk> {
         let parent = match node_path {
             "" => self.data_dir.clone(),
@@ -93,7 +94,8 @@ impl FreeSpace {
     }
 }
 
-/// Deletes the volumes that an earlier daemon did not finish deleting.
+/// Deletes the volumes that an earlier run of the daemon moved aside (*retired*), but did not
+/// finish deleting.
 fn resume_purge(root: &std::path::Path) {
     for name in local_path::retired(root) {
         if let Err(error) = local_path::purge(root, &name) {
@@ -102,7 +104,8 @@ fn resume_purge(root: &std::path::Path) {
     }
 }
 
-/// Keeps the last value if the change is below 1 % of the disk, because every node receives every update of a Node.
+/// Keeps the last value if the change is below 1 % of the disk. That saves updates of the Node,
+/// each of which is sent to every node.
 fn smoothed(last: Option<Disk>, now: Disk) -> Disk {
     let is_close = |last: &Disk| {
         let differs = last.available.abs_diff(now.available) + last.capacity.abs_diff(now.capacity);

@@ -2,8 +2,9 @@
 //! node keeps renewing its Lease. The *ledger* has each such pod's deadline, at which the pod is
 //! killed (ADR 90).
 //!
-//! The renewal lists the fenced pods in an annotation of the Lease, and extends their deadlines if it succeeds. It is conditional on the
-//! Lease's resource version, so that a delayed request cannot bring back an older list.
+//! The renewal lists the fenced pods in an annotation of the Lease, and extends their deadlines if
+//! the write succeeds. The write is conditional on the Lease's resource version, so that a delayed
+//! request cannot bring back an older list.
 //!
 //! If the node stays silent for too long, the control plane's leader *revokes* the listed pods: it
 //! records them in another annotation, and deletes them so that they can run elsewhere.
@@ -35,9 +36,9 @@ pub(super) struct FencedRenewal<'a> {
 }
 
 impl FencedRenewal<'_> {
-    /// Renews the Lease. `known` is its resource version after the last successful renewal.
-    pub async fn run(&self, known: Option<String>) -> kube::Result<Lease> {
-        if let Some(version) = known {
+    /// Renews the Lease. `known_version` is its resource version after the last successful renewal.
+    pub async fn run(&self, known_version: Option<String>) -> kube::Result<Lease> {
+        if let Some(version) = known_version {
             match self.renew_at(&version).await {
                 Err(error) if matches!(code(&error), Some(404 | 409)) => {}
                 result => return result,
@@ -50,6 +51,7 @@ impl FencedRenewal<'_> {
             .await?
         {
             Some(lease) => lease,
+            // An ordinary renewal creates the missing Lease.
             None => renew(self.api, self.node, None).await?,
         };
         match &lease.metadata.resource_version {
@@ -62,8 +64,8 @@ impl FencedRenewal<'_> {
     async fn renew_at(&self, version: &str) -> kube::Result<Lease> {
         let renewal = self.ledger.begin(self.watchdog);
         let now = time::now_micro();
-        // This promises the leader that the pods will have stopped `seconds` after this renewal,
-        // unless another one follows.
+        // The `Coverage` annotation promises the leader that the pods will have stopped `seconds`
+        // after this renewal, unless another renewal follows.
         let coverage = Coverage {
             pods: renewal.listed.clone(),
             seconds: renewal.seconds,
@@ -92,13 +94,15 @@ impl FencedRenewal<'_> {
         Ok(lease)
     }
 
-    /// Reads each pod from the API server, so that the ledger can confirm that it still belongs to
-    /// this node before it starts. Pods that are not read in time wait for the next renewal.
+    /// Reads each pod from the API server, because a fenced pod may start only after the ledger has
+    /// confirmed that the pod still belongs to this node. Pods that are not read in time wait for
+    /// the next renewal.
     async fn confirm(&self, renewal: &Renewal, pods: Vec<(String, ObjectName)>) {
         let reads = futures::stream::iter(pods).for_each_concurrent(READS_AT_ONCE, |(uid, name)| async move {
             let pod = match self.api.namespaced::<Pod>(&name.namespace).get_opt(&name.name).await {
                 Ok(pod) => pod,
-                // A node may read only its own pods, so 403 means that it no longer has this one.
+                // A node may read only its own pods, so 403 means that this pod is no longer on the
+                // node.
                 Err(error) if code(&error) == Some(403) => None,
                 Err(error) => return tracing::warn!(pod = %name, %error, "fenced pod not read"),
             };

@@ -1,7 +1,8 @@
-//! Remembers the ConfigMaps and Secrets from which each container's environment was last built, so that the container can restart while no
-//! API server is reachable.
+//! Remembers the ConfigMaps and Secrets from which each container's environment was last built,
+//! so that the container can restart while no API server is reachable.
 //!
-//! They are kept only in memory, until the pod is cleaned up, and are never used while a server responds.
+//! The objects are kept only in memory, until the pod is cleaned up. They are used only during an
+//! *outage*: when no server responds, or the server is unavailable or overloaded.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +24,8 @@ impl Environments {
         self.0.lock().contains_key(&key(uid, container))
     }
 
-    /// Remembers and returns a successful result. If the fetch failed because of an outage, returns the remembered objects instead.
+    /// Remembers and returns the objects of a successful fetch. If the fetch failed because of an
+    /// outage, returns the remembered objects instead.
     pub fn resolve(
         &self,
         uid: &str,

@@ -1,4 +1,8 @@
-//! Gives a `ReadWriteOncePod` claim to one pod at a time. The scheduler does too, but a pod with `spec.nodeName` bypasses it.
+//! Gives a `ReadWriteOncePod` claim to one pod at a time. The scheduler enforces this too, but a
+//! pod that is created with `spec.nodeName` bypasses the scheduler.
+//!
+//! A [`PodView`] is a pod with its state on this node. Its `containers` are those that have started
+//! at least once, and it is `cleaned` once its containers and volumes have been released.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,8 +35,9 @@ pub(crate) struct ExclusiveClaims(Mutex<BTreeSet<(String, String)>>);
 
 impl ExclusiveClaims {
     /// Takes all of the pod's `ReadWriteOncePod` claims, or fails and takes none. The pod holds
-    /// them until it is cleaned up. `pods` lists the node's pods, and returns `None` while a
-    /// restarted daemon is still recovering them.
+    /// the claims until the pod is cleaned up. `claims` has each claim with its PersistentVolume,
+    /// by name. `pods` lists the node's pods, and returns `None` while a restarted daemon is still
+    /// recovering them.
     pub fn take(
         &self,
         pod: &Pod,
@@ -72,7 +77,8 @@ impl ExclusiveClaims {
     }
 }
 
-/// Whether the pod has set up the claim for a container that has started.
+/// Whether the pod has started a container, and so has mounted the claim. A claim that only
+/// ephemeral containers use counts only if one of those has started.
 fn has_mounted(view: &PodView, claim: &str) -> bool {
     !view.containers.is_empty()
         && used_with(&view.pod, &|name| view.containers.contains_key(name))

@@ -1,6 +1,8 @@
 //! Releases everything that a terminated pod holds, in order, and retries until that succeeds.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. Its field `seen` is the
+//! pod's observed state, including each run (*attempt*) of each container. `Executors` has the
+//! node's subsystems, which all actors share.
 
 use std::error::Error;
 use std::time::Duration;
@@ -32,7 +34,7 @@ enum CleanupError {
 }
 
 impl Actor {
-    /// Has the DRA drivers unprepare the pod's ResourceClaims.
+    /// Tells the DRA drivers to unprepare the pod's ResourceClaims.
     pub(super) fn unprepare(&mut self) {
         self.seen.unpreparing = true;
         self.spawn(move |executors, pod| async move {
@@ -65,7 +67,8 @@ async fn release(
     }
     executors.network.detach(pod).await?;
     executors.sandboxes.remove(uid).await?;
-    // Release the volumes even if unpreparing fails: a missing DRA driver must not keep a volume attached.
+    // Release the volumes of the PersistentVolumeClaims even if unpreparing the ResourceClaims
+    // fails. A missing DRA driver must not keep a volume attached.
     let unprepared = executors.sandboxes.unprepare_claims(pod).await;
     executors.volumes.claims().release(pod).await?;
     unprepared?;
@@ -77,9 +80,10 @@ async fn release(
     Ok(())
 }
 
-async fn retry<E: Error, F: Future<Output = Result<(), E>>>(pod: &Pod, attempt: impl Fn() -> F) {
+/// Repeats `operation` with back-off until it succeeds. A panic counts as a failure.
+async fn retry<E: Error, F: Future<Output = Result<(), E>>>(pod: &Pod, operation: impl Fn() -> F) {
     let mut backoff = BACKOFF;
-    while let Err(error) = unwind::catch(attempt()).await {
+    while let Err(error) = unwind::catch(operation()).await {
         tracing::warn!(
             pod = pod.metadata.name,
             namespace = pod.metadata.namespace,

@@ -1,9 +1,11 @@
 //! Starts the steps that were planned for a pod. A *step* is one action on a pod, such as pulling
 //! an image or starting a container.
 //!
-//! The pod's *actor*, the task that runs it, marks each step as in progress in its observed state,
-//! `seen`. It then spawns a task in which an *executor* does the work. `unwind` catches that task's
-//! panics. An *attempt* is one run of a container, with its own container ID.
+//! The [`Actor`] is the task that manages one pod, and its field `seen` is the pod's observed
+//! state. The actor marks a step as in progress there, and then spawns a task in which an
+//! *executor* does the work. The module `unwind` handles a panic in that task: `catch` turns it
+//! into an error, `outcome` turns it into `None`, and `restart` runs the step again. An *attempt*
+//! is one run of a container, with its own container ID.
 
 use caravel_host::spawn_blocking;
 use caravel_node_state::events::Kind;
@@ -27,6 +29,7 @@ impl Actor {
                 image,
                 policy,
             } => self.get_image(container, image, policy),
+            // `restart` is the restart count, and `streak` is the number of consecutive restarts.
             Step::Start {
                 container,
                 restart,
@@ -46,6 +49,7 @@ impl Actor {
                     );
                 }
             }
+            // The DRA drivers unprepare the pod's ResourceClaims.
             Step::Unprepare => self.unprepare(),
             Step::CleanUp => self.clean_up(),
             Step::DeleteObject => {
@@ -55,6 +59,7 @@ impl Actor {
                     StepResult::Deleted
                 });
             }
+            // This step only says when to plan again, so there is nothing to start.
             Step::Again(_) => {}
         }
     }
@@ -65,6 +70,7 @@ impl Actor {
         let directory = self.node.paths.directory(&self.pod);
         self.spawn(move |executors, pod| async move {
             if is_new {
+                // No container has started in this sandbox, so have its files written afresh.
                 spawn_blocking(move || sandbox_files::discard(&directory)).await;
             }
             let result = unwind::catch(executors.sandboxes.create(&executors.network, &pod)).await;
@@ -91,12 +97,15 @@ impl Actor {
         self.seen
             .images
             .insert(container.clone(), ImageState::Pulling);
-        let whole = self.container(&container).unwrap_or_default();
+        let container_spec = self.container(&container).unwrap_or_default();
         self.spawn(move |executors, pod| async move {
             let pull = async {
                 let images = &executors.images;
                 images.ensure(&pod, &container, &image, policy).await?;
-                executors.volumes.pull_images(images, &pod, &whole).await
+                executors
+                    .volumes
+                    .pull_images(images, &pod, &container_spec)
+                    .await
             };
             let result = unwind::outcome(pull).await.unwrap_or_else(|| {
                 Err(NoImage {
@@ -109,12 +118,14 @@ impl Actor {
         });
     }
 
-    /// Forgets the container's attempt `id`, and removes it from the runtime with its checkpoint and logs.
+    /// Forgets the container's attempt `id`, removes it from the runtime, and deletes its
+    /// checkpoint file and its logs.
     fn remove_attempt(&mut self, container: String, id: String) {
         let attempts = self.seen.attempts.get_mut(&container);
         let removed =
             attempts.and_then(|all| all.extract_if(.., |attempt| attempt.id == id).next());
         self.seen.probes.remove(&id);
+        // `condemned` has the containers that must be killed, for example after a failed probe.
         self.seen.condemned.remove(&id);
         self.seen.hooks_begun.remove(&id);
         let checkpoint = self.checkpoint(&container, &id);

@@ -1,10 +1,10 @@
 //! Tracks whether a fenced pod may run. A *fenced* pod has opted in to run only while its node
-//! keeps renewing its Lease. The node's *ledger* has each such pod's deadline, and derives the
-//! pod's *permit* from it (ADR 90).
+//! keeps renewing its Lease. The node's *ledger* records a deadline for each such pod. From the
+//! deadline, it derives the pod's *permit*, which says whether the pod may run (ADR 90).
 //!
 //! When the deadline passes, a process outside the daemon kills the containers. The pod's *actor*,
-//! the task that runs it, only refrains from starting new ones. `seen` is the actor's observed
-//! state of the pod.
+//! the task that runs it, only refrains from starting new containers. `seen` is the actor's
+//! observed state of the pod.
 
 use caravel_fencing::Permit;
 use caravel_node_state::events::Kind;
@@ -18,7 +18,7 @@ use crate::pod::termination::FENCED;
 
 impl Actor {
     /// Warns about an invalid value of the fencing annotation. With a typo the pod is not fenced,
-    /// which would otherwise be noticed only when its machine fails.
+    /// and without the warning nobody would notice until the pod's machine fails.
     pub(super) fn check_fencing_value(&self) {
         let annotations = self.pod.metadata.annotations.as_ref();
         if annotations
@@ -33,20 +33,25 @@ impl Actor {
         }
     }
 
-    /// Updates the pod's permit from the ledger. `problem` is the error of the last renewal, if it failed.
+    /// Updates the pod's permit from the ledger. `problem` is the error of the last Lease renewal,
+    /// if it failed.
     pub(super) fn follow_lease(&mut self, mut problem: Option<String>, now: Timestamp) {
         let ledger = &self.executors.fencing;
         let mut recorded = Ok(());
         if !is_static(self.uid()) && !plan::is_ending(&self.pod, &self.seen, now) {
+            // Add the pod to the ledger, or update it, according to its fencing annotation.
             recorded = ledger.follow(&self.pod);
         }
-        let mut permit = ledger.permit(self.uid(), self.seen.runs());
+        let may_be_running = self.seen.runs();
+        let mut permit = ledger.permit(self.uid(), may_be_running);
         if let Err(error) = recorded {
             permit = Permit::Unconfirmed;
             problem = Some(format!("record the pod: {error}"));
         }
         let has_expired = |permit| matches!(permit, Permit::Expired | Permit::Stopped);
         if has_expired(permit) {
+            // Report the expiry once, and only if a container has run. `attempts` has the runs of
+            // each container.
             if !has_expired(self.seen.permit) && !self.seen.attempts.is_empty() {
                 tracing::warn!(
                     pod = self.pod.metadata.name,
@@ -63,6 +68,8 @@ impl Actor {
                 attempt.streak = 0;
             }
         }
+        // `is_fenced` means that the deadline has passed. It keeps its value once the pod has begun
+        // to terminate.
         if self.seen.ending.is_none() && !caravel_pod::status::is_terminal(&self.pod) {
             self.seen.is_fenced = has_expired(permit);
         }

@@ -1,7 +1,7 @@
 //! Reads the state of a pod's containers from the runtime, and updates their metrics.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
-//! state of the pod. An *attempt* is one run of a container, with its own container ID.
+//! An `Actor` is the task that runs one pod, like the kubelet's pod worker. Its field `seen` is the
+//! pod's observed state. An *attempt* is one run of a container, with its own container ID.
 
 use std::time::Instant;
 
@@ -21,6 +21,7 @@ impl Actor {
         let mut exited = Vec::new();
         for (name, attempts) in &mut self.seen.attempts {
             for attempt in attempts.iter_mut().filter(|attempt| attempt.running()) {
+                // While this guard lives, the supervisor treats a call that hangs as a stall.
                 let _round = caravel_supervisor::busy();
                 let state = match self.executors.containers.runtime().state(&attempt.id).await {
                     Ok(state) => state,
@@ -31,6 +32,7 @@ impl Actor {
                     }
                 };
                 if !state.is_running() {
+                    // This serves as the exit time if the runtime has recorded none.
                     attempt.seen = now;
                     exited.push((
                         name.clone(),
@@ -39,8 +41,9 @@ impl Actor {
                         matches!(&state, ContainerState::Exited(e) if e.code == 0),
                     ));
                 }
-                // Recovery enters a container that exited while the daemon was down as `Creating`.
-                // Such an exit is not counted, because the previous daemon may have counted it.
+                // A container that exited while the node daemon was down has the state `Creating`
+                // after the daemon's restart. Its exit is not counted, because the previous daemon
+                // process may have counted it.
                 let was_running = matches!(attempt.state, ContainerState::Running(_));
                 attempt.state = state;
                 if was_running {
@@ -55,15 +58,16 @@ impl Actor {
         self.read_users().await;
         self.seen.devices = self.executors.sandboxes.devices().health(self.uid());
         // If the containers share a PID namespace, the sandbox's PID 1 may have died together with
-        // them. Marking the sandbox as absent makes the actor check it again before anything starts
-        // in it.
-        let shared = self
+        // them. Marking the sandbox as absent makes the actor check the sandbox again before it
+        // starts a container.
+        let shares_pids = self
             .pod
             .spec
             .as_ref()
             .and_then(|spec| spec.share_process_namespace)
             == Some(true);
-        if shared && !exited.is_empty() && self.seen.sandbox.is_ready() && !self.seen.cleaning {
+        if shares_pids && !exited.is_empty() && self.seen.sandbox.is_ready() && !self.seen.cleaning
+        {
             self.seen.sandbox = Stage::Absent;
         }
         for (name, id, restart, succeeded) in exited {
@@ -86,6 +90,7 @@ impl Actor {
             }
             // The next start checks again whether the image is present.
             self.seen.images.remove(&name);
+            // The next back-off gets a new Event.
             self.reported_backoffs.remove(&name);
         }
     }
@@ -116,6 +121,7 @@ impl Actor {
 
     /// Records the pod's start-up latency when it first becomes Running.
     pub(super) fn measure_start(&mut self) {
+        // `last` is the most recently computed status.
         let phase = self
             .last
             .as_ref()

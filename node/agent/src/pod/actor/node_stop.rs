@@ -1,9 +1,12 @@
 //! Stops a pod's containers on the node's initiative: for an eviction, a shutdown, or a new pod
 //! CIDR. It also recovers the pod's IP address after a restart of the daemon.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
-//! state of the pod. A *demand* is the node's request to the actor. It either *terminates* the pod
-//! for good, or *suspends* it, which stops its containers but lets them run again later.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is the actor's
+//! observed state of the pod.
+//!
+//! A *demand* is the node's request to the actor. A demand either *terminates* the pod for good, or
+//! *suspends* it. A suspended pod's containers are stopped, but run again later. While a pod is
+//! suspended, `seen.suspended` holds the longest grace period for its containers, in seconds.
 
 use std::time::Duration;
 
@@ -23,7 +26,7 @@ impl Actor {
     /// final phase is already decided is only suspended, so that it keeps that phase.
     pub(super) fn follow(&mut self, demand: Demand, now: Timestamp) {
         let grace = demand.grace();
-        let before = plan::grace_limit(&self.seen);
+        let previous_grace = plan::grace_limit(&self.seen);
         let decided = phase::outcome(&self.pod, &self.seen, now).is_final();
         match (demand, &mut self.seen.termination) {
             (Demand::Terminate(_), Some(known)) => known.grace = known.grace.min(grace),
@@ -35,6 +38,8 @@ impl Actor {
                         .pod(&self.pod, Kind::Warning, "Evicted", message);
                 }
                 let uid = self.pod.metadata.uid();
+                // Save the reason to disk, because the machine may shut down before the pod's
+                // status is written.
                 caravel_host::blocking(|| {
                     marker::save_termination(self.node.paths.data_dir(), uid, &termination)
                 });
@@ -42,7 +47,7 @@ impl Actor {
             }
             _ => self.seen.suspended = Some(self.seen.suspended.unwrap_or(grace).min(grace)),
         }
-        if grace < before {
+        if grace < previous_grace {
             self.stop_within(grace);
         }
     }
@@ -62,8 +67,10 @@ impl Actor {
 
     /// Takes a running pod's IP address from the node's address allocations on disk. The pod's
     /// status lacks the address if it was assigned without an API server, and the probes need it
-    /// now. The sandbox is marked as absent, so that it is set up again. That finds the existing
-    /// sandbox, and recovers the second address too.
+    /// now.
+    ///
+    /// The sandbox is marked as absent, so that its setup step runs again. The step finds the
+    /// existing sandbox, and also recovers a dual-stack pod's second address.
     pub(super) fn adopt_address(&mut self) {
         if self.netns.is_none() || !self.seen.runs() {
             return;
@@ -104,6 +111,8 @@ impl Actor {
             // Suspend the pod without shortening its grace period.
             self.seen.suspended = Some(i64::MAX);
         }
+        // Once all containers have stopped, forget the old sandbox and resume the pod. `mark_stale`
+        // records that a container's run belongs to a sandbox that no longer exists.
         if !self.seen.runs() && !self.node.health.borrow().is_shutting_down() {
             let attempts = self.seen.attempts.values_mut().flatten();
             attempts.for_each(Attempt::mark_stale);

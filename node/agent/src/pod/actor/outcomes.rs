@@ -1,10 +1,9 @@
-//! Starts and stops a pod's containers, and records the results of all steps in its observed state,
-//! `seen`.
+//! Starts and stops a pod's containers, and records the result of each finished step.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. A *step* is one action
-//! on a pod, such as pulling an image or starting a container. An *attempt* is one run of a
-//! container, with its own container ID. A *streak* is the number of consecutive restarts, which
-//! determines the back-off.
+//! An `Actor` is the task that runs one pod, like the kubelet's pod worker. Its field `seen` is the
+//! pod's observed state, from which the next steps are planned. A *step* is one action, such as
+//! pulling an image, and runs in a task of its own. The functions of `unwind` catch a step's
+//! panics. An *attempt* is one run of a container, with its own container ID.
 
 use std::time::Duration;
 
@@ -40,6 +39,8 @@ const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 const ID_BYTES: usize = 32;
 
 impl Actor {
+    /// Spawns the step that starts the container `name`. `restart` is its restart count, and
+    /// `streak` is the number of consecutive restarts, which determines the back-off.
     pub(super) fn start(&mut self, name: &str, restart: u32, streak: u32) {
         let Some(container) = self.container(name) else {
             return;
@@ -54,6 +55,7 @@ impl Actor {
             streak,
             ips: self.seen.ips(),
             volumes: self.volumes.clone(),
+            // An ephemeral container joins the PID namespace of its target, which must be running.
             target: order::target(&self.pod, name).map(|target| {
                 let last = self.seen.attempts.get(target).and_then(|all| all.last());
                 last.filter(|last| last.running())
@@ -67,6 +69,8 @@ impl Actor {
         });
     }
 
+    /// Spawns the step that stops a container. Its stop signal is sent only once the containers in
+    /// `after` have exited.
     pub(super) fn stop(&mut self, stop: plan::Stop) {
         let plan::Stop {
             container,
@@ -85,6 +89,7 @@ impl Actor {
         let (sender, receiver) = watch::channel(deadline);
         self.deadlines.insert(id.clone(), sender);
         self.seen.stopping.insert(id.clone(), until);
+        // A container that is stopped for a resize restarts without a back-off.
         self.note_resize_restart(name, &id);
         let mut attempts = self.seen.attempts.get_mut(name).into_iter().flatten();
         let restarts = attempts
@@ -110,7 +115,7 @@ impl Actor {
             .events
             .container(&self.pod, name, Kind::Normal, "Killing", message);
         let signal = self.stop_signal(name);
-        let order = stop::Order {
+        let stop_request = stop::Order {
             pod: self.pod.clone(),
             container: self.container(name),
             id: id.clone(),
@@ -122,7 +127,7 @@ impl Actor {
         self.spawn(move |executors, _| async move {
             spawn_blocking(move || checkpoint.begin_stop(&stopping)).await;
             let runtime = executors.containers.runtime().as_ref();
-            let result = unwind::catch(stop::stop(runtime, &events, order, receiver)).await;
+            let result = unwind::catch(stop::stop(runtime, &events, stop_request, receiver)).await;
             if result.is_err() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
@@ -130,8 +135,8 @@ impl Actor {
         });
     }
 
-    /// Returns the files that record an unfinished hook or stop of this attempt, for a restarted
-    /// daemon.
+    /// Returns the files that record this attempt's unfinished hook or stop, so that the node
+    /// daemon can resume it after a restart.
     pub(super) fn checkpoint(&self, name: &str, id: &str) -> Checkpoint {
         Checkpoint::new(&self.node.paths.directory(&self.pod), name, id)
     }
@@ -145,8 +150,8 @@ impl Actor {
         });
     }
 
-    /// Marks a running container to be restarted because its mount of a network volume has gone
-    /// stale. `holder` identifies the container.
+    /// Schedules the kill and restart of the running container `holder`, whose mount of a network
+    /// volume has gone stale.
     pub(super) fn restart_for_mount(&mut self, LostMount { holder, volume }: &LostMount) {
         let last = self.seen.last(&holder.name);
         if last.is_some_and(|last| last.id == holder.id && last.running())
@@ -159,12 +164,13 @@ impl Actor {
         }
     }
 
+    /// Returns the stop signal from the pod spec, or else the image's stop signal.
     fn stop_signal(&self, name: &str) -> i32 {
-        let of_pod = self
+        let from_spec = self
             .container(name)
             .and_then(|container| container.lifecycle?.stop_signal);
         signal_number(
-            of_pod
+            from_spec
                 .or_else(|| self.stop_signals.get(name).cloned())
                 .as_deref()
                 .unwrap_or_default(),
@@ -175,14 +181,16 @@ impl Actor {
     pub(super) fn done(&mut self, done: StepResult) {
         let now = caravel_api::time::now_micro();
         let wait = SETUP_BACKOFF.delay(self.setup_failures + 1);
-        let later = now.saturating_add(wait).unwrap_or(now);
+        let retry_at = now.saturating_add(wait).unwrap_or(now);
         match done {
             StepResult::Sandbox(Ok(created)) => self.sandbox_created(created),
-            StepResult::Sandbox(Err(error)) => self.sandbox_failed(error, later),
+            StepResult::Sandbox(Err(error)) => self.sandbox_failed(error, retry_at),
             StepResult::Volumes(Ok(paths)) => {
                 self.setup_failures = 0;
                 self.volumes = paths;
                 self.spawn(move |executors, pod| async move {
+                    // Run the periodic work for the pod's CSI volumes, and restart that work if it
+                    // panics.
                     unwind::restart(|| executors.volumes.claims().maintain(&pod)).await;
                     StepResult::Finished
                 });
@@ -196,9 +204,10 @@ impl Actor {
                     .pod(&self.pod, Kind::Warning, "FailedMount", message.clone());
                 self.seen.volumes = Stage::Failed {
                     message,
-                    again: later,
+                    again: retry_at,
                 };
             }
+            // The spec's image changed during the pull, so the result is discarded.
             StepResult::Image(container, pulled, _)
                 if self
                     .container(&container)
@@ -239,6 +248,7 @@ impl Actor {
                     message,
                     grace: IMMEDIATE,
                 };
+                // Evict the pod.
                 self.follow(Demand::Terminate(termination), now);
             }
             StepResult::Resized(change, result) => self.resized(*change, result, now),
@@ -259,8 +269,8 @@ impl Actor {
         self.executors.network.sync_rules();
     }
 
-    /// Records why the sandbox was not created. The step is retried at `later`.
-    fn sandbox_failed(&mut self, error: StepError<SandboxError>, later: Timestamp) {
+    /// Records why the sandbox was not created. The step is retried at `retry_at`.
+    fn sandbox_failed(&mut self, error: StepError<SandboxError>, retry_at: Timestamp) {
         let message = error.to_string();
         self.setup_failures += 1;
         self.awaits_network = matches!(error, StepError::Failed(SandboxError::NetworkNotReady(_)));
@@ -280,7 +290,7 @@ impl Actor {
         );
         self.seen.sandbox = Stage::Failed {
             message,
-            again: later,
+            again: retry_at,
         };
     }
 
@@ -315,7 +325,8 @@ impl Actor {
                 self.seen.written_phase.clone_from(&status.phase);
                 self.reported.finish_write(status, *response);
             }
-            // The pod was deleted or replaced, as the watch will report too. A static pod runs on without its mirror.
+            // The pod was deleted or replaced, as the watch will report too. A static pod keeps
+            // running even if its mirror pod is gone.
             Err(error) if is_not_found(&error) => self.seen.gone |= !is_static(self.uid()),
             Err(error) => {
                 tracing::warn!(pod = %pod_format(&self.pod), %error, "status not written")
@@ -327,6 +338,8 @@ impl Actor {
         let name = start.container.name.clone();
         self.seen.starting.remove(&name);
         self.seen.images.remove(&name);
+        // `asked` keeps the image as the spec names it, while `image` is later normalized. `seen`
+        // serves as the exit time if the runtime records none.
         let mut attempt = Attempt {
             id: start.id.clone(),
             restart: start.restart,
@@ -355,6 +368,7 @@ impl Actor {
                 self.stop_signals.insert(name.clone(), running.stop_signal);
                 attempt.state = ContainerState::Running(running.started);
                 let has_hook = order::post_start(&start.container).is_some();
+                // A postStart hook or a probe that the container does not define counts as passed.
                 let probes = Probes {
                     hooked: !has_hook,
                     started: start.container.startup_probe.is_none(),
@@ -440,20 +454,22 @@ impl Actor {
         if is_blocked || !self.seen.volumes.is_ready() {
             return;
         }
-        // A token stays due while its request fails, so after a failure only the retry timer
-        // counts. A changed ConfigMap or Secret is applied at once, without waiting for that timer.
+        // After a failed refresh, wait for the retry timer `refresh_at`. A service account token
+        // that could not be renewed still needs renewal, and would otherwise be retried without a
+        // pause. A changed ConfigMap or Secret (`are_stale`) does not wait for the timer.
         let is_timer_due = match self.refresh_at {
             Some(at) => at <= Instant::now(),
             None => self.executors.volumes.need_renewal(self.uid()),
         };
-        let downward = self
+        let has_downward_api = self
             .pod
             .spec
             .iter()
             .flat_map(|spec| spec.volumes.iter().flatten())
             .any(|volume| volume.downward_api.is_some() || volume.projected.is_some());
-        let relabelled = std::mem::take(&mut self.relabelled) && downward;
-        let due = is_timer_due || relabelled || self.executors.volumes.are_stale(self.uid());
+        let downward_api_changed = std::mem::take(&mut self.relabelled) && has_downward_api;
+        let due =
+            is_timer_due || downward_api_changed || self.executors.volumes.are_stale(self.uid());
         if !due {
             return;
         }

@@ -1,8 +1,9 @@
 //! Runs the postStart hook and the probes of a pod's containers, and records their results.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
-//! state of the pod, in which a *condemned* container is one that must be killed. An *attempt* is
-//! one run of a container, with its own container ID.
+//! An [`Actor`] is the task that runs one pod, like the kubelet's pod worker. An *attempt* is one
+//! run of a container, with its own container ID. The actor's field `seen` is the pod's observed
+//! state: `seen.probes` has each attempt's probe results, and `seen.condemned` has the attempts
+//! that must be killed. The actor's own field `probes` has the tasks that run the probes.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use crate::pod::unwind::{self, StepError};
 use crate::probes::handler::{self, ActionError};
 
 impl Actor {
-    /// How long the container's latest attempt has run. It is zero if the clock was set back since.
+    /// How long the container's latest attempt has run. It is zero if the attempt is not running,
+    /// or if the clock was set back.
     fn age(&self, name: &str) -> Duration {
         let Some(ContainerState::Running(run)) = self.seen.last(name).map(|last| &last.state)
         else {
@@ -41,10 +43,13 @@ impl Actor {
             let slept = i64::try_from(self.age(&name).as_secs()).unwrap_or(0);
             sleep.seconds = sleep.seconds.saturating_sub(slept);
         }
+        // The checkpoint records on disk that the hook is unfinished, so that a restarted daemon
+        // runs the hook again.
         let checkpoint = self.checkpoint(&name, &id);
         let ip = self.seen.ip;
         self.spawn(move |executors, _| async move {
             let runtime = executors.containers.runtime().as_ref();
+            // `unwind::catch` turns a panic into an error.
             let result = unwind::catch(handler::run(runtime, &id, &container, ip, &hook)).await;
             if result.is_ok() {
                 spawn_blocking(move || checkpoint.finish_hook()).await;
@@ -65,9 +70,9 @@ impl Actor {
                 if let Some(probes) = self.seen.probes.get_mut(id) {
                     probes.hooked = true;
                 }
-                // A sleep hook can finish after its container has exited. Probes are stopped only
-                // when the exit is noticed, so probes that were started after that would run
-                // forever.
+                // Start the probes only if the container still runs. A sleep hook can finish after
+                // its container has exited, and nothing would stop probes that are started after
+                // the exit has been handled.
                 if self
                     .seen
                     .last(name)
@@ -105,13 +110,13 @@ impl Actor {
             let Some(container) = self.container(&name) else {
                 continue;
             };
-            let (startup, readiness) = (
+            let (has_startup_probe, has_readiness_probe) = (
                 container.startup_probe.is_some(),
                 container.readiness_probe.is_some(),
             );
             if let Some(probes) = self.seen.probes.get_mut(&id) {
-                probes.started |= !startup;
-                probes.ready |= !readiness;
+                probes.started |= !has_startup_probe;
+                probes.ready |= !has_readiness_probe;
             }
             if !self.seen.awaits_hook(&id) {
                 self.begin_probes(&name, &id);
@@ -124,6 +129,7 @@ impl Actor {
             return;
         };
         let started = self.seen.probes.get(id).is_none_or(|probes| probes.started);
+        // This channel tells the other probes when the startup probe has succeeded.
         let (sender, receiver) = watch::channel(started);
         let mut handles = Vec::new();
         for which in [
@@ -148,6 +154,7 @@ impl Actor {
                 verdicts: self.verdicts.0.clone(),
             };
             let handle = self.jobs.spawn(async move {
+                // Run the probe periodically, and start over after a panic.
                 unwind::restart(|| probe::watch(watched.clone())).await;
                 StepResult::Finished
             });
@@ -157,7 +164,7 @@ impl Actor {
     }
 
     pub(super) fn stop_probes(&mut self, id: &str) {
-        // Their last results stay in effect until the container has exited.
+        // The probes' last results stay in effect until the container has exited.
         for (_, handle) in self
             .probes
             .remove(id)

@@ -1,9 +1,9 @@
 //! Decides whether the API server has a pod's current status, by comparing the last write with the
-//! *watched copy*, which is the pod as the node's watch last delivered it. Pure.
+//! *watched copy*, which is the pod as the node's watch last delivered it. This module does no I/O.
 //!
 //! The watched copy is compared with the response to that write, not with what was sent. Otherwise,
-//! if a mutating webhook changed the status, the node would write it again forever. Each watched
-//! copy causes at most one write. Upstream: `needsReconcile` in pkg/kubelet/status.
+//! if a mutating webhook changed the status, the node would keep rewriting the status forever. Each
+//! watched copy causes at most one write. Upstream: `needsReconcile` in pkg/kubelet/status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,13 +14,14 @@ use tokio::time::Instant;
 use crate::objects::watch_manager::number;
 use crate::pod::status::conditions::{OWN, RESIZE};
 
-/// A copy that is older than the last write usually means that the watch lags. If no newer one arrives within this time, the datastore was
-/// restored.
+/// A watched copy that is older than the last write usually means that the watch lags. If no newer
+/// copy arrives within this time, the node assumes that the datastore was restored from a backup
+/// and has lost the write.
 const WATCH_LAG: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Reported {
-    /// The status that was last sent, or `None` if the API server may have a different one.
+    /// The status that was last sent, or `None` if the API server may have a different status.
     sent: Option<PodStatus>,
     /// The status in the response to the last write. `revision` is that response's resource version.
     stored: Option<PodStatus>,
@@ -43,11 +44,13 @@ impl Reported {
         self.watched = Some((pod, now));
     }
 
-    /// The newer of the watched revision and the written one, since the watch may not have delivered the last write yet.
+    /// Returns the resource version of `watched` or of the last write, whichever is newer, since
+    /// the watch may not have delivered the last write yet.
     pub fn newest_revision(&self, watched: &Pod) -> u64 {
         self.revision.max(revision(watched))
     }
 
+    /// Forgets everything, so that no status counts as current if the write fails.
     pub fn begin_write(&mut self) {
         *self = Self::default();
     }
@@ -85,7 +88,7 @@ impl Reported {
         let [mut watched, mut stored] = [&watched.status, &self.stored]
             .map(|status| status.as_ref().map(owned).unwrap_or_default());
         // For a static pod, the watched copy is derived from the mirror pod, and its phase is
-        // removed while the pod runs. The phase cannot be compared then.
+        // removed while the pod runs. The phase cannot be compared in that case.
         if watched.phase.is_none() {
             stored.phase = None;
         }
@@ -114,6 +117,7 @@ fn owned(status: &PodStatus) -> PodStatus {
         ..status.clone()
     };
     if let Some(conditions) = &mut status.conditions {
+        // `OWN` and `RESIZE` list the condition types that the node sets.
         conditions.retain(|condition| OWN.iter().chain(&RESIZE).any(|own| condition.type_ == *own));
         conditions.sort_by(|a, b| a.type_.cmp(&b.type_));
         for condition in conditions {
@@ -130,6 +134,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
+    /// Returns a running, ready pod at this revision, with one field of its status replaced.
     fn pod(revision: u64, field: &str, value: Value) -> Pod {
         let mut status =
             json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]});
@@ -141,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_is_written_again_if_the_api_has_a_different_one() {
+    fn a_status_is_written_again_if_the_api_server_has_a_different_status() {
         let unready = json!([{"type": "Ready", "status": "False"}]);
         let gated =
             json!([{"type": "Gate", "status": "True"}, {"type": "Ready", "status": "True"}]);
@@ -158,6 +163,7 @@ mod tests {
             ("marked unready on a NotReady node", pod(6, "conditions", unready), 0, false, true),
             ("a static pod without a phase", pod(5, "phase", Value::Null), 0, true, true),
         ];
+        // The sent status has a `hostIP` that the response lacks, as if a webhook had removed it.
         let sent = pod(0, "hostIP", json!("10.0.0.1")).status.unwrap();
         let write = |reported: &mut Reported| {
             reported.begin_write();

@@ -1,7 +1,7 @@
 //! Starts an in-place resize of a pod's cgroups, and records its result.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
-//! state of the pod.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. The field `seen` holds
+//! what the actor has observed of the pod.
 
 use caravel_node_state::events::Kind;
 use jiff::{SignedDuration, Timestamp};
@@ -17,16 +17,18 @@ impl Actor {
     pub(super) fn resize(&mut self) {
         let Some(spec) = &self.pod.spec else { return };
         let change = Box::new(resize::change(spec, &self.seen));
+        // `Making` means in progress.
         self.seen.resize.stage = Stage::Making;
         let uid = self.uid().to_owned();
         self.spawn(move |executors, _| async move {
+            // `catch` turns a panic into an error.
             let result = unwind::catch(executors.sandboxes.resize(&uid, &change)).await;
             StepResult::Resized(change, result)
         });
     }
 
     /// Resets the count of consecutive restarts (`streak`) of a container that is stopped for a
-    /// resize, so that it restarts immediately.
+    /// resize, so that it restarts without a back-off. `attempts` has the runs of each container.
     pub(super) fn note_resize_restart(&mut self, name: &str, id: &str) {
         let container = self.pod.spec.as_ref().zip(self.container(name));
         if container
@@ -76,11 +78,13 @@ impl Actor {
                 "Pod resize completed",
             );
         }
+        // Remember the values that the cgroups have now.
         (state.pod, state.pod_level) = (Some(change.to), change.pod_level);
         let containers = change.containers.into_iter();
         state.containers = containers
             .map(|(id, container)| (id, container.resources.unwrap_or_default()))
             .collect();
+        // No resize is in progress any more.
         state.stage = Stage::Absent;
     }
 }

@@ -1,8 +1,8 @@
 //! Publishes an actor's view of its pod to the node's pod table, which serves logs, exec and statistics.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is its observed
-//! state of the pod, and `last` is the status that it computed last. An *attempt* is one run of a
-//! container, with its own container ID.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is the actor's
+//! observed state of the pod, and `last` is the newest status that the actor has computed. An
+//! *attempt* is one run of a container, with its own container ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,6 +32,7 @@ impl Actor {
         for (name, attempts) in &self.seen.attempts {
             if let Some(attempt) = attempts.last() {
                 let view = ContainerView {
+                    // `cleaned` means that the pod's containers, network and volumes were released.
                     id: (!self.seen.cleaned).then(|| attempt.id.clone()),
                     running: attempt.running(),
                     log: Some(log(name, attempt.restart)),
@@ -76,6 +77,7 @@ impl Actor {
             containers,
             volumes: self.volumes.clone(),
             runs: will_start || self.seen.runs(),
+            // The API server has the pod's current status, or the Pod object no longer exists.
             reported: self.seen.written || self.seen.gone,
             cleaned: self.seen.cleaned,
         });

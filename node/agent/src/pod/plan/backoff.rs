@@ -1,4 +1,5 @@
-//! The back-off before a container is restarted (CrashLoopBackOff) or an image is pulled again (ImagePullBackOff). Pure.
+//! The back-off before a container is restarted (CrashLoopBackOff) or an image is pulled again
+//! (ImagePullBackOff). Pure.
 //!
 //! An *attempt* is one run of a container. A *streak* counts a container's consecutive restarts. As
 //! in the kubelet (client-go's flowcontrol.Backoff), the first restart is immediate, the next waits
@@ -32,10 +33,10 @@ pub(crate) fn after_failures(failures: u32) -> i64 {
     BACKOFF.delay(failures).as_secs().cast_signed()
 }
 
-/// The schedule of the attempt that follows one that has exited.
+/// The schedule of a container's next attempt, after its last attempt has exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Next {
-    /// The earliest time at which it may start.
+    /// The earliest time at which the next attempt may start.
     pub at: Timestamp,
     /// The delay in seconds, for messages.
     pub delay: i64,
@@ -53,17 +54,18 @@ impl Next {
     }
 }
 
-/// Schedules the next attempt, or returns `None` if `last` has not exited. A new image resets the back-off, as with upstream's
-/// `GetBackoffKey`.
+/// Schedules the next attempt, or returns `None` if `last` has not exited. A new image resets the
+/// back-off, as with upstream's `GetBackoffKey`.
 pub(crate) fn after(container: &Container, last: &Attempt) -> Option<Next> {
     let exit = last.exit()?;
+    // `asked` is the image that the pod's spec named for that attempt.
     let has_same_image = last.asked == image(container);
     let streak = if has_same_image { last.streak } else { 0 };
     Some(next(streak, exit.started_at, exit.finished_at))
 }
 
 /// Resets the back-offs in the pod's observed state, `seen`, for containers whose image or
-/// resources have changed, since the change may have fixed them. Returns the names of the
+/// resources have changed, since the change may have fixed the failure. Returns the names of the
 /// containers with a new image.
 pub(crate) fn forget_repaired(old: &PodSpec, new: &PodSpec, seen: &mut Observed) -> Vec<String> {
     let mut replaced = Vec::new();
@@ -77,8 +79,10 @@ pub(crate) fn forget_repaired(old: &PodSpec, new: &PodSpec, seen: &mut Observed)
             last.streak = 0;
         }
         if old.image != new.image {
+            // Forget the failures to create the container, and the state of its image pull.
             seen.failures.remove(name);
-            // A pull in progress keeps its state. Its result is discarded when it arrives.
+            // A pull of the old image that is still running keeps its state. Its result is
+            // discarded later.
             if seen.images.get(name) != Some(&ImageState::Pulling) {
                 seen.images.remove(name);
             }

@@ -1,8 +1,9 @@
-//! Decides why the node kills a container of a pod that is not terminating, and whether the
-//! container restarts afterwards. Pure.
+//! Decides when the node kills a container of a pod that is not terminating, and whether the
+//! container restarts afterwards. This module does no I/O.
 //!
-//! Whether it restarts depends on the reason for the kill and not on the exit code, because a hung
-//! process may exit with 0 on SIGTERM. Follows computePodActions of pkg/kubelet.
+//! If `KillRequest::restarts` is true, the container restarts whatever its exit code is, because a
+//! hung process may exit with 0 on SIGTERM. If it is false, the exit code and the restart policy
+//! decide. Follows computePodActions of pkg/kubelet.
 //!
 //! `seen` is the pod's observed state, in which a *condemned* container already has a pending kill,
 //! for example for a failed probe. An *attempt* is one run of a container.
@@ -13,8 +14,8 @@ use super::order::{Role, containers, image};
 use crate::pod::observed::{Attempt, KillRequest, Observed, ProbeType};
 use crate::pod::resize;
 
-/// Returns why the running attempt must be killed, or `None` if it may continue. A new image, or a resize that needs a restart, restarts it
-/// under every restart policy.
+/// Returns why the running attempt must be killed, or `None` if it may continue. A new image, or a
+/// resize that needs a restart, restarts the container under every restart policy.
 pub(crate) fn request(
     spec: &PodSpec,
     container: &Container,
@@ -24,6 +25,7 @@ pub(crate) fn request(
 ) -> Option<KillRequest> {
     let name = &container.name;
     let condemned = seen.condemned.get(&last.id);
+    // `last.asked` is the image that the spec named when this attempt started.
     let message = if role != Role::Init && last.asked != image(container) {
         format!("Container {name} definition changed, will be restarted")
     } else if resize::needs_restart(spec, container, &last.id, seen) {
@@ -38,7 +40,8 @@ pub(crate) fn request(
     })
 }
 
-/// The kill for a failed startup or liveness probe. Restart rules do not apply yet, because there is no exit code.
+/// The kill for a failed startup or liveness probe. The container's `restartPolicyRules` are not
+/// consulted here, because there is no exit code.
 pub(crate) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType) -> KillRequest {
     let restarts = policy(spec, container) != Some("Never");
     let name = &container.name;
@@ -79,7 +82,7 @@ pub(crate) fn for_volume(
 }
 
 /// The kill for a failed postStart hook. As upstream, the exit code and the restart policy decide
-/// whether it restarts, because a hook also fails if its container has simply finished.
+/// whether the container restarts, because a hook also fails if its container has simply finished.
 pub(crate) fn for_hook() -> KillRequest {
     KillRequest {
         message: "FailedPostStartHook".into(),

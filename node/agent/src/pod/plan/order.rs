@@ -1,10 +1,12 @@
-//! The order of a pod's containers. Init containers run one by one, sidecars among them keep running, and then the main containers start.
+//! Decides the order in which a pod's containers start and stop. The init containers run one by
+//! one, and then the main containers start. An init container that is a sidecar keeps running.
 //!
-//! Pure. Follows pkg/kubelet/kuberuntime's computePodActions.
+//! This module does no I/O. It follows `computePodActions` of `pkg/kubelet/kuberuntime`.
 //!
-//! `seen` is the pod's observed state. An *attempt* is one run of a container. It is *stale* if it
-//! ran in an earlier sandbox, as before a reboot, and *superseded* if a `RestartAllContainers` rule
-//! has fired since it began.
+//! `seen` is the pod's observed state. An *attempt* is one run of a container, and
+//! `seen.last(name)` is a container's latest attempt. An attempt is *stale* if it ran in an earlier
+//! sandbox, for example before a reboot. It is *superseded* if a `RestartAllContainers` rule has
+//! fired since it began.
 
 pub(crate) use caravel_pod::spec::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
@@ -48,11 +50,12 @@ pub(crate) fn ephemeral(spec: &PodSpec) -> impl Iterator<Item = Container> {
     all.map(caravel_pod::spec::of_ephemeral)
 }
 
-/// The `targetContainerName` of the ephemeral container `name`, whose PID namespace it joins.
+/// The `targetContainerName` of the ephemeral container `name`. The ephemeral container joins the
+/// PID namespace of that target.
 pub(crate) fn target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     let mut all = pod.spec.as_ref()?.ephemeral_containers.iter().flatten();
     let target = all
-        .find(|own| own.name == name)?
+        .find(|container| container.name == name)?
         .target_container_name
         .as_deref();
     target.filter(|target| !target.is_empty())
@@ -69,7 +72,7 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
         return Vec::new();
     };
     // If a main container has started, the init containers were complete, even if the runtime no
-    // longer has them.
+    // longer lists those init containers.
     if spec.containers.iter().any(|container| {
         seen.last(&container.name)
             .is_some_and(|last| counts(spec, last))
@@ -90,9 +93,9 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
         .collect()
 }
 
-/// Whether an attempt counts towards initialization. A stale one does not, because the init
-/// containers run again in a new sandbox. The exception is `restartPolicy: Never`, under which they
-/// never run again.
+/// Whether an attempt counts towards initialization. A superseded or stale attempt does not,
+/// because the init containers then run again. The exception is a stale attempt with
+/// `restartPolicy: Never`, under which init containers do not run again in a new sandbox.
 pub(crate) fn counts(spec: &PodSpec, attempt: &Attempt) -> bool {
     !attempt.superseded && (!attempt.stale || spec.restart_policy.as_deref() == Some("Never"))
 }
@@ -103,18 +106,21 @@ fn is_complete(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
         return false;
     };
     if is_sidecar(container) {
+        // The startup probe (`started`) and the postStart hook (`hooked`) must have succeeded.
         last.running()
             && seen
                 .probes
                 .get(&last.id)
                 .is_some_and(|probes| probes.started && probes.hooked)
     } else {
+        // `must_restart` means that the node has stopped the attempt in order to restart it.
         !last.must_restart && last.exit().is_some_and(|exit| exit.code == 0)
     }
 }
 
-/// The IDs of the running containers that must exit before this one gets its stop signal. For a sidecar, these are all the containers that
-/// come later in start order. Other containers wait for none.
+/// The IDs of the running containers that must exit before the container `name` gets its stop
+/// signal. A sidecar waits for all containers that come later in start order. For any other
+/// container, the result is empty.
 pub(crate) fn dependents(spec: &PodSpec, seen: &Observed, name: &str) -> Vec<String> {
     let mut from_here = containers(spec).skip_while(|(container, _)| container.name != name);
     if from_here

@@ -17,22 +17,25 @@ use crate::pod::status::phase;
 /// The waiting reason of a container during such a restart.
 pub(crate) const REASON: &str = "RestartingAllContainers";
 
-/// Marks the attempts that began before the triggering exit as superseded. `seen.restarting` stays true until none of them runs.
+/// Marks the attempts that began before the triggering exit as superseded. `seen.restarting` stays
+/// true while a superseded attempt runs, or a container is still being started.
 pub(crate) fn observe(pod: &Pod, seen: &mut Observed, now: Timestamp) {
     let Some(spec) = pod.spec.as_ref().filter(|spec| may_restart_all(spec)) else {
         return;
     };
+    // The pod is not restarted if its API object is deleted (`gone`) or is being deleted, or if the
+    // node terminates the pod, as in an eviction.
     if seen.gone || seen.termination.is_some() || pod.metadata.deletion_timestamp.is_some() {
         seen.restarting = false;
         return;
     }
-    let triggered_at = trigger(pod, spec, seen, now);
+    let triggered_at = last_trigger_time(pod, spec, seen, now);
     let mut must_wait = false;
     for (container, _) in order::containers(spec) {
         for attempt in seen.attempts.get_mut(&container.name).into_iter().flatten() {
             // An attempt that was still starting at the time of the exit is superseded too.
             attempt.superseded |=
-                seen.restarting || started(attempt).is_some_and(|at| Some(at) <= triggered_at);
+                seen.restarting || start_time(attempt).is_some_and(|at| Some(at) <= triggered_at);
             must_wait |= attempt.superseded && attempt.running();
         }
         must_wait |=
@@ -43,14 +46,20 @@ pub(crate) fn observe(pod: &Pod, seen: &mut Observed, now: Timestamp) {
 
 /// The time of the latest exit that triggers the action and has not been handled yet. Exits in an
 /// earlier sandbox (`stale`) do not count.
-fn trigger(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Option<Timestamp> {
-    // Sidecars that are stopped because the pod has finished do not trigger a restart.
-    let finished = phase::outcome(pod, seen, now).is_final().then(|| {
-        let lasts = spec
+fn last_trigger_time(
+    pod: &Pod,
+    spec: &PodSpec,
+    seen: &Observed,
+    now: Timestamp,
+) -> Option<Timestamp> {
+    // Sidecars that are stopped because the pod has finished do not trigger a restart. So in a
+    // finished pod, only the exits before that of the last main container count.
+    let pod_finished_at = phase::outcome(pod, seen, now).is_final().then(|| {
+        let last_exits = spec
             .containers
             .iter()
             .filter_map(|container| seen.last(&container.name)?.exit());
-        lasts.map(|exit| exit.finished_at).max()
+        last_exits.map(|exit| exit.finished_at).max()
     });
     let exits = order::containers(spec).flat_map(|(container, _)| {
         let attempts = seen.attempts.get(&container.name).into_iter().flatten();
@@ -64,11 +73,11 @@ fn trigger(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Option
             })
     });
     exits
-        .filter(|at| finished.is_none_or(|end| Some(*at) < end))
+        .filter(|at| pod_finished_at.is_none_or(|end| Some(*at) < end))
         .max()
 }
 
-fn started(attempt: &Attempt) -> Option<Timestamp> {
+fn start_time(attempt: &Attempt) -> Option<Timestamp> {
     match &attempt.state {
         ContainerState::Running(started) => Some(started.started_at),
         _ => attempt.exit().map(|exit| exit.started_at),

@@ -1,4 +1,5 @@
-//! Computes the pod conditions that the node owns. Pure. Upstream: pkg/kubelet/status/generate.go.
+//! Computes the pod conditions that the node owns, without any I/O. Upstream:
+//! pkg/kubelet/status/generate.go.
 
 use caravel_api::time;
 use caravel_pod::resize;
@@ -24,6 +25,7 @@ pub(crate) struct Facts {
     /// Whether all containers are being restarted. It is `None` unless the pod has a
     /// `RestartAllContainers` rule.
     pub restarting: Option<bool>,
+    /// The reason and the message, if the node has not admitted a requested resize.
     pub resize_pending: Option<Pending>,
     pub is_resizing: bool,
     /// The message of the last attempt to resize, if it failed.
@@ -82,7 +84,7 @@ pub(crate) fn conditions(
             ),
         ),
     };
-    // These are in the order of `OWN`.
+    // There is one verdict for each condition type in `OWN`, in the same order.
     let verdicts = [
         if facts.sandbox {
             TRUE
@@ -110,7 +112,8 @@ pub(crate) fn conditions(
         containers,
         TRUE,
     ];
-    // Controllers set `DisruptionTarget` too, so it is written only while the node has a reason of its own.
+    // Controllers set `DisruptionTarget` too, so the node writes that condition only while it is
+    // itself disrupting the pod.
     let disruption = facts.disruption.clone().map(|message| Verdict {
         status: true,
         reason: Some(DISRUPTION_REASON),
@@ -192,7 +195,7 @@ fn condition(
     now: Timestamp,
 ) -> PodCondition {
     let status = if verdict.status { "True" } else { "False" };
-    let known = |from: Option<&PodStatus>| {
+    let with_same_status = |from: Option<&PodStatus>| {
         from.and_then(|pod_status| pod_status.conditions.as_ref())
             .and_then(|all| {
                 all.iter()
@@ -200,7 +203,7 @@ fn condition(
             })
             .cloned()
     };
-    let before = known(previous).or_else(|| known(pod.status.as_ref()));
+    let before = with_same_status(previous).or_else(|| with_same_status(pod.status.as_ref()));
     PodCondition {
         type_: kind.into(),
         status: status.into(),

@@ -1,6 +1,8 @@
-//! Builds the strategic merge patch for a pod's status. It sets every field that the node owns, and no others. Pure.
+//! Builds the strategic merge patch for a pod's status. The patch sets every field that the node
+//! owns, and no others. Pure.
 //!
-//! A field that has become empty is sent as null. Conditions merge by type, so those of other owners are preserved.
+//! A field that has become empty is sent as null. Conditions are merged by type, so the conditions
+//! that other components own are preserved.
 
 use caravel_pod::resize::may_be_resized;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -29,21 +31,24 @@ pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Value {
                     condition.entry(name).or_insert(Value::Null);
                 }
             }
+            // The resize conditions exist only while they are true. One that is absent from the new
+            // status must be deleted explicitly, or the merge would keep it.
             for kind in RESIZE.into_iter().filter(|_| may_be_resized(pod)) {
                 if !conditions.iter().any(|condition| condition["type"] == kind) {
                     conditions.push(json!({"type": kind, "$patch": "delete"}));
                 }
             }
         }
-        // Address lists merge by address, so an old one would stay beside the new one unless the list is replaced.
-        let known = pod.status.as_ref();
-        let pod_ips_changed = known.is_some_and(|known| {
-            known.pod_ip.is_some()
-                && (&known.pod_ip, &known.pod_ips) != (&status.pod_ip, &status.pod_ips)
+        // `podIPs` and `hostIPs` are merged by address. An old address would stay beside the new
+        // address unless the whole list is replaced.
+        let previous = pod.status.as_ref();
+        let pod_ips_changed = previous.is_some_and(|previous| {
+            previous.pod_ip.is_some()
+                && (&previous.pod_ip, &previous.pod_ips) != (&status.pod_ip, &status.pod_ips)
         });
-        let host_ips_changed = known.is_some_and(|known| {
-            known.host_ip.is_some()
-                && (&known.host_ip, &known.host_ips) != (&status.host_ip, &status.host_ips)
+        let host_ips_changed = previous.is_some_and(|previous| {
+            previous.host_ip.is_some()
+                && (&previous.host_ip, &previous.host_ips) != (&status.host_ip, &status.host_ips)
         });
         for (list, changed) in [("podIPs", pod_ips_changed), ("hostIPs", host_ips_changed)] {
             if changed && let Some(Value::Array(entries)) = fields.get_mut(list) {

@@ -1,10 +1,12 @@
-//! Computes the phase of a pod. Pure. Follows `getPhase` and `mergePodStatus` of `pkg/kubelet`.
+//! Computes the phase of a pod, without I/O. Follows `getPhase` and `mergePodStatus` of
+//! `pkg/kubelet`.
 //!
 //! The *outcome* is the phase that the pod is heading for, which can be Succeeded or Failed while containers still run. The reported phase
 //! becomes final only after the last container has exited, because controllers replace a pod as soon as they see a final phase.
 //!
-//! `seen` is the pod's observed state. An *attempt* is one run of a container, and it is *stale* if
-//! it ran in an earlier sandbox, as before a reboot.
+//! `seen` is the pod's state as the node observes it. An *attempt* is one run of a container, and
+//! `seen.last(name)` is a container's latest attempt. An attempt is *stale* if it ran in an earlier
+//! sandbox, for example before a reboot.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
@@ -36,7 +38,8 @@ impl Phase {
     }
 }
 
-/// The final phase that the API has stored, if any. It never changes.
+/// The final phase that the API server has stored, if any. It never changes. `pod` may be older
+/// than this node's last status write, so the phase of that write is checked too.
 fn stored_final(pod: &Pod, seen: &Observed) -> Option<Phase> {
     let parse = |name: &str| match name {
         "Succeeded" => Some(Phase::Succeeded),
@@ -48,7 +51,8 @@ fn stored_final(pod: &Pod, seen: &Observed) -> Option<Phase> {
 
 /// The phase to report for an outcome.
 pub(crate) fn phase(pod: &Pod, seen: &Observed, outcome: Phase) -> Phase {
-    // A final phase also frees the pod's ResourceClaims for other pods, so it waits until they are unprepared.
+    // A final phase is not reported while a container runs. Nor is it reported while a DRA driver
+    // has devices prepared for the pod, because it frees the pod's ResourceClaims for other pods.
     if !outcome.is_final()
         || !(seen.runs() || seen.holds_claims)
         || stored_final(pod, seen).is_some()
@@ -67,6 +71,8 @@ pub(crate) fn outcome(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
     if let Some(phase) = stored_final(pod, seen) {
         return phase;
     }
+    // The node terminates a pod for an eviction or a shutdown. `refused` is set if the node's
+    // admission has rejected the pod.
     let evicted =
         (seen.termination.as_ref()).is_some_and(|termination| termination.cause != Cause::Shutdown);
     if seen.refused.is_some() || evicted || is_past_deadline(pod, seen, now) {
@@ -78,25 +84,26 @@ pub(crate) fn outcome(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
 /// When the pod's `activeDeadlineSeconds` expires, if the pod has started.
 pub(crate) fn deadline(pod: &Pod, seen: &Observed) -> Option<Timestamp> {
     let seconds = SignedDuration::from_secs(pod.spec.as_ref()?.active_deadline_seconds?);
-    let watched = pod
+    let start_in_status = pod
         .status
         .as_ref()
         .and_then(|status| status.start_time.as_ref());
-    let start = seen.start_time.or(watched.map(|time| time.0))?;
+    let start = seen.start_time.or(start_in_status.map(|time| time.0))?;
     Some(start.saturating_add(seconds).unwrap_or(Timestamp::MAX))
 }
 
-/// Whether the pod has exceeded its `activeDeadlineSeconds`. A pod whose containers finished before
-/// the deadline has not, even if this is checked after it.
+/// Whether the pod has exceeded its `activeDeadlineSeconds`. The result is false for a pod whose
+/// containers finished before the deadline, even if `now` is past the deadline.
 pub(crate) fn is_past_deadline(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
     let Some(deadline) = deadline(pod, seen).filter(|deadline| *deadline <= now) else {
         return false;
     };
-    let mut ran = (pod.spec.iter().flat_map(order::containers))
+    let mut last_attempts = (pod.spec.iter().flat_map(order::containers))
         .filter(|(_, role)| *role != Role::Sidecar)
         .filter_map(|(container, _)| seen.last(&container.name));
-    let in_time = ran.all(|last| last.exit().is_some_and(|exit| exit.finished_at < deadline));
-    !(stored_final(pod, seen).is_some() || in_time && of_containers(pod, seen).is_final())
+    let exited_in_time =
+        last_attempts.all(|last| last.exit().is_some_and(|exit| exit.finished_at < deadline));
+    !(stored_final(pod, seen).is_some() || exited_in_time && of_containers(pod, seen).is_final())
 }
 
 /// The outcome that follows from the containers' states and restart policies alone.
@@ -109,7 +116,9 @@ fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
     let starts_nothing_more = pod.metadata.deletion_timestamp.is_some()
         || seen.termination.is_some()
         || has_lost_sandbox_for_good(spec, seen);
-    let has_failed = |(container, role): (&Container, Role)| {
+    // `order::counts` is false for an attempt that initialization will repeat anyway, for example
+    // in a new sandbox.
+    let is_failed_init_container = |(container, role): (&Container, Role)| {
         let last = seen.last(&container.name).filter(|_| role == Role::Init);
         last.is_some_and(|last| {
             last.exit().is_some_and(|exit| exit.code != 0)
@@ -117,7 +126,7 @@ fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
                 && !restarts(spec, container, role, last)
         })
     };
-    if !order::initialized(pod, seen) && order::containers(spec).any(has_failed) {
+    if !order::initialized(pod, seen) && order::containers(spec).any(is_failed_init_container) {
         return Phase::Failed;
     }
     let (mut running, mut will_restart, mut failed) = (false, false, false);
@@ -162,8 +171,8 @@ pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: 
     match role {
         Role::Sidecar => true,
         Role::Ephemeral => false,
-        // The node killed this attempt in order to restart it, or a `RestartAllContainers` rule has
-        // fired.
+        // A `RestartAllContainers` rule has superseded this attempt, or the node has killed the
+        // attempt in order to restart the container.
         _ if last.superseded || last.must_restart => true,
         // An init container that succeeded runs again only if a restart rule matches.
         Role::Init if code == 0 => caravel_pod::restart::has_rule(container, code),

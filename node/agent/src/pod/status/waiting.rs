@@ -1,4 +1,6 @@
 //! Computes the state of a container that is waiting, with the kubelet's reasons and messages.
+//!
+//! `seen` is what the node has observed of the pod. An `Attempt` is one run of a container.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
@@ -27,7 +29,8 @@ pub(super) fn waiting(
     }
 }
 
-/// The reason and the message of a waiting container. `last` is the attempt that it would restart after.
+/// The reason and the message of a waiting container. `last` is the container's previous attempt,
+/// if it is waiting to restart.
 fn why_waiting(
     pod: &Pod,
     spec: &Container,
@@ -48,9 +51,11 @@ fn why_waiting(
             )),
         );
     }
+    // A pod that has opted in to fencing may start containers only while the node's Lease is valid.
     if let Some(problem) = &seen.lease_problem {
         return ("WaitingForLease".into(), Some(problem.clone()));
     }
+    // The container could not be created.
     if let Some(failure) = seen.failures.get(&spec.name) {
         return (failure.reason.into(), Some(failure.message.clone()));
     }
@@ -62,12 +67,15 @@ fn why_waiting(
         again,
     }) = seen.images.get(&spec.name)
     {
-        let failed = again
+        // `again` is the time of the next pull. Subtracting the back-off gives the time of the
+        // failure. The reason ErrImagePull is shown only briefly after that, and then
+        // ImagePullBackOff.
+        let failed_at = again
             .saturating_sub(SignedDuration::from_secs(backoff::after_failures(
                 *failures,
             )))
             .unwrap_or(*again);
-        if *reason == "ErrImagePull" && now.duration_since(failed) >= SHOW_PULL_ERROR {
+        if *reason == "ErrImagePull" && now.duration_since(failed_at) >= SHOW_PULL_ERROR {
             return (
                 "ImagePullBackOff".into(),
                 Some(format!(
@@ -77,6 +85,7 @@ fn why_waiting(
         }
         return ((*reason).into(), Some(message.clone()));
     }
+    // A `RestartAllContainers` rule is restarting the pod's containers.
     if last.is_some_and(|attempt| attempt.superseded) {
         return (restart_all::REASON.into(), None);
     }

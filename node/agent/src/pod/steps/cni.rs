@@ -2,7 +2,8 @@
 //!
 //! The node's `pod-network` setting has three modes. In `builtin`, no plugin runs. In `chained`,
 //! Caravel's built-in network connects the pod, and plugins run after it. In `cni`, plugins alone
-//! connect the pod.
+//! connect the pod. In this file, `self.cni.attachments()` is the node's record of the pods that
+//! plugins have connected, and it runs CNI ADD and DEL.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -124,6 +125,7 @@ impl CniPlugins {
             let addresses = self.add(pod, (netns, cgroup), None).await?;
             let attached = caravel_network_sync::attached(&addresses, self.settings.cluster_cidr)
                 .ok_or(CniError::NoAddress)?;
+            // Refuse a network on which the built-in NetworkPolicy could not be enforced.
             self.cni.check_families(&addresses)?;
             self.cni.check_datapath(pod, netns).await?;
             if let Some(ip) = addresses
@@ -146,7 +148,8 @@ impl CniPlugins {
         attached
     }
 
-    /// Runs the plugins in the mode `pod-network: chained`, after the built-in `network` has connected the pod.
+    /// Runs the plugins in the mode `pod-network: chained`, after the built-in `network` has
+    /// connected the pod. `sandbox` is the pod's network namespace and cgroup.
     pub async fn chain(
         &self,
         pod: &Pod,
@@ -178,7 +181,7 @@ impl CniPlugins {
     }
 
     /// Disconnects a pod that plugins connected before the node switched to the built-in network.
-    /// If a plugin fails, its network interfaces may remain, so the sandbox is replaced.
+    /// If a plugin's DEL fails, its network interfaces may remain, so the sandbox is replaced.
     pub async fn leave(&self, pod: &Pod) -> Result<(), CniError> {
         let Err(error) = self.cni.attachments().delete(pod.metadata.uid()).await else {
             return Ok(());
@@ -189,7 +192,7 @@ impl CniPlugins {
 
     /// Removes the sandbox unless containers run in it, so that the next ADD gets a new network
     /// namespace, as in containerd. A plugin that failed may have left interfaces in the current
-    /// one.
+    /// namespace.
     async fn discard_sandbox(&self, pod: &Pod, builtin: Option<&dyn Attacher>) {
         let uid = pod.metadata.uid();
         if self.pods.by_uid(uid).is_some_and(|view| view.runs) {
@@ -243,6 +246,7 @@ impl CniPlugins {
                 .capabilities
                 .extend(limits.map(|limits| ("bandwidth".to_owned(), limits)));
         }
+        // Refuse Cilium while the built-in NetworkPolicy is on, because Cilium bypasses netfilter.
         self.cni.admit(&network)?;
         self.cni
             .attachments()

@@ -44,8 +44,8 @@ pub(crate) struct Start {
 #[error("the target container {0} is not running")]
 pub(crate) struct TargetNotRunning(pub String);
 
-/// The host path and the container path of each file that the node manages, such as `/etc/hosts`,
-/// and then the host path of the termination message file.
+/// The first element lists the files that the node manages, such as `/etc/hosts`, each with its
+/// host path and its container path. The second is the host path of the termination message file.
 type Files = (Vec<(PathBuf, &'static str)>, PathBuf);
 
 #[derive(Clone)]
@@ -99,7 +99,8 @@ impl SpecBuilder {
             .repair_shares(pod, &container.name)
             .await;
         repaired.map_err(SpecError::config)?;
-        // Set up any volume that only this container uses, which can happen if it is ephemeral.
+        // An ephemeral container may use a volume that no other container uses. Set that volume up
+        // now.
         let mut volumes = request.volumes.clone();
         let completed = self.volumes.complete(pod, &container.name, &mut volumes);
         completed.await.map_err(SpecError::config)?;
@@ -127,8 +128,8 @@ impl SpecBuilder {
                 directory.display()
             ))
         })?;
-        let edits = Box::pin(self.devices.allocate(pod, container)).await;
-        let edits = edits.map_err(SpecError::config)?;
+        let device_edits = Box::pin(self.devices.allocate(pod, container)).await;
+        let device_edits = device_edits.map_err(SpecError::config)?;
         let own_variables = Vec::from_iter(env.keys().cloned());
         let parts = Parts {
             id: request.id.clone(),
@@ -146,11 +147,11 @@ impl SpecBuilder {
         let mut spec = spec::container(pod, container, parts)?;
         // Without a pod-level limit for a huge page size, the container may use only what its own
         // limit allows, which defaults to 0.
-        let page_sizes = pod
+        let sizes_without_pod_limit = pod
             .spec
             .iter()
             .flat_map(|spec| qos::closed_page_sizes(spec, &self.node.capacity().huge_pages));
-        for size in page_sizes {
+        for size in sizes_without_pod_limit {
             spec.resources.hugepages.entry(size).or_default();
         }
         let profile = apparmor::profile(self.node.machine(), &self.events, pod, container).await;
@@ -164,8 +165,9 @@ impl SpecBuilder {
                 ..Default::default()
             });
         }
-        // Add the devices, mounts and variables from device plugins and DRA drivers.
-        edits.apply(&mut spec, |name| {
+        // Add the devices, mounts and variables from device plugins and DRA drivers. The closure
+        // tells which variables the container sets itself.
+        device_edits.apply(&mut spec, |name| {
             own_variables.iter().any(|own| own == name)
         });
         if let Some(id) = target {

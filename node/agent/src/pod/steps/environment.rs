@@ -1,4 +1,5 @@
-//! Reads the objects and Services that a container's environment variables come from.
+//! Resolves a container's environment variables from ConfigMaps, Secrets, Services and the downward
+//! API.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,8 +33,8 @@ pub(crate) struct Environments {
     node: NodeInfo,
     objects: Arc<ObjectCache>,
     services: Store<Service>,
-    /// Whether the Services have been listed. A container that started before then would lack their
-    /// environment variables.
+    /// Whether the Services have been listed. A container that started before then would lack the
+    /// Services' environment variables.
     services_known: watch::Receiver<bool>,
     connectivity: Connectivity,
 }
@@ -72,14 +73,14 @@ impl Environments {
             }
         }
         let objects = self.objects.of_environment(pod, container).await?;
-        let facts = self.node.facts(ips);
+        let downward_api_values = self.node.facts(ips);
         let resolve = || {
             environment(
                 pod,
                 container,
                 (&objects, volumes),
                 &self.services.state(),
-                &facts,
+                &downward_api_values,
             )
         };
         Ok(caravel_host::blocking(resolve)?)

@@ -1,9 +1,10 @@
-//! Ensures that a container's image is on the node and that its pod may use it, with the kubelet's events (pkg/kubelet/images).
+//! Ensures that a container's image is on the node and that its pod may use it. Emits the same
+//! Events as the kubelet (pkg/kubelet/images).
 //!
 //! A private image for which the pod has no credentials counts as absent, so the pod cannot even learn that the node has it.
 //!
-//! An image is *verified* for a pod once it is known that the pod may use it. *Peers* are other
-//! nodes that share their images.
+//! An image is *verified* for a pod once the node has established that the pod may use the image.
+//! *Peers* are other nodes that share their images.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ use crate::pod::plan::PullPolicy;
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct NoImage {
-    /// The container's image, or that of a volume which it mounts.
+    /// The container's image, or the image of a volume that the container mounts.
     pub image: String,
     pub reason: &'static str,
     pub message: String,
@@ -62,7 +63,7 @@ impl ImageEvents<'_> {
 pub(crate) struct ImagePuller {
     images: Arc<dyn Images>,
     verified: Arc<VerifiedImages>,
-    /// True once the archives that the node started with are imported.
+    /// True once the image archives that were present at the node's start have been imported.
     imported: watch::Receiver<bool>,
     peers: Option<Arc<ImagePeers>>,
     credentials: Credentials,
@@ -125,14 +126,14 @@ impl ImagePuller {
             container,
             image,
         };
-        let uninspected = |error| {
+        let inspect_failed = |error| {
             events.fail(
                 "InspectFailed",
                 "ImageInspectError",
                 format!("Failed to inspect image \"{image}\": {error}"),
             )
         };
-        let present = |found: Image| {
+        let use_present = |found: Image| {
             self.verified.insert(pod, image, &found);
             events.record(
                 Kind::Normal,
@@ -151,17 +152,18 @@ impl ImagePuller {
             )
         })?;
 
+        // First look for a local image that needs no credentials.
         let mut found = self.find(image, &[]).await;
         if let Ok(None) = found {
             // The image may be in an archive that is still being imported. The wait fails only when the node is stopping.
             let _ = self.imported.clone().wait_for(|done| *done).await;
             found = self.find(image, &[]).await;
         }
-        // A node that cannot reach its API servers can rarely reach its registry, so while it is
-        // offline, even the policy `Always` uses the local image.
+        // A node that cannot reach its API servers can rarely reach the image registry either. So
+        // while the node is offline, even the policy `Always` uses the local image.
         let may_reuse = !matches!(policy, PullPolicy::Always) || self.connectivity.is_offline();
-        if may_reuse && let Some(found) = found.map_err(uninspected)? {
-            return present(found);
+        if may_reuse && let Some(found) = found.map_err(inspect_failed)? {
+            return use_present(found);
         }
         // A container's restart must not depend on the API server, or on a pull secret that has
         // since been deleted. So credentials are checked again only if the tag now refers to
@@ -175,17 +177,17 @@ impl ImagePuller {
         if let (Some(verified), Some(current)) = (&verified, current)
             && verified.id == current.id
         {
-            return present(current);
+            return use_present(current);
         }
         let credentials = Box::pin(self.credentials.of_pod(pod, &name)).await;
         if may_reuse
             && let Some(found) = self
                 .find(image, &credentials)
                 .await
-                .map_err(uninspected)?
+                .map_err(inspect_failed)?
                 .or(verified)
         {
-            return present(found);
+            return use_present(found);
         }
         if matches!(policy, PullPolicy::Never) {
             let message =
@@ -195,7 +197,7 @@ impl ImagePuller {
         self.pull(&events, &credentials, policy).await
     }
 
-    /// Pulls the image that `events` is about, and lets its pod use it.
+    /// Pulls the image that `events` is about, and marks the image as verified for the pod.
     async fn pull(
         &self,
         events: &ImageEvents<'_>,
@@ -261,6 +263,7 @@ impl ImagePuller {
         }
     }
 
+    /// Looks up a local image. A private image is found only with credentials that have pulled it.
     async fn find(
         &self,
         image: &str,

@@ -16,7 +16,8 @@ const MAX_MESSAGE_BYTES: u64 = 4096;
 /// The limits on the log excerpt that replaces an empty termination message, as upstream.
 const LOG_BYTES: usize = 2048;
 const LOG_LINES: usize = 80;
-/// The bytes to read from the end of a log: enough for the excerpt with its timestamps, and for the longest line before it.
+/// The number of bytes to read from the end of a log. It covers the excerpt with its timestamps,
+/// and one more line of the maximum length.
 const LOG_READ: u64 = 64 * 1024;
 
 /// Moves the logs of removed containers and pods to the *kept logs*, the node's searchable log archive (see `caravel_logs`).
@@ -36,8 +37,8 @@ impl PodLogs {
         self.kept_logs.track(pod);
     }
 
-    /// Moves the logs of the container's run with this restart count to the kept logs, and removes
-    /// its other files. Blocks.
+    /// Moves the logs of one *attempt*, the container's run with the restart count `restart`, to
+    /// the kept logs. Then removes the attempt's remaining files and symlinks. Blocks.
     pub fn remove_attempt(&self, pod: &Pod, container: &str, restart: u32) {
         let now = caravel_api::time::local();
         (self.kept_logs.archive).keep_run(pod.metadata.uid(), container, restart, now);
@@ -54,6 +55,7 @@ impl PodLogs {
     /// Moves the logs of a pod that leaves the node to the kept logs. Blocks.
     pub fn retire(&self, pod: &Pod) {
         let archive = &self.kept_logs.archive;
+        // `track` updates the pod's metadata, and `untrack` records that the pod has left the node.
         self.kept_logs.track(pod);
         archive.keep_pod(pod.metadata.uid(), caravel_api::time::local());
         remove_all(&self.paths, pod);
@@ -68,6 +70,7 @@ pub(crate) fn remove_all(paths: &PodPaths, pod: &Pod) {
     remove_links(paths, &directory);
 }
 
+/// Removes the symlinks in `/var/log/containers` that point to `below` or to a path under it.
 fn remove_links(paths: &PodPaths, below: &Path) {
     for link in entries(&paths.log_links()) {
         if fs::read_link(link.path()).is_ok_and(|to| to.starts_with(below)) {
@@ -85,6 +88,7 @@ pub(crate) fn termination_message(file: &Path, log: &Path, fall_back: bool) -> O
     let mut text = tail(file, MAX_MESSAGE_BYTES).unwrap_or_default();
     if text.is_empty() && fall_back {
         let log = tail(log, LOG_READ).ok()?;
+        // In the CRI log format, a line's text follows its time, its stream and a tag.
         let lines: Vec<&str> = log
             .lines()
             .map(|line| line.splitn(4, ' ').nth(3).unwrap_or_default())

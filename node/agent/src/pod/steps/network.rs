@@ -1,5 +1,5 @@
-//! Connects a pod's sandbox to Caravel's built-in network, or through CNI plugins, or both. It then
-//! waits until its NetworkPolicies are enforced.
+//! Connects a pod's sandbox to Caravel's built-in network, or through CNI plugins, or both. The
+//! setup then waits until the pod's NetworkPolicies are enforced.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -90,11 +90,13 @@ impl SandboxNetwork {
             .wait_for_builtin()
             .await
             .ok_or(AttachError::NoPodCidr)?;
-        // Plugins connected this pod before the node switched to the built-in network.
+        // If plugins connected this pod before the node switched to the built-in network,
+        // disconnect it from them first.
         if self.plugins.has_addresses(uid) {
             Box::pin(self.plugins.leave(pod)).await?;
         }
         let attached = network.attach(netns, uid).await?;
+        // In chained mode, the CNI plugins run after the built-in network has connected the pod.
         if self.settings.cni.mode == NetworkMode::Chained {
             Box::pin(
                 self.plugins
@@ -116,12 +118,14 @@ impl SandboxNetwork {
         if self.plugins.are_in_use() {
             Box::pin(caravel_host::offload(self.plugins.detach(pod))).await;
         }
-        // The built-in network may not be set up yet right after the daemon has started.
+        // If the built-in network has allocated an address to the pod, wait for that network. Right
+        // after the daemon has started, it may not be set up yet.
         let records = self.settings.address_dir();
         let has_address = caravel_host::blocking(|| records.join(uid).exists());
         if has_address && self.wait_for_builtin().await.is_none() {
-            // Delete the address allocation on disk directly. Otherwise the address would count as
-            // in use once the network is set up. The pod's veth is deleted with the sandbox.
+            // The wait has timed out, so delete the address allocation on disk directly. Otherwise
+            // the address would count as in use once the network is set up. The pod's veth is
+            // deleted with the sandbox.
             caravel_host::blocking(|| ipam::remove_stored(&records, uid))?;
         }
         let network = self.builtin.borrow().clone();

@@ -20,6 +20,7 @@ use crate::probes::handler::{self, ActionError};
 /// A change in the result of a container's probe, after its threshold was reached.
 #[derive(Clone, Debug)]
 pub(crate) struct Verdict {
+    /// The container's ID.
     pub id: String,
     pub which: ProbeType,
     pub healthy: bool,
@@ -61,7 +62,8 @@ impl Tally {
         }
     }
 
-    /// Records a result. Returns it as the verdict if it has occurred at least its threshold's number of times in a row.
+    /// Records a result. Returns the result as the verdict if the number of equal results in a row
+    /// has reached the success or failure threshold.
     pub fn count(&mut self, success: bool) -> Option<bool> {
         self.run = if self.last == Some(success) {
             self.run.saturating_add(1)
@@ -81,6 +83,7 @@ pub(crate) struct Watched {
     pub events: Events,
     pub pod: Arc<Pod>,
     pub container: Container,
+    /// The container's ID.
     pub id: String,
     pub ip: Option<IpAddr>,
     pub which: ProbeType,
@@ -121,9 +124,9 @@ pub(crate) async fn watch(mut watched: Watched) {
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // Until its first success, a container also gets *early probes* between the periodic ones, so
-    // that it becomes ready sooner. Exec probes get none, because they are too costly. Neither do
-    // probes with a success threshold above 1, because those successes are meant to be a period
-    // apart.
+    // that it becomes ready sooner. Their failures do not count. Exec probes are never run early,
+    // because they are too costly. Neither are probes with a success threshold above 1, because
+    // their successes are meant to be a period apart.
     let has_early_probes =
         watched.which != ProbeType::Liveness && probe.exec.is_none() && tally.success == 1;
     let mut starting_since = has_early_probes.then(tokio::time::Instant::now);
@@ -140,13 +143,13 @@ pub(crate) async fn watch(mut watched: Watched) {
         if watched.pods.was_paused_since(uid, began) {
             continue;
         }
-        let answer = run_once(&watched, &probe, timeout).await;
-        if answer.is_ok() {
+        let result = run_once(&watched, &probe, timeout).await;
+        if result.is_ok() {
             starting_since = None;
         } else if is_early || watched.pods.was_paused_since(uid, began) {
             continue;
         }
-        if let Err(error) = &answer {
+        if let Err(error) = &result {
             let prefix = watched.which.event_prefix();
             let message = match error {
                 ProbeError::Failed(message) => format!("{prefix} failed: {message}"),
@@ -162,18 +165,19 @@ pub(crate) async fn watch(mut watched: Watched) {
                 message,
             );
         }
-        if matches!(answer, Err(ProbeError::Errored(_))) {
+        if matches!(result, Err(ProbeError::Errored(_))) {
             continue;
         }
+        // Count the result for the node's metrics.
         watched.pods.count_probe(
             &watched.pod,
             (
                 watched.container.name.clone(),
                 watched.which.title(),
-                answer.is_ok(),
+                result.is_ok(),
             ),
         );
-        let Some(healthy) = tally.count(answer.is_ok()) else {
+        let Some(healthy) = tally.count(result.is_ok()) else {
             continue;
         };
         if reported == Some(healthy) {
@@ -199,8 +203,8 @@ fn initial_delay(probe: &Probe, age: Duration) -> Duration {
     Duration::from_secs(seconds).saturating_sub(age)
 }
 
-/// Returns the delay until the next *early probe*. Until its first success, a container is also probed between periods, at growing
-/// intervals, so that it becomes ready as soon as it serves. Failures of early probes do not count.
+/// Returns the delay until the next early probe, which grows with the time since probing began.
+/// Returns `None` once the delay has reached `period`.
 fn early_pause(starting_for: Duration, period: Duration) -> Option<Duration> {
     let pause = (starting_for / 4).max(Duration::from_millis(10));
     (pause < period).then_some(pause)
@@ -217,7 +221,7 @@ async fn run_once(watched: &Watched, probe: &Probe, timeout: Duration) -> Result
         let result = runtime
             .exec_sync(&watched.id, command, timeout, handler::OUTPUT)
             .await;
-        return of_exec(result, &shown, timeout);
+        return exec_result(result, &shown, timeout);
     }
     check_port(container, probe)?;
     connect(watched, probe, timeout)
@@ -225,7 +229,7 @@ async fn run_once(watched: &Watched, probe: &Probe, timeout: Duration) -> Result
         .map_err(|error| ProbeError::Failed(error.to_string()))
 }
 
-fn of_exec(
+fn exec_result(
     result: Result<ExecOutput, RuntimeError>,
     command: &str,
     timeout: Duration,
@@ -316,17 +320,17 @@ mod tests {
             ..Probe::default()
         };
         let mut tally = Tally::new(&probe);
-        // `+` and `-` are results. `R` and `F` are the verdicts healthy and failed, and `.` is no
+        // `+` and `-` are results. `H` and `F` are the verdicts healthy and failed, and `.` is no
         // verdict.
         let verdicts: String = "++-+--+---++"
             .chars()
             .map(|c| match tally.count(c == '+') {
                 None => '.',
-                Some(true) => 'R',
+                Some(true) => 'H',
                 Some(false) => 'F',
             })
             .collect();
-        assert_eq!(verdicts, ".R.......F.R");
+        assert_eq!(verdicts, ".H.......F.H");
     }
 
     #[test]
@@ -368,7 +372,7 @@ mod tests {
             (Err(missing), "errored"),
             (Err(RuntimeError::NotRunning("id".into())), "errored"),
         ] {
-            let outcome = match of_exec(result, "curl", second) {
+            let outcome = match exec_result(result, "curl", second) {
                 Ok(()) => "succeeded",
                 Err(ProbeError::Failed(_)) => "failed",
                 Err(ProbeError::Errored(_)) => "errored",

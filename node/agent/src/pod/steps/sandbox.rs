@@ -21,6 +21,7 @@ use crate::pod::resize::{self, Change, ResizeError};
 pub(crate) struct CreatedSandbox {
     pub netns: Option<PathBuf>,
     pub ip: Option<IpAddr>,
+    /// The pod's address in the other IP family, in a dual-stack cluster.
     pub second_ip: Option<IpAddr>,
     /// The settings of the pod's cgroup.
     pub resources: caravel_runtime::Resources,
@@ -77,7 +78,8 @@ impl Sandboxes {
         }
     }
 
-    /// Prepares the pod's ResourceClaims, creates its sandbox, and connects it.
+    /// Prepares the pod's ResourceClaims, creates its sandbox, and connects the sandbox to the
+    /// network.
     pub async fn create(
         &self,
         network: &SandboxNetwork,
@@ -95,18 +97,20 @@ impl Sandboxes {
         network: &SandboxNetwork,
         pod: &Pod,
     ) -> Result<CreatedSandbox, SandboxError> {
+        // Refuse a pod that needs a feature that this node lacks.
         unsupported::admit(pod, apparmor::is_enabled(self.node.machine()))?;
-        let runtime = handler::runtime(&self.runtimes_dir, &self.api, pod).await?;
+        // This is the runtime of the pod's RuntimeClass, or `None` for the built-in runtime.
+        let external_runtime = handler::runtime(&self.runtimes_dir, &self.api, pod).await?;
         let hostname = hosts::hostname(pod, &self.node.dns(&self.node.host_files()));
         let mut spec = spec::sandbox(pod, hosts::checked(hostname)?);
         spec.resources.pids = self.max_pids;
-        let reserved = &self.node.capacity().huge_pages;
+        let node_huge_pages = &self.node.capacity().huge_pages;
         spec.resources.hugepages = pod
             .spec
             .iter()
-            .flat_map(|spec| qos::huge_pages_of_pod(spec, reserved))
+            .flat_map(|pod_spec| qos::huge_pages_of_pod(pod_spec, node_huge_pages))
             .collect();
-        spec.runtime = runtime;
+        spec.runtime = external_runtime;
         let host_network = spec.host_network;
         let sandbox = self.runtime.create_sandbox(spec).await?;
         let (attached, netns) = if host_network {

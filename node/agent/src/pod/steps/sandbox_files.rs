@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 pub(super) const RESOLV_CONF: &str = "resolv.conf";
 pub(super) const HOSTNAME: &str = "hostname";
 
-/// Writes the file unless it exists. Blocks.
+/// Writes the file unless it exists, and returns its path. This function blocks.
 pub(super) fn ensure(pod_directory: &Path, name: &str, text: &str) -> io::Result<PathBuf> {
     let path = pod_directory.join(name);
     let mut file = match File::create_new(&path) {

@@ -1,4 +1,4 @@
-//! Starts a pod's containers in the runtime, with the kubelet's events.
+//! Starts a pod's containers in the runtime, and emits the same Events as the kubelet.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::pod::paths::PodPaths;
 use crate::pod::unwind;
 
 pub(crate) enum StartError {
-    /// Nothing was created. The container waits with this reason, and the start is retried.
+    /// No container was created. Its status is Waiting, with this error as the reason, and the
+    /// start is retried.
     Spec(SpecError),
     /// The container was created but could not run. This counts as a run that exited, so the
     /// restart policy applies.
@@ -67,11 +68,12 @@ impl Containers {
     }
 
     pub async fn start(&self, request: &Start) -> Result<Running, StartError> {
+        // `unwind::outcome` returns `None` if the future panics.
         if let Some(result) = unwind::outcome(self.build_and_start(request)).await {
             return result;
         }
         // The start panicked, perhaps after the container was created. The retry will use a new ID,
-        // so this container would never be removed otherwise.
+        // so nothing else would ever remove this container.
         if let Err(error) = unwind::catch(self.runtime.remove(&request.id)).await {
             tracing::warn!(container = request.id, %error, "container not removed after a panic");
         }
@@ -82,16 +84,17 @@ impl Containers {
         let spec = caravel_host::offload(self.specs.build(request))
             .await
             .map_err(StartError::Spec)?;
-        let label = |name: &str| spec.labels.get(name).cloned().unwrap_or_default();
-        let (image, image_id) = (label(label::IMAGE), label(label::IMAGE_ID));
+        let label_value = |name: &str| spec.labels.get(name).cloned().unwrap_or_default();
+        let (image, image_id) = (label_value(label::IMAGE), label_value(label::IMAGE_ID));
         let name = &request.container.name;
-        let stop_signal = label(label::STOP_SIGNAL);
-        let link = spec
+        let stop_signal = label_value(label::STOP_SIGNAL);
+        let link_and_log = spec
             .log
             .path
             .clone()
             .map(|log| (self.container_log_link(request), log));
-        // Record on disk that the postStart hook is pending, so that a restarted daemon runs it.
+        // If the container has a postStart hook, record on disk that the hook is pending, so that a
+        // restarted daemon still runs the hook.
         let checkpoint = crate::pod::plan::order::post_start(&request.container)
             .map(|_| Checkpoint::new(&self.paths.directory(&request.pod), name, &request.id));
         if let Some(checkpoint) = &checkpoint {
@@ -114,7 +117,7 @@ impl Containers {
                     "Started",
                     format!("Started container {name}"),
                 );
-                if let Some((link, log)) = link {
+                if let Some((link, log)) = link_and_log {
                     caravel_host::blocking(|| {
                         let _ = std::fs::create_dir_all(link.parent().unwrap_or(Path::new("/")));
                         let _ = std::os::unix::fs::symlink(log, link);

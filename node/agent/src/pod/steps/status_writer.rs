@@ -1,4 +1,5 @@
-//! Writes a pod's status to the API, and deletes the pod there once it has terminated. A static pod's status goes to its mirror pod.
+//! Writes a pod's status to the API, and deletes the Pod object once it has terminated. A static
+//! pod's status goes to its mirror pod.
 
 use std::time::Duration;
 
@@ -68,8 +69,9 @@ impl StatusWriter {
         write_in_order(revision, send, || self.current_revision(pod, status)).await
     }
 
-    /// Reads the pod's resource version after a conflict. Returns `None` if the control plane has given the pod another final phase in the
-    /// meantime, so that the status must be computed again.
+    /// Reads the pod's resource version after a conflict. Returns `None` if the control plane has
+    /// meanwhile given the pod a terminal phase that differs from the one in `status`. The status
+    /// must then be computed again.
     async fn current_revision(&self, pod: &Pod, status: &PodStatus) -> kube::Result<Option<u64>> {
         let pods = self.api.namespaced::<Pod>(pod.metadata.namespace());
         let current = self.api.request(pods.get(pod.metadata.name())).await?;
@@ -89,7 +91,8 @@ impl StatusWriter {
             Ok(found) if annotation(&found.metadata, MIRROR) == meta.uid.as_deref() => {
                 Ok(found.metadata.uid)
             }
-            // 403 means absent too, because a node may read only its own pods.
+            // 403 also means that there is no mirror pod, because a node may read only its own
+            // pods.
             Err(error) if !matches!(code(&error), Some(403 | 404)) => Err(error),
             _ => Ok(None),
         }
@@ -101,7 +104,7 @@ impl StatusWriter {
 }
 
 /// Writes with the resource version as a precondition, and retries on conflicts. A write that timed out, or whose daemon died, may still be
-/// applied later, and the precondition keeps it from replacing a newer status.
+/// applied later, and the precondition keeps such a late write from replacing a newer status.
 async fn write_in_order<T, W, R>(
     mut revision: u64,
     write: impl Fn(Option<u64>) -> W,
@@ -153,8 +156,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_has_a_precondition_unless_conflicts_persist() {
-        // The server is at revision 7. Each row has the revision that the node knows, the one that
-        // it reads after a conflict, and the precondition of the accepted write.
+        // The server is at revision 7. Each row has the revision that the node knows, the revision
+        // that the node reads after a conflict, and the precondition of the accepted write.
         for (known, read, expected) in [
             (7, None, Ok(Some(7))),
             (5, Some(7), Ok(Some(7))),

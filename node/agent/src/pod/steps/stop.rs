@@ -1,8 +1,9 @@
-//! Stops one container. It runs the preStop hook, waits for the containers that must exit first (for a sidecar), sends the stop signal, and
-//! sends SIGKILL when the grace period expires.
+//! Stops one container. First the preStop hook runs. A sidecar then waits for the containers that
+//! must exit before it. Then the stop signal is sent, and SIGKILL follows when the grace period
+//! expires.
 //!
-//! The deadline can move earlier while this runs, after a second delete with a shorter grace period. Follows killContainer of
-//! pkg/kubelet/kuberuntime.
+//! `deadline` is the end of the grace period. It moves earlier if the pod is deleted again with a
+//! shorter grace period. Follows killContainer of pkg/kubelet/kuberuntime.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,9 +25,11 @@ const POLL: Duration = Duration::from_millis(200);
 /// The container to stop, and how to stop it.
 pub(crate) struct Order {
     pub pod: Arc<Pod>,
+    /// The container's spec, if the pod's spec has it.
     pub container: Option<Container>,
     pub id: String,
     pub signal: i32,
+    /// The pod's IP, for an HTTP hook.
     pub ip: Option<std::net::IpAddr>,
     /// The IDs of the containers that must exit first.
     pub after: Vec<String>,
@@ -45,7 +48,9 @@ pub(crate) async fn stop(
         .as_ref()
         .and_then(|container| container.lifecycle.as_ref())
         .and_then(|lifecycle| lifecycle.pre_stop.as_ref());
-    // A hook that outlasts the grace period keeps running while the stop signal is sent. Dropping it would kill its process.
+    // A hook that outlasts the grace period keeps running while the stop signal is sent. Its future
+    // is therefore kept, because dropping the future would kill the hook's process. `unwind::catch`
+    // turns a panic into an error.
     let mut running_hook = (hook.zip(order.container.as_ref()))
         .filter(|_| *deadline.borrow() > begun)
         .map(|(hook, container)| {
@@ -69,6 +74,7 @@ pub(crate) async fn stop(
     }
     wait_for_dependents(runtime, &order.id, &order.after, &mut deadline).await;
     let was_delayed = hook.is_some() || !order.after.is_empty();
+    // Without a grace period, the stop signal is skipped.
     if *deadline.borrow() > begun {
         runtime.signal(&order.id, order.signal).await?;
     }
@@ -82,8 +88,8 @@ pub(crate) async fn stop(
             return Ok(());
         }
         let grace_end = *deadline.borrow_and_update();
-        // After a hook or a wait, the container gets `MIN_GRACE` from its signal, but no more than
-        // `MIN_GRACE` beyond the deadline.
+        // After a hook or a wait, the container gets at least `MIN_GRACE` after its stop signal,
+        // but no more than `MIN_GRACE` beyond the deadline.
         let until = grace_end.max(earliest_kill.min(grace_end + MIN_GRACE));
         if Instant::now() >= until {
             break;

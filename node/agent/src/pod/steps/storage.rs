@@ -66,7 +66,7 @@ impl StorageMonitor {
         }
     }
 
-    /// Monitors the pod's storage, and returns the eviction message once it exceeds a limit.
+    /// Monitors the pod's storage, and returns the eviction message once the pod exceeds a limit.
     /// Returns `None` if there is nothing to monitor or the pod has terminated. Containers that
     /// must restart because their mount of a network volume has gone stale are sent to `lost`.
     pub async fn watch(&self, pod: &Pod, lost: &mpsc::Sender<LostMount>) -> Option<String> {
@@ -122,6 +122,7 @@ impl StorageMonitor {
                 else {
                     continue;
                 };
+                // A container is charged for its writable layer and its logs.
                 let used = self.runtime.written(id).await.unwrap_or_default().bytes
                     + size(self.paths.log_directory(pod).join(name)).await;
                 if let Some(limit) =

@@ -30,6 +30,7 @@ impl VerifiedImages {
 
     /// Records the images that the pod ran before the daemon restarted, from its containers' labels
     /// in the runtime. The pod's status is not used, because other clients can write to it.
+    /// If containers have the same image name, the one with the highest restart count wins.
     pub fn adopt<'a>(
         &self,
         pod: &Pod,
@@ -56,7 +57,8 @@ impl VerifiedImages {
         self.0.lock().remove(uid);
     }
 
-    /// Returns a blocking lookup of the verified image. If none was verified, it finds only images that any pod may use.
+    /// Returns a blocking function that looks up the verified image. If no image was verified for
+    /// `name`, the function finds only an image that needs no credentials.
     pub fn lookup(
         &self,
         store: &Arc<dyn Images>,
@@ -74,6 +76,7 @@ impl VerifiedImages {
         move || match (store.get(&name)?, verified) {
             (Some(image), Some(id)) if image.id == id => Ok(Some(image)),
             (_, Some(id)) => store.get(&id),
+            // `get_for` checks the given credentials, which are none here, and `get` does not.
             (_, None) => store.get_for(&name, &[]),
         }
     }

@@ -1,4 +1,7 @@
 //! Sets up, refreshes and tears down a pod's volumes, and prepares their mounts for its containers.
+//!
+//! A volume's *objects* are the API objects that its content comes from, such as ConfigMaps and
+//! Secrets. `facts` are the node's values for the downward API.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -68,17 +71,20 @@ impl Volumes {
 
     /// Sets up the volumes of the init and main containers, except images, and returns their paths by name.
     pub async fn set_up(&self, pod: &Arc<Pod>) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
+        // For a pod from before the daemon's restart, cache the objects that its environment
+        // variables refer to. Its containers can then restart during an outage of the API.
         Box::pin(self.objects.recall_environments(pod)).await;
-        // `restrict` copies the pod with only some of its volumes. The closure selects no ephemeral
-        // container.
+        // `restrict` copies the pod with only the given volumes. `used_with` lists the volumes of
+        // the init and main containers, and of the ephemeral containers that the closure selects,
+        // which is none.
         let subset = Box::new(restrict(pod, used_with(pod, &|_| false)));
         self.set_up_only(pod, subset).await
     }
 
     /// Sets up the volumes that only the ephemeral container `container` uses, and adds them to
     /// `paths`. This is done when that container starts, and not with the pod's other volumes. An
-    /// ephemeral container cannot be removed from its pod, so one with a broken volume would
-    /// otherwise block the pod's other containers forever.
+    /// ephemeral container cannot be removed from its pod, so its broken volume would otherwise
+    /// block the pod's other containers forever.
     pub async fn complete(
         &self,
         pod: &Arc<Pod>,
@@ -117,14 +123,15 @@ impl Volumes {
         spawn_blocking(move || {
             let directory = paths.directory(&pod);
             let result = acquired.map_err(VolumesError::from).and_then(|()| {
+                // Correct the paths of local-path volumes if the node's data directory was moved.
                 claims::follow_data_dir(&mut objects.claims, paths.data_dir());
                 caravel_volumes::setup(&directory, &subset, &objects, &facts, &*mounter)
                     .map_err(VolumesError::SetUp)
             });
             if result.is_err() || used(&pod).count() != used(&subset).count() {
-                // The ConfigMaps and Secrets of all the pod's volumes were just fetched, so their
-                // changes count as applied. Write them to the volumes that were not set up just now
-                // too, or those would miss a change.
+                // Some of the pod's volumes were not set up just now. Their objects were fetched
+                // above too, which cleared the flag that `are_stale` reads. Refresh those volumes
+                // now, or they would miss a change.
                 caravel_volumes::refresh(&directory, &pod, &objects, &facts);
             }
             result
@@ -163,7 +170,8 @@ impl Volumes {
         &self.claims
     }
 
-    /// Unmounts the volumes, and deletes the pod's directory. Its claims must be released first.
+    /// Unmounts the volumes, and deletes the pod's directory. The caller must have released the
+    /// pod's volume claims.
     pub async fn tear_down(&self, pod: &Pod) -> std::io::Result<()> {
         let directory = self.paths.directory(pod);
         let mounter = self.mounter.clone();
@@ -205,8 +213,9 @@ impl Volumes {
         .await
     }
 
-    /// Pulls the images of the container's image volumes that are not mounted yet. This is part of the step that gets the container's own
-    /// image, so that a failure shows in the container's status and backs off.
+    /// Pulls the images of the container's image volumes that are not mounted yet. This happens
+    /// together with the pull of the container's own image, so that a failure shows in the
+    /// container's status and is retried with the same back-off.
     pub async fn pull_images(
         &self,
         images: &ImagePuller,

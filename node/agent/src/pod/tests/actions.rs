@@ -1,4 +1,5 @@
-//! The order of starts, hooks and signals. The situations are those of upstream's `TestComputePodActions*` and
+//! Tests the steps that `plan` returns for a pod: the order of container starts, hooks and signals.
+//! The situations are those of upstream's `TestComputePodActions*` and
 //! `test/e2e_node/container_lifecycle_test.go`.
 //!
 //! A row is `restart policy | containers | expected steps`. The policy may be followed by
@@ -15,14 +16,15 @@
 //!   interrupted by a restart of the daemon.
 //! - `not-live`, `not-started`: its liveness or startup probe has failed.
 //! - `outdated`: it is running, and the spec has another image now.
-//! - `crashing`, `repaired`: it is in CrashLoopBackOff, with the same or with a new image.
+//! - `crashing`, `repaired`: it is in CrashLoopBackOff. With `repaired`, the spec has a new image.
 //! - `killed-0`: the node killed it in order to restart it, and it exited with 0.
 //! - `lost`: it is gone, and the runtime has no exit code.
 //! - A number: it has exited with that code. 42 triggers `RestartAllContainers`.
 //! - `old-CODE`: it has exited with that code in an earlier sandbox, as before a reboot.
 //!
 //! Among the steps, `restart` is a stop after which the container always runs again, and `finish`
-//! is the pod's cleanup.
+//! is the pod's cleanup. In `stop s1 after c1`, the preStop hook of `s1` begins at once, but its
+//! stop signal waits until `c1` has exited.
 
 use super::*;
 use crate::pod::observed::ProbeType;
@@ -31,7 +33,8 @@ use crate::pod::plan::kill;
 /// Puts the container `name` into `state`, in the pod's observed state `seen`.
 fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
     seen.images.insert(name.into(), ImageState::Present);
-    let is_new = match state {
+    // The calls in these arms are made for their effect on `seen`, and each arm is true.
+    let has_not_run = match state {
         "new" => true,
         "starting" => seen.starting.insert(name.into()),
         "unpulled" => seen.images.remove(name).is_some(),
@@ -50,10 +53,13 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
         }
         _ => false,
     };
-    if is_new {
+    if has_not_run {
         return;
     }
+    // The arguments of `ended` are the restart count, the number of consecutive crashes, the exit
+    // code, and the start and end times.
     let exited = |code| ended(0, 0, code, 0, 1);
+    // `hooked` means that the postStart hook has succeeded, or that there is none.
     let mut probes = Probes {
         hooked: true,
         started: true,
@@ -63,8 +69,12 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
     match state {
         "up" => {}
         "probing" => probes.started = false,
-        "in-hook" => probes.hooked = !seen.hooks_begun.insert(name.into()),
+        "in-hook" => {
+            seen.hooks_begun.insert(name.into());
+            probes.hooked = false;
+        }
         "hook-lost" => probes.hooked = false,
+        // `asked` is the image that the container was started with. The spec has `a:1`.
         "outdated" => last.asked = "a:0".into(),
         "not-live" | "not-started" => {
             let spec = pod.spec.as_ref().unwrap();
@@ -76,6 +86,7 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
             } else {
                 ProbeType::Startup
             };
+            // `condemned` has the containers that must be killed.
             seen.condemned.insert(
                 name.into(),
                 kill::for_probe(spec, container.unwrap(), which),
@@ -99,7 +110,7 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
             }
         }
         "lost" => last.state = ContainerState::Lost,
-        // The exit code in an earlier sandbox.
+        // The container exited in an earlier sandbox.
         _ if state.starts_with("old-") => {
             last = exited(state[4..].parse().unwrap());
             last.mark_stale();
@@ -150,6 +161,8 @@ fn situation(policy: &str, containers: &str) -> (Pod, Observed) {
         "suspended" => seen.suspended = Some(30),
         _ => {}
     }
+    // Begin a `RestartAllContainers` restart if a container's exit code triggers one. `at(2)` is
+    // the current time.
     crate::pod::plan::restart_all::observe(&pod, &mut seen, at(2));
     (pod, seen)
 }
@@ -359,7 +372,7 @@ fn a_post_start_hook_holds_back_the_containers_after_it() {
 }
 
 #[test]
-fn all_pre_stop_hooks_begin_at_once_and_the_signals_of_sidecars_wait() {
+fn all_stops_begin_at_once_but_a_sidecar_is_signalled_after_later_containers() {
     check(
         "
         Always deleted   | s1=up s2=up c1=up                | stop c1, stop s1 after s2 after c1, stop s2 after c1

@@ -1,9 +1,13 @@
-//! Tests of termination: sidecars stop last, and containers restart by their own rules.
+//! Tests the termination of pods and containers: the order of stops, restart rules, and the final
+//! phase. `plan` returns a pod's next steps, and `status` computes its status.
 //!
 //! `seen` is the pod's observed state, and times are in seconds. `one(policy)` is a pod with the
 //! single container `main`. `ready()` is the state of a pod whose setup is complete, and `with`
-//! adds the runs of one container to it. A run is `running(restarts)` or `ended(restarts,
-//! consecutive restarts, exit code, start, end)`.
+//! adds the runs of one container to it. `deleted(pod, grace period)` marks a pod as deleted. A run
+//! is one of:
+//!
+//! - `running(restarts)`, whose container ID is `id` followed by that number
+//! - `ended(restarts, consecutive restarts, exit code, start, end)`
 
 use super::*;
 
@@ -14,14 +18,15 @@ fn a_sidecar_outlives_the_main_container_within_one_grace_period() {
         pod(json!({"initContainers": [side], "containers": [{"name": "main", "image": "a:1"}]})),
         30,
     );
-    // Each expected stop is the container, its grace period, and the IDs of the containers that it
-    // waits for.
+    // Each expected stop is the container, its grace period, and the IDs of the containers that
+    // must exit first. The containers share the pod's 30 seconds, but each gets at least two.
     for (main, now, expected) in [
         (running(1), 0, "main 30 [], side 30 [id1]"),
         (ended(1, 0, 0, 0, 10), 10, "side 20 []"),
         (ended(1, 0, 137, 0, 30), 30, "side 2 []"),
     ] {
         let mut seen = with(with(ready(), "side", vec![running(0)]), "main", vec![main]);
+        // The pod began to terminate at time 0.
         seen.ending = Some(at(0));
         let stops = plan(&pod, &seen, at(now)).into_iter().map(|step| {
             let Step::Stop(stop) = step else {
@@ -56,6 +61,7 @@ fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
     let plain = json!({"containers": [main, side]});
     let with_init = json!({"initContainers": [{"name": "init"}], "containers": [side]});
     let (unknown, finished) = (Some("ContainerStatusUnknown"), ended(0, 0, 0, 0, 1));
+    // `reason` is the expected termination reason of the container `side`, which never started.
     for (spec, seen, phase, reason) in [
         (&plain, ready(), "Failed", unknown),
         (
@@ -98,6 +104,8 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
         "containers": [{"name": "main", "restartPolicy": "Never", "restartPolicyRules": [rule]}, {"name": "side"}]}),
     );
     let (first_init, second_init) = (ended(0, 0, 0, 0, 0), ended(1, 1, 0, 12, 13));
+    // Columns: the last run of `init`, the exit code of `main`, the run of `side`, and the expected
+    // steps. The 0 in `stop side 0` is the grace period.
     for (init, code, side, expected) in [
         (&first_init, 1, running(0), ""),
         (&first_init, 42, running(0), "stop side 0"),
@@ -140,7 +148,9 @@ fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
     let pod = pod(
         json!({"restartPolicy": "Never", "initContainers": [side], "containers": [{"name": "main"}]}),
     );
-    // This is the state that a restarted daemon finds: the first exit has already been handled.
+    // A restarted daemon finds an exit of `side` that matches the rule, but must not start a
+    // restart of all containers (`seen.restarting`). Either that restart has already happened, or
+    // `main` has finished and with it the pod.
     for (side, main, phase) in [
         (
             vec![ended(0, 0, 1, -9, -8), running(1)],
@@ -173,6 +183,8 @@ fn claims_are_unprepared_before_the_phase_is_final() {
         (false, "Succeeded", Step::CleanUp),
     ] {
         let mut seen = with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]);
+        // `holds_claims` means that DRA devices are still prepared for the pod, and `written` that
+        // the API server has the current status.
         (seen.holds_claims, seen.written) = (holds_claims, true);
         assert_eq!(status(&pod, &seen, None, at(2)).phase.unwrap(), phase);
         assert_eq!(plan(&pod, &seen, at(2)), [step]);
@@ -180,7 +192,7 @@ fn claims_are_unprepared_before_the_phase_is_final() {
 }
 
 #[test]
-fn a_pod_that_fails_by_fencing_is_a_disruption_target() {
+fn a_pod_that_fails_because_it_was_fenced_gets_the_disruption_target_condition() {
     // `is_fenced` means that the pod was killed because its node could not renew its Lease.
     for (policy, is_fenced, expected) in [
         ("Never", true, true),
@@ -198,11 +210,12 @@ fn a_pod_that_fails_by_fencing_is_a_disruption_target() {
 }
 
 #[test]
-fn a_deadline_and_a_final_phase_hold_while_the_watch_lags() {
+fn the_active_deadline_and_a_final_phase_do_not_depend_on_a_stale_watched_status() {
     let mut pod = pod(
         json!({"restartPolicy": "Never", "activeDeadlineSeconds": 10, "containers": [{"name": "main", "image": "a:1"}]}),
     );
-    // A static pod's mirror may have the start time of an earlier run.
+    // The start time in the watched status must be ignored. In a static pod's mirror pod, it may be
+    // from an earlier run.
     pod.status.get_or_insert_default().start_time = Some(caravel_api::time::time(at(-5)));
     let exceeded = Some("DeadlineExceeded");
     let late = || ended(0, 0, 0, 0, 11);

@@ -1,10 +1,15 @@
 //! Tests of what a pod does after a reboot, and of when its phase becomes final.
 //!
-//! `seen` is the pod's observed state, and times are in seconds. `one(policy)` is a pod with the
-//! single container `main`. `ready()` is the state of a pod whose setup is complete, and `with`
-//! adds the runs, or *attempts*, of one container to it. A run is `running(restarts)` or
-//! `ended(restarts, consecutive restarts, exit code, start, end)`. The step `start main 8/1` has
-//! the new restart count and the number of consecutive restarts.
+//! The tests build a pod's observed state, `seen`, and check the pod's status and the planned
+//! steps, which `shown` formats as text. Times are in seconds. In the step `start main 8/1`, 8 is
+//! the new restart count, and 1 is the number of consecutive restarts. The helpers come from the
+//! parent module:
+//!
+//! - `one(policy)` is a pod with that restart policy and the single container `main`.
+//! - `with(ready(), name, attempts)` is the state of a pod whose sandbox, volumes and image are
+//!   ready, and whose container `name` has made these attempts (runs).
+//! - `running(restarts)` is a running attempt. Its ID is `id` followed by that number.
+//! - `ended(restarts, consecutive restarts, exit code, start, end)` is an attempt that has exited.
 
 use caravel_runtime::{Container as RuntimeContainer, ContainerSpec};
 
@@ -45,6 +50,8 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
     let attempts = before.attempts.iter().filter(|_| has_records);
     let attempts = attempts.flat_map(|(name, all)| all.iter().map(move |attempt| (name, attempt)));
     let found: Vec<RuntimeContainer> = attempts.map(record).collect();
+    // `recover` builds the observed state from the runtime's containers and the pod's status. Its
+    // other arguments are the sandbox, the node's IPs and the time.
     let mut seen = recover(&pod, &found, None, ([192, 0, 2, 1].into(), None), at(9));
     for attempt in seen.attempts.values_mut().flatten() {
         if let Some(found) = found.iter().find(|container| container.id() == attempt.id) {
@@ -120,7 +127,7 @@ fn after_a_reboot_the_restart_policy_decides() {
 }
 
 #[test]
-fn a_run_under_another_runtime_counts_like_one_before_a_reboot() {
+fn a_container_that_containerd_ran_is_treated_as_interrupted_by_a_reboot() {
     for (policy, phase, steps) in [
         ("Never", "Failed", "clean up"),
         ("Always", "Running", "start main 3/1"),
@@ -180,6 +187,8 @@ fn no_phase_is_final_while_a_container_runs() {
         Some(Cause::StorageLimit),
         Some(Cause::Shutdown),
     );
+    // Columns: why the pod is terminated, the exit code and exit time of `main`, the final phase
+    // and reason, and whether the pod gets the condition `DisruptionTarget`.
     for (cause, code, exited, phase, reason, disrupted) in [
         (None, 0, 10, "Succeeded", None, false),
         (None, 1, 10, "Failed", None, false),
@@ -194,6 +203,7 @@ fn no_phase_is_final_while_a_container_runs() {
             message: "why".into(),
             grace: 2,
         });
+        // While the sidecar runs, the phase stays Running, and the next step stops the sidecar.
         let seen = with(seen, "side", vec![running(1)]);
         let mut reported = pod.clone();
         reported.status = Some(status(&pod, &seen, None, at(80)));
@@ -222,6 +232,7 @@ fn a_pod_suspended_for_a_reboot_stops_its_containers_and_starts_none() {
         (ended(0, 0, 143, 0, 1), ""),
     ] {
         let mut seen = with(ready(), "main", vec![attempt]);
+        // The containers have 7 s to stop.
         seen.suspended = Some(7);
         assert_eq!(shown(&plan(&one("Always"), &seen, at(2))), steps);
         assert_eq!(
@@ -232,7 +243,7 @@ fn a_pod_suspended_for_a_reboot_stops_its_containers_and_starts_none() {
 }
 
 #[test]
-fn a_clock_that_is_behind_after_the_boot_delays_nothing() {
+fn a_clock_that_is_behind_after_a_reboot_does_not_delay_the_restart() {
     let before = with(ready(), "main", vec![ended(4, 4, 143, 0, 3)]);
     let (pod, seen) = rebooted(one("Always"), &before, true);
     assert_eq!(shown(&plan(&pod, &seen, at(-86_400))), "start main 5/1");

@@ -1,7 +1,10 @@
 //! Tests of in-place resize.
 //!
 //! `seen` is the pod's observed state, which includes the values that its cgroups enforce.
-//! `ended(0, 0, 0, 0, 5)` is a first run that exited with 0 after five seconds.
+//! An `Attempt` is one run of a container: `running(0)` is a first run with the ID `id0`, and
+//! `ended(0, 0, 0, 0, 5)` is a first run that exited with 0 after five seconds. `plan` returns the
+//! pod's next steps, and `shown` formats them. A start is shown as `start CONTAINER
+//! RESTARTS/CONSECUTIVE_RESTARTS`.
 
 use super::*;
 use crate::admission::Pending;
@@ -20,6 +23,7 @@ fn sized(cpu: &str, memory: &str) -> Pod {
 fn started(attempt: Attempt) -> Observed {
     let spec = sized("1", "1Gi").spec.unwrap();
     let mut seen = with(ready(), "main", vec![attempt]);
+    // `qos::pod` computes the settings of the pod's cgroup.
     seen.resize.pod = Some(qos::pod(&spec));
     let resources = spec.containers[0].resources.clone().unwrap();
     seen.resize.containers.insert("id0".into(), resources);
@@ -37,6 +41,7 @@ fn a_resize_restarts_only_where_the_policy_says_so() {
         steps(&larger, &seen),
         "stop id0 30s (Container main resize requires restart)"
     );
+    // Once the container has stopped, the pod's cgroup is resized, and then the container starts.
     let mut stopped = started(Attempt {
         must_restart: true,
         ..ended(0, 0, 0, 0, 5)
@@ -73,12 +78,14 @@ fn a_container_without_a_limit_inherits_the_pod_level_limit() {
     let change = crate::pod::resize::change(&spec, &seen);
     let container = &change.containers[0].1;
     assert_eq!(qos::container(container).cpu_quota, Some(200_000));
+    // Record the change as applied.
     seen.resize
         .containers
         .insert("id0".into(), container.resources.clone().unwrap());
     (seen.resize.pod, seen.resize.pod_level) = (Some(change.to), change.pod_level);
     assert_eq!(shown(&plan(&limited("2"), &seen, at(9))), "");
     assert_eq!(shown(&plan(&limited("3"), &seen, at(9))), "resize");
+    // The status does not show the inherited CPU limit.
     let status = json!(status(&limited("2"), &seen, None, at(9)));
     assert_eq!(
         status["containerStatuses"][0]["resources"]["limits"],

@@ -1,10 +1,16 @@
 //! Tests of what survives a restart of the daemon, and of the back-offs that a changed pod spec resets.
 //!
-//! A *checkpoint* is a file that records a postStart hook or a stop in progress. `seen` is the
-//! pod's observed state, and times are in seconds. `one(policy)` is a pod with the single container
-//! `main`. A run of a container is `running(restarts)` or `ended(restarts, consecutive restarts,
-//! exit code, start, end)`, and a first run has the ID `id0`. The step `start main 5/1` has the new
-//! restart count and the number of consecutive restarts.
+//! A *checkpoint* is a file that records a postStart hook or a container stop that is in progress.
+//!
+//! The tests build a pod's observed state, `seen`, and compare the planned steps as text. Times are
+//! in seconds. In the step `start main 5/1`, 5 is the new restart count, and 1 is the number of
+//! consecutive restarts. The helpers come from the parent module:
+//!
+//! - `one(policy)` is a pod with that restart policy and the single container `main`.
+//! - `with(ready(), name, attempts)` is the state of a pod whose sandbox, volumes and image are
+//!   ready, and whose container `name` has made these attempts (runs).
+//! - `running(restarts)` is a running attempt. The first attempt has the ID `id0`.
+//! - `ended(restarts, consecutive restarts, exit code, start, end)` is an attempt that has exited.
 
 use std::path::Path;
 
@@ -26,12 +32,13 @@ fn checkpoint(directory: &Path) -> Checkpoint {
 }
 
 #[test]
-fn a_new_daemon_finishes_a_stop() {
+fn a_restarted_daemon_finishes_an_interrupted_stop() {
     let job = one("OnFailure");
     let deleted_pod = deleted(one("Always"), 30);
     let exited = ended(0, 0, 0, 0, 1);
     // A stop of `id0` with a grace period of 30 s began at time 0. `restarts` is whether that stop
-    // was meant to restart the container.
+    // was meant to restart the container. An expected `stop` shows the remaining grace period,
+    // which is at least 2 s.
     for (pod, restarts, last, now, expected) in [
         (&job, true, exited.clone(), 5, "start main 1/1"),
         (&job, false, exited, 5, "clean up"),
@@ -59,11 +66,11 @@ fn a_new_daemon_finishes_a_stop() {
 }
 
 #[test]
-fn a_new_daemon_repeats_only_an_interrupted_hook() {
+fn a_restarted_daemon_repeats_only_an_interrupted_hook() {
     let directory = tempfile::tempdir().unwrap();
     let steps = |last| planned(directory.path(), &one("Never"), last, 5);
     let checkpoint = checkpoint(directory.path());
-    assert_eq!(steps(running(0)), "", "started by an earlier release");
+    assert_eq!(steps(running(0)), "", "no checkpoint, so no hook");
     checkpoint.begin_hook();
     assert_eq!(steps(running(0)), "hook main");
     assert_eq!(steps(ended(0, 0, 0, 0, 1)), "clean up");
@@ -91,6 +98,7 @@ fn the_first_checkpoint_format_still_opens() {
     );
     assert!(seen.awaits_hook(id));
     assert!(seen.last("main").unwrap().must_restart);
+    // `condemned` holds the containers that must be stopped, by ID.
     assert_eq!(seen.condemned[id].grace, Some(20));
 }
 
@@ -121,6 +129,7 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
     ] {
         let new = sized(image, memory);
         let mut seen = seen.clone();
+        // Reset the back-offs of the containers that differ between the two specs.
         forget_repaired(&old, new.spec.as_ref().unwrap(), &mut seen);
         assert_eq!(shown(&plan(&new, &seen, at(2))), expected);
     }
@@ -129,6 +138,7 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
 #[test]
 fn a_sandbox_is_unused_if_all_runs_were_in_an_earlier_sandbox() {
     let finished = ended(0, 0, 0, 0, 1);
+    // A stale attempt ran in an earlier sandbox.
     let stale = Attempt {
         stale: true,
         ..finished.clone()

@@ -4,8 +4,8 @@
 //! setup is complete, and `with` adds the runs of one container to it. A run is `running(restarts)`
 //! or `ended(restarts, consecutive restarts, exit code, start, end)`.
 //!
-//! A status is shown as `PHASE | CONTAINERS | CONDITIONS THAT ARE NOT TRUE`. A container is
-//! `NAME STATE last LAST_STATE xRESTARTS`, followed by `ready` if it is.
+//! A status is shown as `PHASE | CONTAINERS | CONDITIONS THAT ARE NOT TRUE`. A container is `NAME
+//! STATE last LAST_STATE xRESTARTS`, followed by `ready` if the container is ready.
 
 use super::*;
 
@@ -25,6 +25,7 @@ fn statuses() {
                 reason: "ErrImagePull",
                 message: "refused".into(),
                 failures: 1,
+                // The time of the next pull attempt.
                 again: at(10),
             },
         );
@@ -35,6 +36,7 @@ fn statuses() {
         seen.probes.insert(
             "id0".into(),
             Probes {
+                // The postStart hook has succeeded.
                 hooked: true,
                 started: true,
                 ready: false,
@@ -43,7 +45,8 @@ fn statuses() {
         seen
     };
     let not_ready = "Ready ContainersNotReady containers with unready status: [main]; ContainersReady ContainersNotReady containers with unready status: [main]";
-    for (story, pod, seen, now, want) in [
+    // `Stage::Making` means that a setup step is still in progress.
+    for (case, pod, seen, now, want) in [
         ("new", one("Always"), Observed::default(), 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not_ready}")),
         ("without its volumes", one("Always"), Observed { volumes: Stage::Making, ..ready() }, 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not_ready}")),
         ("running", one("Always"), with(ready(), "main", vec![running(0)]), 0, "Running | main Running last - x0 ready | ".into()),
@@ -58,12 +61,12 @@ fn statuses() {
         ("succeeded", one("Never"), with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]), 4, "Succeeded | main Completed:0 last - x0 | Ready PodCompleted; ContainersReady PodCompleted".into()),
         ("failed", one("Never"), with(ready(), "main", vec![ended(0, 0, 3, 0, 1)]), 4, "Failed | main Error:3 last - x0 | Ready PodFailed; ContainersReady PodFailed".into()),
     ] {
-        assert_eq!(status_summary(&pod, &seen, now), want, "{story}");
+        assert_eq!(status_summary(&pod, &seen, now), want, "{case}");
     }
 }
 
 #[test]
-fn times_of_transitions_are_kept() {
+fn an_unchanged_condition_keeps_its_transition_time() {
     let pod = one("Always");
     let first = status(&pod, &Observed::default(), None, at(0));
     let second = status(

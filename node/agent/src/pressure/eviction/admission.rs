@@ -1,7 +1,8 @@
-//! Rejects new pods while the node is under pressure. Pure; follows `Admit` of `pkg/kubelet/eviction`.
+//! Rejects new pods while the node is under pressure. It does no I/O, and follows `Admit` of
+//! `pkg/kubelet/eviction`.
 //!
 //! The pressure taints do not keep out DaemonSet pods or pods that set `spec.nodeName`. Without
-//! this check, an evicted pod of that kind would be replaced on this node at once. The replacement
+//! this check, such a pod would be replaced on this node as soon as it was evicted. The replacement
 //! would be the next pod to be evicted, and eviction would never reach the pod that causes the
 //! pressure.
 
@@ -14,6 +15,8 @@ use k8s_openapi::api::core::v1::{Pod, Taint};
 
 use crate::admission::Refusal;
 
+/// Returns why the pod is rejected, or `None` if it is admitted. Critical pods and static pods are
+/// always admitted.
 pub(crate) fn refusal(pod: &Pod, pressures: Pressures) -> Option<Refusal> {
     let spec = pod.spec.as_ref()?;
     if priority(spec) >= CRITICAL || pod.metadata.uid.as_deref().is_some_and(is_static) {

@@ -1,4 +1,5 @@
-//! Measures the node's available resources, and each pod's usage of them.
+//! Measures the node's available resources, and each pod's usage of those resources. A [`Level`] is
+//! the available amount and the capacity for one eviction signal.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -17,7 +18,8 @@ use super::rank::Candidate;
 use crate::config::eviction::Signal;
 use crate::pod::paths::PodPaths;
 
-/// Measures every signal. If memory is reserved, this includes the cgroup of all pods, which is upstream's `allocatableMemory.available`.
+/// Measures every signal. If `system-reserved` includes memory, the result has a second memory
+/// level, for the cgroup of all pods. That level is upstream's `allocatableMemory.available`.
 pub(super) fn node_levels(eviction: &Eviction) -> Levels {
     let (machine, paths) = (&*eviction.machine, &eviction.paths);
     let mut levels = levels(machine, paths.kubelet_dir(), paths.data_dir());
@@ -117,7 +119,8 @@ pub(super) async fn candidates(eviction: &Eviction, signal: Signal) -> Vec<Candi
     all
 }
 
-/// The disk usage of the pod's `emptyDir` volumes, logs and writable layers, as far as they are on the signal's file system.
+/// The disk usage of the pod's `emptyDir` volumes, logs and writable layers, counting only those
+/// that are on the signal's file system.
 async fn on_disk(eviction: &Eviction, signal: Signal, view: &PodView) -> Written {
     let paths = &eviction.paths;
     let mut parts = Vec::new();

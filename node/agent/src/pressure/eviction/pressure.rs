@@ -1,5 +1,5 @@
-//! Compares the node's available resources with the eviction thresholds over time. Pure; follows
-//! `synchronize` of `pkg/kubelet/eviction`.
+//! Compares the node's available resources with the eviction thresholds over time. It does no I/O,
+//! and follows `synchronize` of `pkg/kubelet/eviction`.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,8 +32,10 @@ pub(super) struct Shortage {
 
 #[derive(Default)]
 pub(super) struct History {
-    /// Since when each threshold has been met continuously. The key is the signal, and whether the threshold is soft.
+    /// Since when each threshold has been met continuously. The key is the signal, and whether the
+    /// threshold is soft.
     met_since: BTreeMap<(Signal, bool), Instant>,
+    /// When any threshold of each signal was last met.
     last_met: BTreeMap<Signal, Instant>,
 }
 
@@ -53,13 +55,17 @@ impl History {
         let mut due = Vec::new();
         for (signal, soft, amount, grace) in hard.chain(soft) {
             let since = before.get(&(signal, soft)).copied();
+            // A threshold that was already met stays met until the minimum reclaim is available
+            // too.
             let reclaim = since.and(policy.minimum_reclaim.get(&signal));
             let is_met = |level: &Level| {
                 let reclaim = reclaim.map_or(0, |extra| extra.of(level.capacity));
                 level.available < amount.of(level.capacity).saturating_add(reclaim)
             };
             let mut all = levels.iter();
-            let Some((_, level)) = all.find(|(of, level)| *of == signal && is_met(level)) else {
+            let Some((_, level)) =
+                all.find(|(measured, level)| *measured == signal && is_met(level))
+            else {
                 continue;
             };
             let threshold = amount.of(level.capacity);
@@ -78,11 +84,12 @@ impl History {
         due
     }
 
-    /// The node's conditions as of the last `observe`, which was at `now`.
+    /// The node's conditions as of the last `observe`, which was at `now`. A condition stays set
+    /// for the `transition` period after its threshold was last met.
     pub fn pressures(&self, transition: Duration, now: Instant) -> Pressures {
-        let any = |of: fn(Signal) -> bool| {
+        let any = |is_selected: fn(Signal) -> bool| {
             let mut all = self.last_met.iter();
-            all.any(|(signal, at)| of(*signal) && now.duration_since(*at) <= transition)
+            all.any(|(signal, at)| is_selected(*signal) && now.duration_since(*at) <= transition)
         };
         Pressures {
             memory: any(|signal| signal == Signal::Memory),
@@ -135,8 +142,8 @@ mod tests {
             hard: [(Signal::Memory, Amount::Percent(10.0, i64::MAX))].into(),
             ..EvictionPolicy::default()
         };
-        // The machine has a capacity of 1000, and the cgroup of all pods one of 500. Each row has
-        // their available amounts, and the threshold that is met.
+        // The machine has a capacity of 1000, and the cgroup of all pods has 500. Each case has the
+        // available amounts of these two, and the threshold that is met.
         for (machine, pods, expected) in [(90, 60, Some(100)), (200, 40, Some(50)), (200, 60, None)]
         {
             let mut both = levels(Signal::Memory, machine, 1000);
@@ -147,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_soft_threshold_waits_and_the_condition_outlasts_it() {
+    fn a_soft_threshold_has_a_grace_period_and_the_condition_a_transition_period() {
         let seconds = Duration::from_secs;
         let policy = EvictionPolicy {
             hard: [(Signal::NodeFs, Amount::Absolute(10))].into(),

@@ -1,7 +1,8 @@
-//! Selects the pod to evict. Pure.
+//! Selects the pod to evict. This module does no I/O.
 //!
-//! As upstream, pods that use more than they requested are evicted first, then those of lower priority, then those that exceed their
-//! request most. Inodes and PIDs have no requests, so for them only priority and usage count.
+//! As in upstream, pods that use more than they requested are evicted first, then those of lower
+//! priority, then those that exceed their request by the most. Inodes and PIDs have no requests, so
+//! for them only priority and usage count.
 
 use std::cmp::Reverse;
 

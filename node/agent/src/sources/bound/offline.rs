@@ -3,6 +3,9 @@
 //! seconds out of date, so a pod runs only if the node's own records agree with it.
 //!
 //! Any other pod is left as it is, neither started nor cleaned up, until a server is reachable.
+//!
+//! `Bound` manages the pods that are bound to this node. It runs each pod in a task, the pod's
+//! *actor*.
 
 use std::net::IpAddr;
 
@@ -17,8 +20,8 @@ struct Records {
     /// Whether the pod still has its *marker*, a symlink that is removed once the pod has been
     /// deleted.
     has_marker: bool,
-    /// Whether the runtime has records of its containers. They are removed once the API has the
-    /// pod's final status.
+    /// Whether the runtime has records of the pod's containers. The records are removed once the
+    /// API has the pod's final status.
     has_containers: bool,
     /// The IP address that is allocated to the pod.
     address: Option<IpAddr>,
@@ -32,6 +35,8 @@ impl Bound {
             return true;
         }
         let records = Records {
+            // `leftovers` lists the pods that were found on disk. The value is set if the pod has a
+            // marker.
             has_marker: self.leftovers.get(uid).is_some_and(Option::is_some),
             has_containers: self.containers.contains_key(uid),
             address: self.inputs.executors.network.stored_address(uid),
@@ -74,7 +79,8 @@ mod tests {
     #[test]
     fn a_cached_pod_runs_only_if_the_nodes_records_agree() {
         let (own, other) = ("10.42.0.2".parse().ok(), "10.42.0.3".parse().ok());
-        // The restart policy, hostNetwork, whether it had started, its marker, containers and address, and whether it runs.
+        // Columns: the restart policy, `hostNetwork`, whether the pod had started, its `Records`,
+        // and whether it may run.
         for (policy, host_network, started, (has_marker, has_containers, address), runs) in [
             ("Always", false, true, (true, true, own), true),
             ("Always", false, true, (true, false, own), true),

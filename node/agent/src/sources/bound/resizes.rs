@@ -1,8 +1,10 @@
-//! Admits in-place resizes one at a time, like new pods. Follows pkg/kubelet/allocation.
+//! Admits in-place resizes of pods one at a time, as new pods are admitted. Follows
+//! pkg/kubelet/allocation.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. It always gets the pod
-//! with the resources that the node has allocated, which may differ from the spec in the API. A
-//! resize that does not fit waits here.
+//! `Bound` tracks the pods that are bound to this node. Each pod has an *actor*, the task that runs
+//! it, like the kubelet's pod worker. `Bound` sends the actor a `PodUpdate` with the resources that
+//! the node has allocated, which may differ from the spec in the API. A resize that does not fit
+//! waits in the queue `Bound::resizes`.
 
 use std::sync::Arc;
 
@@ -24,7 +26,8 @@ impl Bound {
         desired: Arc<Pod>,
         current: &PodUpdate,
     ) -> PodUpdate {
-        let pending = (differs(&current.pod, &desired) && !self.refused.contains(uid))
+        // A pod that node admission has refused uses no resources, so its resize needs no check.
+        let pending = (resources_differ(&current.pod, &desired) && !self.refused.contains(uid))
             .then(|| self.why_pending(uid, &desired, &current.pod))
             .flatten();
         if let Some(pending) = pending.as_ref().filter(|new| {
@@ -54,10 +57,11 @@ impl Bound {
 
     /// Builds the first update for a pod's actor. After a restart of the daemon, the pod's status shows what was allocated.
     pub(super) fn recover_allocation(&mut self, uid: &str, desired: Arc<Pod>) -> PodUpdate {
-        let mut update = PodUpdate::new(desired.clone(), false);
+        let is_gone = false;
+        let mut update = PodUpdate::new(desired.clone(), is_gone);
         if may_be_resized(&desired) {
             let reported = as_reported(&desired);
-            if differs(&reported, &desired) {
+            if resources_differ(&reported, &desired) {
                 update.pod = Arc::new(reported);
                 update.pending = Some(Pending::deferred("The node is starting".into()));
                 self.resizes.insert(uid.to_owned(), desired);
@@ -76,6 +80,7 @@ impl Bound {
         });
         for (uid, desired) in waiting {
             let current = self.actors.get(&uid).map(|actor| actor.borrow().clone());
+            // `gone` means that the Pod object has been deleted.
             let Some(current) = current.filter(|update| !update.gone) else {
                 continue;
             };
@@ -101,7 +106,7 @@ impl Bound {
     }
 }
 
-fn differs(a: &Pod, b: &Pod) -> bool {
+fn resources_differ(a: &Pod, b: &Pod) -> bool {
     (a.spec.as_ref().zip(b.spec.as_ref())).is_some_and(|(a, b)| is_resized(a, b))
 }
 

@@ -1,5 +1,5 @@
-//! Runs static pods while the node is *standalone*: it has started without an API server, and none
-//! has registered it yet. After registration, the same *actors* (the tasks that run the pods)
+//! Runs static pods while the node is *standalone*: it has started without an API server, and has
+//! not registered with one yet. After registration, the same *actors* (the tasks that run the pods)
 //! continue, so no container restarts.
 //!
 //! This code never touches a pod from the API, and rejects no pod permanently. A pod that cannot
@@ -38,6 +38,8 @@ pub(crate) fn saved_network(config: &NodeConfig) -> Option<SavedNetwork> {
     saved.filter(|_| !config.network().has_plugin_network())
 }
 
+// `Bound` runs the pods that are bound to this node. It has their `actors` by pod UID, and the
+// actors' tasks in `running`.
 impl Bound {
     pub(super) async fn run_until_registered(&mut self) {
         let mut registered = self.inputs.registered.clone();
@@ -54,6 +56,7 @@ impl Bound {
     async fn run_standalone(&mut self, saved: Option<&SavedNetwork>) {
         let mut network = self.inputs.network.clone();
         while self.inputs.connectivity.is_standalone() {
+            // Stop the static pods whose manifests are gone, and start the others.
             for (uid, pod) in self.end_removed_statics().pods {
                 if !self.actors.contains_key(&uid)
                     && !self.has_terminating_predecessor(&pod)
@@ -85,8 +88,8 @@ impl Bound {
             .spec
             .as_ref()
             .and_then(|spec| spec.restart_policy.as_deref());
-        // The pod has been on this node before, but the runtime no longer has its containers, so it
-        // may have run to completion.
+        // The pod has left an IP address or directories on this node (`leftovers`), but the runtime
+        // no longer has its containers. So the pod may have run to completion.
         if policy != Some("Always")
             && self.leftovers.contains_key(uid)
             && !self.containers.contains_key(uid)
@@ -96,6 +99,7 @@ impl Bound {
         let mut pod = pod.clone();
         if needs_address(&pod) {
             let saved = saved.ok_or(Waiting::NoPodCidr)?;
+            // `allows` is false for a namespace that had NetworkPolicies.
             if !saved.allows(pod.metadata.namespace()) {
                 return Err(Waiting::Policies);
             }
@@ -106,7 +110,8 @@ impl Bound {
         if let Some(refusal) = self.refusal(uid, &pod).await {
             return Err(Waiting::Refused(refusal));
         }
-        self.start_actor(uid.to_owned(), PodUpdate::new(Arc::new(pod), false), None);
+        let is_gone = false;
+        self.start_actor(uid.to_owned(), PodUpdate::new(Arc::new(pod), is_gone), None);
         Ok(())
     }
 }
@@ -116,7 +121,7 @@ pub(crate) fn needs_address(pod: &Pod) -> bool {
 }
 
 /// Builds a status with the pod's existing addresses. The probes of a pod that is still running
-/// need them, and with an API server they would come from its mirror pod.
+/// need these addresses. With an API server, the addresses would come from the mirror pod's status.
 async fn status_with_addresses(network: &dyn Attacher, uid: &str) -> Option<PodStatus> {
     let (_, attached) = network
         .addresses()

@@ -1,4 +1,8 @@
-//! Starts and stops the *actors* of static pods, which are the tasks that run them.
+//! Starts and stops the actors of static pods. An *actor* is the task that runs one pod.
+//!
+//! [`Bound`] holds the actors of all pods that are bound to this node. Its `actors` are channels,
+//! by pod UID, on which each actor receives a [`PodUpdate`]. Setting the update's `gone` stops the
+//! pod.
 
 use std::sync::Arc;
 
@@ -12,7 +16,7 @@ use crate::pod::actor::PodUpdate;
 use crate::sources::static_pods::{DesiredPods, mirror};
 
 impl Bound {
-    /// Records that a mirror pod was added, changed or deleted.
+    /// Records that a mirror pod was added or changed, or, if `exists` is false, deleted.
     pub(super) async fn mirrored(&mut self, pod: Pod, exists: bool) {
         let uid = pod.metadata.uid().to_owned();
         self.inputs.mirrors.send_modify(|known| {
@@ -26,7 +30,8 @@ impl Bound {
     }
 
     /// Starts and stops actors to match the manifests. It does nothing until the node's pods have
-    /// been listed from the API, because admission must count their resources too.
+    /// been listed from the API, because the admission of a static pod must count the resources of
+    /// those pods too.
     pub(super) async fn follow_statics(&mut self) {
         let Some(mirrors) = self.inputs.mirrors.borrow().clone() else {
             return;
@@ -43,11 +48,12 @@ impl Bound {
             pod.status = mirror.and_then(|mirror| status_from_mirror(mirror));
             pod.metadata.resource_version =
                 mirror.and_then(|mirror| mirror.metadata.resource_version.clone());
+            // Send the pod to its actor, or admit it and start an actor.
             self.apply(pod).await;
         }
     }
 
-    /// Stops the pods whose manifests are gone, and returns the others.
+    /// Stops the pods whose manifests are gone, and returns the static pods that should still run.
     pub(super) fn end_removed_statics(&mut self) -> DesiredPods {
         let wanted = self.inputs.statics.borrow_and_update().clone();
         for (uid, actor) in &self.actors {
@@ -55,20 +61,22 @@ impl Bound {
                 actor.send_if_modified(|update| !std::mem::replace(&mut update.gone, true));
             }
         }
+        // An orphan is a pod that is known only from containers or files on this node. It is
+        // stopped only once its source of manifests has been read and does not contain it.
         self.end_orphans(|uid| is_static(uid) && wanted.lacks(uid));
         wanted
     }
 
-    /// Whether an earlier pod of the same name is still terminating. The new pod waits for it, because they may use the same ports and
-    /// files.
+    /// Whether an earlier pod of the same name is still terminating. The new pod waits for the
+    /// earlier one, because both may use the same ports and files.
     pub(super) fn has_terminating_predecessor(&self, pod: &Pod) -> bool {
-        let is_namesake = |update: &PodUpdate| {
+        let has_same_name = |update: &PodUpdate| {
             let other = &update.pod.metadata;
             (&other.namespace, &other.name) == (&pod.metadata.namespace, &pod.metadata.name)
         };
         self.actors.values().any(|actor| {
             let update = actor.borrow();
-            update.gone && is_namesake(&update)
+            update.gone && has_same_name(&update)
         })
     }
 }
@@ -78,18 +86,19 @@ fn status_from_mirror(mirror: &Pod) -> Option<PodStatus> {
     let mut status = mirror.status.clone()?;
     let lists = [&status.init_container_statuses, &status.container_statuses];
     let containers = || lists.into_iter().flatten().flatten();
-    let runs = containers().any(|container| {
+    let is_any_running = containers().any(|container| {
         container
             .state
             .as_ref()
             .is_some_and(|state| state.running.is_some())
     });
-    let ran = containers().any(|container| container.container_id.is_some());
-    if !is_terminal(mirror) || runs {
+    let has_any_run = containers().any(|container| container.container_id.is_some());
+    if !is_terminal(mirror) || is_any_running {
         // A running static pod cannot be terminated through the API, whatever phase is written to its mirror.
         status.phase = None;
-    } else if !ran {
-        // The pod was rejected, so it goes through admission again.
+    } else if !has_any_run {
+        // The pod terminated without running, so the node had rejected it. Dropping the status lets
+        // it go through admission again.
         return None;
     }
     Some(status)

@@ -1,4 +1,5 @@
-//! Keeps exactly one mirror pod in the API for each static pod. A deleted mirror is recreated, and one without a static pod is deleted.
+//! Keeps exactly one mirror pod in the API for each static pod. A deleted mirror is recreated, and
+//! a mirror without a static pod is deleted.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -21,7 +22,8 @@ use crate::pod::steps::status_writer;
 /// The delay after a failed create, for example because the namespace does not exist yet.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// This node's mirror pods, by their own UIDs. It is `None` until the first list from the API.
+/// This node's mirror pods, keyed by the mirror pod's UID. It is `None` until the first list from
+/// the API.
 pub(crate) type Mirrors = Option<BTreeMap<String, Arc<Pod>>>;
 
 /// If `pod` is a mirror pod, returns the UID of its static pod.
@@ -35,6 +37,7 @@ pub(crate) struct MirrorPods {
     pub api: Api,
     pub events: Events,
     pub nodes: Store<Node>,
+    /// The static pods that this node should run.
     pub desired: watch::Receiver<DesiredPods>,
     pub mirrors: watch::Receiver<Mirrors>,
 }
@@ -63,17 +66,19 @@ impl MirrorPods {
     async fn reconcile(
         &self,
         node: &Node,
-        wanted: &DesiredPods,
+        desired: &DesiredPods,
         mirrors: &BTreeMap<String, Arc<Pod>>,
     ) -> bool {
         for mirror in mirrors.values() {
             let is_terminating = mirror.metadata.deletion_timestamp.is_some();
-            if is_terminating || static_uid(mirror).is_some_and(|uid| wanted.lacks(uid)) {
+            // `lacks` is true only once the static pod's source has been read and does not contain
+            // it.
+            if is_terminating || static_uid(mirror).is_some_and(|uid| desired.lacks(uid)) {
                 status_writer::delete(&self.api, mirror).await;
             }
         }
         let mut settled = true;
-        for (uid, pod) in &wanted.pods {
+        for (uid, pod) in &desired.pods {
             if mirrors
                 .values()
                 .any(|mirror| static_uid(mirror) == Some(uid))

@@ -23,7 +23,7 @@ const URL_EVERY: Duration = Duration::from_secs(20);
 const URL_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_BYTES: usize = 1 << 20;
 const MAX_FILES: usize = 256;
-/// The name of the URL among the sources. Each other source is named by its file's path.
+/// The key of the manifest URL in the map of sources. A file's key is its path.
 const URL: &str = "--manifest-url";
 
 #[derive(Debug, thiserror::Error)]
@@ -61,6 +61,7 @@ struct Source {
     seen: Option<Vec<u8>>,
     /// The pods of the last valid content.
     pods: Option<Vec<Arc<Pod>>>,
+    /// Administrators see this warning until it is dropped.
     warning: Option<Warning>,
 }
 
@@ -88,10 +89,12 @@ impl ManifestReader {
 
     pub async fn run(self) -> Infallible {
         let Manifests { directory, url, .. } = &self.manifests;
-        // Creating the directory shows users where manifests belong. If that fails, there are no manifests to read either.
+        // Creating the directory shows users where manifests belong. An error is ignored, since
+        // there are then no manifests to read.
         let _ = blocking(|| std::fs::create_dir_all(directory));
         let mut sources = self.sources.lock().await;
         let mut url_due = Instant::now();
+        // Whether the directory has been listed successfully at least once.
         let mut has_files = false;
         loop {
             // The supervisor reports a stall if this guard is held for too long.
@@ -149,15 +152,19 @@ impl ManifestReader {
     }
 
     fn decode(&self, name: &str, content: &[u8]) -> Result<Vec<Arc<Pod>>, ManifestError> {
-        let source = if name == URL { "http" } else { "file" };
+        let source_kind = if name == URL { "http" } else { "file" };
         let pods = (self.manifests.decode)(content).map_err(ManifestError::Refused)?;
         pods.into_iter()
-            .map(|pod| Ok(Arc::new(for_node(pod, &self.node, source)?)))
+            .map(|pod| Ok(Arc::new(for_node(pod, &self.node, source_kind)?)))
             .collect()
     }
 }
 
-/// Collects the pods of all sources. If two have the same name, the one whose source sorts first wins.
+/// Collects the pods of all sources. If two pods have the same name, the one whose source sorts
+/// first wins.
+///
+/// `has_files` and `has_url` say whether the directory and the URL have been read. Until then, a
+/// missing pod does not count as removed.
 fn all(sources: &BTreeMap<String, Source>, has_files: bool) -> DesiredPods {
     let mut names = BTreeSet::new();
     let pods = sources

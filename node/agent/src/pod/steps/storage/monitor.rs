@@ -3,12 +3,14 @@
 //! options request, such as `nosuid` or file locking.
 //!
 //! A local-path volume without a quota reports its whole disk's statistics, so its usage is
-//! *counted* by walking its files. The monitor never evicts, because a replacement pod would get
-//! the same volume.
+//! *counted* by walking its files. The monitor never evicts a pod, because a replacement pod would
+//! get the same volume.
 //!
-//! A *shared* volume is one on a network file system that the node mounts itself. If a container's
-//! mount of one has gone stale, the container is restarted. Calls that could hang on a volume run
-//! on their own thread, through `detached`.
+//! A *shared* volume is on a network file system that the node mounts itself, without a CSI driver.
+//! If a container's mount of such a volume has gone stale, the container is restarted.
+//!
+//! Calls that could hang on a volume run on their own thread, through `detached`. That function
+//! yields `None` while an earlier call for the same path is still running.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -37,7 +39,7 @@ const COUNT_PERIOD: Duration = Duration::from_secs(30);
 /// Counting may take at most `1 / COUNT_SHARE` of the time, so a slow count is repeated less often.
 const COUNT_SHARE: u32 = 50;
 /// Only one volume on the node is counted at a time. A count that takes longer than this continues,
-/// but no longer holds up the others.
+/// but no longer delays the counts of other volumes.
 const MAX_EXCLUSIVE_COUNT: Duration = Duration::from_secs(60);
 /// How often a lasting problem is reported again, so that its Event does not expire.
 const REPEAT: Duration = Duration::from_secs(1800);
@@ -47,7 +49,8 @@ const RESERVE: u64 = 1 << 20;
 /// An Event's reason, and the part of its message that follows the volume's name.
 type Problem = (&'static str, String);
 
-/// Monitors the pod's claims and NFS volumes. Returns when the pod has terminated, or if it has no such volume.
+/// Monitors the pod's claims and NFS volumes. Returns when the pod has terminated, or if it has no
+/// such volume. The containers that need a restart are sent to `lost`.
 pub(super) async fn watch(storage: &StorageMonitor, pod: &Pod, lost: &mpsc::Sender<LostMount>) {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
     let watched =
@@ -91,6 +94,8 @@ impl Monitor<'_> {
         loop {
             sleep(PERIOD).await;
             let view = self.storage.pods.by_uid(self.pod.metadata.uid.as_ref()?);
+            // `cleaned` means that the pod's volumes have been released, and `runs` that one of its
+            // containers is running or starting.
             let view =
                 view.filter(|view| caravel_pod::status::is_active(&view.pod) && !view.cleaned)?;
             let is_unmounting = view.pod.metadata.deletion_timestamp.is_some() && !view.runs;
@@ -105,7 +110,8 @@ impl Monitor<'_> {
                 reported = None;
                 continue;
             };
-            // Only `NOT_RESPONDING` messages are compared, because the others contain amounts that keep changing.
+            // A problem is new if its reason has changed. The text is compared only for
+            // `NOT_RESPONDING`, because the other texts contain amounts that keep changing.
             let is_new =
                 |last: &Problem| last.0 != reason || reason == NOT_RESPONDING && last.1 != what;
             if reported
@@ -127,6 +133,7 @@ impl Monitor<'_> {
         // A restart helps only with a shared volume, because the node cannot remount any other
         // kind.
         if shared::is_target(path) {
+            // These containers' mounts were stale in both this check and the previous check.
             for holder in self.suspects.confirm(&states) {
                 let volume = self.volume.name.clone();
                 let _ = self.lost.send(LostMount { holder, volume }).await;
@@ -141,6 +148,7 @@ impl Monitor<'_> {
             }
             Err(error) => return Some((NOT_RESPONDING, format!("fails: {error}"))),
         };
+        // The node can read the volume, but a container may be unable to.
         if let Some(what) = mounts::describe(&states) {
             return Some((NOT_RESPONDING, what));
         }
@@ -165,8 +173,9 @@ impl Monitor<'_> {
         })
     }
 
+    /// Reads the volume's free space and, for a remote volume, the state of each of `mounts`.
     async fn read(&self, path: &Path, mounts: Vec<ContainerMount>) -> Health {
-        let of_node = |space| Health {
+        let without_mounts = |space| Health {
             space,
             mounts: Vec::new(),
         };
@@ -178,7 +187,7 @@ impl Monitor<'_> {
                 let mounter = self.storage.mounter.clone();
                 let read = move || {
                     let remote = health::check(&directory, &mounts, &*mounter);
-                    remote.unwrap_or_else(|| of_node(machine.space(&directory)))
+                    remote.unwrap_or_else(|| without_mounts(machine.space(&directory)))
                 };
                 match detached(Operation::Check, path, read).await {
                     Some(health) => return health,
@@ -188,10 +197,11 @@ impl Monitor<'_> {
             }
         };
         let health = timeout(probe::TIMEOUT, reading).await;
-        health.unwrap_or_else(|_| of_node(Err(ErrorKind::TimedOut.into())))
+        health.unwrap_or_else(|_| without_mounts(Err(ErrorKind::TimedOut.into())))
     }
 
-    /// Compares the actual mount with the volume's mount options. If this fails, the next check tries again.
+    /// Compares the actual mount with the volume's mount options. If the comparison cannot be made,
+    /// the next check tries again.
     async fn audit(&mut self, path: &Path, device: u64) -> Option<()> {
         let mounter = self.storage.mounter.clone();
         let target = path.to_owned();
@@ -200,7 +210,7 @@ impl Monitor<'_> {
             let volume = self.bound_volume().await.ok()?;
             let spec = volume.and_then(|volume| volume.spec.clone());
             let spec = spec.unwrap_or_default();
-            // A CSI driver interprets the options by itself.
+            // A CSI driver interprets the options by itself, so they are not checked.
             let is_mounted_by_node = spec.csi.is_none() || shared::is_target(path);
             let options = spec.mount_options.unwrap_or_default();
             self.missing = missing_guarantees(&mount, &options).filter(|_| is_mounted_by_node);
@@ -211,7 +221,7 @@ impl Monitor<'_> {
 
     async fn count(&mut self, path: &Path, disk: &Space) -> Option<()> {
         let size = self.local_path_size().await?;
-        // With a quota, the kernel's statistics are already the volume's.
+        // With a quota, the kernel reports the volume's own size and usage, so no count is needed.
         if disk.bytes.total.abs_diff(size) < RESERVE {
             return None;
         }
@@ -231,6 +241,7 @@ impl Monitor<'_> {
         let available = size.saturating_sub(used.bytes).min(disk.bytes.available);
         let bytes = [size, available, used.bytes];
         let inodes = [disk.inodes.total, disk.inodes.available, used.inodes];
+        // Publish the result for the node's volume statistics.
         (self.storage.pods).report_volume(path, Some([Some(bytes), Some(inodes)]));
         self.counted = Some((path.to_owned(), size, used.bytes));
         Some(())
@@ -266,7 +277,8 @@ impl Drop for Monitor<'_> {
     }
 }
 
-/// Reports a volume that is full or over its size. For a volume without a quota, `counted` is the claim's size and the bytes used.
+/// Reports a volume that is full or over its size. For a volume without a quota, `counted` is the
+/// claim's size and the bytes used.
 fn problem(space: &Space, counted: Option<(u64, u64)>) -> Option<Problem> {
     let text = |bytes: u64| Quantity::from_bytes(bytes.try_into().unwrap_or(i64::MAX)).canonical();
     let is_full = |amounts: Amounts, reserve: u64| {

@@ -1,6 +1,6 @@
-//! Finds the running containers' mounts of a volume, and decides which containers have *lost*
-//! theirs. A mount is lost if it has gone stale, as after its network file system was remounted, so
-//! that only a restart of the container repairs it.
+//! Finds the running containers' mounts of a volume, and decides which of those mounts are *lost*.
+//! A mount is lost if it has gone stale, for example because its network file system was remounted.
+//! Only a restart of the container repairs a lost mount.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -34,6 +34,7 @@ pub(super) async fn of_volume(
     volume: &str,
 ) -> (Vec<Holder>, Vec<ContainerMount>) {
     let mut found = Vec::new();
+    // `view` has the pod, and the agent's last known state of each container.
     let containers = Vec::from_iter(view.pod.spec.iter().flat_map(order::containers));
     for (container, _) in containers {
         let mounts = container.volume_mounts.iter().flatten();
@@ -68,7 +69,7 @@ pub(super) fn describe(states: &[(Holder, MountState)]) -> Option<String> {
     states.iter().find_map(|(Holder { name, .. }, state)| {
         let why = match state {
             MountState::Readable => return None,
-            MountState::Failing(number) => io::Error::from_raw_os_error(*number).to_string(),
+            MountState::Failing(errno) => io::Error::from_raw_os_error(*errno).to_string(),
             MountState::Lost => "its mount is stale".to_owned(),
         };
         Some(format!("cannot be read in container {name}: {why}"))
@@ -103,7 +104,7 @@ mod tests {
     fn a_container_is_reported_at_once_and_restarted_after_two_checks() {
         let mut suspects = Suspects::default();
         // The rows are consecutive checks. Each has the container's ID, the state of its mount, and
-        // whether it is restarted.
+        // whether the container is restarted.
         for (id, state, restarts) in [
             ("1", Lost, false),
             ("1", Readable, false),
