@@ -20,15 +20,18 @@ use crate::restic::snapshot::{self, Snapshot};
 use crate::spawn::in_parallel;
 use crate::volume::capture::{self, Survey};
 
-/// The number of obsolete drafts that may stay in the repository until a backup has to be removed
-/// anyway. Removing snapshots takes about as long as a small backup, so it is done in batches.
+/// Up to this many obsolete drafts are left in the repository, and are removed with the next
+/// expired backup. Removing snapshots takes about as long as a small backup, so it is done in
+/// batches.
 const MAX_DRAFTS: usize = 3;
 
 /// The fields of [`caravel_backup::job::Work::Backup`].
 pub(crate) struct Settings {
     pub retention: Retention,
     pub max_pause: Duration,
+    /// Whether the PersistentVolume records an earlier backup in this repository.
     pub has_backups: bool,
+    /// The part of the repository's data that the check also reads back and verifies.
     pub read_data: Option<Subset>,
     pub saves_all_files: bool,
 }
@@ -60,6 +63,7 @@ pub(crate) fn run(
     restic: &Restic<'_>,
     settings: Settings,
 ) -> Result<Outcome, JobError> {
+    // Fail early if the volume's directory cannot be determined.
     context.source()?;
     let (survey, snapshots) = in_parallel(|| capture::survey(context), || restic.open_or_create());
     let mut run = Run {
@@ -91,22 +95,25 @@ pub(crate) fn run(
 
 impl Run<'_> {
     fn back_up(&mut self, survey: Survey) -> Result<Backup, JobError> {
-        let is_full = |result: &Result<_, JobError>| result.as_ref().is_err_and(JobError::is_full);
+        let is_out_of_space =
+            |result: &Result<_, JobError>| result.as_ref().is_err_and(JobError::is_full);
         let files = match self.settings.saves_all_files {
             true => Files::All,
             false => Files::Changed,
         };
         let mut result = self.save_and_check(survey, files);
-        if is_full(&result) {
+        // If the repository is full, remove old backups and try once more.
+        if is_out_of_space(&result) {
             if !self.remove_old(&result).unwrap_or(false) {
                 return result;
             }
             result = self.save_and_check(capture::survey(self.context)?, files);
         }
-        // If the check found damage, the new snapshot may refer to lost data, or restic may have
-        // failed because the parent snapshot does. Saving every file again uploads that data anew.
+        // If the check found damage, the new snapshot may refer to lost data. Or restic may have
+        // failed because the parent snapshot refers to lost data. Saving every file again uploads
+        // the lost data anew.
         let may_lack_data = matches!(result, Err(JobError::Incomplete | JobError::Program { .. }));
-        if may_lack_data && !is_full(&result) && self.health.is_some() && self.was_damaged {
+        if may_lack_data && !is_out_of_space(&result) && self.health.is_some() && self.was_damaged {
             result = self.save_and_check(capture::survey(self.context)?, Files::All);
         }
         if self.health.is_some_and(|health| !health.is_intact) {
@@ -120,7 +127,8 @@ impl Run<'_> {
         result
     }
 
-    /// Returns a complete backup of the surveyed state. It saves a new one unless one exists.
+    /// Returns a complete backup of the surveyed state. A new snapshot is saved unless such a
+    /// backup already exists.
     fn save_and_check(&mut self, survey: Survey, files: Files) -> Result<Backup, JobError> {
         let restic = self.restic;
         self.health = None;
@@ -154,6 +162,7 @@ impl Run<'_> {
             (Err(error), _) if error.is_damage() => return Err(error),
             (Err(error), _) | (_, Err(error)) => return saved.and(Err(error)),
         };
+        // Find the new backup: it has the saved fingerprint, and is not among the `earlier` ones.
         let backup = snapshot::with_fingerprint(&self.snapshots, &saved?, &earlier);
         let backup = backup.ok_or(JobError::NotListed)?;
         let id = backup.id.clone();
@@ -164,7 +173,7 @@ impl Run<'_> {
         })
     }
 
-    /// Returns the fingerprint of the state that was saved.
+    /// Saves a snapshot, and returns the fingerprint of the state that was saved.
     fn save(&mut self, survey: Survey, files: Files) -> Result<String, JobError> {
         let parent = self.newest().filter(|_| files == Files::Changed);
         let max_pause = self.settings.max_pause;
@@ -200,6 +209,8 @@ impl Run<'_> {
         let rejected = std::mem::take(&mut self.rejected);
         self.snapshots
             .retain(|snapshot| !rejected.contains(&snapshot.short_id));
+        // Find a backup that is known to have all its data. If even the newest one lacks data, only
+        // the rejected snapshots may be removed.
         let restorable = match (result, self.newest().and_then(Snapshot::backup)) {
             (Ok(backup), _) => Some(backup.clone()),
             (Err(_), Some(newest)) => match self.require_data(newest) {
@@ -213,7 +224,8 @@ impl Run<'_> {
         };
         let volume = &self.context.volume.name;
         let mut expired = snapshot::expired(&self.snapshots, volume, self.settings.retention);
-        // Always keep the restorable backup. After a clock was set back, it may not be the newest.
+        // Always keep the restorable backup. If a clock was set back, that backup may look old
+        // enough to expire.
         expired.retain(|snapshot| snapshot.backup() != restorable || restorable.is_none());
         let has_only_drafts = expired.iter().all(|snapshot| snapshot.backup().is_none());
         let can_wait = has_only_drafts && expired.len() <= MAX_DRAFTS && health.is_intact;

@@ -1,4 +1,5 @@
-//! The inputs of a running job: its node, its volume, and its cancellation and progress.
+//! The inputs of a running *job*, which backs up, restores or moves one local volume: its node, its
+//! volume, and its cancellation and progress.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -49,6 +50,7 @@ impl Control {
         *self.progress.lock() = progress.into();
     }
 
+    /// Fails if the job has been cancelled.
     pub(crate) fn check(&self) -> Result<(), JobError> {
         if self.is_cancelled.load(Ordering::Relaxed) {
             return Err(JobError::Cancelled);
@@ -61,11 +63,12 @@ pub(crate) struct Context<'a> {
     pub node: &'a Node,
     pub volume: &'a Volume,
     pub control: &'a Control,
-    /// Only one job may pause pods at a time, because a pod may have several volumes.
+    /// The lock that a job holds while it pauses pods. Only one job may do so at a time,
+    /// because jobs for different volumes may need to pause the same pod.
     pub pausing: &'a Mutex<()>,
 }
 
-/// A pod that has the volume mounted and has processes.
+/// A pod that has the volume mounted and has running processes.
 pub(crate) struct VolumeUser {
     pub uid: String,
     pub cgroup: String,
@@ -81,6 +84,8 @@ impl Context<'_> {
             return Err(JobError::NotAVolume(self.volume.path.clone()));
         }
         let moved = moved::find(&self.node.data_dir.join(DIRECTORY), path);
+        // A volume below a StorageClass's `nodePath` is not in the data directory, so it never
+        // moves.
         let path = moved
             .filter(|_| self.volume.node_path.is_none())
             .unwrap_or(path.to_owned());

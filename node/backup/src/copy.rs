@@ -2,8 +2,12 @@
 //! exports the volume as a tar archive, and the *target* node imports it. Both a restore and an
 //! import create a new directory for the volume.
 //!
-//! The directory gets its final name only after it is verified and flushed. A directory with that
-//! name may be in use, and is never written again.
+//! The new directory gets its final name only after it is verified and flushed. A directory with
+//! that name may be in use, and is never written again.
+//!
+//! `context.source()` is the volume's existing directory on this node. `context.control` reports
+//! the job's progress, and its `check` fails once the job is cancelled. `Outcome::Checked` is the
+//! result of a job that has only a size to report.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -52,7 +56,7 @@ pub(crate) fn check_source(context: &Context<'_>) -> Result<Outcome, JobError> {
     })
 }
 
-/// Deletes the directory that a restore has replaced. Fails if it is not empty.
+/// Deletes the old directory that a restore has replaced. Fails if that directory is not empty.
 pub(crate) fn remove_empty(context: &Context<'_>) -> Result<Outcome, JobError> {
     let path = context.source()?;
     let root = path.parent().unwrap_or(&path);
@@ -109,6 +113,8 @@ pub(crate) fn export(context: &Context<'_>, archive: OwnedFd) -> Result<Outcome,
     Ok(Outcome::Checked { bytes })
 }
 
+/// Extracts `archive` into a new directory. `expected` and `bytes` are the checksum and the size
+/// that the source node has reported.
 pub(crate) fn import(
     context: &Context<'_>,
     archive: OwnedFd,
@@ -187,8 +193,8 @@ fn disk(context: &Context<'_>) -> Result<PathBuf, JobError> {
     }
 }
 
-/// Fails unless the copy fits above the eviction threshold, so that it does not make the node evict
-/// pods.
+/// Fails if the copy would push the free disk space below the eviction threshold, which would make
+/// the node evict pods.
 fn check_space(context: &Context<'_>, needed: u64) -> Result<(), JobError> {
     let disk = disk(context)?;
     let space = rustix::fs::statvfs(disk.join(DIRECTORY)).or_else(|_| rustix::fs::statvfs(&disk));
@@ -230,16 +236,19 @@ impl<'a> Partial<'a> {
         self.discard().map_err(io("remove an interrupted copy"))?;
         check_space(self.context, bytes)?;
         if volume.node_path.is_some() {
+            // Create the volumes' root directory in the `nodePath`, with its marker.
             local_path::mark(&self.root).map_err(io("prepare the nodePath"))?;
         }
-        // A source without a quota may have outgrown its capacity, and would not fit into a quota.
+        // A source volume without a quota may have outgrown its capacity. Its data would not fit
+        // into a quota, so the directory is then filled without one.
         let limit = (bytes <= volume.capacity).then_some(volume.capacity);
         let target = local_path::make(&self.root, &self.name, limit, &KernelMounter)
             .map_err(io("create the copy"))?
             .path;
         let directory = File::open(&target).map_err(io("open the copy"))?;
-        // An extended attribute records the directory's quota project. `fill` overwrites it with
-        // the source's value, so save it here and put it back afterwards.
+        // An extended attribute records the directory's quota project. `fill` overwrites the
+        // attribute with the source's value, so save the new directory's value and put it back
+        // afterwards.
         let project = xattr::get(&target, QUOTA_ATTRIBUTE).unwrap_or_default();
         let filled = fill(&target);
         match project {
@@ -271,8 +280,8 @@ impl Drop for Partial<'_> {
     }
 }
 
-/// Creates the directory `volume.copy` with `fill`, and checks it with `verify`. If an earlier
-/// attempt has already created it, it is only verified.
+/// Creates the volume's new directory, whose name is `volume.copy`. `fill` writes its content, and
+/// `verify` checks it. A directory that an earlier attempt has completed is only verified.
 fn create(
     context: &Context<'_>,
     bytes: u64,

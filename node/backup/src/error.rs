@@ -1,4 +1,5 @@
-//! The reasons why a job fails.
+//! The reasons why a *job* fails. A job is one step of backing up, restoring or moving a local
+//! volume, which a node performs with restic or GNU tar.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -41,6 +42,7 @@ pub enum JobError {
     Damaged(String),
     #[error("the repository lacks data of the backup, although every file was saved again")]
     Incomplete,
+    /// The "store" is the storage backend of the repository, such as an S3 bucket.
     #[error("the store accepted the backup, but does not list it")]
     NotListed,
     #[error(
@@ -75,6 +77,8 @@ pub enum JobError {
 
 /// Why a backup cannot record a *view* of the volume: a frozen image that restic uploads after the
 /// pods have resumed. Without a view, the pods stay paused during the upload.
+///
+/// In the messages, "it" is the volume.
 #[derive(Debug, thiserror::Error)]
 pub enum Obstacle {
     #[error("the list of its files exceeds {}", mib(*.0 as u64))]
@@ -94,13 +98,14 @@ pub enum Obstacle {
 }
 
 impl JobError {
-    /// Whether restic gave up because another process has locked the repository. Versions before 0.17 have no exit code for that.
+    /// Whether restic gave up because another process has locked the repository. The output is
+    /// searched, because restic before 0.17 has no exit code for that case.
     pub(crate) fn is_locked(&self) -> bool {
         matches!(self, Self::Program { output, .. } if output.contains("repository is already locked"))
     }
 
-    /// Whether a disk or a quota was full. S3 has no standard error for that, so this also matches
-    /// the messages of Ceph, MinIO and B2.
+    /// Whether a disk or a quota was full. S3 has no standard error for a full bucket, so the list
+    /// includes the messages of Ceph, MinIO and B2.
     pub(crate) fn is_full(&self) -> bool {
         let Self::Program { output, .. } = self else {
             return false;

@@ -1,6 +1,9 @@
 //! Runs the backup, restore and move jobs that the control plane's leader sends to this node, one
-//! at a time for each volume. A new job cancels the volume's running one, which a former leader may
+//! at a time for each volume. A new job cancels the volume's running job, which a former leader may
 //! have started.
+//!
+//! A job's `Control` lets the request handler cancel the job and read its progress.
+//! `Control::check` fails once the job is cancelled.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -20,13 +23,15 @@ use crate::{backup, copy, restic, verify};
 
 /// The limit on concurrent jobs. Further jobs wait.
 const MAX_JOBS: usize = 4;
-/// The lower limit for starting a backup or a verification. These can take hours, so they leave one
-/// slot free for the jobs of a restore or a move, during which the volume's pods are stopped.
+/// A backup or a verification starts only while fewer than this many jobs run. Both can take hours,
+/// so they leave one slot free for a restore or a move, during which the volume's pods are stopped.
 const MAX_JOBS_BEFORE_BACKUP: usize = MAX_JOBS - 1;
 
 #[derive(Default)]
 pub struct Jobs {
+    /// The running jobs, by the volume's name. A listing of backups has a key of its own.
     running: Mutex<BTreeMap<String, Arc<Control>>>,
+    /// Held while a job freezes pods. A pod may have several volumes, so only one job may do that.
     pausing: Mutex<()>,
 }
 
@@ -62,8 +67,9 @@ impl Jobs {
         control.check().and(result)
     }
 
-    /// Cleans up after a restart: thaws the pods that stayed frozen because the process that should
-    /// have thawed them was killed with the daemon, and removes leftover scratch files and cgroups.
+    /// Cleans up after a restart: thaws frozen pods, and removes leftover scratch files and
+    /// cgroups. A backup freezes pods, and they stay frozen if the process that should thaw them is
+    /// killed with the daemon.
     pub fn recover(&self, node: &Node) {
         let pausing = self.pausing.lock();
         pause::thaw(&node.run_dir.join(pause::RECORD));

@@ -1,10 +1,13 @@
 //! Runs restic or tar, confined, on a tenant's files. The program is killed when its job is
 //! cancelled or the daemon exits.
 //!
-//! It sees the volume as `./data` in its own mount namespace, mounted with `nosymfollow` and
-//! `nodev`. It also has its own host name. restic decides whether a lock with its own host name is
-//! stale by signalling the PID in the lock, which would give the wrong result for the lock of a
-//! restic in another PID namespace ([`crate::program::init`]).
+//! The program sees the volume as `./data` in its own mount namespace, mounted with `nosymfollow`
+//! and `nodev`. It runs in its own PID namespace, below a small init process
+//! ([`crate::program::init`]).
+//!
+//! The program also has its own host name, because of restic's locks. If a lock has restic's own
+//! host name, restic signals the PID in the lock to find out whether the lock is stale. That test
+//! would give the wrong result for a lock that was taken in another PID namespace.
 
 pub mod complaint;
 pub mod init;
@@ -32,7 +35,8 @@ use crate::error::{JobError, io};
 use complaint::StderrSummary;
 use process::Process;
 
-/// The volume's directory in the program's working directory, and so in a snapshot.
+/// The volume's directory in the program's working directory. Paths in a snapshot therefore start
+/// with this name.
 pub(crate) const DATA: &str = "data";
 const NOSYMFOLLOW: MsFlags = MsFlags::from_bits_retain(256);
 /// The environment variables that the program inherits from the daemon.
@@ -78,7 +82,7 @@ pub(crate) fn home(node: &Node) -> PathBuf {
 }
 
 /// Returns a host name that is unique to this node and volume. A volume has one job at a time on a
-/// node, so a lock with this name is stale once its command has exited.
+/// node, so a restic lock with this host name is stale once the command that took it has exited.
 fn host_name(volume: &str) -> Result<String, JobError> {
     let node = nix::unistd::gethostname().map_err(io("read the host name"))?;
     let node = node.to_string_lossy();
@@ -86,6 +90,8 @@ fn host_name(volume: &str) -> Result<String, JobError> {
     Ok(format!("{node:.40}-backup-{hash}"))
 }
 
+/// Builds the command that runs `program` confined. It starts this executable as the init process,
+/// which then starts `program`.
 #[allow(unsafe_code)]
 pub(crate) fn command(
     context: &Context<'_>,
@@ -159,8 +165,9 @@ pub(crate) fn command(
     Ok(command)
 }
 
-/// Runs the program until it exits, and passes its output to `observe`. It is killed if `observe`
-/// fails, or if it reads almost nothing for `stall_timeout`.
+/// Runs the program until it exits, and passes its output to `observe`. The program is killed if
+/// its job is cancelled, if `observe` fails, or if the program reads almost nothing for
+/// `stall_timeout`.
 pub(crate) fn run(
     context: &Context<'_>,
     mut command: Command,
@@ -190,6 +197,7 @@ pub(crate) fn run(
             stderr_summary.push(line);
             observe(Event::Error(line))
         })?;
+        // The bytes that the program has read and written, if the kernel counts them.
         let counters = process.counters();
         written = counters.unwrap_or_default().1.max(written);
         observe(Event::Written(written))?;
@@ -205,6 +213,8 @@ pub(crate) fn run(
     // This returns at once, since the init process keeps the pipes open until it exits.
     let status = process.child().wait().map_err(io("wait for a program"))?;
     stderr_summary.push(&buffers[1]);
+    // The init process reports a signal that killed the program as the exit code `SIGNALLED` plus
+    // the signal's number.
     let signal = status
         .signal()
         .or(status.code().map(|code| code - process::SIGNALLED));

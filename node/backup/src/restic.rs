@@ -1,8 +1,11 @@
 //! Runs the commands of restic (0.14 or later) on the repository of one PersistentVolumeClaim.
 //!
 //! In restic's terms, a snapshot refers to *blobs*, which are stored in files called *packs*. The
-//! *index* says which pack has which blob. A command is killed if it reads almost nothing for its
-//! *stall timeout*.
+//! *index* says which pack has which blob. A command is killed if it reads almost nothing for the
+//! duration of its *stall timeout*.
+//!
+//! A `Mount` says how a command sees the volume, which is mounted at `DATA` in its working
+//! directory. `context.control` holds the progress message of the running job.
 
 pub mod damage;
 pub mod directory;
@@ -43,7 +46,7 @@ pub(crate) struct Restic<'a> {
     context: &'a Context<'a>,
     repository: &'a Repository,
     ca: Option<NamedTempFile>,
-    /// Holds restic's temporary files, so that they are removed even if it is killed.
+    /// Holds restic's temporary files, so that they are removed even if restic is killed.
     scratch: TempDir,
     version: OnceLock<(u32, u32)>,
 }
@@ -154,8 +157,8 @@ impl<'a> Restic<'a> {
     }
 
     /// Runs a repair command. restic first copies the packs that it will delete to the scratch
-    /// directory. If it then fails to read some of their blobs, those copies are kept on the node,
-    /// because the blobs may be intact.
+    /// directory. If restic then fails to read some of their blobs, this function keeps those
+    /// copies on the node, because the blobs may be intact.
     pub fn repair(&self, args: &[&str]) -> Result<(), JobError> {
         let mut may_have_lost_blobs = false;
         let result = self.run_reading(args, |line| {
@@ -188,6 +191,8 @@ impl<'a> Restic<'a> {
     /// Removes the locks that this volume's earlier jobs on this node have left, and any that are older than 30 minutes.
     pub fn unlock(&self) -> Result<(), JobError> {
         let mut command = self.command(Mount::None, &["unlock"])?;
+        // Give restic a low PID. With the PID that a stale lock records, it would take the lock for
+        // a live one.
         command.env(process::LOW_PID, "1");
         program::run(self.context, command, QUERY_STALL_TIMEOUT, |_| Ok(()))
     }
@@ -255,7 +260,8 @@ impl<'a> Restic<'a> {
     }
 
     /// If the repository is a directory, checks that it is reachable, and fills or releases its
-    /// *reserve*: a filler file that is deleted to let restic prune on a full disk.
+    /// *reserve*: a filler file. Releasing deletes that file, so that restic can prune on a full
+    /// disk.
     fn visit_directory(&self, reserve: Reserve) -> Result<(), JobError> {
         if !self.repository.base.starts_with("s3:") {
             directory::visit(self.context, self.repository, reserve)?;
@@ -269,7 +275,7 @@ impl<'a> Restic<'a> {
         let subset =
             read_data.map(|Subset { index, of }| format!("--read-data-subset={index}/{of}"));
         // The check downloads the index and the trees again. With `--with-cache`, intact cached
-        // copies would hide their damage.
+        // copies would hide damage in the repository.
         let args = Vec::from_iter(["check", "--no-lock"].into_iter().chain(subset.as_deref()));
         let command = self.command(Mount::None, &args)?;
         let mut damage = Damage::default();
@@ -282,7 +288,8 @@ impl<'a> Restic<'a> {
                     has_checked_packs |= line.starts_with(b"check snapshots");
                     is_silent = false;
                 }
-                // Once restic has reported the lost packs and its output pauses, stop it, because
+                // `Written` arrives about 20 times a second, so two in a row mean that the output
+                // has paused. If restic has reported the lost packs by then, stop it, because
                 // restic 0.14 would retry each lost pack for a minute.
                 _ if damage.has_lost_packs && has_checked_packs && is_silent => {
                     return Err(JobError::Incomplete);
@@ -327,7 +334,7 @@ impl<'a> Restic<'a> {
             _ => self.run(&[&["forget"], ids].concat()),
         };
         let pruned = forgotten.and_then(|()| match self.run(&["prune"]) {
-            // This deletes only the packs that are entirely unused, which needs no free space.
+            // This deletes only the packs that are entirely unused, and so needs no free space.
             Err(error) if error.is_full() => self.run(&["prune", "--max-repack-size=0"]),
             result => result,
         });
@@ -376,18 +383,18 @@ impl<'a> Restic<'a> {
         })
     }
 
-    /// Restores a backup into `target`, and verifies it. It takes no lock, so that a dead node's
-    /// lock cannot delay it.
+    /// Restores a backup into `target`, and verifies it. The restore takes no lock, so that a dead
+    /// node's lock cannot delay it.
     pub fn restore(&self, backup: &Backup, target: &Path, cache: Cache) -> Result<(), JobError> {
         let bytes = backup.bytes;
         let empty_cache = format!("--cache-dir={}/cache", self.scratch.path().display());
-        let only = format!("--include=/{DATA}");
+        let include_data = format!("--include=/{DATA}");
         let mut args = vec![
             "restore",
             "--no-lock",
             "--verify",
             "--target=.",
-            &only,
+            &include_data,
             &backup.id,
         ];
         if cache == Cache::Empty {

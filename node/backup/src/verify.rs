@@ -1,5 +1,7 @@
-//! Verifies a backup by restoring it to a scratch directory on the volume's disk. If the volume has
-//! not changed since the backup, the restored files are also compared with the volume's.
+//! Verifies a volume's backup by restoring it to a scratch directory on the volume's disk. If the
+//! volume has not changed since the backup, the restored files are also compared with the volume's
+//! files. A backup records a *fingerprint* of the volume, which shows whether the volume has
+//! changed since.
 
 use caravel_backup::job::Outcome;
 
@@ -11,6 +13,7 @@ use crate::restic::{damage, snapshot};
 use crate::volume::capture;
 use crate::volume::checksum::checksum;
 
+/// Verifies the backup `id`, or the volume's newest backup if `id` is `None`.
 pub(crate) fn run(
     context: &Context<'_>,
     restic: &Restic<'_>,
@@ -25,6 +28,7 @@ pub(crate) fn run(
     let missing = || id.map_or(JobError::NoBackups, |id| JobError::NoBackup(id.to_owned()));
     let (backup, fingerprint) = found.ok_or_else(missing)?;
 
+    // The scratch directory is deleted when this value is dropped.
     let scratch = Partial::new(context)?;
     let restored = scratch
         .fill(backup.bytes, |target| {
@@ -44,8 +48,8 @@ pub(crate) fn run(
     if is_unchanged() {
         let control = context.control;
         let copy = checksum(&restored, control, "reading the restored files")?;
-        // A concurrent write by a pod can make this checksum fail, so its error counts only if the
-        // volume is unchanged.
+        // A concurrent write by a pod can make this checksum fail, so the error counts only if the
+        // volume is still unchanged afterwards.
         let original = checksum(&context.source()?, control, "reading the volume");
         was_compared = is_unchanged();
         if was_compared && original? != copy {

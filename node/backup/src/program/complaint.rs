@@ -1,18 +1,20 @@
 //! Condenses a program's standard error into a short message, by keeping its first and last lines.
 //!
-//! The reason for a failure of restic may come first, before a stack trace, or last, after errors
-//! about single files and after many retries.
+//! Both ends are needed for restic, the backup program. It may print the reason for a failure
+//! first, followed by a stack trace. It may also print the reason last, after errors about single
+//! files and after many retries.
 
 use std::collections::VecDeque;
 use std::fmt;
 
-/// The byte limit for the first lines together, for the last lines together, and for a single line.
+/// A limit in bytes that applies separately to each line, to all of `first`, and to all of `last`.
 const LIMIT: usize = 400;
 
 #[derive(Default)]
 pub(crate) struct StderrSummary {
     first: Vec<String>,
     last: VecDeque<String>,
+    /// The newest message about a retry. It is shown only if there are no other lines.
     latest_retry: Option<String>,
 }
 
@@ -28,6 +30,7 @@ impl StderrSummary {
         if line.contains("returned error, retrying after") {
             self.latest_retry = Some(line);
         } else if line.is_empty() {
+            // Empty lines are dropped.
         } else if self.last.is_empty() && length(&self.first) + line.len() <= LIMIT {
             self.first.push(line);
         } else {

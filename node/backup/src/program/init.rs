@@ -1,11 +1,11 @@
-//! The init process (PID 1) of the PID namespace of restic or tar. It joins the cgroup, starts the
-//! program, and exits with its status.
+//! restic and tar each run in a PID namespace of their own, and this is its init process (PID 1).
+//! The init process joins the cgroup, starts the program, and exits with the program's status.
 //!
-//! restic records its host name and its PID in each lock. `restic unlock` removes a lock with its
-//! own host name if no process has that PID, which it tests by sending SIGHUP. In a namespace, that
-//! signal reaches no other program. But if every restic had the same PID, `unlock` would find
-//! itself under that PID and keep every lock. So `unlock` gets a low PID, and every other command a
-//! high one.
+//! restic records its host name and its PID in each repository lock. `restic unlock` removes a lock
+//! from the same host if no process has the lock's PID, which it tests by sending SIGHUP. In a PID
+//! namespace, that signal cannot hit an unrelated program. But if every restic had the same PID,
+//! `unlock` would find itself under that PID and keep every lock. So `unlock` gets a low PID, and
+//! every other command gets a high PID.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -37,6 +37,7 @@ pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode,
         return Ok((ExitCode::SUCCESS, directory::main(args)));
     }
     choose_next_pid();
+    // Use a shell's exit codes for a program that was killed or not found.
     let code = match Command::new(program).args(args).status() {
         Ok(status) => status
             .code()
@@ -49,14 +50,20 @@ pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode,
 
 fn choose_next_pid() {
     if std::env::var_os(LOW_PID).is_some() {
-        // On a kernel without `ns_last_pid`, the other commands run as PID 2. Start a thread only
-        // to use up that PID, so that `unlock` gets a different one.
+        // The variable `LOW_PID` is set for `unlock`. On a kernel without `ns_last_pid`, the other
+        // commands run as PID 2. Start a thread only to use up that PID, so that `unlock` gets a
+        // different one.
         spawn::in_parallel(|| (), || ());
         return;
     }
-    // `/proc` is the node's, so it shows this process's PID on the node. Give restic the same
-    // number, so that its messages about a lock identify the owner.
-    let outer = std::fs::read_link("/proc/self").unwrap_or_default();
-    let next = outer.to_string_lossy().parse().unwrap_or(0).max(HIGH_PID);
+    // `/proc` is still the node's, so it shows this process's PID outside the namespace. Give
+    // restic that number as its PID inside, so that the PID in restic's messages about a lock
+    // identifies a process on the node.
+    let pid_on_node = std::fs::read_link("/proc/self").unwrap_or_default();
+    let next = pid_on_node
+        .to_string_lossy()
+        .parse()
+        .unwrap_or(0)
+        .max(HIGH_PID);
     let _ = std::fs::write("/proc/sys/kernel/ns_last_pid", (next - 1).to_string());
 }

@@ -1,6 +1,8 @@
-//! A running restic or tar, with its own PID namespace and its own cgroup. Dropping it kills the program.
+//! A running restic or tar, with its own PID namespace and its own cgroup. Dropping the [`Process`]
+//! kills the program.
 //!
-//! A process that waits for a hung file system may survive SIGKILL. Its job does not wait for it.
+//! A process that is blocked on a hung file system may survive SIGKILL. The backup job then
+//! continues without waiting for that process to exit.
 
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -18,15 +20,17 @@ pub const COMMAND: &str = "backup-init";
 /// The environment variable that names the cgroup to join.
 pub(crate) const CGROUP: &str = "CARAVEL_CGROUP";
 /// The environment variable that makes the init process give the program a low PID. It is set for
-/// `restic unlock`, which must not have the PID that a stale lock records.
+/// `restic unlock`, which would take a stale lock for a live one if its own PID were the PID in
+/// that lock.
 pub(crate) const LOW_PID: &str = "CARAVEL_LOW_PID";
-/// The init process reports a missing or killed program with a shell's exit codes.
+/// The init process uses a shell's exit codes: `NOT_FOUND` for a missing program, and `SIGNALLED`
+/// plus the signal's number for a killed program.
 pub(crate) const NOT_FOUND: i32 = 127;
 pub(crate) const SIGNALLED: i32 = 128;
 /// A job waits this long for a killed program to exit.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many unkillable processes of one program may remain for one volume before new ones are
-/// refused.
+/// How many unkillable processes of one program may remain for one volume. At this number, the
+/// program is no longer started for that volume.
 const MAX_BLOCKED: usize = 8;
 
 pub(crate) struct Process {
@@ -35,8 +39,8 @@ pub(crate) struct Process {
     cgroup: String,
 }
 
-/// The parent of the programs' cgroups. It is below the cgroup `services`, so that uninstalling
-/// Caravel removes it too.
+/// The parent of the programs' cgroups. It is below the cgroup `services`, which is removed with
+/// its children when Caravel is uninstalled.
 pub(crate) fn cgroups(node: &Node) -> String {
     format!(
         "{}/services/backup",
@@ -107,6 +111,7 @@ impl Drop for Process {
         let killed = Instant::now();
         while matches!(child.try_wait(), Ok(None)) {
             if killed.elapsed() > EXIT_TIMEOUT {
+                // Leave the wait to a detached thread.
                 return spawn::reaper(move || {
                     let _ = child.wait();
                     remove_cgroup();

@@ -2,18 +2,19 @@
 //!
 //! A snapshot refers to *blobs*. The repository holds them in files called *packs*, and the *index*
 //! says which pack has which blob. A backup uploads only the blobs that the index lacks. So once a
-//! lost pack is removed from the index, a backup that reads every file uploads its blobs again, and
-//! that also repairs the earlier backups with those files.
+//! lost pack is removed from the index, a backup that reads every file uploads the lost blobs
+//! again. That also repairs the earlier backups that contain the same files.
 //!
 //! `restic check` has the same exit code for damage and for a failed request, so only the lines
 //! that are recognized here count as damage.
 
 use std::collections::BTreeSet;
 
-/// One repair names at most this many packs, because restic copies them to the node's disk.
+/// One repair names at most this many packs, because restic copies the named packs to the node's
+/// disk.
 const MAX_PACKS: usize = 64;
-/// The first version whose `repair packs` is stable. Earlier ones can only delete a whole pack,
-/// including its intact blobs.
+/// The first restic version whose `repair packs` is stable. Earlier versions can only delete a
+/// whole pack, including its intact blobs.
 const FIRST_SALVAGING_VERSION: (u32, u32) = (0, 17);
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -80,16 +81,18 @@ impl Damage {
             || !self.corrupt_packs.is_empty()
     }
 
-    /// Chooses the next repair. `was_repaired` is whether one has already run before this check.
+    /// Chooses the next repair. `was_repaired` is whether a repair has already run before this
+    /// check.
     pub fn repair(&self, version: (u32, u32), was_repaired: bool) -> Repair<'_> {
         let corrupt_packs = Vec::from_iter(self.corrupt_packs.iter().map(String::as_str));
         let may_lack_index = self.has_incomplete_snapshots && self.has_unindexed_packs;
         if self.has_corrupt_index {
-            // The cache may have an intact copy, which would hide the damage.
+            // restic's local cache may have an intact copy of the index, which would hide the
+            // damage.
             Repair::Run(vec!["rebuild-index", "--no-cache"])
         } else if !corrupt_packs.is_empty() {
-            // Repair packs before rebuilding the index, which would drop a truncated pack with its
-            // intact blobs.
+            // Repair the packs first. Rebuilding the index would drop a truncated pack, including
+            // its intact blobs.
             if version < FIRST_SALVAGING_VERSION {
                 return Repair::Impossible(corrupt_packs);
             }

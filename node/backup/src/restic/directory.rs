@@ -1,9 +1,9 @@
-//! Accesses a restic repository that is a directory and not an S3 bucket. A child process does
-//! that, because the directory may be on a network file system that hangs.
+//! Accesses a restic repository that is a directory and not an S3 bucket. A child process makes
+//! the accesses, because the directory may be on a network file system that hangs.
 //!
 //! restic must write a lock and an index before it can delete anything, which fails on a full disk.
-//! The repository therefore has a file of random bytes, the *reserve*. restic ignores it, and it is
-//! deleted to make room when the disk is full.
+//! The repository therefore has a file of random bytes, the *reserve*. restic ignores that file. It
+//! is deleted to make room when the disk is full.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -22,7 +22,7 @@ use crate::restic::listing::{self, Listing};
 pub(crate) const PROGRAM: &str = "directory";
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RESERVE: &str = "reserve";
-/// The reserve's size is that of the index plus this many bytes, up to [`MAX_RESERVE`].
+/// The reserve is this many bytes larger than restic's index, up to [`MAX_RESERVE`].
 const SPARE_BYTES: u64 = 256 << 10;
 const MAX_RESERVE: u64 = 256 << 20;
 /// The lines that the child process prints, and their meanings.
@@ -40,9 +40,11 @@ pub(crate) enum Reserve {
     Release,
 }
 
-/// Reports whether the repository is empty, and fills or releases its reserve. Fails if the base
-/// directory is missing, for example because its file system is not mounted: restic would then
-/// create it on the node's own disk.
+/// Reports whether the repository is empty, and fills or releases its reserve. The repository is
+/// the directory `BASE/NAMESPACE/CLAIM`, for one PersistentVolumeClaim.
+///
+/// Fails if the base directory is missing, for example because its file system is not mounted.
+/// restic would otherwise create the directory on the node's own disk.
 pub(crate) fn visit(
     context: &Context<'_>,
     repository: &Repository,

@@ -1,5 +1,6 @@
-//! Determines whether a restic repository has any keys or snapshots, without restic, which cannot
-//! list them if the repository's config is missing.
+//! Determines whether a restic repository has any keys or snapshots. This module lists the
+//! repository's folders directly, because restic cannot do so if the repository's config is
+//! missing.
 
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ const FOLDERS: [&str; 2] = ["keys", "snapshots"];
 /// files with other names.
 const NAME_LENGTH: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The validity of a signed URL, which equals the clock skew that S3 allows.
+/// How long a signed URL is valid. This equals the clock skew that S3 allows.
 const VALID_SECONDS: u64 = 900;
 const MAX_XML: usize = 1 << 20;
 
@@ -31,7 +32,7 @@ pub(crate) enum Listing {
     Foreign,
 }
 
-/// Classifies a repository. `names` lists one of its folders.
+/// Classifies a repository. `names` returns the file names in one of the repository's folders.
 pub(crate) fn classify(names: impl Fn(&str) -> Result<Vec<String>, Listing>) -> Listing {
     for folder in FOLDERS {
         match names(folder) {
@@ -43,7 +44,8 @@ pub(crate) fn classify(names: impl Fn(&str) -> Result<Vec<String>, Listing>) -> 
     Listing::Empty
 }
 
-/// Classifies a repository in S3. `base` is its base URL without `s3:`.
+/// Classifies a repository in S3. `base` is its base URL without the prefix `s3:`. `control`
+/// reports when the backup job is cancelled.
 pub(crate) fn in_bucket(repository: &Repository, base: &str, control: &Control) -> Listing {
     classify(|folder| {
         let url = signed_url(repository, base, folder);
@@ -75,10 +77,13 @@ fn request_listing(repository: &Repository, url: Url, control: &Control) -> Opti
     xml
 }
 
-/// The ListObjectsV2 request for a folder. `base` is `https://HOST/BUCKET/FOLDER`.
+/// Returns the signed URL of the ListObjectsV2 request for `folder`. `base` is
+/// `https://HOST/BUCKET/PREFIX`. The repository is below it, at `repository.claim`, which is
+/// `NAMESPACE/CLAIM`.
 fn signed_url(repository: &Repository, base: &str, folder: &str) -> Option<Url> {
     let mut url = Url::parse(&format!("{base}/{}/{folder}", repository.claim)).ok()?;
-    // The prefix must be the same as restic's, which decodes the path.
+    // restic percent-decodes the path, and this function does not. So give up on a path with `%`,
+    // for which the two would list different prefixes.
     if url.path().contains('%') || !matches!(url.scheme(), "http" | "https") {
         return None;
     }
@@ -88,7 +93,7 @@ fn signed_url(repository: &Repository, base: &str, folder: &str) -> Option<Url> 
     let prefix = format!("{}/", Vec::from_iter(segments).join("/"));
     let [id, secret, token, region] =
         S3_VARIABLES.map(|name| repository.variables.get(name).map(String::as_str));
-    // The signature requires this order.
+    // The signature requires the parameters in alphabetical order.
     let query = [
         ("list-type", "2"),
         ("max-keys", "100"),

@@ -19,6 +19,7 @@ pub(crate) struct Health {
     pub was_repaired: bool,
 }
 
+/// `read_data` selects the packs whose content is verified too, as `--read-data-subset` does.
 pub(crate) fn check_and_repair(
     restic: &Restic<'_>,
     read_data: Option<Subset>,
@@ -50,11 +51,12 @@ pub(crate) fn check_and_repair(
         };
         match restic.repair(&args) {
             Ok(()) => repairs += 1,
+            // The storage works, but the repository is locked or full, so the damage is real.
             Err(error) if error.is_locked() || error.is_full() => {
                 return Err(JobError::Damaged(format!("its repair failed: {error}")));
             }
-            // Do not report this as damage. The storage backend may be failing, and the check then
-            // reports every pack as lost.
+            // Do not report any other failure as damage. The storage backend may be down, which
+            // makes `restic check` report every pack as lost.
             Err(error) => return Err(error),
         }
     }

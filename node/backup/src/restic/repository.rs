@@ -2,8 +2,8 @@
 //!
 //! `restic init` can destroy an existing repository. Version 0.14 replaces the config and adds a
 //! key whenever it cannot read the config from S3, and versions before 0.17 do so if the config is
-//! missing. It therefore runs only after the storage backend has confirmed that there is no
-//! repository. A failed request is no such confirmation.
+//! missing. So `restic init` runs only after the storage backend has confirmed that there is no
+//! repository. A failed request does not count as a confirmation.
 
 use crate::error::JobError;
 use crate::restic::listing::Listing;
@@ -18,7 +18,14 @@ const NOT_FOUND: [&str; 3] = [
     "Stat: The specified bucket does not exist",
 ];
 
-/// Returns the repository's snapshots, and creates it if it does not exist.
+/// Returns the repository's snapshots, and creates the repository if it does not exist.
+///
+/// `listing` is the result of listing the repository's keys and snapshots without restic:
+///
+/// - `Empty` and `Occupied` say whether there are any.
+/// - `Unknown` means that the listing failed, so restic's own error decides.
+/// - `Foreign` means that something other than an S3 store responded, such as a proxy. restic would
+///   mistake a proxy's 404 for a missing config.
 pub(crate) fn open_or_create(
     listing: Listing,
     snapshots: impl Fn() -> Result<Vec<Snapshot>, JobError>,
@@ -35,7 +42,7 @@ pub(crate) fn open_or_create(
     }
     match init() {
         Ok(()) => Ok(Vec::new()),
-        // Another node may have created it since the listing.
+        // Another node may have created the repository since the listing.
         Err(error) => snapshots().or(Err(error)),
     }
 }

@@ -1,5 +1,5 @@
 //! restic's snapshots and their tags. A snapshot begins as a *draft*. It becomes a *backup*, with
-//! the tag `consistent`, once it is known to capture the volume at a single instant. Its
+//! the tag `consistent`, once it is known to capture the volume at a single instant. A backup's
 //! *fingerprint* is a hash of the metadata of the volume's files at that instant.
 
 use caravel_backup::Retention;
@@ -23,7 +23,8 @@ pub struct Snapshot {
     tags: Vec<String>,
 }
 
-/// The tags that make a snapshot a backup, separated by commas.
+/// The tags that make a snapshot a backup, separated by commas. `pause_ms` is how long the volume's
+/// pods were paused for the backup.
 pub(crate) fn tags(volume: &Volume, pause_ms: u128, bytes: u64, fingerprint: &str) -> String {
     let capacity = volume.capacity;
     let mut tags = format!(
@@ -47,6 +48,7 @@ impl Snapshot {
         self.tag("fingerprint=")
     }
 
+    /// Returns the snapshot as a backup, or `None` if it lacks a backup's tags.
     pub fn backup(&self) -> Option<Backup> {
         self.tag("consistent")?;
         let access_modes = self.tag("access=").unwrap_or_default();
@@ -97,8 +99,8 @@ fn backups(snapshots: &[Snapshot]) -> impl Iterator<Item = &Snapshot> {
 ///
 /// Only the snapshots of the PersistentVolume `volume` are selected. If a claim is deleted and
 /// created again, its new, empty volume shares the repository, and the new backups must not
-/// displace the old volume's. A draft is kept while it is the newest snapshot, so that its data is
-/// not uploaded again.
+/// displace the old volume's backups. A draft is kept while it is the newest snapshot, so that the
+/// next backup need not upload the draft's data again.
 pub(crate) fn expired<'a>(
     snapshots: &'a [Snapshot],
     volume: &str,
@@ -125,6 +127,7 @@ mod tests {
 
     #[test]
     fn only_the_volumes_old_backups_and_drafts_expire() {
+        // The fixture holds snapshots as an earlier release wrote them.
         let stored = include_str!("../../../../tests/upgrade/volume-backups/snapshots.json");
         let snapshots: Vec<Snapshot> = serde_json::from_str(stored).unwrap();
         let retention = Retention { last: 1, daily: 0 };
@@ -139,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_records_its_claim_and_is_found_by_either_id() {
+    fn a_backup_records_its_claims_spec_and_is_found_by_its_short_or_full_id() {
         let stored =
             include_str!("../../../../tests/upgrade/volume-backups/snapshots-with-claim.json");
         let snapshots: Vec<Snapshot> = serde_json::from_str(stored).unwrap();

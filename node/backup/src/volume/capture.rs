@@ -1,14 +1,19 @@
 //! Saves a point-in-time snapshot of a volume, while pausing its pods as briefly as possible.
 //!
-//! A *survey* is a scan of the volume while its pods run. A *pass* is one run of `restic backup`.
-//! It produces a *draft* snapshot, which is tagged as a backup once it is known to be consistent. A
-//! [`View`] is a frozen image of the volume: the metadata of all files, and copies of the changed
-//! ones in a temporary file, the *spool*. The passes are tried in this order:
+//! [`survey`] first scans the volume while its pods run. [`save`] then runs one or more *passes*. A
+//! pass is one run of `restic backup`, and produces a *draft* snapshot. The draft is tagged as a
+//! backup once it is known to be consistent. The passes are tried in this order:
 //!
 //! 1. A *live* pass saves the volume while the pods run, and is valid if they wrote nothing. It is
-//!    skipped if a busy volume has changed little since the last backup.
-//! 2. A *staged* pass pauses the pods only to record a [`View`], and uploads that afterwards.
+//!    skipped if the pods are writing, but have changed little since the last backup.
+//! 2. A *staged* pass pauses the pods only to record a [`View`], and uploads the view later.
 //! 3. If a view is impossible, a *paused* pass uploads the remaining changes during the pause.
+//!
+//! A view is a frozen image of the volume, which restic reads through FUSE. It consists of an
+//! [`Index`] with the metadata of all files, and a temporary file, the *spool*, with copies of the
+//! changed files. An [`Obstacle`] is the reason why a view is impossible. A [`Scan`] summarizes the
+//! volume: `fingerprint` is a hash of its metadata, and `changed` is its latest ctime. A [`State`]
+//! is a scan with its index.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -30,7 +35,7 @@ use crate::volume::view::{self, Connection, Index, Obstacle, Selection, Spool, S
 
 /// A write that began this many seconds before a pass is assumed to be complete.
 const WRITE_SECONDS: i64 = 10;
-/// The number of bytes by which the holes of sparse files may exceed the volume's capacity. They
+/// The number of bytes by which the holes of sparse files may exceed the volume's capacity. Holes
 /// are limited because restic reads every hole.
 const EXTRA_HOLE_BYTES: u64 = 1 << 30;
 /// If no more than this many files and bytes have changed, the live pass is skipped, because
@@ -67,6 +72,8 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
         .duration_since(UNIX_EPOCH)
         .unwrap_or_default();
     let recent_since = now.as_secs().cast_signed() - WRITE_SECONDS;
+    // Update the ctime of the files that the pods have memory-mapped, so that restic reads them
+    // again. A write through a mapping may change no timestamp.
     touch(
         &source,
         context.control,
@@ -86,8 +93,8 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
     })
 }
 
-/// Saves one snapshot that is tagged `consistent`, and may leave drafts behind. Without a parent
-/// snapshot, restic reads every file.
+/// Saves one snapshot that is tagged `consistent`, and may leave drafts behind. restic skips the
+/// files that are unchanged since the snapshot `parent`. Without a parent, it reads every file.
 pub(crate) fn save(
     context: &Context<'_>,
     restic: &Restic<'_>,
@@ -208,7 +215,8 @@ impl Passes<'_> {
     }
 
     /// Runs a staged pass that copies the files changed at or after `since`, in Unix seconds.
-    /// `may_be_torn` means that the snapshot `parent` may have read them in the middle of a write.
+    /// `may_be_torn` means that the snapshot `parent` may have read those files in the middle of a
+    /// write.
     fn staged(
         &self,
         earlier: &Index,
@@ -276,6 +284,7 @@ impl Passes<'_> {
                 index: Err(Obstacle::Size(view::MAX_BYTES)),
             },
         };
+        // `elapsed` fails if the pause has run out, which aborts the upload.
         let observe = |_| pause.elapsed().map(drop);
         let draft = self
             .restic
@@ -291,9 +300,9 @@ impl Passes<'_> {
         self.pass(draft, before)
     }
 
-    /// Tags the draft as a backup. Since version 0.17, restic needs an exclusive lock for that,
-    /// which any reader prevents. In that case the same state is saved again with the tags, which
-    /// reads no contents because the draft is its parent.
+    /// Tags the draft as a backup. Since version 0.17, `restic tag` needs an exclusive lock, which
+    /// it cannot get while anything reads the repository. In that case the view is saved as another
+    /// snapshot, with the tags. That run reads no file contents, because the draft is its parent.
     fn commit(&self, pass: &Pass) -> Result<(), JobError> {
         self.context.control.report("recording the backup");
         let Scan {
@@ -349,6 +358,7 @@ impl Passes<'_> {
         draft.completeness.map(|()| draft.id)
     }
 
+    /// Scans and indexes the volume. The details of unchanged files are taken from `earlier`.
     fn read(&self, earlier: Option<&Index>) -> Result<State, JobError> {
         view::read(&self.source, self.context.control, earlier, |_| Ok(None))
     }

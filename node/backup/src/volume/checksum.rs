@@ -1,9 +1,9 @@
 //! Computes the checksum of a directory tree, which verifies a volume that was moved to another
-//! node or restored from a backup. It covers names, contents, file types, owners, modes,
+//! node or restored from a backup. The checksum covers names, contents, file types, owners, modes,
 //! modification times, links and extended attributes.
 //!
-//! It does not depend on the file system, the order of directory entries, or holes. Sockets and
-//! SELinux labels are ignored, since a move does not copy them.
+//! The checksum does not depend on the file system, the order of directory entries, or the holes in
+//! sparse files. Sockets and SELinux labels are ignored, since a move does not copy them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -27,8 +27,11 @@ use crate::volume::scan::walk;
 const BLOCK: u64 = 1 << 16;
 static ZEROS: [u8; BLOCK as usize] = [0; _];
 
+/// Returns the checksum of the tree at `top`. Progress is reported to `control`, prefixed with
+/// `activity`, and `control` can cancel the work.
 pub(crate) fn checksum(top: &Path, control: &Control, activity: &str) -> Result<String, JobError> {
-    // The XOR of the entries' hashes, for each directory that the walk has not finished.
+    // The walk visits a directory after its entries. Until then, this map holds the XOR of those
+    // entries' hashes, by the directory's inode.
     let mut directories = BTreeMap::<_, [u8; 32]>::new();
     let inode = |stat: &Statx| (stat.stx_dev_minor, stat.stx_ino);
     let mut entry_hash = [0; 32];
@@ -80,8 +83,8 @@ fn hash_metadata(entry: &Entry<'_>) -> io::Result<Sha256> {
         Err(error) if error.kind() == io::ErrorKind::Unsupported => Vec::new(),
         names => Vec::from_iter(names?),
     };
-    // Skip the attributes that depend on the node. XFS lists each ACL a second time, under
-    // `trusted.SGI_`.
+    // Skip the attributes that differ between nodes: the project quota's ID, the SELinux label, and
+    // copies of ACLs. XFS lists each ACL a second time, under `trusted.SGI_`.
     names.retain(|name| {
         name != QUOTA_ATTRIBUTE
             && name != "security.selinux"
@@ -118,6 +121,7 @@ fn hash_content(
         let length = size.saturating_sub(offset).min(BLOCK);
         let block = &mut buffer[..length as usize];
         file.read_exact_at(block, offset)?;
+        // A block of zeros is skipped, so that it hashes the same as a hole.
         if !ZEROS.starts_with(block) {
             hash.update(offset.to_le_bytes());
             hash.update(block);

@@ -7,7 +7,8 @@ use rustix::fs::{FileType, readlinkat};
 
 /// The first version of restic that preserves symlink targets that are not UTF-8.
 const KEEPS_ALL_TARGETS: (u32, u32) = (0, 16);
-/// restic sets a file's time as a signed number of nanoseconds, which covers the years 1678 to 2261.
+/// The modification times, in Unix seconds, that restic can restore. It uses a signed number of
+/// nanoseconds, which covers the years 1678 to 2261.
 const SECONDS: RangeInclusive<i64> = i64::MIN / 1_000_000_000..=i64::MAX / 1_000_000_000 - 1;
 
 /// The name of one affected file for each kind of loss.

@@ -1,8 +1,8 @@
 //! Pauses a volume's pods with the cgroup freezer for a limited time, so that a backup is
 //! consistent.
 //!
-//! A child process, the *guard*, both freezes and thaws them, so the pause ends in time even if the
-//! daemon dies, is stopped or hangs on a disk.
+//! A child process, the *guard*, both freezes and thaws the pods. The pause therefore ends in time
+//! even if the daemon dies, is stopped, or hangs on a disk.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -25,14 +25,16 @@ pub const COMMAND: &str = "pause-guard";
 /// A file in the run directory that lists the cgroups that may be frozen, one per line.
 pub(crate) const RECORD: &str = "paused-pods";
 
-/// An active pause of a volume's pods. Dropping it resumes them.
+/// An active pause of a volume's pods. Dropping this value resumes the pods.
 pub(crate) struct Pause<'a> {
     context: &'a Context<'a>,
+    /// The pods that use the volume.
     users: Vec<VolumeUser>,
     guard: Child,
     record: PathBuf,
     started: Instant,
     limit: Duration,
+    /// Only one job may pause pods at a time, because a pod may have several volumes.
     _pausing: MutexGuard<'a, ()>,
 }
 
@@ -42,6 +44,7 @@ impl<'a> Pause<'a> {
         context.control.report("pausing the pods");
         let pausing = context.pausing.try_lock_for(Duration::from_secs(3600));
         let pausing = pausing.ok_or_else(|| JobError::Stalled("another backup".to_owned()))?;
+        // The job may have been cancelled while it waited for the lock.
         context.control.check()?;
         let users = context.users()?;
         let record = context.node.run_dir.join(RECORD);
@@ -68,11 +71,13 @@ impl<'a> Pause<'a> {
             _pausing: pausing,
         };
         pause.excuse_probes(limit);
+        // The guard prints a newline once the pods are frozen.
         let frozen = pause
             .guard
             .stdout
             .as_mut()
             .map(|pipe| pipe.read_exact(&mut [0]));
+        // If the time limit has passed, report that instead of a failed read.
         pause.elapsed()?;
         frozen
             .transpose()
@@ -103,14 +108,16 @@ impl<'a> Pause<'a> {
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        // `wait` first closes the guard's standard input, which makes it thaw the pods and exit.
+        // `wait` first closes the guard's standard input, which makes the guard thaw the pods and
+        // exit.
         let _ = self.guard.wait();
         thaw(&self.record);
         self.excuse_probes(Duration::ZERO);
     }
 }
 
-/// Freezes the recorded cgroups, prints a line, and thaws them when standard input closes or `milliseconds` have passed.
+/// The guard's main function. Freezes the cgroups that the file `record` lists, and then prints a
+/// newline. Thaws the cgroups when standard input closes or `milliseconds` have passed.
 ///
 /// # Errors
 /// The cgroups could not be frozen in that time.
@@ -126,6 +133,7 @@ pub fn guard(record: &Path, milliseconds: &str) -> io::Result<()> {
 fn freeze_until(record: &Path, deadline: Instant) -> io::Result<()> {
     let hierarchy = Hierarchy::detect();
     for cgroup in fs::read_to_string(record)?.lines() {
+        // `freeze` returns whether all the cgroup's processes are frozen yet.
         while !hierarchy.freeze(cgroup)? {
             if Instant::now() > deadline {
                 return Err(io::ErrorKind::TimedOut.into());

@@ -1,8 +1,8 @@
 //! Detects changes in a volume from its inodes' change times (ctime), as restic does.
 //!
 //! The ctime misses two kinds of write. A write through `mmap` updates the ctime only when it
-//! dirties a clean page, and a long `write` updates it before the data arrives. [`touch`] therefore
-//! updates the ctime of the files that may have received such a write.
+//! dirties a clean page, and a long `write` updates the ctime before the data arrives. [`touch`]
+//! therefore updates the ctime of the files that may have received such a write.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -23,8 +23,8 @@ const MAX_FILES: usize = 10_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
-    /// A hash of all names, inodes, sizes and ctimes. It differs after any change to a file or
-    /// directory.
+    /// A hash of all names, inodes, sizes and ctimes. The hash differs after any change to a file
+    /// or directory.
     pub fingerprint: String,
     /// The sum of the files' lengths.
     pub bytes: u64,
@@ -35,7 +35,7 @@ pub(crate) struct Scan {
 }
 
 /// Walks the tree in post-order, so `top` comes last. A mount point inside the volume is an error,
-/// since its contents would be omitted.
+/// since its contents would be omitted. The walk also fails once `control` is cancelled.
 pub(crate) fn walk(
     top: &Path,
     control: &Control,
@@ -93,6 +93,8 @@ impl Scanner {
         }
         scan.changed = scan.changed.max(time.tv_sec);
         if entry.file_type() == FileType::RegularFile {
+            // A file is visited once for each hard link, so each visit counts only a part of its
+            // size.
             let links = u64::from(stat.stx_nlink.max(1));
             let holes = stat.stx_size.saturating_sub(stat.stx_blocks * 512);
             scan.bytes = scan.bytes.saturating_add(stat.stx_size / links);
@@ -140,6 +142,7 @@ pub(crate) fn touch(
 }
 
 pub(crate) fn touch_entry(entry: &Entry<'_>) -> rustix::io::Result<()> {
+    // Setting the access time updates the ctime as a side effect.
     let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
     let times = Timestamps {
         last_access: time(UTIME_NOW),
@@ -152,8 +155,9 @@ pub(crate) fn touch_entry(entry: &Entry<'_>) -> rustix::io::Result<()> {
     }
 }
 
-/// Returns the inode numbers of the files that the pods have mapped as shared and writable. Device
-/// numbers are ignored, because btrfs reports different ones in `/proc/PID/maps` and in `stat`.
+/// Returns the inode numbers of the files that the volume's pods (`users`) have mapped as shared
+/// and writable. Device numbers are ignored, because btrfs reports different ones in
+/// `/proc/PID/maps` and in `stat`.
 pub(crate) fn mapped_inodes(users: &[VolumeUser]) -> BTreeSet<u64> {
     let processes = users.iter().flat_map(|user| &user.processes);
     let maps = processes.filter_map(|pid| File::open(format!("/proc/{pid}/maps")).ok());
@@ -164,6 +168,7 @@ pub(crate) fn mapped_inodes(users: &[VolumeUser]) -> BTreeSet<u64> {
         .collect()
 }
 
+/// Returns the inode number in a line of `/proc/PID/maps`, if the mapping is shared and writable.
 fn writable_inode(mapping: &str) -> Option<u64> {
     let mut fields = mapping.split(' ');
     let access = fields.nth(1)?;

@@ -1,15 +1,17 @@
-//! Keeps a point-in-time state of a volume readable after its pods have resumed, on file systems
-//! without snapshots (ADR 92).
+//! Provides a *view*: a point-in-time image of a volume on a file system without snapshots
+//! (ADR 92). A backup pauses the volume's pods, records the view, and resumes them. restic then
+//! uploads the view while the pods run.
 //!
-//! restic reads only the files whose metadata differs from the parent snapshot. A *view* therefore
-//! needs the metadata of every file, in the [`Index`], and the contents of only the changed ones,
-//! in the [`Spool`]. Both are filled during the pause, and restic reads them through FUSE.
+//! restic reads only the files whose metadata differs from the previous backup. A view therefore
+//! has two parts. The [`Index`] holds the metadata of every file, and the [`Spool`] holds copies of
+//! the changed files. Both are filled during the pause, and restic reads them through FUSE.
 //!
-//! For example, if a pod has changed `log` since the last backup, the pause lists all files and
-//! copies `log`. The pod may then delete the unchanged file `rows`: restic still sees its old
-//! metadata, and takes its contents from the parent. If restic does read a file that is not in the
-//! spool, the read is served from the volume itself. The view is *stale* if that file has changed
-//! since the pause, and the read fails.
+//! For example, if a pod has changed only the file `a` since the previous backup, all files are
+//! indexed and `a` is copied. If the pod then deletes `b`, restic still sees the old metadata of
+//! `b`, and takes its contents from the previous backup.
+//!
+//! If restic does read a file that is not in the spool, the read is served from the volume itself.
+//! If that file has changed since the pause, the read fails and the view becomes *stale*.
 
 mod fuse;
 mod index;
@@ -43,14 +45,16 @@ pub(crate) use stage::{Selection, stage};
 pub(crate) struct State {
     /// The volume's size, and a hash of its metadata.
     pub scan: Scan,
+    /// The index, or the reason why this volume cannot have a view.
     pub index: Result<Index, Obstacle>,
 }
 
-/// Walks the volume, and builds its scan and index. The extended attributes of unchanged files are
-/// taken from the index `earlier` instead of being read again. If `visit` modifies an entry, it
-/// must return the new metadata.
+/// Walks the volume at `root`, and builds its scan and index. `control` can cancel the walk. The
+/// extended attributes of unchanged files are taken from the index `earlier` instead of being read
+/// again. `visit` is called for each file, and must return the new metadata if it modifies the
+/// file.
 pub(crate) fn read(
-    top: &Path,
+    root: &Path,
     control: &Control,
     earlier: Option<&Index>,
     mut visit: impl FnMut(&Entry<'_>) -> Result<Option<Statx>, JobError>,
@@ -58,7 +62,7 @@ pub(crate) fn read(
     let mut scanner = Scanner::default();
     let mut indexer = Indexer::new(earlier);
     let mut failure = None;
-    let walked = walk(top, control, |entry| {
+    let walked = walk(root, control, |entry| {
         let changed = visit(entry).map_err(|error| {
             failure = Some(error);
             io::Error::from(io::ErrorKind::Other)
@@ -78,6 +82,7 @@ pub(crate) fn read(
 }
 
 pub(crate) struct View {
+    /// The volume's root directory.
     top: File,
     index: Index,
     /// The positions of the index's records, sorted by parent directory and name.
@@ -97,8 +102,8 @@ impl View {
         })
     }
 
-    /// Fails if the view is stale, or if its spool has pushed the disk below the eviction
-    /// threshold.
+    /// Fails if the view is stale, or if its spool has pushed the disk's free space below the
+    /// eviction threshold.
     pub fn check(&self) -> Result<(), Obstacle> {
         if self.is_stale.load(Ordering::Relaxed) {
             return Err(Obstacle::Stale);
@@ -127,7 +132,8 @@ impl View {
     }
 }
 
-/// Opens a regular file only if it is the expected one, since a pod may have put a device or a symbolic link in its place.
+/// Opens a regular file only if it still has this `inode` and the ctime `changed`. A pod may have
+/// put a device or a symbolic link in the file's place.
 fn open_unchanged(
     directory: impl AsFd,
     path: impl rustix::path::Arg,

@@ -1,11 +1,13 @@
-//! Serves a *view*, the frozen image of a volume that a backup uploads, as a read-only FUSE file
-//! system, which is mounted only in restic's mount namespace.
+//! Serves a view as a read-only FUSE file system. A *view* is the point-in-time image of a volume
+//! that a backup job uploads with restic. The file system is mounted only in restic's mount
+//! namespace.
 //!
 //! The server's threads exit when that namespace and the mount's descriptor are gone.
 //!
-//! A view has the metadata of every file, but copies of only the changed files, in its *spool*. The
-//! other files are read from the volume. If such a read finds that the file has changed, the view
-//! is *stale*, and the job kills restic.
+//! A view's *index* has the metadata of every file, and `by_name` lists the index's records by
+//! parent directory and name. The view's *spool* has copies of only the files that changed since
+//! the last backup. The other files are read from the live volume. If such a read finds that the
+//! file has changed since the view was taken, the view is *stale*, and the job kills restic.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -71,7 +73,7 @@ impl Connection {
     pub fn serve(self, view: &Arc<View>) -> Result<OwnedFd, Obstacle> {
         let server = Server {
             view: Arc::downgrade(view),
-            has_attributes: (view.index.details.values()).any(|file| !file.attributes.is_empty()),
+            has_xattrs: (view.index.details.values()).any(|file| !file.attributes.is_empty()),
         };
         let config = fuser::Config::default();
         let session = Session::from_fd(server, self.device.into(), SessionACL::Owner, config);
@@ -84,7 +86,7 @@ impl Connection {
 
 struct Server {
     view: Weak<View>,
-    has_attributes: bool,
+    has_xattrs: bool,
 }
 
 impl Server {
@@ -100,8 +102,8 @@ impl Server {
 }
 
 /// Converts between FUSE's and the volume's inode numbers. restic compares inode numbers with those
-/// in the parent snapshot, so they must stay the same. Only the root's number is swapped with 1,
-/// which FUSE requires for its root.
+/// in its previous snapshot, so the numbers must be the volume's own. Only the root's number is
+/// swapped with 1, which FUSE requires for its root.
 fn swap_root(view: &View, number: u64) -> u64 {
     match number {
         1 => view.index.root,
@@ -167,7 +169,8 @@ impl fuser::Filesystem for Server {
         // With asynchronous direct I/O, the kernel would split a large read into several requests,
         // and on a stale view each of them would wait for `STALE_READ_DELAY`.
         config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
-        // A listing then carries the files' metadata, which saves a request for each.
+        // With READDIRPLUS, a listing carries the files' metadata, which saves a request for each
+        // file.
         let added = config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS);
         added.map_err(|_| io::ErrorKind::Unsupported.into())
     }
@@ -216,7 +219,7 @@ impl fuser::Filesystem for Server {
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
-        // Bypass the page cache, which already holds the originals.
+        // Bypass the page cache, which already holds the volume's own files.
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
@@ -237,8 +240,8 @@ impl fuser::Filesystem for Server {
         match contents {
             Ok(contents) => reply.data(&contents),
             Err(errno) => {
-                // Delay the error, since restic would save a snapshot without the file. The job
-                // kills restic meanwhile, and then drops the stale view.
+                // Delay the error. If restic received it, restic would save a snapshot without the
+                // file. The job kills restic meanwhile, and then drops the stale view.
                 let failed = Instant::now();
                 while self.view.strong_count() > 0 && failed.elapsed() < STALE_READ_DELAY {
                     std::thread::sleep(POLL);
@@ -323,8 +326,9 @@ impl fuser::Filesystem for Server {
     }
 
     fn listxattr(&self, _: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
-        if !self.has_attributes {
-            // After ENOSYS the kernel sends no more of these, which saves a request for each file.
+        if !self.has_xattrs {
+            // After ENOSYS the kernel sends no more `listxattr` requests, which saves a request for
+            // each file.
             return reply.error(Errno::ENOSYS);
         }
         let names = self.with(node, |view, inode| {

@@ -1,5 +1,6 @@
-//! The *index*: the metadata of all files of a volume, in memory. A backup records it while the
-//! pods are paused, and later serves it to restic through a FUSE mount.
+//! The *index*: the metadata of all files of a volume, in memory. A backup records the index in a
+//! *walk* of the volume's directory tree while the pods are paused. It later serves the index to
+//! restic through a FUSE mount.
 
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
@@ -17,10 +18,10 @@ use rustix::io::Errno;
 use crate::error::Obstacle;
 
 /// The largest size of an index, in bytes. It protects the daemon's memory, since a tenant decides
-/// how many files a volume has. It suffices for about 500,000 files.
+/// how many files a volume has. The limit suffices for about 500,000 files.
 pub(crate) const MAX_BYTES: usize = 64 << 20;
-/// Some file systems store whole seconds, so a file that changed this close to an earlier walk may
-/// have changed again with the same ctime.
+/// Some file systems store whole seconds, so a file that changed within this many seconds before an
+/// earlier walk may have changed again without getting a new ctime.
 const GRANULARITY_SECONDS: i64 = 2;
 /// This attribute is omitted, because the kernel would return the label of the FUSE mount.
 const SELINUX_LABEL: &str = "security.selinux";
@@ -37,10 +38,13 @@ pub(super) struct Record {
     pub parent: u64,
     pub inode: u64,
     pub size: u64,
+    /// The mtime.
     pub modified: Time,
+    /// The ctime.
     pub changed: Time,
     pub mode: u16,
     pub links: u32,
+    /// The UID and the GID.
     pub owner: (u32, u32),
     /// The major and the minor number of a device.
     pub device: (u32, u32),
@@ -69,12 +73,14 @@ pub(crate) struct Index {
     pub(super) root: u64,
     /// Sorted by inode number.
     pub(super) records: Vec<Record>,
+    /// The names of all entries, concatenated.
     names: Vec<u8>,
     pub(super) details: HashMap<u64, Details>,
 }
 
 impl Index {
-    /// The number and the size of the regular files that were changed at or after this time, in Unix seconds.
+    /// Returns the number and the total size of the regular files that were changed at or after
+    /// `since`, which is in Unix seconds.
     pub fn changes_since(&self, since: i64) -> (usize, u64) {
         let files = self.records.chunk_by(|one, other| one.inode == other.inode);
         files
@@ -99,7 +105,7 @@ impl Index {
     pub(super) fn path(&self, record: &Record) -> Vec<u8> {
         let chain = std::iter::successors(Some(record), |record| self.record(record.parent));
         // Bound the loop, since directories that were moved during the walk may form a cycle. A
-        // longer path could not be opened anyway.
+        // path with more than 4096 components could not be opened anyway.
         let chain = chain.take(4096).map(|record| self.name(record));
         let mut names = Vec::from_iter(chain);
         names.reverse();
@@ -124,7 +130,9 @@ impl Index {
 pub(super) struct Indexer<'a> {
     index: Result<Index, Obstacle>,
     earlier: Option<&'a Index>,
+    /// The device of the volume's file system, taken from the first entry.
     device: Option<(u32, u32)>,
+    /// The estimated memory of the index so far.
     bytes: usize,
 }
 
@@ -177,7 +185,7 @@ impl<'a> Indexer<'a> {
             device: (stat.stx_rdev_major, stat.stx_rdev_minor),
             name: start..index.names.len() as u32,
         });
-        // The top directory comes last.
+        // The walk visits the top directory last, so its inode is the one that remains here.
         index.root = inode;
         self.bytes += size_of::<Record>() + entry.name.count_bytes();
         let device = (stat.stx_dev_major, stat.stx_dev_minor);
@@ -224,7 +232,8 @@ fn read_details(entry: &Entry<'_>) -> io::Result<Option<Details>> {
         io::Result::Ok(details)
     };
     match read() {
-        // The entry was deleted or replaced, which also changes its directory.
+        // The entry was deleted or replaced during the walk. That change also shows in its
+        // directory's ctime.
         Err(error)
             if matches!(
                 Errno::from_io_error(&error),

@@ -1,8 +1,10 @@
-//! The *spool* holds the copies of a volume's changed files, which a backup makes while the pods
-//! are paused. It is a single unnamed file, which the kernel frees even if the daemon is killed.
+//! The *spool* holds copies of a volume's recently changed files. A backup makes the copies while
+//! the pods are paused, so that it can upload them after the pods have resumed. The spool is a
+//! single unnamed file, which the kernel frees even if the daemon is killed. An `Obstacle` is a
+//! reason why the pods must stay paused during the upload instead.
 //!
-//! On XFS and btrfs, the kernel creates reflinks instead of copies. The limits on time and space
-//! apply to the measured time and free space, not to the bytes copied, so they work with either.
+//! On XFS and btrfs, the kernel creates reflinks instead of copies. Copying is therefore limited by
+//! the elapsed time and the disk's free space, and not by the number of bytes copied.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -33,8 +35,8 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    /// `directory` should be on the volume's file system. `reserve` maps its capacity to its
-    /// eviction threshold.
+    /// `directory` should be on the volume's file system. Given that file system's capacity,
+    /// `reserve` returns its eviction threshold.
     pub fn new(directory: &Path, reserve: impl Fn(u64) -> u64) -> Result<Self, Obstacle> {
         let file = tempfile::tempfile_in(directory).map_err(Obstacle::Copy)?;
         let (capacity, free) = space(&file)?;
@@ -48,12 +50,13 @@ impl Spool {
         })
     }
 
+    /// Returns the spool's file, and the offset in it of the copy of `inode`.
     pub(super) fn find(&self, inode: u64) -> Option<(&File, u64)> {
         Some((&self.file, *self.starts.get(&inode)?))
     }
 
-    /// Copies `size` bytes of `source`, skipping holes. `observe` receives the bytes of each step,
-    /// and can cancel by returning an error.
+    /// Copies `size` bytes of `source`, skipping holes. `observe` receives the number of bytes that
+    /// each step has covered, and can cancel by returning an error.
     pub(super) fn add<E: From<Obstacle>>(
         &mut self,
         mut source: &File,
@@ -91,8 +94,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Fails if the disk is below the eviction threshold. Reflinks use space only later, when the
-    /// pods overwrite their originals.
+    /// Fails if the free space is below the eviction threshold. That can happen after the copying,
+    /// because a reflink uses space only when a pod overwrites the original file.
     pub(super) fn check_reserve(&self) -> Result<(), Obstacle> {
         if self.end > 0 && space(&self.file)?.1 < self.reserve {
             return Err(Obstacle::Space);

@@ -1,6 +1,6 @@
-//! Records a *view*, a frozen image of a volume for a backup, while the pods are paused. One walk
-//! puts the metadata of every file into an [`Index`], and copies the changed files into a temporary
-//! file, the [`Spool`].
+//! Records a *view*, a frozen image of a volume for a backup, while the pods are paused. A single
+//! walk of the directory tree puts the metadata of every file into an [`Index`], and copies the
+//! changed files into a temporary file, the [`Spool`].
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -22,15 +22,16 @@ const SAMPLE: Duration = Duration::from_secs(1);
 pub(crate) struct Selection<'a> {
     /// Files that were changed at or after this time, in Unix seconds.
     pub since: i64,
-    /// Whether the backup's parent snapshot may have read those files in the middle of a write, so
-    /// that restic must read them again.
+    /// Whether the backup's parent snapshot may have caught the changed files in the middle of a
+    /// write. If so, restic must read them again.
     pub may_be_torn: bool,
     /// Files that pods have mapped for writing, by inode number.
     pub mapped: &'a BTreeSet<u64>,
 }
 
-/// Records the volume's current state, and fails if anything writes to it meanwhile. `budget`
-/// limits the time for copying.
+/// Records the volume's current state, and fails if anything writes to the volume meanwhile. `top`
+/// is the volume's root, `control` can cancel the job, and `earlier` is the index of an earlier
+/// walk. `budget` limits the time for copying.
 pub(crate) fn stage(
     top: &Path,
     control: &Control,
@@ -40,16 +41,19 @@ pub(crate) fn stage(
     budget: Duration,
 ) -> Result<(Scan, Index), JobError> {
     let started = Instant::now();
-    let expected_bytes = earlier.changes_since(selection.since).1;
-    let (mut copied, mut copying) = (0, Duration::ZERO);
+    let (_, expected_bytes) = earlier.changes_since(selection.since);
+    let (mut copied, mut copy_time) = (0, Duration::ZERO);
+    // Every change to a file from now on gets a ctime that is greater than `barrier`.
     let barrier = spool.ctime_barrier()?;
+    // `read` walks the tree. For a file that it has copied, the closure returns the metadata.
     let state = read(top, control, Some(earlier), |entry| {
         let (inode, changed) = (entry.stat.stx_ino, time(entry.stat.stx_ctime));
         if spool.find(inode).is_some() {
             return Ok(None);
         }
         // A ctime after the barrier means that something wrote during the pause, unless the file
-        // already had that ctime in the earlier index. That happens after a clock was set back.
+        // already had that ctime in the earlier index. A file can have such a future ctime after
+        // the clock was set back.
         if changed > barrier && earlier.record(inode).map(|record| record.changed) != Some(changed)
         {
             return Err(JobError::Changed);
@@ -63,9 +67,10 @@ pub(crate) fn stage(
         let mut step = Instant::now();
         let observe = |bytes| {
             copied += bytes;
-            copying += std::mem::replace(&mut step, Instant::now()).elapsed();
+            copy_time += std::mem::replace(&mut step, Instant::now()).elapsed();
             control.check()?;
-            if started.elapsed() > budget || will_exceed(budget, copying, copied, expected_bytes) {
+            if started.elapsed() > budget || will_exceed(budget, copy_time, copied, expected_bytes)
+            {
                 return Err(Obstacle::Time.into());
             }
             Ok(())
@@ -73,7 +78,7 @@ pub(crate) fn stage(
         copy(entry, is_mapped || selection.may_be_torn, spool, observe).map(Some)
     })?;
     // Wait for the clock to advance, so that the pods' next writes get a later ctime than the files
-    // touched here.
+    // whose ctime `copy` has updated.
     spool.ctime_barrier()?;
     Ok((state.scan, state.index?))
 }
@@ -100,7 +105,8 @@ fn copy(
     Ok(stat)
 }
 
-/// Whether the copies will take longer than `budget` at their rate so far. `elapsed` does not include the walk between them.
+/// Whether the copies will take longer than `budget` at their rate so far. `elapsed` is the time
+/// spent on copying, without the time for walking the tree.
 pub(super) fn will_exceed(
     budget: Duration,
     elapsed: Duration,

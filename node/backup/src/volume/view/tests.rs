@@ -1,6 +1,7 @@
 //! Compares a mounted *view*, the frozen image of a volume that a backup uploads, with the
-//! directory that it was taken from. A view has copies of only some files. It becomes *stale* when
-//! one of the other files is read after it has changed.
+//! directory that it was taken from. A view has copies of only some files, and reads the other
+//! files from the directory. The view becomes *stale* when such an uncopied file changes and is
+//! then read through the view.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -15,8 +16,9 @@ use super::*;
 
 const BUDGET: Duration = Duration::from_secs(3600);
 
-/// Applies an action to two paths from a small set, so that actions often collide. An action that
-/// does not apply does nothing.
+/// Makes one change below the directory `top`. `action` selects the operation, and `one` and
+/// `other` select its paths. There are only a few paths, so that changes often affect the same
+/// file. An operation that is not possible does nothing.
 fn change(top: &Path, (action, one, other): (u8, u8, u8)) {
     let path = |number: u8| {
         top.join(["a", "b", "d", "e", "d/a", "d/e", "d/e/-\n", "e/b"][usize::from(number)])
@@ -47,7 +49,8 @@ fn change(top: &Path, (action, one, other): (u8, u8, u8)) {
     };
 }
 
-/// Everything that restic saves, by path. Contents that cannot be read are `None`.
+/// Returns the metadata and the contents of each file by path, which is everything that restic
+/// saves. Contents that cannot be read are `None`.
 fn describe(top: &Path) -> BTreeMap<PathBuf, (String, Option<Vec<u8>>)> {
     let mut found = BTreeMap::new();
     let mut waiting = vec![PathBuf::new()];
@@ -99,6 +102,8 @@ fn take_view(
     budget: Duration,
 ) -> Result<(Scan, View), JobError> {
     let control = Control::default();
+    // Index the directory first. `stage` then copies the selected files into the spool, a temporary
+    // file.
     let earlier = read(top, &control, None, |_| Ok(None))?.index?;
     let mut spool = Spool::new(top.parent().unwrap(), |_| reserve)?;
     let selection = Selection {
@@ -119,6 +124,7 @@ fn volume() -> (tempfile::TempDir, PathBuf) {
 
 #[test]
 fn after_any_changes_a_view_shows_the_original_files_or_is_stale() {
+    // Skip the test if FUSE is not available.
     if let Err(obstacle) = Connection::open() {
         return caravel_support::skip::report(&obstacle.to_string());
     }
@@ -134,14 +140,16 @@ fn after_any_changes_a_view_shows_the_original_files_or_is_stale() {
         let mut expected = describe(&top);
         prop_assert_eq!(scan.fingerprint, crate::volume::scan::scan(&top, &Control::default()).unwrap().fingerprint);
 
-        let is_idle = after.is_empty();
+        let is_unchanged = after.is_empty();
         after.into_iter().for_each(|action| change(&top, action));
         let view = Arc::new(view);
         let mount = Connection::open().unwrap().serve(&view).unwrap();
         let shown = describe(Path::new(&format!("/proc/self/fd/{}", mount.as_raw_fd())));
         let unreadable = Vec::from_iter(shown.iter().filter(|(_, file)| file.1.is_none()).map(|(path, _)| path));
+        // The view is stale exactly if a file is unreadable. That cannot happen if all files were
+        // copied, or if nothing has changed.
         prop_assert_eq!(view.check().is_ok(), unreadable.is_empty());
-        prop_assert!(unreadable.is_empty() || !(copies_all || is_idle));
+        prop_assert!(unreadable.is_empty() || !(copies_all || is_unchanged));
         for path in unreadable {
             expected.get_mut(path).unwrap().1 = None;
         }
