@@ -1,5 +1,6 @@
-//! Tracks *attachments*: the pods that CNI plugins have connected, or may have. Each ADD is
-//! recorded on disk before it runs, and the record is removed only after its DEL.
+//! Tracks *attachments*. An attachment is a pod's connection to the network by CNI plugins. It is
+//! recorded on disk before its ADD runs, and the record is removed only after its DEL. It is *live*
+//! from a successful ADD until it is *released*, which means that only its DEL remains to be done.
 //!
 //! Pods never wait for each other's plugins. A failed DEL does not delay the pod's deletion:
 //! `retry_deletions` repeats it.
@@ -35,7 +36,8 @@ pub struct Request<'a> {
     pub netns: &'a Path,
     /// The arguments for `runtimeConfig`, by capability.
     pub capabilities: Map<String, Value>,
-    /// The pod's link, if the built-in network has already connected it.
+    /// The pod's network interface, if Caravel's built-in network has already connected the pod.
+    /// The plugins are then chained after the built-in network.
     pub builtin: Option<builtin::Link>,
     /// The node's own addresses, which no pod may get.
     pub node_addresses: &'a [IpAddr],
@@ -74,7 +76,6 @@ impl Attachments {
             });
         }
         for mut record in records {
-            // A released attachment is no longer in use, and only needs its DEL.
             record.released = !record.is_live() || !netns::exists(&record.netns);
             entries.insert(
                 record.container_id.clone(),
@@ -98,7 +99,8 @@ impl Attachments {
         self.entries.lock().is_empty()
     }
 
-    fn find<T>(&self, read: impl Fn(&Record) -> Option<T>) -> Vec<T> {
+    /// Applies `read` to every record, and collects the results that are `Some`.
+    fn filter_map_records<T>(&self, read: impl Fn(&Record) -> Option<T>) -> Vec<T> {
         self.entries
             .lock()
             .values()
@@ -109,7 +111,7 @@ impl Attachments {
     /// Returns the UID and addresses of each pod whose addresses come from a plugin, rather than
     /// from the built-in network.
     pub fn all_addresses(&self) -> Vec<(String, Vec<IpAddr>)> {
-        self.find(|record| {
+        self.filter_map_records(|record| {
             (record.is_live() && record.builtin.is_none())
                 .then(|| (record.uid.clone(), record.addresses.clone()))
         })
@@ -119,7 +121,7 @@ impl Attachments {
     pub fn addresses(&self, uid: &str) -> Option<Vec<IpAddr>> {
         let is_own =
             |record: &Record| record.uid == uid && record.is_live() && record.builtin.is_none();
-        self.find(|record| is_own(record).then(|| record.addresses.clone()))
+        self.filter_map_records(|record| is_own(record).then(|| record.addresses.clone()))
             .pop()
     }
 
@@ -140,7 +142,9 @@ impl Attachments {
             record.uid == request.uid && record.is_live() && record.builtin == request.builtin
         };
         let (path, addresses) = self
-            .find(|record| is_own(record).then(|| (record.netns.clone(), record.addresses.clone())))
+            .filter_map_records(|record| {
+                is_own(record).then(|| (record.netns.clone(), record.addresses.clone()))
+            })
             .pop()?;
         netns::is_same(&path, request.netns).then_some(addresses)
     }
@@ -154,8 +158,8 @@ impl Attachments {
     ) -> Result<Vec<IpAddr>, CniError> {
         if let Err(error) = self.delete(request.uid).await {
             // The earlier attachment could not be deleted. Do not run the same plugins again,
-            // because each attempt could leak another address. A changed configuration may be
-            // tried.
+            // because each attempt could leak another address. The ADD goes ahead only if the
+            // configuration has changed.
             let is_repeated = |record: &Record| {
                 record
                     .network
@@ -232,10 +236,13 @@ impl Attachments {
         Ok(record.addresses)
     }
 
-    /// Runs DEL for all of the pod's attachments. Their namespaces are unmounted even if that fails.
+    /// Runs DEL for all of the pod's attachments. Their network namespaces are unmounted even if
+    /// the DEL fails.
     pub async fn delete(&self, uid: &str) -> Result<(), CniError> {
         let mut outcome = Ok(());
-        for id in self.find(|record| (record.uid == uid).then(|| record.container_id.clone())) {
+        for id in self
+            .filter_map_records(|record| (record.uid == uid).then(|| record.container_id.clone()))
+        {
             outcome = outcome.and(self.release(&id).await);
         }
         outcome
@@ -243,12 +250,12 @@ impl Attachments {
 
     /// Runs DEL for every attachment, when the node is uninstalled.
     pub async fn delete_all(&self) -> Vec<CniError> {
-        let ids = self.find(|record| Some(record.container_id.clone()));
+        let ids = self.filter_map_records(|record| Some(record.container_id.clone()));
         let outcomes = futures::future::join_all(ids.iter().map(|id| self.release(id))).await;
         outcomes.into_iter().filter_map(Result::err).collect()
     }
 
-    /// Runs DEL for one attachment, and removes its record if that succeeds.
+    /// Runs DEL for one attachment, and removes its record if the DEL succeeds.
     async fn release(&self, id: &str) -> Result<(), CniError> {
         let Some(busy) = self.entries.lock().get(id).map(|entry| entry.busy.clone()) else {
             return Ok(());
@@ -262,20 +269,21 @@ impl Attachments {
             return Ok(());
         };
         let _shared = self.operations.read().await;
-        let (plugins, errors): (Vec<_>, Vec<_>) = chain::delete(&record, self.settings.timeout)
-            .await
-            .into_iter()
-            .unzip();
+        let (failed_plugins, errors): (Vec<_>, Vec<_>) =
+            chain::delete(&record, self.settings.timeout)
+                .await
+                .into_iter()
+                .unzip();
         let unmounted =
             blocking(|| netns::remove(&record.netns)).map_err(failed("remove", &record.netns));
         let Some(error) = errors.into_iter().next().or(unmounted.err()) else {
             self.forget(id);
             return Ok(());
         };
-        // Keep only the plugins whose DEL failed, so that a retry runs only those.
-        if record.network.plugins != plugins {
-            record.network.plugins = plugins;
-            // If saving fails, the next daemon merely repeats more of the DEL.
+        // Keep only the plugins whose DEL failed, so that a retry skips the others.
+        if record.network.plugins != failed_plugins {
+            record.network.plugins = failed_plugins;
+            // If saving fails, a restarted daemon merely runs DEL again for plugins that succeeded.
             let _ = record.save(&self.directory);
             if let Some(entry) = self.entries.lock().get_mut(id) {
                 entry.record = record;
@@ -289,9 +297,10 @@ impl Attachments {
         self.entries.lock().remove(id);
     }
 
-    /// Runs the DELs that are due. Returns the failures, each with its pod as `namespace/name`.
+    /// Runs DEL for every released attachment. Returns the failures, each with its pod as
+    /// `namespace/name`.
     pub async fn retry_deletions(&self) -> Vec<(String, CniError)> {
-        let due = self.find(|record| {
+        let due = self.filter_map_records(|record| {
             record.released.then(|| {
                 (
                     record.container_id.clone(),
@@ -330,13 +339,15 @@ impl Attachments {
             return Some(Ok(()));
         }
         let _exclusive = self.operations.try_write().ok()?;
-        let valid = self.find(|record| (!record.released).then(|| record.container_id.clone()));
+        let valid = self
+            .filter_map_records(|record| (!record.released).then(|| record.container_id.clone()));
         Some(chain::collect_garbage(network, &self.settings.bin_dirs, &valid, GC_TIMEOUT).await)
     }
 }
 
-/// Checks the addresses that an ADD returned. Chained plugins must keep the built-in network's
-/// addresses. Otherwise there must be an address, and neither the node nor another pod may have it.
+/// Checks the addresses that an ADD returned. Plugins that are chained after the built-in network
+/// must keep that network's addresses. Standalone plugins must return at least one address, and no
+/// address may belong to the node or to another pod.
 fn check_addresses(
     record: &Record,
     node_addresses: &[IpAddr],

@@ -1,7 +1,8 @@
-//! Presents the built-in network as the CNI plugin `caravel`, so that other plugins can chain onto
-//! it or delegate to it.
+//! Presents Caravel's built-in pod network as the CNI plugin `caravel`, so that other plugins can
+//! be chained after this plugin or delegate to it.
 //!
-//! The node has connected the pod before any plugin runs, so this one only describes the interface.
+//! The node has connected the pod before any plugin runs, so this plugin only describes the pod's
+//! interface. It reads that from the pod's `Record`, a file in the directory `records`.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -19,7 +20,8 @@ use crate::{CniError, INTERFACE, Settings, failed};
 
 /// The hidden subcommand that the plugin's script runs.
 pub const COMMAND: &str = "cni-plugin";
-/// The index in `VERSIONS` of the oldest supported version. Earlier ones cannot be chained.
+/// The index in `VERSIONS` of the oldest supported version. Earlier CNI versions do not support
+/// chaining.
 const OLDEST: usize = 2;
 /// The default configuration. It has version 0.4.0, because some plugins that are still common do
 /// not support 1.0.0.
@@ -42,8 +44,9 @@ pub fn install_config(settings: &Settings) -> Result<(), CniError> {
     replace(&path, DEFAULT_CONFIG, 0o644).map_err(failed("write", &path))
 }
 
-/// Installs the plugin's executable, which only delegating plugins such as Multus need. It is a
-/// script, because a symlink would not resolve inside their container.
+/// Installs the plugin's executable, which only delegating plugins such as Multus need. The
+/// executable is a script, because a symlink would not resolve inside the delegating plugin's
+/// container.
 pub fn install_plugin(settings: &Settings, program: &Path, records: &Path) -> Result<(), CniError> {
     let Some(path) = settings
         .bin_dirs
@@ -107,6 +110,7 @@ pub(crate) fn result(record: &Record, version: &str) -> Option<Value> {
         } else {
             ("6", "::/0")
         };
+        // `interface` is an index into `interfaces` below.
         let mut entry = json!({"address": IpNet::from(*ip), "gateway": gateway, "interface": 1});
         if version_index(version) < version_index("1.0.0") {
             entry["version"] = family.into();
@@ -119,8 +123,9 @@ pub(crate) fn result(record: &Record, version: &str) -> Option<Value> {
     Some(json!({"cniVersion": version, "interfaces": interfaces, "ips": ips, "routes": routes}))
 }
 
-/// Implements the plugin. Returns what to print for these environment variables and this input: a
-/// result, if there is one, or an error with one of the specification's codes.
+/// Implements the plugin. `variable` reads an environment variable, and `input` is the plugin's
+/// stdin. Returns the JSON to print: either a result, which some commands do not have, or an error
+/// with one of the CNI specification's codes.
 pub fn respond(
     records: &Path,
     variable: impl Fn(&str) -> String,
@@ -164,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_its_own_script_is_replaced_or_removed() {
+    fn only_the_plugins_own_script_is_replaced_or_removed() {
         let directory = tempfile::tempdir().unwrap();
         let path = |name: &str| directory.path().join(name);
         let settings = Settings {

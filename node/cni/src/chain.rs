@@ -1,5 +1,8 @@
 //! Runs the CNI operations (ADD, DEL, STATUS and GC) on a list of plugins: it builds each plugin's
-//! input, and calls them in the specified order.
+//! input, and calls the plugins in the order that the CNI specification requires.
+//!
+//! A `Network` is a CNI network configuration with its list of plugins. A `Record` describes one
+//! pod's attachment to a network.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -68,6 +71,8 @@ impl<'a> Operation<'a> {
         fields: &[(&str, &Value)],
     ) -> Result<Vec<u8>, PluginError> {
         let version = &self.network.cni_version;
+        // The built-in plugin is not a program. The node has already connected the pod, so this
+        // only describes the pod's interface.
         if type_of(plugin) == builtin::NAME {
             let result = self
                 .record
@@ -82,6 +87,8 @@ impl<'a> Operation<'a> {
                 .iter()
                 .map(|(key, value)| ((*key).to_owned(), (*value).clone())),
         );
+        // Pass the plugin the runtime values, such as port mappings, for which it declares a
+        // capability.
         let offered = self.record.iter().flat_map(|record| &record.capabilities);
         let taken = offered.filter(|(name, _)| has_capability(plugin, name));
         let taken = Map::from_iter(taken.map(|(name, value)| (name.clone(), value.clone())));
@@ -129,7 +136,7 @@ pub(crate) async fn add(record: &Record, timeout: Duration) -> Result<AddResult,
 
 /// Runs DEL in reverse order, and returns the failed plugins in the list's order. Unlike libcni, it
 /// continues after a failure, so that a broken plugin at the end of the list cannot keep the first
-/// from releasing the address.
+/// plugin from releasing the pod's IP address.
 pub(crate) async fn delete(record: &Record, timeout: Duration) -> Vec<(Plugin, CniError)> {
     let operation = Operation::on(record, "del", timeout);
     let cached = record
@@ -149,7 +156,7 @@ pub(crate) async fn delete(record: &Record, timeout: Duration) -> Vec<(Plugin, C
 }
 
 /// Whether a DEL error only means that nothing was left to delete. containerd treats these messages
-/// as success, so plugins have no reason to stop returning them.
+/// as success, so existing plugins can be expected to keep returning them.
 fn is_already_deleted(message: &str, record: &Record) -> bool {
     message.contains("not found")
         || message.contains("no such file or directory") && !netns::exists(&record.netns)

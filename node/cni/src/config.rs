@@ -1,4 +1,5 @@
-//! Selects and parses the node's CNI network configuration file.
+//! Selects and parses the node's CNI network configuration file. The *built-in network* is
+//! Caravel's own pod network, after which other plugins can be chained.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -13,8 +14,8 @@ pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
 
 /// The name of the built-in network and of its plugin.
 pub const BUILTIN: &str = "caravel";
-/// The built-in network's file. It sorts first, so that the installers of chained plugins, which
-/// extend the first file, choose it even if files of other networks are left over.
+/// The built-in network's file. The installers of chained plugins extend the first file by name.
+/// This name sorts first, so they choose it even if files of other networks are left over.
 pub const BUILTIN_FILE: &str = "00-caravel.conflist";
 /// The supported versions of the specification, in ascending order.
 pub(crate) const VERSIONS: [&str; 7] = [
@@ -61,8 +62,8 @@ impl Network {
         self.has_field(&|key, text| key == "clusterNetwork" && text.contains(word))
     }
 
-    /// Whether the network uses the built-in plugin, also as Multus's default network, which may be
-    /// given by path or by name.
+    /// Whether the network uses the built-in plugin, either directly or as Multus's default
+    /// network. Multus may refer to that network by path or by name.
     fn uses_builtin(&self) -> bool {
         self.has_plugin(BUILTIN)
             || self.has_field(&|key, text| {
@@ -70,6 +71,7 @@ impl Network {
             })
     }
 
+    /// Whether `matches` accepts the key and value of any string field of a plugin, at any depth.
     fn has_field(&self, matches: &dyn Fn(&str, &str) -> bool) -> bool {
         fn find(key: &str, value: &Value, matches: &dyn Fn(&str, &str) -> bool) -> bool {
             match value {
@@ -119,9 +121,9 @@ pub fn first(directory: &Path) -> Result<Network, ConfigError> {
     found.unwrap_or_else(|| Err(ConfigError::Absent(directory.to_owned())))
 }
 
-/// Loads the configuration for running plugins after the built-in network: the first other file
-/// that builds on the built-in network, or else the node's own file. Files of other networks are
-/// ignored.
+/// Loads the configuration for running plugins after the built-in network: the first file other
+/// than [`BUILTIN_FILE`] that uses the built-in plugin, or else [`BUILTIN_FILE`] itself. Files of
+/// other networks are ignored.
 pub fn chained(directory: &Path) -> Result<Network, ConfigError> {
     let own = directory.join(BUILTIN_FILE);
     for path in files(directory, &["conf", "conflist", "json"])? {
@@ -225,6 +227,7 @@ fn load(path: &Path) -> Result<Network, ConfigError> {
     {
         plugins = vec![object.clone()];
     } else if !is_set("loadOnlyInlinedPlugins") {
+        // Further plugins may be configured in a directory that is named after the network.
         for file in files(&path.with_file_name(&header.name), &["conf"])?
             .iter()
             .take(MAX_PLUGINS + 1)
@@ -250,6 +253,7 @@ fn load(path: &Path) -> Result<Network, ConfigError> {
     }
     let unversioned = header.cni_version.is_empty() && header.cni_versions.is_empty();
     let offered = header.cni_versions.iter().chain([&header.cni_version]);
+    // A file that names no version gets the oldest one.
     let newest = offered
         .filter_map(|version| version_index(version))
         .max()

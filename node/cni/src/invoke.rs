@@ -98,8 +98,8 @@ pub(crate) async fn run(
         .unwrap_or(Err(PluginError::TimedOut(timeout)))
 }
 
-/// The process group of a plugin and of the plugins that it calls. Dropping it kills them if the
-/// plugin has not been reaped.
+/// The process group of a plugin and of the plugins that it calls. Dropping this value kills the
+/// whole group, unless the plugin has already been reaped.
 struct Group(Child);
 
 impl Group {
@@ -134,8 +134,8 @@ impl Group {
             Ok(bytes)
         };
         let ((), output, log) = tokio::try_join!(write, output, log)?;
-        // Reap the plugin last. Until then its process group ID cannot be reused, so killing it is
-        // safe.
+        // Reap the plugin last. Until then its process group ID cannot be reused, so `drop` can
+        // safely kill the group.
         let status = self.0.wait().await?;
         if status.success() {
             return Ok(output);
@@ -173,9 +173,10 @@ fn failure(status: ExitStatus, output: &[u8], log: &[u8]) -> PluginError {
     }
 }
 
-/// Kills the plugins that a dead daemon left running, selected by their `CNI_CONTAINERID` and
-/// `CNI_COMMAND`. An ADD could otherwise allocate an address after its DEL, and a DEL could hold
-/// its lock or its namespace forever.
+/// Kills the plugins that a previous daemon left running. `is_abandoned` selects them by their
+/// `CNI_CONTAINERID` and `CNI_COMMAND`. Otherwise a leftover ADD could allocate an address after
+/// the container's DEL has run, and a leftover DEL could hold a lock or the network namespace
+/// forever.
 pub(crate) fn kill_abandoned(is_abandoned: impl Fn(&str, &str) -> bool) {
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Ok(pid) = process.file_name().to_string_lossy().parse() else {
@@ -191,8 +192,8 @@ pub(crate) fn kill_abandoned(is_abandoned: impl Fn(&str, &str) -> bool) {
         if let (Some(id), Some(command)) = (value("CNI_CONTAINERID="), value("CNI_COMMAND="))
             && is_abandoned(id, command)
         {
-            // Kill the plugin's whole process group, which includes a delegate that is just
-            // starting.
+            // Kill the plugin's whole process group, to include any plugin that it has just
+            // started.
             let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }

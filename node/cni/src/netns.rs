@@ -1,5 +1,5 @@
-//! Mounts pods' network namespaces under `/run/netns`, where the agents of plugins and service
-//! meshes expect them.
+//! Mounts pods' network namespaces under `/run/netns`, where the agents of CNI plugins and of
+//! service meshes expect them.
 
 use std::fs::{self, File};
 use std::io;
@@ -13,8 +13,8 @@ use nix::sys::statfs::{NSFS_MAGIC, statfs};
 pub const DIRECTORY: &str = "/run/netns";
 const NONE: Option<&str> = None;
 
-/// Makes the directory a shared mount point. Otherwise, a later `ip netns add` would mount over it
-/// for the same purpose, and hide the pods' mounts in it.
+/// Makes the directory a shared mount point. Otherwise, a later `ip netns add` would make it one by
+/// bind-mounting the directory over itself, which would hide the pods' mounts.
 pub fn prepare(directory: &Path) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let share = || {

@@ -30,11 +30,13 @@ pub(crate) struct Record {
     pub name: String,
     pub uid: String,
     pub netns: PathBuf,
-    /// The configuration of the ADD. After a failed DEL, it keeps only the plugins that failed.
+    /// The network configuration that the ADD used. After a failed DEL, it lists only the plugins
+    /// whose DEL failed.
     pub network: Network,
     pub bin_dirs: Vec<PathBuf>,
+    /// The arguments for `runtimeConfig`, by capability.
     pub capabilities: Map<String, Value>,
-    /// The pod's link on the built-in network, if the plugins are chained onto that.
+    /// The pod's link on Caravel's built-in network, if the plugins are chained after that network.
     pub builtin: Option<Link>,
     /// The last plugin's result. It is `None` until the ADD has succeeded.
     pub result: Option<Value>,

@@ -1,4 +1,4 @@
-//! Parses the result of a CNI ADD, in any version of the specification. Pure.
+//! Parses the result of a CNI ADD, in any version of the specification. This module does no I/O.
 
 use std::net::IpAddr;
 
@@ -28,19 +28,19 @@ struct Interface {
 struct Address {
     #[serde(alias = "ip")]
     address: IpNet,
-    /// An index of `interfaces`.
+    /// The position of the address's interface in `interfaces`.
     interface: Option<usize>,
 }
 
 pub(crate) struct AddResult {
     /// The complete result, including unknown fields, for the next plugin's `prevResult`.
     pub json: Value,
-    /// The first usable address of each IP family on the primary interface.
+    /// The first usable address of each IP family on the pod's `INTERFACE`, which is `eth0`.
     pub addresses: Vec<IpAddr>,
 }
 
-/// Parses a plugin's output. A result without a `cniVersion` gets `version`, that of its
-/// configuration.
+/// Parses a plugin's output. `version` is the `cniVersion` of the plugin's configuration, and is
+/// added to a result that has none.
 pub(crate) fn parse(output: &[u8], version: &str) -> Result<AddResult, PluginError> {
     let invalid = |reason: String| PluginError::InvalidResult {
         output: excerpt(output),

@@ -1,5 +1,6 @@
-//! Tests the parsing of CNI configurations and results, and the calls to plugins, for which shell
-//! scripts stand in.
+//! Tests the parsing of CNI configurations and results, and the calls to plugins. The plugins are
+//! shell scripts. [`Attachments`] runs the plugins and records each pod's attachment on disk, so
+//! opening it again simulates a restart of the daemon.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -50,7 +51,8 @@ impl Node {
         fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    /// Writes and loads a configuration with these plugins. Each has a capability of its own name.
+    /// Writes and loads a configuration with these plugins. Each plugin declares one capability,
+    /// which has the plugin's name.
     fn network(&self, version: &str, names: &[&str]) -> Network {
         let plugins = names
             .iter()
@@ -85,6 +87,7 @@ impl Node {
         !self.files("netns").is_empty() || !self.files("records").is_empty()
     }
 
+    /// Removes the pods' network namespaces, as a reboot does.
     fn unmount(&self) {
         self.files("netns")
             .iter()
@@ -105,11 +108,12 @@ impl Drop for Node {
     }
 }
 
+/// The script of a plugin that never finishes.
 const HANGS: &str = "sleep 600 & echo $! > pid; wait";
 
-async fn until(holds: impl Fn() -> bool) {
+async fn until(condition: impl Fn() -> bool) {
     let poll = async {
-        while !holds() {
+        while !condition() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
@@ -137,12 +141,13 @@ fn request(uid: &str) -> Request<'_> {
 }
 
 #[tokio::test]
-async fn a_list_is_added_in_order_and_deleted_in_reverse_with_the_cached_result() {
+async fn plugins_run_in_order_for_add_and_in_reverse_with_the_cached_result_for_del() {
     let Some(node) = Node::new() else { return };
     node.plugin("first", GOOD, ":");
     node.plugin("second", GOOD, ":");
     let result =
         |version: &str| json!({"cniVersion": version, "ips": [{"address": "10.42.0.2/24"}]});
+    // Version 0.3.1 passes no cached result to DEL.
     for (version, cached) in [("0.3.1", Value::Null), ("1.0.0", result("1.0.0"))] {
         let added = node
             .open()
@@ -247,6 +252,7 @@ async fn a_plugin_that_hangs_delays_no_other_pod_and_is_killed() {
     let other = async {
         let pid = node.hanging().await;
         let network = node.network("1.1.0", &["good"]);
+        // GC is skipped while an ADD is running.
         assert!(attachments.collect_garbage(&network).await.is_none());
         attachments.add(network, request("u2")).await.unwrap();
         attachments.delete("u2").await.unwrap();
@@ -268,7 +274,7 @@ async fn a_plugin_that_hangs_delays_no_other_pod_and_is_killed() {
 }
 
 #[tokio::test]
-async fn the_next_daemon_deletes_after_a_crash_or_a_reboot() {
+async fn a_restarted_daemon_runs_del_after_a_crash_or_a_reboot() {
     let Some(node) = Node::new() else { return };
     node.plugin("bad", HANGS, ":");
     let crashed = node.open();
@@ -278,6 +284,7 @@ async fn the_next_daemon_deletes_after_a_crash_or_a_reboot() {
         pid = node.hanging() => pid,
         _ = &mut interrupted => unreachable!(),
     };
+    // The crash also leaves a half-written record.
     fs::write(node.path("records/half.json"), "{").unwrap();
     assert!(node.open().retry_deletions().await.is_empty());
     until_killed(&pid).await;
@@ -299,7 +306,7 @@ async fn the_next_daemon_deletes_after_a_crash_or_a_reboot() {
 }
 
 #[tokio::test]
-async fn the_next_daemon_kills_a_del_that_hangs() {
+async fn a_restarted_daemon_kills_a_del_that_hangs() {
     let Some(node) = Node::new() else { return };
     node.plugin("bad", GOOD, HANGS);
     let crashed = node.open();
@@ -409,6 +416,7 @@ async fn status_and_gc_need_version_1_1() {
         .add(node.network("1.1.0", &["new"]), request("u1"))
         .await
         .unwrap();
+    // The plugin fails STATUS, but is only asked for it from version 1.1.0.
     for (version, is_ready) in [("1.0.0", true), ("1.1.0", false)] {
         let network = node.network(version, &["new"]);
         assert_eq!(attachments.status(&network).await.is_ok(), is_ready);
@@ -459,6 +467,8 @@ const FLANNEL: (&str, &str) = (
 #[rustfmt::skip] // a table
 fn the_first_configuration_is_selected_even_if_it_is_broken() {
     let large = " ".repeat(3 << 20);
+    // Columns: the files in the configuration directory, and a part of the expected description or
+    // error.
     let cases: &[(&[(&str, &str)], &str)] = &[
         (&[], "cni plugin not initialized"),
         (&[("0.kubeconfig", "x"), ("0.conf/x", ""), BUILTIN_CONFIG, FLANNEL], "cbr0 0.3.1: flannel."),
@@ -533,6 +543,8 @@ fn the_builtin_plugin_reads_a_record_of_an_earlier_release() {
     let expected = json!([{"version": "4", "address": "10.42.0.2/32", "gateway": "10.42.0.1", "interface": 1}]);
     assert_eq!(result["ips"], expected);
     assert_eq!(respond("DEL", "ff", "eth0", "1.0.0"), Ok(None));
+    // The CNI error codes are 3 for an unknown container, 4 for an invalid variable, and 1 for an
+    // incompatible version.
     assert_eq!(
         respond("ADD", &format!("../cni/{id}"), "eth0", "1.0.0"),
         Err(json!(3))
