@@ -44,7 +44,8 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Returns a budget with its own per-connection limit, which shares the total limit with this one.
+    /// Returns a budget that has a new per-connection limit, and shares the total limit with
+    /// `self`.
     #[must_use]
     pub fn for_another_connection(&self) -> Self {
         Self {

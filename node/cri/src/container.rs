@@ -14,6 +14,7 @@ use crate::sandbox::{Labels, Sandbox, nanos};
 pub struct Container {
     pub sandbox: Arc<Sandbox>,
     pub name: String,
+    /// The container's restart count.
     pub attempt: u32,
     pub spec: ContainerSpec,
     pub state: ContainerState,
@@ -172,7 +173,9 @@ impl Container {
     pub fn status(&self, user: Option<&User>) -> cri::ContainerStatus {
         let (exit_code, reason, finished_at) = match &self.state {
             ContainerState::Creating | ContainerState::Running(_) => (0, "", 0),
+            // The container's shim was killed, and the container with it, so no exit was recorded.
             ContainerState::Lost => (137, "Error", self.created_at()),
+            // The container was running when the machine went down.
             ContainerState::Interrupted(exit) => (exit.code, "Unknown", nanos(exit.finished_at)),
             ContainerState::Exited(exit) => {
                 let reason = match exit.code {

@@ -36,7 +36,9 @@ const STAGES: [Stage; 4] = [
     Stage::Deleted,
 ];
 
-/// A change that the runtime has made. It may be reported twice, and an exit may arrive before its start or after its removal.
+/// A change that the runtime has made. A change may be reported twice, and a container's exit may
+/// arrive before its start or after its removal. `pod` is the pod's UID, and `id` is the
+/// container's ID.
 #[derive(Clone, Debug)]
 pub enum Transition {
     SandboxCreated { pod: String },
@@ -75,7 +77,8 @@ pub struct Event {
     pub stage: Stage,
 }
 
-/// The pod and the last reported stage of each sandbox and container, so that a subscriber gets each stage once and in order.
+/// Maps the ID of each sandbox and container to its pod's UID and its last reported stage. With
+/// that, a subscriber gets each stage once and in order.
 pub struct Tracker(BTreeMap<String, (String, Stage)>);
 
 fn stage_of(container: &Container) -> Option<Stage> {
@@ -89,6 +92,7 @@ fn stage_of(container: &Container) -> Option<Stage> {
 impl Tracker {
     /// Starts from the current state. Stages that existing sandboxes and containers have already passed produce no events.
     pub fn new(snapshot: &Snapshot) -> Self {
+        // A sandbox has no `runtime` if only its containers from before a reboot are left.
         let sandboxes = snapshot
             .sandboxes
             .iter()
@@ -117,8 +121,8 @@ impl Tracker {
             Transition::SandboxRemoved { pod } => {
                 self.advance(&sandbox_id(&pod), None, Stage::Deleted)
             }
-            // A sandbox counts as started when its first container starts, because only then is it
-            // known to have its network.
+            // A sandbox counts as started when its first container starts, because only then is the
+            // sandbox known to have its network.
             Transition::Started { pod, id } => [sandbox_id(&pod), id]
                 .iter()
                 .flat_map(|id| self.advance(id, Some(&pod), Stage::Started))
@@ -152,7 +156,8 @@ impl Tracker {
 }
 
 impl Event {
-    /// Builds the CRI message, with the pod's statuses from `snapshot`. A sandbox that has been deleted since has only its ID and UID.
+    /// Builds the CRI message, with the pod's statuses from `snapshot`. If the sandbox no longer
+    /// exists, its status has only its ID and the pod's UID.
     pub fn message(self, snapshot: &Snapshot, now: Timestamp) -> cri::ContainerEvent {
         let sandbox = snapshot
             .sandboxes

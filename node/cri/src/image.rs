@@ -14,7 +14,8 @@ use crate::snapshot::by_prefix;
 const SHA256: &str = "sha256:";
 
 pub fn describe(image: &Image, pinned: &BTreeSet<String>) -> cri::Image {
-    // An image without a name has its bare digest as a reference, which the CRI does not list.
+    // An image without a name has its bare digest as its reference. Such references are left out,
+    // because the CRI does not list them.
     let names = (image.references.iter()).filter(|name| !name.starts_with(SHA256));
     let (repo_digests, repo_tags) = names.cloned().partition(|name| name.contains('@'));
     let user = image.config.user.split(':').next().unwrap_or_default();
@@ -86,6 +87,7 @@ pub fn find<'a>(images: &'a [Image], name: &str) -> Result<Option<&'a Image>, St
 pub fn info(configuration: &[u8]) -> BTreeMap<String, String> {
     let spec: Value = serde_json::from_slice(configuration).unwrap_or_default();
     let layers = spec["rootfs"]["diff_ids"].as_array().into_iter().flatten();
+    // Compute the ChainID of the layers, as the OCI image specification defines it.
     let chain = (layers.filter_map(Value::as_str).map(str::to_owned)).reduce(|chain, layer| {
         format!(
             "{SHA256}{}",
@@ -106,6 +108,7 @@ pub fn credential(auth: &cri::Auth, image: &Reference) -> Result<Option<Credenti
     if !server.is_empty() && server != image.registry {
         return Ok(None);
     }
+    // `of_caller` creates a credential that is marked as coming from a CRI request.
     if !auth.username.is_empty() {
         Ok(Some(Credential::of_caller(&auth.username, &auth.password)))
     } else if !auth.identity_token.is_empty() {

@@ -1,4 +1,6 @@
-//! The `info` of a verbose status. The CRI does not define its content, but tools read containerd's keys, so it uses the same ones.
+//! Builds the field `info` of a verbose CRI status of a container or a sandbox. The CRI does not
+//! define that field's content. Tools expect the keys that containerd writes, so this file uses the
+//! same keys.
 
 use std::collections::BTreeMap;
 
@@ -57,6 +59,7 @@ pub fn of_container(
 /// The `ContainerConfig` that a kubelet would have sent, as Go's `encoding/json` writes it.
 fn container_config(container: &Container, user: Option<&User>) -> Value {
     let spec = &container.spec;
+    // `declared` is the container's entry in the pod's spec, if the pod is known.
     let declared = container.declared.as_ref();
     let envs = (spec.env.iter()).map(|(key, value)| json!({"key": key, "value": value}));
     let mounts = container.mounts().into_iter().map(|mount| {
@@ -113,6 +116,8 @@ pub fn of_sandbox<'a>(
     mut containers: impl Iterator<Item = &'a Container>,
     log_directory: &str,
 ) -> BTreeMap<String, String> {
+    // This is the container runtime's sandbox. It is absent if only containers from before a reboot
+    // are left.
     let runtime = sandbox.runtime.as_ref();
     let pause = runtime.and_then(|runtime| Some(runtime.pause?.pid));
     let pid = pause.or_else(|| containers.find_map(Container::pid));

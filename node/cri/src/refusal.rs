@@ -1,5 +1,5 @@
-//! The CRI calls that a node refuses, with the reason. Only the agent creates and deletes pods and containers, so that they match the API's
-//! objects.
+//! Lists the CRI calls that a node refuses, each with its reason. Only the node's own kubelet logic
+//! creates and deletes pods and containers, so that they always match the objects in the API.
 
 use tonic::Status;
 

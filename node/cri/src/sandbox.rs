@@ -1,4 +1,4 @@
-//! A pod as a CRI sandbox.
+//! Describes a pod as a CRI sandbox.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -25,7 +25,8 @@ pub struct Sandbox {
     pub ips: Vec<IpAddr>,
 }
 
-/// Derives a sandbox ID from the pod's UID, so that it never changes. It has 64 hexadecimal digits, as tools expect.
+/// Derives a sandbox ID from the pod's UID, so that the ID never changes. The ID has 64 hexadecimal
+/// digits, as tools expect.
 pub fn sandbox_id(pod_uid: &str) -> String {
     hex::encode(Sha256::digest(pod_uid))
 }
@@ -83,7 +84,8 @@ impl Sandbox {
         annotations
     }
 
-    /// Which namespaces the pod shares with the node, among its containers, or not at all.
+    /// Says for each Linux namespace whether it is the node's, is shared by the pod's containers,
+    /// or is separate for each container.
     pub(crate) fn namespaces(&self) -> cri::NamespaceOptions {
         let empty = caravel_runtime::SandboxSpec::default();
         let spec = self

@@ -15,7 +15,7 @@ pub struct Snapshot {
     pub containers: Vec<Container>,
 }
 
-/// The one item whose ID starts with `prefix`.
+/// The only item whose ID starts with `prefix`. `kind` names the type of the items in errors.
 pub(crate) fn by_prefix<'a, T>(
     kind: &str,
     items: &'a [T],
@@ -58,6 +58,7 @@ impl Snapshot {
         let container = self.container(prefix)?;
         let stopped =
             || Status::failed_precondition(format!("container {} is not running", container.id()));
+        // Only a running container has a PID.
         container.pid().map(|_| container).ok_or_else(stopped)
     }
 

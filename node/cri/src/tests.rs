@@ -1,4 +1,6 @@
 //! Tests of the CRI's lookups, filters, statuses and events, and of its limits on unread responses.
+//!
+//! A `Snapshot` is the node's sandboxes and containers at one moment.
 
 use std::sync::Arc;
 
@@ -97,6 +99,7 @@ fn an_id_may_be_any_unambiguous_prefix() {
 fn filters_of_containers_are_combined() {
     let snapshot = snapshot();
     let running = Some(cri::ContainerState::Running);
+    // An empty or `None` filter matches everything. An ambiguous prefix matches nothing.
     for (id, sandbox, state, pod_label, expected) in [
         ("", "", None, None, "aa1 b aa2"),
         ("", "", running, None, "aa1 b"),
@@ -123,7 +126,9 @@ fn filters_of_containers_are_combined() {
 }
 
 #[test]
-fn a_pod_cannot_label_itself_into_another_namespace() {
+fn a_pod_cannot_override_the_cri_namespace_label() {
+    // Both pods are in `tenant`, and have a label that claims `kube-system`. `expected` is the
+    // number of sandboxes that match.
     let snapshot = snapshot();
     for (key, value, expected) in [
         ("app", "p1", 1),
@@ -140,6 +145,7 @@ fn a_pod_cannot_label_itself_into_another_namespace() {
 
 #[test]
 fn a_status_has_an_exit_code_a_reason_and_a_creation_time() {
+    // `Interrupted` means that the machine went down, and `Lost` that the container's shim died.
     for (state, code, reason) in [
         (RUNNING, 0, ""),
         (ContainerState::Creating, 0, ""),
@@ -260,6 +266,8 @@ fn a_login_is_sent_only_to_its_registry() {
 fn each_stage_is_reported_once_and_in_order() {
     let pod = || "pod".to_owned();
     let id = || "new".to_owned();
+    // The tracker turns the runtime's transitions into CRI events, and fills in any skipped stages
+    // (Created, Started, Stopped, Deleted). Each expected event is written as `id:stage`.
     let mut tracker = Tracker::new(&snapshot());
     for (transition, expected) in [
         (Transition::SandboxCreated { pod: pod() }, "sandbox:Created"),
@@ -329,11 +337,14 @@ fn unread_cri_responses_are_bounded_for_each_connection_and_for_all() {
     let response = Bytes::from(vec![0; 1 << 20]);
     let fill =
         |budget: &Budget| Vec::from_iter(std::iter::from_fn(|| budget.hold(response.clone())));
+    // A budget belongs to one connection. `hold` counts a response against it until the response
+    // is dropped, and returns `None` if it does not fit.
     let first = Budget::default();
     let unread = fill(&first);
     assert_eq!(unread.len() << 20, budget::CONNECTION_LIMIT);
     let others = Vec::from_iter((0..10).flat_map(|_| fill(&first.for_another_connection())));
     assert_eq!((unread.len() + others.len()) << 20, budget::TOTAL_LIMIT);
+    // A small response is not counted, so it is sent even when the budget is used up.
     assert!(first.hold(response.slice(..budget::SMALL)).is_some());
     drop(unread);
     assert!(first.hold(response).is_some());
