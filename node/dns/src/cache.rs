@@ -1,9 +1,9 @@
 //! Caches the answers of upstream nameservers for their TTL, at most 30 s, as CoreDNS's `cache 30`
-//! does. Pure.
+//! does. This module does no I/O.
 //!
 //! An entry serves all clients, but its size is charged to the client whose query fetched it. When
 //! the cache is full, the client with the most bytes loses its oldest entries, so one pod's flood
-//! of names evicts only its own.
+//! of names evicts only that pod's entries.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -36,11 +36,13 @@ pub(crate) struct Cache {
     entries: HashMap<Question, (u64, Arc<Entry>)>,
     /// The entries by their insertion number, each with its client.
     by_age: BTreeMap<u64, (IpAddr, Question)>,
+    /// The client and the insertion number of each entry.
     by_client: BTreeSet<(IpAddr, u64)>,
     /// The bytes charged to each client. `by_size` has the same pairs, ordered by size.
     bytes_by_client: HashMap<IpAddr, usize>,
     by_size: BTreeSet<(usize, IpAddr)>,
     bytes: usize,
+    /// The insertion number of the newest entry.
     inserted: u64,
 }
 
@@ -130,9 +132,9 @@ impl Cache {
         if self.get(question, now).is_none() {
             return Some(*oldest);
         }
-        let (_, largest) = self.by_size.last().filter(|_| self.bytes > MAX_BYTES)?;
+        let (_, largest_client) = self.by_size.last().filter(|_| self.bytes > MAX_BYTES)?;
         self.by_client
-            .range((*largest, 0)..)
+            .range((*largest_client, 0)..)
             .next()
             .map(|(_, number)| *number)
     }
@@ -215,15 +217,18 @@ mod tests {
             let entry = Entry::new(reply(code, answer, negative_ttl), 50, start);
             cache.insert([10, 42, 0, 2].into(), question(0), Arc::new(entry));
             assert!(cache.get(&question(0), after(ttl)).is_none(), "{code}");
-            if let Some(last) = ttl.checked_sub(1).map(after) {
-                let mut reply = cache.get(&question(0), last).unwrap().reply(last);
+            if let Some(last_second) = ttl.checked_sub(1).map(after) {
+                let mut reply = cache
+                    .get(&question(0), last_second)
+                    .unwrap()
+                    .reply(last_second);
                 assert!(reply.records().all(|record| record.ttl == 1), "{code}");
             }
         }
     }
 
     #[test]
-    fn a_flood_is_bounded_and_evicts_only_its_clients_names() {
+    fn a_flood_is_bounded_and_evicts_only_the_flooding_clients_entries() {
         let now = Instant::now();
         let entry = Arc::new(Entry::new(
             reply(ResponseCode::NoError, Some(30), None),

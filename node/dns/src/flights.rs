@@ -1,8 +1,8 @@
 //! Deduplicates concurrent upstream queries, like Go's `singleflight`.
 //!
-//! A *flight* is one upstream query, whose result all clients with an equal question share. This
-//! also breaks a forwarding loop: if a nameserver forwards a query back to this server, it joins
-//! the running flight instead of being sent again.
+//! A *flight* is one query to an upstream nameserver. All clients that ask the same question share
+//! its result. This also breaks a forwarding loop: if a nameserver forwards a query back to this
+//! server, the forwarded query joins the running flight instead of being sent again.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -20,7 +20,8 @@ type Flight = Arc<OnceCell<Outcome>>;
 #[derive(Default)]
 pub(crate) struct Flights(Mutex<HashMap<Question, (Flight, usize)>>);
 
-/// A guard that removes the flight when it has completed, or when its last query is cancelled.
+/// One query's wait for a flight. Dropping this guard removes the flight if the flight has
+/// completed, or if no other query waits for it.
 struct Waiter<'a> {
     flights: &'a Flights,
     question: &'a Question,
@@ -28,8 +29,8 @@ struct Waiter<'a> {
 }
 
 impl Flights {
-    /// Waits for the question's flight, and runs `fetch` if there is none. If the query that runs
-    /// `fetch` is cancelled, the next waiter takes over.
+    /// Waits for the question's flight, and runs `fetch` if no flight is running. If the query that
+    /// runs `fetch` is cancelled, the next waiter takes over.
     pub async fn join(&self, question: &Question, fetch: impl Future<Output = Outcome>) -> Outcome {
         let flight = {
             let mut flights = self.0.lock();

@@ -2,8 +2,8 @@
 //! last.
 //!
 //! As in CoreDNS's `forward`, a failed query only makes a nameserver a *suspect*, which gets health
-//! checks. It is down only if those fail, because a timeout for one name does not show that the
-//! nameserver itself is broken.
+//! checks. A suspect is *down* only if its checks fail, because a timeout for one name does not
+//! show that the nameserver itself is broken.
 
 mod exchange;
 mod nameservers;
@@ -56,8 +56,9 @@ impl Forwarder {
         }
     }
 
-    /// Returns the first NOERROR or NXDOMAIN reply, or else the last reply, with its size on the
-    /// wire. Like libc, it moves on to the next nameserver if one refuses or fails.
+    /// Forwards a query, and returns the first NOERROR or NXDOMAIN reply, or else the last reply,
+    /// with the reply's size on the wire. As in libc, the next nameserver is tried if one refuses
+    /// or fails.
     pub async fn ask(
         &self,
         question: &Question,
@@ -69,19 +70,20 @@ impl Forwarder {
         let mut queue = VecDeque::from(self.order(nameservers));
         while let Some((is_down, address)) = queue.pop_front() {
             let start = Instant::now();
+            // A nameserver that is down is tried only if no other nameserver has replied.
             if start >= deadline || is_down && last.is_some() {
                 break;
             }
             let response = exchange(question, address, transport);
             let result = timeout_at(deadline.min(start + TIMEOUT), response).await;
             // After a timeout, the query may merely have been lost, so queue the nameserver again.
-            // It is queued as down, which skips it if another nameserver has replied by then.
+            // It is queued as down, so it is skipped if another nameserver has replied by then.
             if result.is_err() {
                 queue.push_back((true, address));
             }
             let Ok(Ok((reply, size))) = result else {
                 tracing::debug!(%address, name = %question.name, "no response from a nameserver");
-                self.suspect(address);
+                self.mark_suspect(address);
                 continue;
             };
             self.metrics.forwarded(address, reply.code, start.elapsed());
@@ -112,7 +114,7 @@ impl Forwarder {
         ordered
     }
 
-    fn suspect(&self, address: SocketAddr) {
+    fn mark_suspect(&self, address: SocketAddr) {
         let last_needed = Instant::now();
         let mut suspects = self.suspects.lock();
         suspects.entry(address).or_insert(Suspect {

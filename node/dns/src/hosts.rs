@@ -22,15 +22,16 @@ impl Hosts {
         }
     }
 
-    /// Returns `None` for an unknown name, so that the next source is tried, as with CoreDNS's
-    /// `hosts` and `fallthrough`.
+    /// Returns `None` for an unknown name, so that the caller tries its next source of names.
+    /// CoreDNS's `hosts` plugin does the same with `fallthrough`.
     pub fn answer(&self, name: &str, query_type: QueryType) -> Option<Answer> {
         match query_type {
             QueryType::A | QueryType::Aaaa => {
                 Some(zone::addresses(self.addresses.get(name)?, query_type))
             }
             QueryType::Ptr => {
-                let names = self.names.get(&zone::reverse(name)?)?;
+                let ip = zone::reverse(name)?;
+                let names = self.names.get(&ip)?;
                 Some(Answer::Found(
                     names.iter().cloned().map(Data::Ptr).collect(),
                 ))

@@ -1,11 +1,12 @@
 //! The cluster's DNS server: one process on every node, which serves that node's pods.
 //!
-//! It follows the Kubernetes DNS specification (schema version 1.1.0) for names under the cluster
-//! domain, and CoreDNS's default configuration for the rest. It outlives the node daemon, and
-//! serves the last known state while no API server is reachable. It binds with SO_REUSEPORT, so
-//! that a new process can take over without a gap.
+//! The server follows the Kubernetes DNS specification (schema version 1.1.0) for names under the
+//! cluster domain, and CoreDNS's default configuration for other names. It keeps running when the
+//! node daemon stops, and serves the last known state while no API server is reachable. It binds
+//! with SO_REUSEPORT, so that a new process can take over without a gap.
 //!
-//! A query passes `server` (sockets), `message` (parsing), `lookup` (local names), then `cache` and `forward`; `resolver` joins them.
+//! A query arrives in `server` and is parsed by `message`. `resolver` then answers it from the
+//! local names (`lookup`), from the `cache`, or from an upstream nameserver (`forward`).
 
 mod cache;
 mod flights;

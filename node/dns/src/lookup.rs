@@ -1,4 +1,4 @@
-//! Answers a question from local data, or decides what to forward to the upstream nameservers.
+//! Answers a DNS question from local data, or decides what to forward to the upstream nameservers.
 //! Pure.
 
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::zone::{Answer, Data, QueryType, Zone};
 const TTL: u32 = 5;
 /// The most ExternalName Services that one query follows. This also stops CNAME loops.
 const MAX_CHAIN: usize = 8;
-/// An answer with more SRV records than this gets no glue, which would not fit a datagram anyway.
+/// An answer with more SRV records than this gets no glue (the addresses of their targets), because
+/// so many records would not fit in a datagram anyway.
 const MAX_GLUE: usize = 32;
 
 /// A snapshot of the names that this server answers itself.
@@ -24,8 +25,10 @@ const MAX_GLUE: usize = 32;
 pub struct View {
     domain: String,
     soa: Option<Record>,
-    /// The Services' names. It is `None` until Services and EndpointSlices have been listed once.
+    /// The DNS names of Services, or `None` until Services and EndpointSlices have been listed
+    /// once.
     pub zone: Option<Arc<Zone>>,
+    /// The names and addresses of the nodes.
     pub(crate) nodes: Arc<Hosts>,
     pub settings: Arc<Settings>,
 }
@@ -33,8 +36,8 @@ pub struct View {
 #[derive(Debug)]
 pub enum Lookup {
     Local(Reply),
-    /// `question` must be forwarded. `aliases` are the CNAME records that led to it, and precede
-    /// the upstream answer in the response.
+    /// `question` must be forwarded. `aliases` are the CNAME records that led to this question.
+    /// They precede the upstream answer in the response.
     Forward {
         aliases: Vec<Record>,
         question: Question,
@@ -88,11 +91,12 @@ impl View {
         Lookup::Local(Reply::empty(ResponseCode::ServFail))
     }
 
-    /// Returns `None` for a name in the cluster domain before the first list has arrived. Such a
+    /// Returns `None` for a name in the cluster domain before the Services have been listed. Such a
     /// name gets SERVFAIL, because NXDOMAIN could be wrong.
     fn answer(&self, question: &Question) -> Option<Answer> {
         let name = question.text();
         let query_type = query_type(question);
+        // The hosts that the administrator has configured take precedence.
         if let Some(fixed) = self.settings.hosts.answer(&name, query_type) {
             return Some(fixed);
         }

@@ -7,9 +7,9 @@ use rand::seq::SliceRandom as _;
 const HEADER: usize = 12;
 /// The largest UDP response, for clients that advertise this much with EDNS.
 pub(crate) const MAX_DATAGRAM: u16 = 4096;
-/// The largest TCP response. It stays below 65,535 bytes, where the DNS library would cut a message
-/// in the middle of a record.
-const MAX_STREAMED: usize = 64_000;
+/// The largest TCP response. It stays below 65,535 bytes, because at that size the DNS library
+/// would cut a message in the middle of a record.
+const MAX_TCP_RESPONSE: usize = 64_000;
 /// The size of an A record with a compressed name.
 const SMALLEST_RECORD: usize = 16;
 
@@ -19,7 +19,7 @@ pub enum Transport {
     Tcp,
 }
 
-/// The parts of a query that its answer depends on, which makes it the cache key. A client's EDNS
+/// The parts of a query that its answer depends on. This struct is the cache key. A client's EDNS
 /// options are never forwarded, so they cannot influence what other clients get from the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Question {
@@ -92,12 +92,15 @@ impl Request {
     /// response. A malformed query becomes a request without a question.
     pub fn parse(bytes: &[u8], transport: Transport) -> Option<Self> {
         let header: &[u8; HEADER] = bytes.first_chunk()?;
+        // This is the QR bit, which marks a response.
         if header[2] & 0x80 != 0 {
             return None;
         }
         let word = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-        // Allow only one question, and at most two records in each other section. Check that first,
-        // because the DNS library reserves memory for as many records as the header claims.
+        // The header has the number of questions at offset 4, and the sizes of the other three
+        // sections at 6, 8 and 10. Allow only one question, and at most two records in each other
+        // section. Check that before parsing, because the DNS library reserves memory for as many
+        // records as the header claims.
         let is_plausible = word(4) == 1 && [6, 8, 10].into_iter().all(|at| word(at) <= 2);
         let parsed = is_plausible.then(|| Message::from_vec(bytes).ok());
         let message = parsed.flatten().unwrap_or_else(|| {
@@ -112,8 +115,10 @@ impl Request {
         })
     }
 
+    /// Returns the query's question.
+    ///
     /// # Errors
-    /// The code with which the query is refused.
+    /// The response code with which the query is refused.
     pub fn question(&self) -> Result<Question, ResponseCode> {
         let message = &self.message;
         let query = message.queries.first().ok_or(ResponseCode::FormErr)?;
@@ -176,7 +181,7 @@ impl Request {
         }
         match self.transport {
             Transport::Udp => encode(response, datagram.into()),
-            Transport::Tcp => encode(response, MAX_STREAMED),
+            Transport::Tcp => encode(response, MAX_TCP_RESPONSE),
         }
     }
 }
@@ -184,6 +189,7 @@ impl Request {
 /// Encodes the message, and drops whole records until it fits into `max_size` bytes. The additional
 /// records are dropped first, because a client can do without them.
 fn encode(mut response: Message, max_size: usize) -> Vec<u8> {
+    // Start with a lower bound of the size, to avoid encoding a message that cannot fit.
     let mut size = response.answers.len() * SMALLEST_RECORD;
     loop {
         if size <= max_size {
@@ -208,6 +214,7 @@ fn encode(mut response: Message, max_size: usize) -> Vec<u8> {
                 .truncate((count * max_size / size).min(count * 7 / 8));
         }
         response.additionals.clear();
+        // The size is unknown again, so the next iteration encodes the message.
         size = 0;
     }
 }

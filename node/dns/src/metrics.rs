@@ -1,4 +1,5 @@
-//! The server's metrics, with CoreDNS's names, labels and buckets, so that its dashboards and alerts work.
+//! The DNS server's metrics. They have CoreDNS's names, labels and buckets, so that dashboards and
+//! alerts for CoreDNS work.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -14,8 +15,8 @@ use hickory_proto::rr::RecordType;
 use crate::message::{Request, Transport};
 
 #[rustfmt::skip] // a table
-const SIZES: [f64; 14] = [0., 100., 200., 300., 400., 511., 1023., 2047., 4095., 8291., 16e3, 32e3, 48e3, 64e3];
-/// The constant labels of each plugin's metrics.
+const SIZE_BUCKETS: [f64; 14] = [0., 100., 200., 300., 400., 511., 1023., 2047., 4095., 8291., 16e3, 32e3, 48e3, 64e3];
+/// The constant labels that CoreDNS puts on its server, cache and proxy metrics.
 const SERVER: &[(&str, &str)] = &[("server", "dns://:53"), ("zone", "."), ("view", "")];
 const CACHE: &[(&str, &str)] = &[("server", "dns://:53"), ("zones", "."), ("view", "")];
 const PROXY: &[(&str, &str)] = &[("proxy_name", "forward")];
@@ -64,21 +65,21 @@ impl Metrics {
         let histograms = |opts: Opts, labels: &[&str], buckets: &[f64]| {
             register(&registry, HistogramVec::new(HistogramOpts::from(opts).buckets(buckets.to_vec()), labels))
         };
-        let times: Vec<f64> = (0..16).map(|power| 0.00025 * f64::from(1 << power)).collect();
+        let time_buckets: Vec<f64> = (0..16).map(|power| 0.00025 * f64::from(1 << power)).collect();
         let version = concat!("caravel-", env!("CARGO_PKG_VERSION"));
         gauges(opts("build_info", "The version of the DNS server.", &[]), &["version"])?.with_label_values(&[version]).set(1);
         Ok(Self {
             requests: counters(opts("dns_requests_total", "Queries by protocol, IP family and type.", SERVER), &["proto", "family", "type"])?,
             dnssec_requests: counter(opts("dns_do_requests_total", "Queries with the DO bit.", SERVER))?,
-            request_size: histograms(opts("dns_request_size_bytes", "Size of queries.", SERVER), &["proto"], &SIZES)?,
-            duration: histograms(opts("dns_request_duration_seconds", "Time from query to response.", SERVER), &[], &times)?,
+            request_size: histograms(opts("dns_request_size_bytes", "Size of queries.", SERVER), &["proto"], &SIZE_BUCKETS)?,
+            duration: histograms(opts("dns_request_duration_seconds", "Time from query to response.", SERVER), &[], &time_buckets)?,
             responses: counters(opts("dns_responses_total", "Responses by code and origin.", SERVER), &["rcode", "plugin"])?,
-            response_size: histograms(opts("dns_response_size_bytes", "Size of responses.", SERVER), &["proto"], &SIZES)?,
+            response_size: histograms(opts("dns_response_size_bytes", "Size of responses.", SERVER), &["proto"], &SIZE_BUCKETS)?,
             cache_entries: gauges(opts("cache_entries", "Entries in the cache.", CACHE), &["type"])?,
             cache_requests: counter(opts("cache_requests_total", "Lookups in the cache.", CACHE))?,
             cache_hits: counters(opts("cache_hits_total", "Lookups that found an entry.", CACHE), &["type"])?,
             cache_misses: counter(opts("cache_misses_total", "Lookups that found no entry.", CACHE))?,
-            forward_duration: histograms(opts("proxy_request_duration_seconds", "Response time of upstream nameservers.", PROXY), &["to", "rcode"], &times)?,
+            forward_duration: histograms(opts("proxy_request_duration_seconds", "Response time of upstream nameservers.", PROXY), &["to", "rcode"], &time_buckets)?,
             failed_checks: counters(opts("proxy_healthcheck_failures_total", "Failed health checks of upstream nameservers.", PROXY), &["to"])?,
             all_down: counter(opts("forward_healthcheck_broken_total", "Queries for which every nameserver was down.", &[]))?,
             rejects: counter(opts("forward_max_concurrent_rejects_total", "Queries refused because too many were waiting.", &[]))?,
@@ -88,13 +89,14 @@ impl Metrics {
 
     pub fn received(&self, request: &Request, client: IpAddr) {
         let proto = proto(request);
+        // CoreDNS labels the IP family with its IANA number.
         let family = if client.to_canonical().is_ipv4() {
             "1"
         } else {
             "2"
         };
         self.requests
-            .with_label_values(&[proto, family, kind(request.kind())])
+            .with_label_values(&[proto, family, type_label(request.kind())])
             .inc();
         self.request_size
             .with_label_values(&[proto])
@@ -122,7 +124,8 @@ impl Metrics {
             .observe(took.as_secs_f64());
     }
 
-    /// Records a cache lookup. `hit` is the kind of the entry that was found.
+    /// Records a cache lookup. `hit` is the kind of the entry that was found, `success` or
+    /// `denial`. It is `None` for a miss.
     pub fn cache_lookup(&self, hit: Option<&str>) {
         self.cache_requests.inc();
         match hit {
@@ -139,6 +142,7 @@ impl Metrics {
         series.observe(took.as_secs_f64());
     }
 
+    /// Records a failed health check of an upstream nameserver.
     pub fn check_failed(&self, to: SocketAddr) {
         self.failed_checks
             .with_label_values(&[to.to_string().as_str()])
@@ -151,6 +155,7 @@ impl Metrics {
             self.cache_entries
                 .with_label_values(&[kind])
                 .set(cached(kind) as i64);
+            // Create the series, so that it is exported before the first hit.
             self.cache_hits.with_label_values(&[kind]).inc_by(0);
         }
         self.registry.text()
@@ -164,10 +169,11 @@ fn proto(request: &Request) -> &'static str {
     }
 }
 
-/// Returns the `type` label. Clients choose the type, so only the common ones get their own series.
-fn kind(kind: Option<RecordType>) -> &'static str {
+/// Returns a query's `type` label. To limit the number of series that clients can create, only the
+/// common record types get their own.
+fn type_label(record_type: Option<RecordType>) -> &'static str {
     use RecordType::{A, AAAA, ANY, CNAME, DNSKEY, DS, HTTPS, MX, NS, PTR, SOA, SRV, TXT};
-    match kind {
+    match record_type {
         Some(
             common @ (A | AAAA | ANY | CNAME | DNSKEY | DS | HTTPS | MX | NS | PTR | SOA | SRV
             | TXT),

@@ -1,5 +1,5 @@
 //! Limits the DNS server's concurrent queries or connections, in total and per client IP, so that
-//! neither one pod nor a few can take all of them.
+//! a few pods cannot use up the whole capacity.
 
 use std::net::IpAddr;
 
@@ -22,7 +22,8 @@ impl Quota {
     }
 
     /// Returns a permit unless the client is at its limit. If the total is used up, the newest
-    /// permit of the client that holds the most is revoked.
+    /// permit of the client with the most permits is revoked to make room. The request is refused
+    /// if no other client has more permits than the requester would have.
     pub fn acquire(&self, client: IpAddr) -> Option<Permit> {
         if self.pool.held_by(&client) >= self.per_client {
             return None;
@@ -35,12 +36,14 @@ impl Quota {
 mod tests {
     use super::*;
 
+    /// If the pool is full, a new client takes a permit from a client that has more.
     #[test]
     fn clients_that_fill_the_total_make_way_for_another() {
         let quota = Quota::new(4, 2);
         let acquire = |host: u8| quota.acquire([10, 42, 0, host].into());
-        // Client 1's third request exceeds its limit. Client 3 takes one of client 2's permits, and
-        // its second request is refused, because it would then hold as many as any other client.
+        // Client 1's third request exceeds its limit. Client 3's first request revokes one of
+        // client 2's permits. Client 3's second request is refused, because no other client has
+        // more permits than client 3 would have.
         let held = [1, 1, 1, 2, 2, 3, 3].map(acquire);
         let is_served =
             |permit: &Option<Permit>| permit.as_ref().is_some_and(|permit| !permit.is_revoked());

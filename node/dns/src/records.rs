@@ -1,4 +1,4 @@
-//! The DNS records of one Service, from the Service and its EndpointSlices. Pure.
+//! Computes the DNS records of one Service from the Service and its EndpointSlices, without I/O.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +19,8 @@ pub(crate) struct Port {
 /// A cluster IP, or an address of a ready endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Host {
-    /// The label below the Service's name. It is empty for a cluster IP.
+    /// The DNS label before the Service's name, such as `web-0` in `web-0.web`. The label is empty
+    /// for a cluster IP.
     pub label: Arc<str>,
     pub ip: IpAddr,
     pub ports: Arc<[Port]>,
@@ -83,7 +84,8 @@ impl Records {
         &self.hosts[start..end]
     }
 
-    /// Returns the hosts of the Service's own name: its cluster IPs, or all endpoints if it is headless.
+    /// Returns the hosts that the Service's own name resolves to: the cluster IPs, or all ready
+    /// endpoints if the Service is headless.
     pub fn own_hosts(&self) -> &[Host] {
         match self.with_label("") {
             [] => &self.hosts,
@@ -124,7 +126,8 @@ impl Port {
     }
 }
 
-/// Returns the label of an endpoint without a hostname. A label must not start or end with a hyphen (RFC 1123).
+/// Returns the DNS label of an endpoint without a hostname, such as `10-0-0-1`. A label must not
+/// start or end with a hyphen (RFC 1123), so `::1` becomes `0--1`.
 pub(crate) fn dashed(ip: IpAddr) -> String {
     let label = ip.to_string().replace(['.', ':'], "-");
     let before = if label.starts_with('-') { "0" } else { "" };
@@ -152,6 +155,8 @@ mod tests {
         from_value(json!({"metadata": metadata, "spec": {"clusterIP": cluster_ip, "ports": [{"port": 80}]}})).unwrap()
     }
 
+    /// Returns the EndpointSlice `e{number}` of the Service `s{service}`. `hosts` has the last byte
+    /// of each endpoint's IP, and the endpoint with 0 is not ready.
     fn slice(number: u32, service: u32, hosts: [u8; 2]) -> EndpointSlice {
         let labels = json!({"kubernetes.io/service-name": format!("s{service}")});
         let metadata = json!({"namespace": format!("n{}", number % 2), "name": format!("e{number}"), "labels": labels});
@@ -160,7 +165,8 @@ mod tests {
             .unwrap()
     }
 
-    /// Changes one object, and returns what a watch reports of it: an event, or a whole new list.
+    /// Stores or deletes one object at random, and returns what a watch reports: one event, or a
+    /// relist of all objects.
     fn change<K: Clone>(
         all: &mut BTreeMap<u32, K>,
         number: u32,
@@ -220,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_slice_rebuilds_one_service_however_many_there_are() {
+    fn a_changed_slice_rebuilds_only_its_own_service() {
         for count in [2, 2000] {
             let mut index = ServiceIndex::default();
             for number in 0..count {

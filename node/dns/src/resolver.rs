@@ -31,10 +31,13 @@ pub(crate) struct Resolver {
     cache: Mutex<Cache>,
     /// The upstream queries in progress, which clients with an equal question share.
     flights: Flights,
+    /// Limits the number of queries that wait for a nameserver.
     waiting: Quota,
 }
 
+/// The result of [`Resolver::begin`].
 pub(crate) enum Progress {
+    /// The packet is too short or is not a query, so it gets no response.
     Ignored,
     Answered(Vec<u8>),
     /// The query must be forwarded, by passing it to [`Resolver::finish`].
@@ -79,6 +82,7 @@ impl Resolver {
         *self.cache.lock() = Cache::default();
     }
 
+    /// Counts the unexpired cache entries of one `kind`, which is `success` or `denial`.
     pub fn cached(&self, kind: &str) -> usize {
         self.cache.lock().count(kind, Instant::now())
     }
@@ -133,8 +137,9 @@ impl Resolver {
         let fetched = self
             .flights
             .join(question, self.fetch(question, *client, request.transport));
-        // The permit is revoked if another client needs the room. This query is then refused, and
-        // another that waits for the same upstream query continues it.
+        // The permit is revoked if the quota is full and another client needs a permit. This
+        // client's query is then refused. If other clients wait for the same upstream query, one of
+        // them takes it over.
         let entry = tokio::select! {
             entry = fetched => Some(entry),
             () = waiting.permit.revoked() => None,
@@ -149,7 +154,8 @@ impl Resolver {
         };
         let reply = match entry {
             Some(entry) => prepend_aliases(waiting.aliases.clone(), entry.reply(Instant::now())),
-            // A response with only the CNAMEs would mean that the name has no address.
+            // No nameserver responded. Leave out the local CNAMEs, because a response with only
+            // CNAMEs would mean that the name has no address.
             None => Reply::empty(ResponseCode::ServFail),
         };
         self.respond(&waiting.exchange, reply, "forward")
@@ -176,6 +182,8 @@ impl Resolver {
         entry
     }
 
+    /// Encodes the response and records its metrics. `plugin` is a metric label: the name of the
+    /// CoreDNS plugin that would have answered.
     fn respond(&self, exchange: &Exchange, reply: Reply, plugin: &str) -> Vec<u8> {
         let code = reply.code;
         let response = exchange.request.respond(reply);

@@ -47,9 +47,10 @@ pub struct DnsConfig {
     pub domain: String,
     /// The upstream nameservers for all other names.
     pub nameservers: Nameservers,
+    /// Where the cluster's Services and endpoints are read from.
     pub source: caravel_endpoints::Source,
-    /// Whether another DNS process is still serving. If so, this one listens only once it has
-    /// listed the cluster's objects, so that no query fails meanwhile.
+    /// Whether an older DNS process is still serving. If so, the new process listens only once it
+    /// has listed the cluster's objects, so that no query fails meanwhile.
     pub has_predecessor: bool,
 }
 
@@ -78,12 +79,12 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), DnsError> {
     let resolver = Arc::new(Resolver::new(View::new(&config.domain), Metrics::new()?));
-    let own: Vec<IpAddr> = config.listen.iter().map(SocketAddr::ip).collect();
+    let own_addresses: Vec<IpAddr> = config.listen.iter().map(SocketAddr::ip).collect();
     let listed = watch::Sender::default();
     let stop = CancellationToken::new();
     let background = async {
         tokio::join!(
-            source::follow_nameservers(&config.nameservers, &own, &resolver, status),
+            source::follow_nameservers(&config.nameservers, &own_addresses, &resolver, status),
             source::follow_cluster(&config.source, &config.domain, &resolver, &listed, status),
             resolver.forwarder.check_health(),
         )
@@ -129,8 +130,8 @@ fn listen(
         let tcp = socket::listener(address).map_err(failed(address, "--dns-port"))?;
         spawn::start(&mut servers, serve_udp(udp, resolver.clone(), stop.clone()));
         let resolver = resolver.clone();
-        // A quota limits the connections in total and per client.
         let serve = move |stream, client| serve_tcp(stream, client, resolver.clone());
+        // The quota's arguments are the most connections in total and per client.
         spawn::start(
             &mut servers,
             accept(tcp, Quota::new(1000, 200), serve, stop.clone()),
@@ -151,8 +152,9 @@ fn listen(
 /// Serves UDP. Local and cached answers are sent from this task, and each forwarded query gets a
 /// task of its own.
 ///
-/// After `stop` is cancelled, it keeps receiving while any query is pending, because with
-/// SO_REUSEPORT the kernel sends some of the datagrams to this socket for as long as it is open.
+/// After `stop` is cancelled, the socket stays open until the pending queries are answered. New
+/// queries are served meanwhile, because with SO_REUSEPORT the kernel keeps sending a share of the
+/// datagrams to every open socket.
 async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, stop: CancellationToken) {
     let socket = Arc::new(socket);
     let mut buffer = vec![0; MAX_DATAGRAM.into()];
@@ -207,6 +209,7 @@ async fn accept<F: Future<Output = Option<()>> + Send + 'static>(
             spawn::start(&mut connections, async move {
                 tokio::select! {
                     _ = serving => {}
+                    // When the quota is full, the client with the most connections loses one.
                     () = permit.revoked() => {}
                 }
             });

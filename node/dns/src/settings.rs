@@ -1,5 +1,5 @@
 //! Parses the ConfigMap `kube-system/kube-dns`: stub zones and upstream nameservers in the format
-//! of kube-dns, and fixed hosts. Pure.
+//! of kube-dns, and fixed hosts in the format of `/etc/hosts`. This module does no I/O.
 //!
 //! An invalid entry is left out and named in `problems`; the valid entries still apply.
 
@@ -51,7 +51,7 @@ impl Settings {
     }
 
     /// Returns the nameservers of the longest stub zone that contains `name`, or else the
-    /// configured upstreams. `None` means the node's nameservers.
+    /// configured upstreams. `None` means that the node's nameservers are to be used.
     pub(crate) fn nameservers(&self, name: &str) -> Option<&[SocketAddr]> {
         let parents = name.match_indices('.').map(|(at, _)| &name[at + 1..]);
         let mut zones = std::iter::once(name).chain(parents);

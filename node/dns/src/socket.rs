@@ -1,5 +1,6 @@
-//! Opens sockets for the services that every node runs itself. They use SO_REUSEPORT, so that a new
-//! process can take over without a gap, and IP_FREEBIND, so that the address need not exist yet.
+//! Opens sockets for the services that every node runs itself, such as DNS. The sockets use
+//! SO_REUSEPORT, so that a new process can take over without a gap, and IP_FREEBIND, so that the
+//! address need not exist yet.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,7 +24,7 @@ pub(crate) fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
 /// Listens on `address`.
 ///
 /// # Errors
-/// When binding fails, as when another program has the port without SO_REUSEPORT.
+/// Binding fails, for example because another program has bound the port without SO_REUSEPORT.
 pub fn listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = bound(address, Type::STREAM)?;
     socket.listen(BACKLOG)?;
@@ -31,6 +32,7 @@ pub fn listener(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn bound(address: SocketAddr, kind: Type) -> io::Result<Socket> {
+    // This uses a socket that was reserved in advance if there is one, and otherwise a new socket.
     caravel_privileges::sockets::bind(address, kind, |socket| {
         socket.set_reuse_address(true)?;
         socket.set_reuse_port(true)?;

@@ -1,5 +1,5 @@
 //! Keeps the DNS server's data current, by watching Services and EndpointSlices, Nodes, the
-//! ConfigMap, and the node's `resolv.conf`.
+//! ConfigMap `kube-system/kube-dns`, and the node's `resolv.conf`.
 //!
 //! Lost connections are retried with growing delays; meanwhile the server answers from the last
 //! known data.
@@ -31,8 +31,8 @@ use crate::zone::Zone;
 /// Changes that arrive within this time are applied together.
 const GATHER: Duration = Duration::from_millis(20);
 const RESOLV_CONF_PERIOD: Duration = Duration::from_secs(2);
-/// How long startup waits for the ConfigMap. API servers of release 0.3.0 do not let a node read
-/// it.
+/// How long startup waits for the ConfigMap. The wait is limited because API servers of release
+/// 0.3.0 do not let a node read that ConfigMap.
 const SETTINGS_WITHIN: Duration = Duration::from_secs(3);
 
 /// The state that the server reports to its supervisor.
@@ -45,16 +45,18 @@ pub struct Status {
     pub ignored_nameservers: Vec<String>,
 }
 
-/// Which sources have been listed once.
+/// Which sources have completed their first list.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Listed {
+    /// Services and EndpointSlices.
     zone: bool,
     nodes: bool,
+    /// The ConfigMap.
     settings: bool,
 }
 
-/// Waits until the Services and the Nodes have been listed, and for a limited time for the
-/// ConfigMap.
+/// Waits until the Services and the Nodes have been listed. Then waits up to `SETTINGS_WITHIN` for
+/// the ConfigMap.
 pub(crate) async fn until_listed(listed: &watch::Sender<Listed>) {
     let mut listed = listed.subscribe();
     drop(listed.wait_for(|listed| listed.zone && listed.nodes).await);
@@ -130,7 +132,8 @@ impl<K: kube::Resource, T: PartialEq> Reduced<K, T> {
     }
 }
 
-/// Publishes all reduced objects whenever one changes.
+/// Applies `events` to a [`Reduced`] cache, and calls `publish` with the whole cache after each
+/// change.
 async fn follow<K: kube::Resource + k8s_openapi::Resource + Send + 'static, T: PartialEq>(
     events: BoxStream<'static, watcher::Result<Event<K>>>,
     reduce: fn(&K) -> T,
@@ -153,7 +156,8 @@ fn node_hosts(nodes: &BTreeMap<String, Vec<IpAddr>>) -> Hosts {
     hosts
 }
 
-/// Builds the zone once Services and slices are listed, and from then on replaces the records of the Services that change.
+/// Builds the DNS zone once Services and EndpointSlices are listed, and from then on replaces the
+/// records of the Services that change. Also keeps the records for node names up to date.
 async fn follow_zone(
     source: &Source,
     domain: &str,
@@ -184,7 +188,8 @@ async fn follow_zone(
         blocking(|| {
             let changed = Records::changed(&mut index);
             let mut view = resolver.view.write();
-            // Queries only borrow the zone under the lock, so `make_mut` copies nothing.
+            // Queries borrow the zone under the lock and never clone its `Arc`, so `make_mut`
+            // copies nothing.
             let zone = Arc::make_mut(view.zone.get_or_insert_with(|| Zone::new(domain).into()));
             for (service, records) in changed {
                 zone.set(service, records);

@@ -16,6 +16,8 @@ use crate::metrics::Metrics;
 use crate::resolver::{Progress, Resolver};
 use crate::{Settings, Transport, View, Zone};
 
+/// Builds a resolver with some Services, nodes and static hosts. `stub` is the nameserver of the
+/// stub domain `corp`.
 fn resolver(nameservers: &[SocketAddr], stub: Option<SocketAddr>) -> Resolver {
     let service = |name: &str, spec: Value| {
         serde_json::from_value(json!({"metadata": {"namespace": "ns", "name": name}, "spec": spec}))
@@ -102,8 +104,8 @@ impl Nameserver {
         self.socket.local_addr().unwrap()
     }
 
-    /// Answers every name with 192.0.2.`host`, or refuses if `host` is `None`. Before each response
-    /// it sends a stray one for another question.
+    /// Answers every name with 192.0.2.`host`, or refuses if `host` is `None`. Before each
+    /// response, it sends a stray response to a different question.
     async fn serve(&self, host: Option<u8>) {
         let mut buffer = [0; 512];
         loop {
@@ -183,7 +185,11 @@ async fn each_name_is_answered_by_its_source() {
         () = checks => {}
         _ = async { tokio::join!(refusing.serve(None), general.serve(Some(1)), stub.serve(Some(2))) } => {}
     }
-    assert_eq!(general.queries.load(SeqCst), 2, "one query for each name");
+    assert_eq!(
+        general.queries.load(SeqCst),
+        2,
+        "one query for example.test, whose second lookup is cached, and one for new.test"
+    );
     let text =
         String::from_utf8(resolver.metrics.text(|kind| resolver.cached(kind)).unwrap()).unwrap();
     for series in [
@@ -201,6 +207,7 @@ async fn an_unresponsive_nameserver_is_tried_last_until_it_responds() {
     let second = Nameserver::new().await;
     let both = [silent.address(), second.address()];
     let resolver = resolver(&both, None);
+    // Waits until `address` is the first nameserver that the resolver would try.
     let until_first = async |address| {
         let mut ticks = tokio::time::interval(std::time::Duration::from_millis(20));
         while resolver.forwarder.order(&both)[0].1 != address {
@@ -244,7 +251,7 @@ async fn addresses_rotate_and_fit_their_transport() {
 }
 
 #[tokio::test]
-async fn cluster_names_get_servfail_before_the_first_list() {
+async fn cluster_names_get_servfail_until_the_services_have_been_listed() {
     let resolver = Resolver::new(View::new("cluster.local"), Metrics::new().unwrap());
     assert_eq!(
         show(&resolver, "a.ns.svc.cluster.local", RecordType::A).await,

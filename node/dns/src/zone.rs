@@ -1,4 +1,6 @@
-//! The DNS zone of the cluster domain: answers queries from Services and EndpointSlices. Pure.
+//! The DNS zone of the cluster domain. It answers queries from the data of Services and
+//! EndpointSlices, and does no I/O. A `Host` is a Service's cluster IP, or the address of one of
+//! its ready endpoints.
 //!
 //! Follows <https://github.com/kubernetes/dns/blob/master/docs/specification.md> and, where that is
 //! silent, CoreDNS' kubernetes plugin.
@@ -74,8 +76,8 @@ pub struct Zone {
     services: HashMap<ObjectName, Records>,
     /// The number of Services in each namespace.
     namespaces: HashMap<String, usize>,
-    /// The data for PTR records: each cluster IP or endpoint address, its label below the Service's
-    /// name (empty for a cluster IP), and the Service's fully qualified name.
+    /// The data for PTR records. Each tuple has a cluster IP or endpoint address, its label
+    /// (`web-0` in `web-0.web`, or empty for a cluster IP), and the Service's fully qualified name.
     pointers: BTreeSet<(IpAddr, Arc<str>, Arc<str>)>,
 }
 
@@ -184,9 +186,10 @@ impl Zone {
     }
 
     /// Returns the PTR records of an address. A cluster IP gets only its Service's name, even if
-    /// another Service lists it as an endpoint. An endpoint without a hostname is named by its
-    /// dashed IP, as in `10-42-1-4`, but such names are left out if any Service gives the address a
-    /// hostname.
+    /// Returns the PTR records of an address. A cluster IP gets only its Service's name, even if
+    /// another Service lists that address as an endpoint. An endpoint without a hostname is named
+    /// by its dashed IP, as in `10-42-1-4`, but such names are left out if any Service gives the
+    /// address a hostname.
     fn names_of(&self, ip: IpAddr) -> Vec<Data> {
         let (mut named, mut unnamed, dashed) = (Vec::new(), Vec::new(), dashed(ip));
         let from = self.pointers.range((ip, Arc::from(""), Arc::from(""))..);
@@ -197,6 +200,7 @@ impl Zone {
                 &mut named
             };
             names.push(Data::Ptr(host_name(label, service)));
+            // The empty label of a cluster IP sorts first.
             if label.is_empty() {
                 break;
             }
@@ -224,6 +228,7 @@ impl Zone {
             let target = external.trim_end_matches('.').to_owned();
             return found_if(is_followed, || vec![Data::Cname(target)]);
         }
+        // `own_hosts` are the cluster IPs, or all ready endpoints of a headless Service.
         let (hosts, wanted) = match *below {
             [] => (records.own_hosts(), None),
             [label] => (records.with_label(label), None),
@@ -235,8 +240,8 @@ impl Zone {
         };
         let is_wanted =
             |port: &Port| wanted.is_none_or(|wanted| wanted == [&*port.name, &*port.protocol]);
-        // The hosts of one EndpointSlice share one list of ports, so each list is searched only
-        // once. The result is stored by the list's address.
+        // Find the matching port numbers. The hosts of one EndpointSlice share one list of ports,
+        // so each list is searched only once, and the result is stored under the list's pointer.
         let mut numbers = HashMap::<*const Port, BTreeSet<u16>>::new();
         let needs_ports = wanted.is_some() || query_type == QueryType::Srv;
         for host in hosts.iter().filter(|_| needs_ports) {

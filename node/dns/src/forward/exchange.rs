@@ -1,7 +1,8 @@
 //! Sends one query to one upstream nameserver.
 //!
 //! The response goes into a cache that all pods share. To prevent cache poisoning, the query's ID
-//! and source port are random and never the client's, and the response must repeat the question.
+//! and source port are random rather than copied from the client's query, and the response must
+//! repeat the question.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,8 +18,8 @@ use crate::message::{MAX_DATAGRAM, Question, Reply, Transport};
 
 /// The advertised EDNS payload size, which fits every link without fragmentation.
 const ADVERTISED_DATAGRAM: u16 = 1232;
-/// The timeout of the TCP retry after a truncated response. If TCP is filtered, the truncated
-/// response is better than none.
+/// The timeout of the TCP retry after a truncated response. If a firewall drops TCP, the
+/// truncated response is used.
 const TCP_RETRY: Duration = Duration::from_secs(1);
 
 /// Returns the nameserver's reply, and its size on the wire.
@@ -75,6 +76,7 @@ fn response_to(query: &Message, bytes: &[u8]) -> Option<(Message, usize)> {
     let response = Message::from_vec(bytes)
         .ok()
         .or_else(|| empty_if_truncated(bytes, query))?;
+    // A nameserver that rejects a query may omit the question from its response.
     let is_rejection = response.queries.is_empty()
         && matches!(
             response.metadata.response_code,

@@ -16,8 +16,8 @@ pub enum Nameservers {
 }
 
 impl Nameservers {
-    /// Returns the addresses, and the lines that were ignored. `own` are this server's addresses,
-    /// which are skipped to avoid a loop.
+    /// Returns the addresses, and the lines that were ignored. `own` has the addresses of this DNS
+    /// server. They are skipped in `resolv.conf`, to avoid a forwarding loop.
     pub(crate) fn read(&self, own: &[IpAddr]) -> (Vec<SocketAddr>, Vec<String>) {
         match self {
             Self::Fixed(addresses) => (addresses.clone(), Vec::new()),
@@ -66,8 +66,8 @@ mod tests {
 
     #[test]
     fn selects_every_usable_nameserver_except_this_server() {
-        // Columns: `resolv.conf`, the selected addresses, and the number of ignored lines. This
-        // server is 10.43.0.10.
+        // Columns: `resolv.conf`, the selected addresses, and the number of ignored lines. This DNS
+        // server's own address is 10.43.0.10.
         for (text, expected, ignored) in [
             (
                 "nameserver 10.43.0.10\nnameserver ::1 # a\nnameserver ::1",

@@ -1,4 +1,4 @@
-//! Tests the zone's answers for each form of name.
+//! Tests the answers of the cluster's DNS zone for each form of name.
 
 use serde_json::{Value, from_value, json};
 
@@ -54,8 +54,8 @@ fn show(answer: Answer) -> String {
 #[test]
 fn each_form_of_name_gets_its_answer() {
     use QueryType::*;
-    // The cluster domain is `c`. `NoName` is NXDOMAIN, `NoData` an existing name without records of
-    // that type, and `NotOurs` a name to forward.
+    // The cluster domain is `c`. `NoName` is NXDOMAIN. `NoData` means that the name exists but has
+    // no record of that type. `NotOurs` means that the query is forwarded.
     #[rustfmt::skip] // a table
     let cases = [
         ("web.ns.svc.c", A, "10.43.0.5"),
