@@ -1,4 +1,5 @@
-//! The objects of one kind, kept current from a watch. Unlike kube's reflector, it returns what each event changed.
+//! A cache of the objects of one kind, which a watch keeps current. Unlike kube's reflector, the
+//! cache returns the changes that each event made.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,9 +22,10 @@ pub struct Change<K> {
 }
 
 pub struct Cache<K> {
-    /// The objects, each with the number of the latest list at the time it was last seen. When a
-    /// list completes, it removes the objects with an older number, which it did not contain.
+    /// The objects, each with the value that `list_number` had when the object was last seen. When
+    /// a list completes, an object with an older number was not in that list, and is removed.
     objects: HashMap<ObjectName, (Arc<K>, u64)>,
+    /// Counts the list requests that the watcher has started.
     list_number: u64,
     is_listed: bool,
 }
@@ -97,7 +99,8 @@ pub(crate) fn name_of(object: &impl kube::Resource) -> ObjectName {
     ObjectName::new(meta.namespace().to_owned(), meta.name().to_owned())
 }
 
-/// The events of a watcher. It is retried after an error, and the first of consecutive errors is logged.
+/// Returns the events of `watcher`, and polls it again with a back-off after an error. Of
+/// consecutive errors, only the first is logged.
 pub fn events<K: k8s_openapi::Resource + Send + 'static>(
     watcher: BoxStream<'static, watcher::Result<Event<K>>>,
 ) -> impl Stream<Item = Event<K>> + Send + Unpin {

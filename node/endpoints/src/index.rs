@@ -13,8 +13,9 @@ use crate::cache::{Cache, Change, name_of};
 use crate::trim::{PortBudget, Trim};
 use crate::update::Update;
 
-/// Maps a node's name to its internal IPs that are not routed through WireGuard, and each of those
-/// to the address of that node's pod bridge, which is used instead.
+/// Replacements for endpoint addresses, as node name -> internal IP -> bridge address. If a node's
+/// internal IP is not routed through WireGuard, endpoints with that IP are reached at the address
+/// of the node's pod bridge instead.
 pub type BridgeAddresses = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
 
 #[derive(Default)]
@@ -32,7 +33,7 @@ pub struct ServiceIndex {
 }
 
 impl ServiceIndex {
-    /// Whether both kinds have been listed once.
+    /// Whether both Services and EndpointSlices have been listed once.
     pub fn is_listed(&self) -> bool {
         self.services.is_listed() && self.slices.is_listed()
     }
@@ -82,7 +83,8 @@ impl ServiceIndex {
         self.unreachable_nodes = new;
     }
 
-    /// The Services that were created, changed or deleted since the last call, or whose slices were.
+    /// The Services that were created, changed or deleted since the last call. A change to one of a
+    /// Service's slices counts as a change to the Service.
     pub fn take_changed(&mut self) -> BTreeSet<ObjectName> {
         std::mem::take(&mut self.changed)
     }
@@ -135,6 +137,8 @@ fn address(bridges: &BridgeAddresses, endpoint: &Endpoint) -> Option<IpAddr> {
     Some(bridge.copied().unwrap_or(ip))
 }
 
+/// Applies a watch event to the cache. The object is first *trimmed*: it loses its unused fields,
+/// and the ports that exceed its namespace's budget.
 fn apply_trimmed<K: Trim + PartialEq>(
     cache: &mut Cache<K>,
     budget: &mut PortBudget,
@@ -180,7 +184,7 @@ mod tests {
         let cases = [
             ("host", Some("one"), "192.168.1.2", "10.42.1.1"),
             ("pod", Some("one"), "10.42.1.5", "10.42.1.5"),
-            ("other-home", Some("two"), "192.168.1.2", "192.168.1.2"),
+            ("other-nat", Some("two"), "192.168.1.2", "192.168.1.2"),
             ("outside", None, "192.168.1.2", "192.168.1.2"),
         ];
         for (name, node, ip, _) in cases {
@@ -248,10 +252,10 @@ mod tests {
         #[rustfmt::skip] // a table
         let steps = [
             ("the first list", vec![Init, InitApply(slice("1", "x")), InitApply(slice("2", "y")), InitDone], "x y"),
-            ("the same again", vec![Init, InitApply(slice("1", "x")), InitApply(slice("2", "y")), InitDone], ""),
-            ("a slice moves", vec![Apply(slice("1", "z"))], "x z"),
+            ("an identical list", vec![Init, InitApply(slice("1", "x")), InitApply(slice("2", "y")), InitDone], ""),
+            ("a slice moves to another Service", vec![Apply(slice("1", "z"))], "x z"),
             ("an interrupted list", vec![Init, InitApply(slice("2", "y"))], ""),
-            ("a list lacks one", vec![Init, InitApply(slice("1", "z")), InitDone], "y"),
+            ("a list lacks a slice", vec![Init, InitApply(slice("1", "z")), InitDone], "y"),
             ("a deletion with other labels", vec![Delete(slice("1", "w"))], "z"),
         ];
         for (case, events, expected) in steps {

@@ -1,7 +1,9 @@
-//! The messages on the Unix socket through which the node's agent passes on its *feed*: the
-//! Services, EndpointSlices and Nodes that it streams from an API server. The clients are the DNS
-//! server and the Ingress proxy. A message has a type byte, a kind byte, a 32-bit length and an
-//! object's JSON.
+//! The messages in which the node's agent relays its *feed* over a Unix socket. The feed is the
+//! stream of Services, EndpointSlices and Nodes that the agent gets from an API server. The
+//! socket's clients are the DNS server and the Ingress proxy.
+//!
+//! A message has one byte for the message type, one byte for the object's kind, a 32-bit length and
+//! the object's JSON.
 //!
 //! During an upgrade, a process of the previous release reads these messages. A change of their
 //! format therefore needs a new socket name.
@@ -21,7 +23,7 @@ pub(crate) enum Message<'a> {
     /// The agent has no feed, so the client must watch the API server itself.
     Unavailable,
     /// The agent has a feed. The client stops its watches, and replies with the highest revision
-    /// that it saw in them, as a 64-bit number. The agent then sends a list of each kind.
+    /// that those watches saw, as a 64-bit number. The agent then sends all objects of each kind.
     Ready,
     Event(Kind, Event<&'a [u8]>),
 }

@@ -1,6 +1,6 @@
-//! Relays the agent's feed to the DNS server or the Ingress proxy, through a Unix socket. The
-//! *feed* is the stream of Services, EndpointSlices and Nodes that the agent receives from an API
-//! server. A *table* is a snapshot of those objects at one revision.
+//! Relays the node agent's feed through a Unix socket to a *client*, which is the node's DNS server
+//! or Ingress proxy. The *feed* is the stream of Services, EndpointSlices and Nodes that the agent
+//! receives from an API server. A *table* is a snapshot of those objects at one revision.
 //!
 //! A client first gets the whole table, and then the differences from the last table that it got.
 //! Nothing is queued for a slow client: it skips to the latest table.
@@ -25,13 +25,15 @@ use crate::message::{Message, SOCKET};
 use crate::update::events_between;
 
 const HEARTBEAT: Duration = Duration::from_secs(2);
-/// The connection limit. A process and its replacement need two connections each.
+/// The connection limit. A client process needs two connections, and so does its replacement while
+/// both run.
 const MAX_CLIENTS: usize = 8;
 /// A client that takes longer than this to read one update is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
-/// How long to wait for the feed to reach the revision that a client has seen in its own watches,
-/// so that the client does not go back to older data. The wait can time out, because the feed omits
-/// writes that change none of its fields.
+/// A client that has no feed watches the API server itself. This is how long to wait for the feed
+/// to reach the revision that the client saw there, so that the client does not go back to older
+/// data. The wait can time out, because the feed omits writes that change only fields that it does
+/// not carry.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Default)]
@@ -54,10 +56,10 @@ pub struct RelayError {
 
 #[derive(Clone)]
 pub struct Relay {
-    /// The process's working directory, whose permissions keep other users from connecting to the
+    /// The client's working directory, whose permissions keep other users from connecting to the
     /// socket.
     pub directory: PathBuf,
-    /// The kinds to relay: those that the process may also watch on the API server.
+    /// The kinds to relay: those that the client is also authorized to watch on the API server.
     pub kinds: &'static [Kind],
     pub state: watch::Receiver<FeedState>,
 }
@@ -117,6 +119,8 @@ impl Relay {
     ) -> io::Result<Option<Table>> {
         let mut state = self.state.borrow_and_update().clone();
         if sent.is_none() && matches!(state, FeedState::Synced(_)) {
+            // The client replies to `Ready` with the highest revision that it has seen in its own
+            // watches.
             Message::Ready.write(socket).await?;
             socket.flush().await?;
             let seen = socket.read_u64().await?;

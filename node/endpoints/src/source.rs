@@ -1,7 +1,7 @@
-//! Reads Services, EndpointSlices and Nodes for the DNS server or the Ingress proxy. They normally
-//! come through a Unix socket from the node's agent, which receives them from an API server as one
-//! stream, its *feed*. While the agent is down or has no feed, this process watches the API server
-//! itself.
+//! Reads Services, EndpointSlices and Nodes for the DNS server or the Ingress proxy. The node's
+//! agent (the kubelet's counterpart, in the node daemon) receives these objects from an API server
+//! as one stream, the *feed*, and normally passes them on through a Unix socket. While the agent is
+//! down or has no feed, this process watches the API server itself.
 //!
 //! Only one of the two sources is read at a time, and each begins with full lists.
 
@@ -28,7 +28,7 @@ use crate::update::Update;
 /// Lists are paged, because a page is held in memory and each object may be a megabyte.
 const PAGE_SIZE: u32 = 100;
 /// The watches start once the agent has been silent for a random time between `GRACE` and twice
-/// that. A restart of the agent takes less.
+/// that. That is longer than a restart of the agent takes.
 const GRACE: Duration = Duration::from_secs(5);
 const RECONNECT: Duration = Duration::from_millis(200);
 
@@ -98,8 +98,8 @@ impl Switch {
                     tracing::info!(
                         "the node daemon is down or has no feed: watching Services on the API server"
                     );
-                    // Reconnect, so that an agent that was only paused starts again with full
-                    // lists.
+                    // Reconnect to the agent. If it was only paused, it would otherwise resume its
+                    // old stream, and not start with full lists.
                     self.agent = self.reader.clone().agent();
                     self.watches = Some(self.reader.watches());
                 }
@@ -119,12 +119,15 @@ struct Reader {
 
 struct Connection {
     socket: BufReader<UnixStream>,
-    /// Whether the agent still waits for the reply to `Ready`: the highest revision that the
-    /// watches have seen. It is sent before the next read, by which time the watches have stopped.
+    /// Whether the agent still waits for the reply to its `Ready` message. The reply is the highest
+    /// resource version that the watches have seen, which lets the agent's feed catch up before it
+    /// sends its lists. The reply is sent before the next read, by which time the watches have
+    /// stopped.
     owes_revision: bool,
 }
 
 impl Reader {
+    /// Returns the stream of the agent's messages. It reconnects after any error.
     fn agent(self) -> BoxStream<'static, Signal> {
         let signals = stream::unfold((self, None), |(reader, mut connection)| async move {
             loop {
@@ -151,8 +154,8 @@ impl Reader {
                 .write_u64(self.seen.swap(0, Relaxed))
                 .await?;
         }
-        // Yield, because a list arrives faster than it is decoded, and the same task may serve
-        // queries.
+        // A list arrives faster than it is decoded, so the read below might never wait. Yield,
+        // because the same task may also have to serve queries.
         tokio::task::yield_now().await;
         let mut buffer = Vec::new();
         let signal = match Message::read(&mut connection.socket, &mut buffer).await? {

@@ -9,7 +9,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cache::Change;
 
-/// The most ports kept per namespace and kind. That is about 20 MiB in the DNS server.
+/// The limit on the ports of a namespace's Services, and separately of its EndpointSlices. That
+/// many ports take about 20 MiB in the DNS server.
 const MAX_PORTS: usize = 50_000;
 /// The number of ports that an object keeps even if its namespace is over the limit.
 const MIN_PORTS: usize = 8;
@@ -61,7 +62,7 @@ impl Trim for EndpointSlice {
         let annotations = self.metadata.annotations.as_mut();
         let scale_to_zero =
             annotations.and_then(|all| all.remove_entry(caravel_net::SCALE_TO_ZERO));
-        // Drop a value that is longer than any valid one.
+        // Drop a value that is longer than `asleep`, the longest valid one.
         let scale_to_zero =
             scale_to_zero.filter(|(_, state)| state.len() <= caravel_net::ASLEEP.len());
         self.metadata = ObjectMeta {

@@ -1,6 +1,6 @@
-//! Watch events for Services, EndpointSlices and Nodes, and their derivation from the node *feed*:
-//! the stream in which an API server sends these objects to a node. A *table* is a snapshot of the
-//! feed at one revision.
+//! Derives watch events for Services, EndpointSlices and Nodes from the node *feed*, the stream in
+//! which an API server sends these objects to a node. A *table* is a snapshot of the feed at one
+//! revision, and has one *section* for each kind.
 
 use caravel_codec::Codec;
 use caravel_feed::{Kind, Table};
@@ -43,8 +43,8 @@ fn decode<K: Codec + k8s_openapi::Resource>(event: Event<&[u8]>) -> Option<Box<E
     }))
 }
 
-/// Returns the events that turn `earlier` into `table`. Without an earlier table, they are a full
-/// list.
+/// Returns the events that turn `earlier` into `table`. Without an earlier table, the events list
+/// all objects, from `Init` to `InitDone`.
 pub fn events_between<'a>(
     earlier: Option<&'a Table>,
     table: &'a Table,
@@ -67,7 +67,7 @@ pub fn events_between<'a>(
     match kind {
         // Delete last, so that an endpoint that moves to another slice is never missing.
         Kind::EndpointSlice => [applied, deleted].concat(),
-        // Delete first, so that a reused address or range never has two owners.
+        // Delete first, so that a reused IP address or pod CIDR never has two owners.
         Kind::Service | Kind::Node => [deleted, applied].concat(),
     }
 }

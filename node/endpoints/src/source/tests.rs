@@ -1,5 +1,6 @@
-//! Tests how a client switches between its two sources: the *feed* of Services that the node's
-//! agent relays over a socket, and its own watch of a mock API server.
+//! Tests how a client, such as the DNS server, switches between its two sources of Services. The
+//! preferred source is the *feed*, a stream that the node agent relays over a Unix socket. The
+//! fallback is the client's own watch of the API server, which is a mock here.
 
 use std::convert::Infallible;
 
@@ -11,8 +12,8 @@ use tokio::sync::watch;
 use super::*;
 use crate::{FeedState, Relay, SOCKET};
 
-/// Returns a client of a mock server that lists the Service `listed` at revision 50, and whose
-/// watches stay silent.
+/// Returns a client of a mock API server. Its lists contain one Service, named `listed`, at
+/// revision 50. Its watches send no events.
 fn api_server() -> kube::Client {
     let service = tower::service_fn(|request: http::Request<Body>| async move {
         if request.uri().to_string().contains("watch=") {
@@ -27,7 +28,7 @@ fn api_server() -> kube::Client {
     kube::Client::new(service, "default")
 }
 
-/// Returns the state of a feed that has one object of this name in each kind.
+/// Returns the state of a feed at `revision` that has one object called `name` of each kind.
 fn synced(revision: u64, name: &str) -> FeedState {
     let mut table = Table::default();
     table.revision = revision;
@@ -39,8 +40,8 @@ fn synced(revision: u64, name: &str) -> FeedState {
 }
 
 /// Reads updates for `seconds`, and returns them as text: a full list as `[name]`, an added object
-/// as `+name`, and a deleted one as `-name`. It waits in short steps, because the paused clock
-/// would otherwise jump ahead while data is still in the socket.
+/// as `+name`, and a deleted object as `-name`. The function waits in short steps, because Tokio's
+/// paused clock would otherwise jump ahead while data is still in the socket.
 async fn read_for(seconds: u64, updates: &mut BoxStream<'static, Update>) -> String {
     let mut text = String::new();
     for _ in 0..seconds * 50 {
@@ -102,7 +103,7 @@ async fn a_client_watches_only_while_the_agent_has_no_feed() {
             "[listed]",
         ),
         (
-            "the watch saw a write that the feed omits",
+            "a feed that stays behind the watch is used after a delay",
             synced(49, "e"),
             5,
             "[e]",
