@@ -1,5 +1,5 @@
 //! The [`Enforcer`] trait. A *fenced* pod has opted in to run only while its node keeps renewing
-//! its Lease. Each renewal moves the pod's deadline. The enforcer stops the pod if that deadline
+//! its Lease. Each renewal extends the pod's deadline. The enforcer stops the pod if that deadline
 //! passes, even if the node's daemon is dead or frozen.
 //!
 //! An enforcer can also use a watchdog device, which resets the machine if a pod cannot be stopped.
@@ -29,8 +29,8 @@ pub enum EnforcerError {
 
 #[async_trait::async_trait]
 pub trait Enforcer: Send + Sync {
-    /// Starts the enforcement unless it is running. Returns the watchdog's timeout, or zero without
-    /// a watchdog.
+    /// Starts the enforcer, unless it is already running. Returns the watchdog's timeout, or zero
+    /// if there is no watchdog.
     async fn ensure(&self) -> Result<Duration, EnforcerError>;
 
     /// Returns a warning if the watchdog is armed, but would not reset the machine when the
@@ -39,6 +39,6 @@ pub trait Enforcer: Send + Sync {
         None
     }
 
-    /// Stops the enforcement, and disarms the watchdog.
+    /// Stops the enforcer, and disarms the watchdog.
     fn dismiss(&self);
 }

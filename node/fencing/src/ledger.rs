@@ -1,14 +1,14 @@
 //! The ledger, which tracks the fenced pods of this node. A *fenced* pod has opted in to run only
 //! while its node keeps renewing its Lease.
 //!
-//! Each renewal *lists* the fenced pods in an annotation of the Lease, and moves their deadlines.
-//! If a deadline passes, an *enforcer*, which is a process outside the daemon, kills the pod. A
-//! pod's *term* is the state of its deadline: valid, expired, or stopped by an enforcer. Each pod's
-//! *actor* (the task that runs its containers) reads its [`Permit`] here.
+//! Each renewal *lists* the fenced pods in an annotation of the Lease, and extends their deadlines.
+//! If a deadline passes, an *enforcer*, which is a process outside the daemon, kills the pod. The
+//! task that runs a pod's containers, its *actor*, asks the ledger for the pod's [`Permit`].
 //!
-//! A pod gets a deadline and a record on disk before any renewal lists it. It keeps both until it
-//! has released its volumes, or until it has opted out and a renewal no longer lists it. No reboot,
-//! stale cache or lost response can therefore let a listed pod run without a deadline.
+//! A pod gets a deadline and a record on disk before any renewal lists it. The pod keeps both until
+//! it has released its volumes, or until it has opted out and a renewal no longer lists it. So a
+//! listed pod never runs without a deadline, even after a reboot, with a stale cache, or after a
+//! lost response.
 //!
 //! After a renewal, a new or stopped pod is read from the API server, to confirm that it still
 //! belongs to this node. A pod's permit changes as follows:
@@ -79,6 +79,7 @@ struct Entry {
 /// The state of the pod's actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Actor {
+    /// No actor has asked for the permit yet.
     Absent,
     Active,
     /// The actor has seen that the pod is stopped, and no container start is still in progress.
@@ -90,6 +91,8 @@ pub struct Ledger {
     settings: Settings,
     /// The directory of the pods' records.
     records: PathBuf,
+    /// The deadline files in the run directory, which the enforcers read. They do not survive a
+    /// reboot.
     deadlines: Deadlines,
     /// The fenced pods, by UID.
     entries: Mutex<BTreeMap<String, Entry>>,
@@ -100,7 +103,8 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Loads the records. A pod that was recorded before a reboot counts as expired. Blocks.
+    /// Loads the records. A pod that was recorded before a reboot counts as expired. This
+    /// function does blocking I/O.
     pub fn open(settings: Settings, data_dir: &Path, run_dir: &Path) -> io::Result<Self> {
         let records = data_dir.join(DIRECTORY);
         let deadlines = Deadlines::new(run_dir);
@@ -178,9 +182,9 @@ impl Ledger {
             .inspect_err(|_| _ = self.deadlines.remove(uid))
     }
 
-    /// Returns the pod's permit. It is called by the pod's actor, and also records the actor's
-    /// state. `runs` is whether the actor knows of a running or starting container.
-    pub fn permit(&self, uid: &str, runs: bool) -> Permit {
+    /// Returns the pod's permit, and records the state of the pod's actor, which is the caller.
+    /// `has_containers` is whether the actor knows of a running or starting container.
+    pub fn permit(&self, uid: &str, has_containers: bool) -> Permit {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(uid) else {
             return Permit::NotFenced;
@@ -191,7 +195,7 @@ impl Ledger {
             Term::Expired(_) => Permit::Expired,
             Term::Stopped => Permit::Stopped,
         };
-        if permit != Permit::Stopped || runs {
+        if permit != Permit::Stopped || has_containers {
             entry.actor = Actor::Active;
         } else if std::mem::replace(&mut entry.actor, Actor::Waiting) != Actor::Waiting {
             self.urgent.notify_one();
@@ -216,7 +220,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Returns the pod's term. If its deadline file was deleted, the pod counts as expired.
+    /// Returns the state of the pod's deadline. If the deadline file was deleted, the pod counts as
+    /// expired.
     fn term(&self, uid: &str) -> Term {
         self.deadlines.term(uid).unwrap_or_else(|| {
             _ = self.deadlines.set(uid, Duration::ZERO);

@@ -1,13 +1,15 @@
 //! A node's fencing settings, and the durations that are derived from them.
 //!
 //! A *fenced* pod has opted in to run only while its node keeps renewing its Lease. Each renewal
-//! gives it a *deadline*, at which an *enforcer* process kills it. The control plane's leader waits
-//! longer than that before it lets the pod run elsewhere.
+//! moves the pod's *deadline* forward. If the deadline passes, an *enforcer* process on the node
+//! kills the pod. The control plane's leader waits until after the deadline before it lets the pod
+//! run elsewhere.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Deadlines are set this much before the lease expires, so that an enforcer notices them in time.
+/// Deadlines are set this much before the lease expires, so that an enforcer notices a deadline
+/// before the lease has expired.
 const LEAD: Duration = Duration::from_millis(500);
 const MAX_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,15 +35,16 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// The time between renewals. It leaves most of the lease for an election or a restart of the daemon.
+    /// The time between renewals. It is short, so that pods survive a leader election or a restart
+    /// of the node's daemon.
     pub fn period(&self) -> Duration {
         self.lease / 8
     }
 
     /// The timeout of a renewal after `failures` consecutive failures. The first attempt's timeout
-    /// is short, to move on from a dead server, and later ones allow for a slow server. `left` is
-    /// the time until the latest deadline of any pod. If it is zero, no running pod depends on this
-    /// renewal, and the usual request timeout applies.
+    /// is short, so that the node quickly gives up on a dead server. Later attempts wait longer, in
+    /// case the server is only slow. `left` is the time until the latest deadline of any pod. If
+    /// `left` is zero, no running pod depends on this renewal, and `MAX_TIMEOUT` applies.
     pub fn timeout(&self, failures: u32, left: Duration) -> Duration {
         if left.is_zero() {
             return MAX_TIMEOUT;
@@ -49,14 +52,16 @@ impl Settings {
         MAX_TIMEOUT.min(self.lease / if failures == 0 { 5 } else { 3 })
     }
 
-    /// The deadline that results from a renewal that is sent at `sent_after` or later.
+    /// The deadline that a renewal grants. `sent_after` is the clock's reading just before the
+    /// renewal was sent.
     pub(crate) fn deadline(&self, sent_after: Duration) -> Duration {
         sent_after + self.lease.saturating_sub(LEAD)
     }
 
-    /// The seconds that the leader must wait after a renewal. `left` is the time until the latest
-    /// deadline of any pod. It can exceed `lease` if the daemon was restarted with a shorter
-    /// setting. `watchdog` is the watchdog's timeout.
+    /// The seconds that the leader must wait after a renewal before it lets the node's pods run
+    /// elsewhere. `left` is the time until the latest deadline of any pod. `left` can exceed
+    /// `lease` if the daemon was restarted with a shorter lease. `watchdog` is the watchdog's
+    /// timeout.
     pub(crate) fn wait(&self, left: Duration, watchdog: Duration) -> u32 {
         let wait = self.lease.max(left + LEAD) + self.margin + watchdog;
         u32::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u32::MAX)

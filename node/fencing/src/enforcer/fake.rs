@@ -1,8 +1,9 @@
-//! A fake enforcer, for tests with the fake container runtime. An enforcer kills a *fenced* pod,
-//! which is one that may run only while its node renews its Lease, when the pod's deadline passes.
+//! A fake enforcer, for tests with the fake container runtime. A *fenced* pod may run only until a
+//! deadline, which moves forward each time its node renews the node's Lease. An *enforcer* kills
+//! the pod when that deadline passes.
 //!
 //! The fake runs no task, so the test must call `enforce`. `deploy/caravel/tests/runtime_suite.rs`
-//! runs the same tests on it and on the real enforcer.
+//! runs the same tests on the fake and on the real enforcer.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -31,6 +32,7 @@ impl FakeEnforcer {
         mounter: Arc<dyn Mounter>,
     ) -> Self {
         let deadlines = Deadlines::new(run_dir.as_ref());
+        // Make the runtime refuse to start the containers of a pod whose deadline has passed.
         runtime.obey(deadlines.clone());
         Self {
             deadlines,
@@ -41,7 +43,7 @@ impl FakeEnforcer {
         }
     }
 
-    /// The time at which [`Self::enforce`] next has work. It may have passed.
+    /// The time at which [`Self::enforce`] next has work. That time may be in the past.
     pub fn next_deadline(&self) -> Option<Duration> {
         let due = self.terms().into_iter().filter_map(|(_, term)| match term {
             Term::Valid(deadline) => Some(deadline),
@@ -56,8 +58,8 @@ impl FakeEnforcer {
         for (uid, term) in self.terms() {
             if let Term::Expired(deadline) = term {
                 self.runtime.kill_pod(&uid);
-                // Cut the pod off from its network file systems, and then record that it has
-                // stopped. If either fails, the next call tries again.
+                // Cut the pod off from its network file systems, and then record that the pod has
+                // stopped. If either step fails, the next call tries again.
                 _ = caravel_volumes::shared::abort(&self.pods_dir.join(&uid), &*self.mounter)
                     .and_then(|()| self.deadlines.confirm_stop(&uid, deadline));
             }
@@ -81,6 +83,8 @@ impl FakeEnforcer {
 
 #[async_trait::async_trait]
 impl Enforcer for FakeEnforcer {
+    /// Starts the enforcer. Returns the timeout of its watchdog, which is zero because the fake has
+    /// none.
     async fn ensure(&self) -> Result<Duration, EnforcerError> {
         self.is_running.store(true, Relaxed);
         Ok(Duration::ZERO)

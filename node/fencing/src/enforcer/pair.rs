@@ -1,10 +1,10 @@
-//! Keeps two enforcer processes running. An *enforcer* is a process outside the daemon that kills a
-//! fenced pod at its deadline, if the node has not renewed its Lease by then. With two, deadlines
-//! are still enforced while one is dead, frozen or being upgraded. Only the first feeds the
-//! watchdog device.
+//! Keeps two enforcer processes running. A *fenced* pod may run only while its node keeps renewing
+//! its Lease. An *enforcer* is a process outside the daemon that kills such a pod if the Lease is
+//! not renewed in time. With two enforcers, that still happens while one is dead, frozen or being
+//! upgraded. Only the first enforcer feeds the watchdog device.
 //!
 //! Each process is configured by an *order* file, which the daemon writes, and exits when that file
-//! changes or is removed. It writes a status file as its heartbeat.
+//! changes or is removed. The process writes a status file as its heartbeat.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -25,6 +25,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Pair {
     /// The executable to run. It must handle the subcommand [`COMMAND`].
     pub program: PathBuf,
+    /// The paths at which an enforcer finds the pods' deadlines, volumes and cgroups.
     pub node: Node,
     pub settings: Settings,
 }
@@ -37,6 +38,7 @@ impl Enforcer for Pair {
         let first = self
             .ensure_process(&first, self.settings.watchdog.clone())
             .await;
+        // One enforcer is enough, unless the one that must feed a watchdog has failed.
         match (first, second) {
             (Err(error), _) if self.settings.watchdog.is_some() => Err(error),
             (Ok(watchdog), Err(error)) | (Err(error), Ok(watchdog)) => {
@@ -51,6 +53,7 @@ impl Enforcer for Pair {
         let device = self.settings.watchdog.as_ref()?.display();
         let [first, _] = self.orders();
         let status = read::<Status>(&status_path(&first)).ok()?;
+        // A watchdog without the "magic close" feature stops whenever its device is closed.
         status.stops_on_close.then(|| {
             format!(
                 "fencing-watchdog {device} lacks magic close, so it does not reset the machine if the fence enforcers are killed, \
@@ -75,7 +78,7 @@ impl Pair {
     }
 
     /// Makes sure that a healthy enforcer runs with an up-to-date order file at `path`. `device` is
-    /// the watchdog that it should arm. Returns that watchdog's timeout.
+    /// the watchdog that the enforcer should arm. Returns that watchdog's timeout.
     async fn ensure_process(
         &self,
         path: &Path,
@@ -86,6 +89,7 @@ impl Pair {
             id: old.as_ref().map_or(0, |status| status.id),
             version: env!("CARGO_PKG_VERSION").into(),
             node: self.node.clone(),
+            // `margin` is the timeout to request from the watchdog.
             watchdog: device.map(|device| (device, self.settings.margin)),
         };
         let is_current = read::<Order>(path).is_ok_and(|stored| stored == order);
@@ -104,7 +108,7 @@ impl Pair {
         status.watchdog.map_err(EnforcerError::Watchdog)
     }
 
-    /// Writes a new order, waits for the `old` process to exit, and starts a new one.
+    /// Writes a new order, waits for the `old` process to exit, and starts a new process.
     async fn replace(
         &self,
         path: &Path,
@@ -114,7 +118,7 @@ impl Pair {
         std::fs::create_dir_all(path.with_file_name(""))?;
         write(path, order)?;
         if let Some(Status { process, .. }) = old {
-            // Let the old process exit first: only an orderly exit disarms the watchdog, and only
+            // Let the old process exit first: only a clean exit disarms the watchdog, and only
             // one process can have the device open.
             let has_exited = || (!process.is_alive()).then_some(());
             if poll(EXIT_TIMEOUT, has_exited).await.is_none() {

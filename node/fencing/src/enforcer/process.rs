@@ -1,6 +1,7 @@
 //! `caravel fence-enforcer`, the process that stops *fenced* pods, which may run only while their
-//! node renews its Lease. When a pod's deadline passes, it kills the pod and *aborts* its mounts of
-//! network file systems, which discards their pending writes.
+//! node renews its Lease. Each such pod has a *deadline* for the next renewal. When the deadline
+//! passes, this process kills the pod and *aborts* the pod's mounts of network file systems, which
+//! discards their pending writes.
 //!
 //! A pod is *overdue* if its deadline has passed and it is not yet confirmed as stopped. While a
 //! pod is overdue, the process stops feeding the watchdog device, so the machine is reset if the
@@ -29,9 +30,9 @@ use super::watchdog::Watchdog;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Runs until the *order* at `path`, the configuration file that the daemon wrote, changes or is
-/// removed. On SIGTERM it stops all fenced pods, and exits. It forks, so call it before any thread
-/// starts.
+/// Runs the enforcer. The file at `path` is its *order*: the configuration that the daemon wrote.
+/// The enforcer exits when that file has changed or was removed, and no pod is overdue. On SIGTERM
+/// it stops all fenced pods, and exits. This function forks, so call it before any thread starts.
 pub fn main(path: &Path) -> io::Result<()> {
     let original_bytes = std::fs::read(path)?;
     let order: Order = serde_json::from_slice(&original_bytes)?;
@@ -40,6 +41,7 @@ pub fn main(path: &Path) -> io::Result<()> {
     let terminate = SigSet::from(Signal::SIGTERM);
     terminate.thread_block()?;
     let signals = SignalFd::with_flags(&terminate, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+    // The status is a heartbeat for the daemon, and is written on each pass of the loop.
     let mut status = Status {
         id: order.id,
         process: Process::of(std::process::id().cast_signed()).ok_or(ErrorKind::NotFound)?,
@@ -116,6 +118,7 @@ fn enforce(
         return false;
     };
     let mut is_safe = stopping.is_empty();
+    // A pod's `Term` says whether its deadline is still ahead, has passed, or has been enforced.
     for (uid, term) in terms {
         let deadline = match term {
             Term::Expired(deadline) => deadline,
@@ -146,7 +149,7 @@ fn enforce(
 }
 
 /// Kills the pod and aborts its mounts. Returns true once the pod can no longer write to any
-/// volume, and the stop is recorded for `deadline`.
+/// volume, and it has been recorded that `deadline` was enforced.
 fn stop(node: &Node, uid: &str, deadline: Duration) -> bool {
     let hierarchy = Hierarchy::detect();
     let groups = [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort]
@@ -154,7 +157,7 @@ fn stop(node: &Node, uid: &str, deadline: Duration) -> bool {
     for group in &groups {
         hierarchy.kill(group);
         // In cgroup v1, a pod that is frozen for a backup dies only when thawed. cgroup v2 has no
-        // such file.
+        // `freezer.state`.
         if let Some(freezer) = hierarchy.directory("freezer", group) {
             _ = std::fs::write(freezer.join("freezer.state"), "THAWED");
         }

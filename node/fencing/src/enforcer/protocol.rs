@@ -1,6 +1,6 @@
-//! The files through which the daemon and an enforcer communicate. An *enforcer* is a process
-//! outside the daemon that kills a fenced pod at its deadline, if the node has not renewed its
-//! Lease by then.
+//! The files through which the daemon and an enforcer communicate. A *fenced* pod may run only
+//! while its node keeps renewing its Lease. An *enforcer* is a process outside the node daemon that
+//! kills such a pod if the Lease was not renewed by the pod's deadline.
 //!
 //! The daemon writes the enforcer's configuration, an [`Order`], and the enforcer writes its
 //! [`Status`]. Both are JSON.
@@ -13,11 +13,11 @@ use caravel_runtime::state::Process;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The name of the subcommand. Its argument is the path of an [`Order`].
+/// The subcommand that runs an enforcer. Its argument is the path of an [`Order`].
 pub const COMMAND: &str = "fence-enforcer";
 
-/// Returns the enforcers' cgroup. They need their own, because in the daemon's cgroup they would be
-/// killed or frozen together with the daemon.
+/// Returns the enforcers' cgroup. They need a separate cgroup, because in the daemon's cgroup they
+/// would be killed or frozen together with the daemon.
 pub fn cgroup(parent: &str) -> String {
     format!("{}/fencing", parent.trim_end_matches('/'))
 }
@@ -30,10 +30,11 @@ pub struct Node {
     pub cgroup_parent: String,
 }
 
-/// An enforcer's configuration. The process exits when this file changes or is removed.
+/// An enforcer's configuration. The enforcer exits when the file with its order changes or is
+/// removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Order {
-    /// A random ID that distinguishes a process from its replacement.
+    /// A random ID that distinguishes an enforcer from its replacement.
     pub id: u64,
     pub version: String,
     pub node: Node,
@@ -44,13 +45,15 @@ pub(super) struct Order {
 /// An enforcer's heartbeat, which it writes on every pass of its loop.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Status {
+    /// The `id` of the enforcer's [`Order`].
     pub id: u64,
     pub process: Process,
-    /// When it was written, on the clock of `deadlines::now`.
+    /// When the status was written, on the same clock as the pods' deadlines.
     pub at: Duration,
-    /// The watchdog's actual timeout, zero without a watchdog, or the error of arming it.
+    /// The watchdog's actual timeout, which is zero if there is no watchdog. The error says why the
+    /// watchdog could not be armed.
     pub watchdog: Result<Duration, String>,
-    /// Whether the kernel disarms the watchdog if this process is killed.
+    /// Whether the kernel disarms the watchdog if the enforcer is killed.
     #[serde(default)]
     pub stops_on_close: bool,
 }

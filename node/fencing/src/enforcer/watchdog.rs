@@ -1,6 +1,6 @@
 //! A watchdog device, which resets the machine unless it is written to in time. A driver with the
-//! feature *magic close* is disarmed only if `V` is written before the device is closed, so it
-//! stays armed when its process is killed.
+//! feature *magic close* is disarmed only if `V` is written before the device is closed, so the
+//! watchdog stays armed if the process that feeds it is killed.
 //!
 //! Follows the kernel's `Documentation/watchdog/watchdog-api.rst`. A named pipe can stand in for
 //! the device, to try the feature without resetting the machine.
@@ -16,7 +16,8 @@ use std::time::Duration;
 use libc::c_int;
 use nix::errno::Errno;
 
-// The kernel's `watchdog_info` has the options, the firmware's version and a name of 32 bytes.
+// `[u32; 10]` stands for the kernel's `watchdog_info`, which has the options, the firmware's
+// version and a name of 32 bytes.
 nix::ioctl_read!(get_support, b'W', 0, [u32; 10]);
 nix::ioctl_read!(set_options, b'W', 4, c_int);
 nix::ioctl_readwrite!(set_timeout, b'W', 6, c_int);
@@ -30,7 +31,8 @@ pub(super) struct Watchdog {
     device: File,
     /// The actual timeout. The device may have rounded or rejected the requested one.
     pub timeout: Duration,
-    /// The driver lacks `WDIOF_MAGICCLOSE`, so the kernel disarms it when this process is killed.
+    /// Whether the driver lacks magic close, so that the kernel disarms the watchdog when this
+    /// process is killed.
     pub stops_on_close: bool,
 }
 
@@ -69,7 +71,8 @@ impl Watchdog {
         Ok(watchdog)
     }
 
-    /// Resets the timer. If this keeps failing, the machine is reset, which is safe.
+    /// Resets the timer. Errors are ignored. If the write keeps failing, the watchdog reboots the
+    /// machine, which is the safe outcome.
     pub fn feed(&mut self) {
         _ = self.device.write(b".");
     }
@@ -87,7 +90,8 @@ impl Watchdog {
     }
 }
 
-/// Whether the driver lacks magic close. Returns true if it does not report its options.
+/// Whether the driver lacks magic close. A driver that does not report its options is assumed to
+/// lack it.
 fn stops_on_close(device: &File) -> bool {
     let mut info = [0; 10];
     // SAFETY: the request takes a pointer to a structure of this size.

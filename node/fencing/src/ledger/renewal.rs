@@ -1,19 +1,22 @@
 //! Turns a renewal of the node's Lease into new deadlines for its fenced pods. A *fenced* pod has
-//! opted in to run only while its node keeps renewing its Lease.
+//! opted in to run only while its node keeps renewing its Lease. The `Ledger` has an entry for each
+//! fenced pod of the node.
 //!
-//! - A pod's *term* is the state of its deadline: `Valid` before it, `Expired` after it, and
+//! - A pod's *term* is `Valid` before the pod's deadline, `Expired` after the deadline, and
 //!   `Stopped` once the pod has been killed.
-//! - If the node stays silent, the control plane's leader *revokes* its fenced pods: it records
-//!   their UIDs in the Lease, and deletes them so that they can run elsewhere.
-//! - A pod's *actor* is the task that runs it, like the kubelet's pod worker.
-//! - To *release* a pod is to stop fencing it, which deletes its deadline and its record.
+//! - If the node stops renewing, the control plane's leader *revokes* the node's fenced pods: it
+//!   records their UIDs in the Lease, and deletes the pods so that they can run elsewhere.
+//! - A pod's *actor* is the task that runs it, like the kubelet's pod worker. It is `Absent` at
+//!   first, `Active` while it runs the pod, and `Waiting` once it has seen the pod stopped.
+//! - To *release* a pod is to stop fencing it, which deletes the pod's deadline and its entry.
 //!
-//! To renew, the caller calls `begin`, writes the Lease, and calls `extend`. It then reads each pod
-//! that `extend` returns from the API server, passes it to `confirm`, and calls `finish`.
+//! To renew, the caller calls `begin`, writes the Lease, and calls `extend`. `extend` returns some
+//! pods. The caller reads each of them from the API server and passes it to `confirm`, and then
+//! calls `finish`.
 //!
-//! A deadline that has not passed is simply moved. A new or stopped pod may start only if a read
-//! that began after the renewal finds it. The Lease alone is not enough, because the leader may
-//! meanwhile have revoked the pod, deleted it, and removed the revocation from the Lease again.
+//! A deadline that has not passed is simply extended. A new or stopped pod may start only if it is
+//! found by a read that began after the renewal. The Lease alone is not enough, because the leader
+//! may meanwhile have revoked the pod, deleted it, and removed the revocation from the Lease again.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -35,7 +38,8 @@ pub struct Renewal {
     /// The UIDs of the pods that have opted out, by removing their `caravel.io/fencing` annotation.
     /// The renewal no longer lists them, and they are released once it has succeeded.
     unlisted: BTreeSet<String>,
-    /// The pods' new deadline if the renewal succeeds. It counts from before the request was sent.
+    /// The pods' new deadline if the renewal succeeds. It is measured from a time before the
+    /// request was sent.
     deadline: Duration,
 }
 
@@ -66,6 +70,7 @@ impl Ledger {
         let (listed, unlisted) = entries
             .keys()
             .cloned()
+            // `is_wanted` is false once the pod has opted out.
             .partition(|uid| entries[uid].is_wanted);
         drop(entries);
         Renewal {
@@ -101,6 +106,7 @@ impl Ledger {
                     self.deadlines.set(uid, renewal.deadline)?;
                     !entry.is_confirmed || renewal.unlisted.contains(uid)
                 }
+                // A stopped pod can resume only after its actor has noticed the stop.
                 (Term::Stopped, false) => entry.actor != Actor::Active,
                 (Term::Stopped, true) | (Term::Expired(_), _) => false,
             };
@@ -127,8 +133,8 @@ impl Ledger {
                 entry.actor = Actor::Active;
                 tracing::info!(pod = %entry.name, "a fenced pod is still this node's, and may run again");
             }
-            // Normally a pod's actor releases it during cleanup. This pod was deleted and has no
-            // actor, so it is released here.
+            // Normally a pod's actor releases the pod during cleanup. This pod was deleted and has
+            // no actor, so it is released here.
             (Term::Stopped, Actor::Absent) if pod.is_none() => {
                 drop(entries);
                 return self.release(uid);

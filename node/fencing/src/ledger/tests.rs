@@ -26,10 +26,12 @@ fn open(root: &Path) -> Ledger {
 ///
 /// - `opt-in`, `opt-out`: the pod gains or loses its fencing annotation.
 /// - `renew`: the Lease is renewed, and the API server still has the pod.
-/// - `revoked`: the Lease is renewed, but it shows that the control plane has given the pod up.
+/// - `revoked`: the Lease is renewed, but the response says that the control plane has revoked the
+///   pod's right to run on this node.
 /// - `deleted`, `replaced`, `finalizing`: the Lease is renewed, but the pod is missing, has another
 ///   UID, or was force-deleted and is kept only by a finalizer.
-/// - `expire`, `stop`: the pod's deadline passes, or the pod is confirmed as killed.
+/// - `expire`, `stop`: the time until which the pod may run passes, or its containers are confirmed
+///   to have been killed.
 /// - `idle`, `starting`: the pod's worker asks for the permit, without or with a container start in
 ///   progress.
 /// - `release`: the pod has been cleaned up.
@@ -37,8 +39,10 @@ fn open(root: &Path) -> Ledger {
 fn permit_after(events: &str) -> Permit {
     let root = tempfile::tempdir().unwrap();
     let mut ledger = open(root.path());
-    let own = pod("u", "lease", None);
+    let fenced_pod = pod("u", "lease", None);
     for event in events.split(' ') {
+        // Simulates a renewal of the Lease. `revoked` has the UIDs that the response revokes, and
+        // `read` is the pod that the API server has under the name `p`.
         let renew = |revoked: &[String], read: Option<&Pod>| {
             let renewal = ledger.begin(Duration::ZERO);
             for (uid, name) in ledger
@@ -50,10 +54,10 @@ fn permit_after(events: &str) -> Permit {
             }
         };
         match event {
-            "opt-in" => ledger.follow(&own).unwrap(),
+            "opt-in" => ledger.follow(&fenced_pod).unwrap(),
             "opt-out" => ledger.follow(&pod("u", "", None)).unwrap(),
-            "renew" => renew(&[], Some(&own)),
-            "revoked" => renew(&["u".into()], Some(&own)),
+            "renew" => renew(&[], Some(&fenced_pod)),
+            "revoked" => renew(&["u".into()], Some(&fenced_pod)),
             "deleted" => renew(&[], None),
             "replaced" => renew(&[], Some(&pod("v", "lease", None))),
             "finalizing" => renew(&[], Some(&pod("u", "lease", Some(0)))),
@@ -103,7 +107,7 @@ fn a_pod_starts_only_while_it_provably_belongs_to_this_node() {
 }
 
 #[test]
-fn a_deadline_counts_from_before_the_request() {
+fn a_deadline_counts_from_the_time_before_the_renewal_request_was_sent() {
     let root = tempfile::tempdir().unwrap();
     let ledger = open(root.path());
     ledger.follow(&pod("u", "lease", None)).unwrap();
