@@ -1,7 +1,8 @@
 //! Selects a few peers (other nodes) that are likely to have an image, from the Node objects that
 //! every node already watches.
 //!
-//! `status.images` is only a hint: it lags, lists the largest images only, and its node may lie.
+//! `status.images` is only a hint: it lags, it lists only the largest images, and the node that
+//! reports it may lie.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -32,9 +33,9 @@ enum Hint {
     Nothing,
 }
 
-/// Rates how likely `node` is to have the image that has these `names`. A name in its
-/// `status.images` is of the same repository if it starts with `repository` and one of
-/// `separators`.
+/// Rates how likely `node` is to have the image that has these `names`. An entry of
+/// `status.images` belongs to the same repository if the entry starts with `repository`, followed
+/// by one of `separators`.
 fn hint(node: &Node, names: &[String], repository: &str, separators: &[char]) -> Hint {
     let images = node
         .status
@@ -65,6 +66,7 @@ fn is_tag_source(node: &Node) -> bool {
     (node.metadata.labels.as_ref()).is_some_and(|labels| labels.contains_key(TAG_SOURCE))
 }
 
+/// Whether the node is alive and shares its images with peers.
 fn participates(node: &Node) -> bool {
     let annotations = node.metadata.annotations.as_ref();
     let value = annotations.and_then(|all| all.get(EMBEDDED_REGISTRY));
@@ -72,7 +74,7 @@ fn participates(node: &Node) -> bool {
 }
 
 /// Returns the peers to try, in order. Equally likely nodes keep the order of `nodes`, which the
-/// caller shuffles.
+/// caller shuffles, except that the nodes that have recently `failed` come after the others.
 pub(super) fn select(
     nodes: &[Arc<Node>],
     own_name: &str,
@@ -91,7 +93,7 @@ pub(super) fn select(
     others.retain(|node| name(node) != own_name && participates(node));
     // A node that pulled a tag from a peer lists the image only as `REPOSITORY@DIGEST`, and cannot
     // resolve the tag. For a pull by tag, such a name must not count, or that node would displace
-    // those that can resolve it.
+    // the nodes that can resolve the tag.
     let separators: &[char] = if image.digest.is_some() {
         &[':', '@']
     } else {
@@ -135,8 +137,9 @@ pub(super) fn addresses(node: &Node) -> Vec<SocketAddr> {
     routable.filter_map(with_port).collect()
 }
 
-/// Whether the address can belong to another machine. A node reports its own addresses. With a
-/// loopback or link-local one, it could make other nodes connect to their own local services.
+/// Whether the address can belong to another machine. Each node reports its addresses itself. By
+/// reporting a loopback or link-local address, a node could make other nodes connect to their own
+/// local services.
 fn is_routable(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_link_local = match address {

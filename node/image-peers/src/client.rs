@@ -1,7 +1,7 @@
 //! Sends one image request to the kubelet API of a peer (another node), with this node's client
 //! certificate. The peer's serving certificate must be valid for its node name.
 //!
-//! The connection belongs to the response's body and closes with it.
+//! The response's body owns the connection, so dropping the body closes the connection.
 
 use std::io;
 use std::net::SocketAddr;
@@ -21,7 +21,7 @@ use tokio_rustls::TlsConnector;
 use super::metrics::METRICS;
 
 pub const PATH: &str = "/images/v1";
-/// The timeout of the TCP handshake. It covers two lost SYNs.
+/// The timeout of the TCP handshake. It leaves time to retransmit the SYN twice.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// The delay between the connection attempts to a peer's successive addresses.
 const STAGGER: Duration = Duration::from_millis(300);
@@ -76,7 +76,7 @@ impl Client {
         let request = Request::post(PATH).header(header::HOST, peer).body(body);
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
         let (mut sender, connection) = handshake.await.map_err(broken)?;
-        // Connection errors can be dropped, since the response and the body report them too.
+        // The connection's own error is ignored, because the response or its body then fails too.
         let mut connection = connection.map(drop).fuse().boxed();
         let response = sender.send_request(request.map_err(broken)?);
         let response = with_connection(&mut connection, response)
@@ -105,8 +105,8 @@ impl Client {
     }
 
     /// Races the addresses, and returns the first connection whose TLS handshake succeeds. A TCP
-    /// connection is not enough, because the peer's private address may belong to a different
-    /// machine on this node's network.
+    /// connection is not enough: if the peer is on another private network, a different machine on
+    /// this node's network may have the same address.
     async fn connect(
         &self,
         peer: &str,
@@ -140,7 +140,8 @@ impl Client {
     }
 }
 
-/// Awaits `work`, which makes progress only while `connection` is polled. The connection must be fused.
+/// Awaits `work`, which makes progress only while `connection` is polled. `connection` must be
+/// fused, because it may be polled again after it has completed.
 async fn with_connection<T>(
     connection: &mut futures::future::BoxFuture<'static, ()>,
     work: impl Future<Output = T>,

@@ -2,7 +2,8 @@
 //! of the cluster. This crate selects the peers, connects to them, and limits this node's own
 //! uploads.
 //!
-//! The protocol and all verification are in `caravel_images`. See docs/operate/images.md and docs/adr/065-*.
+//! The transfer protocol and the verification of images are in `caravel_images`. See
+//! docs/operate/images.md and docs/adr/065-*.
 
 mod candidates;
 mod client;
@@ -32,11 +33,12 @@ pub use metrics::METRICS;
 pub use setting::SettingSync;
 
 /// How long a peer that has failed is avoided.
-const AVOID: Duration = Duration::from_secs(300);
-/// The limit on concurrent store lookups for peers' requests.
+const AVOID_FOR: Duration = Duration::from_secs(300);
+/// The limit on concurrent lookups in the image store for requests from peers.
 const LOOKUPS: usize = 2;
 
 pub struct ImagePeers {
+    /// This node's name.
     name: String,
     nodes: Store<Node>,
     credentials: caravel_client::Config,
@@ -84,7 +86,7 @@ impl ImagePeers {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    /// Whether the Node exists. A certificate stays valid after its Node is deleted, so this is
+    /// Whether the Node exists. A certificate stays valid after its Node is deleted, so the Node is
     /// checked for every request and every chunk of a response.
     pub fn is_member(&self, node: &str) -> bool {
         self.nodes.get(&ObjectRef::new(node)).is_some()
@@ -103,8 +105,8 @@ impl ImagePeers {
     }
 }
 
-/// Records the setting in the image store. A failure is only logged, since a node must run even on
-/// a full disk. Blocks.
+/// Records in the image store whether new images are prepared for peers. A failure is only logged,
+/// since a node must run even on a full disk. Blocks.
 pub fn store_setting(images: &ImageStore, is_on: bool) {
     if let Err(error) = images.set_sharing(is_on) {
         tracing::warn!(%error, "the change of embedded-registry does not apply to new images");
@@ -127,7 +129,7 @@ impl<F: Fn(String) + Send + Sync> Peers for Session<F> {
         nodes.shuffle(&mut caravel_host::random::rng());
         let failed = {
             let mut failures = self.peers.failures.lock();
-            failures.retain(|_, at| at.elapsed() < AVOID);
+            failures.retain(|_, at| at.elapsed() < AVOID_FOR);
             failures.keys().cloned().collect()
         };
         candidates::select(&nodes, &self.peers.name, image, &failed)
@@ -154,12 +156,14 @@ impl<F: Fn(String) + Send + Sync> Peers for Session<F> {
         METRICS.failures.with_label_values(&[reason]).inc();
         let mut failures = self.peers.failures.lock();
         failures.insert(peer.to_owned(), Instant::now());
-        // An unreachable node is not worth an event on the pod.
+        // `warn` normally records an event on the pod that needs the image. A peer that is only
+        // unreachable is not worth such an event.
         if !matches!(error, PeerError::Unreachable(_)) {
             (self.warn)(format!("node {peer} {error}"));
         }
     }
 
+    /// Counts a downloaded layer by its source.
     fn received(&self, origin: &Origin) {
         let source = match origin {
             Origin::Peer(_) => "peer",

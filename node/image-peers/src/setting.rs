@@ -1,5 +1,5 @@
-//! Applies the setting `embedded-registry`, which lets nodes get images from each other. It is on
-//! if either this node's configuration or the control plane's enables it.
+//! Applies the setting `embedded-registry`, which lets nodes get images from each other. The
+//! feature is on if this node's configuration or the control plane's configuration enables it.
 //!
 //! Until the control plane's value is known, the node keeps the value that is saved in its image
 //! store.
@@ -16,18 +16,22 @@ use tokio::sync::Notify;
 use crate::ImagePeers;
 
 /// Reads the control plane's setting from an annotation of the default ServiceCIDR, which every
-/// node watches anyway. Publishes the result in an annotation of this Node, where other nodes read
-/// it.
+/// node watches anyway. Then publishes whether the feature is on for this node, in an annotation of
+/// its Node object that other nodes read.
 #[derive(Clone)]
 pub struct SettingSync {
+    /// This node's side of the image sharing, which the setting switches on or off.
     pub peers: Arc<ImagePeers>,
     pub service_cidrs: Store<ServiceCIDR>,
     /// The notification that a ServiceCIDR has changed.
     pub changed: Arc<Notify>,
+    /// The annotations of this node's Node object.
     pub annotations: Annotations,
 }
 
 impl SettingSync {
+    /// Returns the supervised task. It is *auxiliary*: its health does not affect the node's
+    /// readiness.
     pub fn component(self) -> Component {
         Component::restarting("embedded-registry", self, Self::run).auxiliary()
     }
@@ -36,8 +40,9 @@ impl SettingSync {
         loop {
             if let Some(default) = self.service_cidrs.get(&ObjectRef::new("kubernetes")) {
                 let annotations = default.metadata.annotations.as_ref();
-                let is_on = annotations.is_some_and(|all| all.contains_key(EMBEDDED_REGISTRY));
-                caravel_host::blocking(|| self.peers.switch(is_on));
+                let is_on_for_cluster =
+                    annotations.is_some_and(|all| all.contains_key(EMBEDDED_REGISTRY));
+                caravel_host::blocking(|| self.peers.switch(is_on_for_cluster));
             }
             let value = self.peers.is_on().then(|| "true".to_owned());
             self.annotations.set(EMBEDDED_REGISTRY, value);

@@ -13,6 +13,7 @@ const MAX_FOR_ONE_PEER: usize = 4;
 #[derive(Default)]
 pub struct Uploads(Arc<Mutex<Vec<String>>>);
 
+/// Counts as one running upload until it is dropped.
 pub struct Permit {
     receivers: Arc<Mutex<Vec<String>>>,
     peer: String,
