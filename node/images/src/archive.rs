@@ -42,13 +42,13 @@ pub enum ImportError {
 }
 
 impl ImageStore {
-    /// Imports every image of the archive at `path`. Any pod may use them.
+    /// Imports every image of the archive at `path`. Any pod may use these images.
     pub async fn import(&self, path: &Path) -> Result<Vec<Image>, ImportError> {
         self.import_archive(path, true).await
     }
 
     /// `moves_existing` says whether a tag that already names another image is moved to the
-    /// imported one.
+    /// imported image.
     async fn import_archive(
         &self,
         path: &Path,
@@ -91,7 +91,9 @@ impl ImageStore {
                 // No credentials are recorded, so any pod may use the image.
                 proofs: Vec::new(),
                 moves_existing,
+                // The image may be sent to other nodes.
                 is_shared: true,
+                // The tag was not resolved by another node.
                 is_peer_tag: false,
             };
             images.push(
@@ -103,6 +105,7 @@ impl ImageStore {
         Ok(images)
     }
 
+    /// Unpacks the layers of a stored manifest, and adds the image to the index.
     async fn import_image(
         &self,
         manifest: String,
@@ -110,9 +113,9 @@ impl ImageStore {
         lease: &Lease,
     ) -> Result<Image, StoreError> {
         let layers = self.layers_of(&manifest).await?;
-        let unpacks = futures::stream::iter(layers).map(|(blob, diff)| async move {
+        let unpacks = futures::stream::iter(layers).map(|(blob, diff_id)| async move {
             let file = self.inner.blobs.path(&blob.digest)?;
-            self.unpack(file, blob.digest, diff, lease).await
+            self.unpack(file, blob.digest, diff_id, lease).await
         });
         unpacks
             .buffer_unordered(PARALLEL_LAYERS)
@@ -129,6 +132,9 @@ impl ImageStore {
         let changed = move || directory::changed(store.root(), &directory, store.is_sharing());
         let mut results = Vec::new();
         for archive in spawn_blocking(changed).await {
+            // `was_imported` means that the unchanged file is imported again, for example because
+            // image sharing was turned on. Its tags may since have moved to newer images, and must
+            // not be moved back.
             let result = self
                 .import_archive(&archive.path, !archive.was_imported)
                 .await;

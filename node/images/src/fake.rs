@@ -1,6 +1,7 @@
 //! An in-memory image store for tests. A predicate decides which images its simulated registry has.
 //!
-//! Every image is public and has one layer, which does not exist on disk. Tags never move.
+//! Every image is public and has one layer, which does not exist on disk. A tag always refers to
+//! the same image.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -56,7 +57,7 @@ impl FakeImages {
         lock(&self.images).values().cloned().collect()
     }
 
-    /// Fails the pulls in progress. Complete images stay.
+    /// Simulates a reboot. The pulls in progress fail, and complete images stay.
     pub fn reboot(&self) {
         self.boots.fetch_add(1, Ordering::Relaxed);
     }
@@ -68,6 +69,7 @@ fn image_of(name: &Reference) -> Image {
         .clone()
         .unwrap_or_else(|| digest_of(name.to_string().as_bytes()));
     let id = digest_of(manifest.as_bytes());
+    // `at` returns the reference `REPOSITORY@DIGEST`.
     let mut references = vec![name.at(&manifest)];
     references.extend(name.digest.is_none().then(|| name.to_string()));
     Image {

@@ -1,4 +1,4 @@
-//! The operations on a node's images that pods, the Node's status and garbage collection use.
+//! The interface to a node's images, as used by pods, the Node's status and garbage collection.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,13 +1,14 @@
-//! Pulls an image from a registry or its mirrors, in order. Every byte is verified, and the image
-//! becomes visible only when it is complete.
+//! Pulls an image into the node's [`ImageStore`]. The registry's endpoints, including its mirrors,
+//! are tried in order. Every byte is verified, and the image becomes visible only when it is
+//! complete.
 //!
 //! A tag is checked with HEAD, which does not count against a registry's rate limit. Content that
 //! was pulled from one repository never satisfies a pull from another: a registry cannot gain
 //! access to a private image merely by naming its digest.
 //!
 //! A *peer* is another node of the cluster. A *shared* image is one that needed no credentials, so
-//! a node may send it to its peers. A *document* is an index, a manifest or a configuration. A
-//! *lease* protects the pull's files from garbage collection.
+//! a node may send it to its peers. A *document* is an OCI index, manifest or configuration. A
+//! *lease* protects files from garbage collection, and *pinning* a file adds it to a lease.
 
 pub mod config_file;
 pub mod credentials;
@@ -84,6 +85,7 @@ impl ImageStore {
                 message: format!("{reference} is an image ID, which cannot be pulled"),
             });
         }
+        // Concurrent pulls with the same key run only once, and share the result.
         let key = (
             name.to_string(),
             credentials.to_vec(),
@@ -122,6 +124,7 @@ impl ImageStore {
         for endpoint in
             registries.endpoints(&name.registry, self.inner.settings.disable_default_endpoint)
         {
+            // Each attempt has a login, and the proofs that `Pull::run` records for that login.
             let mut attempts: Vec<(Option<Login>, Vec<String>)> = credentials
                 .iter()
                 .map(|credential| (Some(credential.login.clone()), credential.proofs()))
@@ -154,6 +157,8 @@ impl ImageStore {
                 if !failures.contains(&text) {
                     failures.push(text);
                 }
+                // Try the next login if that may help. A local failure aborts the pull. After any
+                // other failure, try the next endpoint.
                 match failure {
                     Failure::Registry(error) if error.may_depend_on_login() => {}
                     Failure::Store(_) | Failure::Disk { .. } => {
@@ -183,7 +188,7 @@ impl ImageStore {
         let store = self.inner.clone();
         let lease = lease.clone();
         spawn_blocking(move || {
-            let _no_collection = store.lease_all()?;
+            let _block_garbage_collection = store.lease_all()?;
             store.blobs.put(&config)?;
             let digest = store.blobs.put(&manifest)?;
             store.pin_image(&lease, &digest)?;
@@ -192,19 +197,19 @@ impl ImageStore {
         .await
     }
 
-    /// Stores the OCI index of a shared image that has just been added, for peers that pull it by
-    /// digest.
+    /// Stores the OCI index of a shared image that has just been added, for peers that pull the
+    /// image by digest.
     async fn store_index_for_peers(&self, index: Option<Vec<u8>>) {
         let Some(index) = index else { return };
         let store = self.inner.clone();
-        let keep = move || {
+        let store_index = move || {
             if store.is_sharing() {
-                let _no_collection = store.lease_all()?;
+                let _block_garbage_collection = store.lease_all()?;
                 store.blobs.put(&index)?;
             }
             Ok::<_, Failure>(())
         };
-        if let Err(error) = spawn_blocking(keep).await {
+        if let Err(error) = spawn_blocking(store_index).await {
             tracing::warn!(%error, "an image's index is not kept for peers");
         }
     }
@@ -218,20 +223,23 @@ struct Pull<'a> {
     lease: &'a Lease,
     peers: Option<&'a Arc<dyn Peers>>,
     /// The digest to which a registry endpoint has resolved the reference. If the pull then falls
-    /// back to peers, they must supply this digest.
+    /// back to peers, they must supply the image with this digest.
     registry_digest: &'a Mutex<Option<String>>,
-    /// The documents that are cached in `ingest/` until the pull succeeds. Fetching them on each
-    /// retry would use up Docker Hub's rate limit.
+    /// The paths of the documents that are cached in the download directory, `ingest/`, until the
+    /// pull succeeds. Fetching the documents on each retry would use up Docker Hub's rate limit.
     documents: Mutex<Vec<PathBuf>>,
 }
 
 impl Pull<'_> {
-    /// `proofs` identify this attempt's credentials. If the login was needed, they are recorded,
-    /// and only pods with the same credentials may use the image.
+    /// Runs the attempt. `proofs` are strings that identify its credentials. If the login was
+    /// needed, the proofs are stored with the image, and only pods with the same credentials may
+    /// use the image.
     async fn run(self, mut proofs: Vec<String>) -> Result<Pulled, Failure> {
+        // The places from which layers were downloaded.
         let mut origins = BTreeSet::new();
         let mut index = None;
         // `top_digest` is the digest that the reference resolves to, which may be that of an index.
+        // `manifest` is the digest of the manifest for this machine.
         let (top_digest, manifest) = match self.resolve().await? {
             (top_digest, Some(manifest)) => (top_digest, manifest),
             (top_digest, None) => {
@@ -243,6 +251,7 @@ impl Pull<'_> {
                     digest: Some(top_digest.clone()),
                     ..self.name.clone()
                 };
+                // The swarm is the set of peers that are asked for layers before the registry.
                 let swarm = match self.peers {
                     Some(peers) => {
                         Some(Swarm::new(self.store, peers, &wanted, Patience::WITH_REGISTRY).await)
@@ -274,6 +283,7 @@ impl Pull<'_> {
                 Names {
                     references,
                     proofs,
+                    // A tag that names another image is moved to this image.
                     moves_existing: true,
                     is_shared: self.repository.is_anonymous(),
                     is_peer_tag: false,
@@ -334,14 +344,15 @@ impl Pull<'_> {
         Ok((digest, manifest))
     }
 
-    /// If the store has this repository's image `digest`, adds it to the lease and returns its
-    /// manifest's digest.
+    /// If the store has pulled the image `digest` from this repository before, pins the image and
+    /// returns the digest of its manifest.
     async fn stored_manifest(&self, digest: &str) -> Result<Option<String>, Failure> {
         let store = self.store.clone();
         let lease = self.lease.clone();
         let reference = self.name.at(digest);
         spawn_blocking(move || {
-            let _no_collection = store.inner.lease_all()?;
+            let _block_garbage_collection = store.inner.lease_all()?;
+            // `index` returns a copy of the store's list of images, so nothing is really removed.
             let manifest = store.inner.index()?.references.remove(&reference);
             if let Some(manifest) = &manifest {
                 store.inner.pin_image(&lease, manifest)?;
@@ -359,6 +370,8 @@ impl Pull<'_> {
         self.store.put_documents(manifest, config, self.lease).await
     }
 
+    /// Returns the path at which a document is cached. The path is pinned, and is noted for
+    /// deletion after a successful pull.
     async fn document_path(&self, digest: &str) -> Result<PathBuf, Failure> {
         let path = ingest::path(self.store.inner.blobs.ingest(), &self.name.name(), digest)
             .with_extension("json");
@@ -401,6 +414,7 @@ impl Documents for Pull<'_> {
     type Error = Failure;
 
     async fn manifest(&self, digest: &str) -> Result<Vec<u8>, Failure> {
+        // This rejects a malformed digest before the digest becomes part of a path or a URL.
         self.store.inner.blobs.path(digest)?;
         match self.cached_document(digest).await? {
             Some(bytes) => Ok(bytes),
@@ -412,6 +426,7 @@ impl Documents for Pull<'_> {
     }
 
     async fn config(&self, blob: &Descriptor) -> Result<Vec<u8>, Failure> {
+        // This rejects a malformed digest, as in `manifest`.
         self.store.inner.blobs.path(&blob.digest)?;
         match self.cached_document(&blob.digest).await? {
             Some(bytes) => Ok(bytes),

@@ -1,8 +1,9 @@
 //! The protocol by which nodes get images from each other, and the [`Peers`] trait for its
-//! transport. A *peer* is another node. A *shared* image is one that a node got without
-//! credentials, and so may send to any peer. A layer is requested by a *ticket*: a hash of the
-//! requesting node's name and the layer's diff ID (the digest of its uncompressed tar). See
-//! docs/adr/065-*.
+//! transport. See docs/adr/065-*.
+//!
+//! A *peer* is another node. An image is *shared* if a node got it without credentials, and so may
+//! send it to any peer. A layer is requested by a *ticket*: a hash of the requesting node's name
+//! and the layer's diff ID (the digest of its uncompressed tar).
 //!
 //! `serve` is the sending side, and `pull::peers` the receiving one. A pull without a registry
 //! sends these requests:
@@ -61,7 +62,7 @@ pub(crate) fn ticket(node: &str, diff_id: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub name: String,
-    /// Whether it is trusted to resolve a tag to an image.
+    /// Whether the peer is trusted to resolve a tag to an image.
     pub may_resolve_tags: bool,
     /// Whether it failed in a recent pull. Such a peer is tried last, and only if the pull from the
     /// registry has failed.
@@ -89,7 +90,7 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// The metric label of an error that counts against the peer, or `None` for an ordinary
+    /// The metric label of an error that shows a faulty peer. It is `None` for an ordinary negative
     /// response.
     pub fn fault(&self) -> Option<&'static str> {
         match self {

@@ -8,10 +8,10 @@
 //! tar-split/HEX       records from which a layer's tar is rebuilt for peers
 //! ```
 //!
-//! Several processes may use it at once (the node daemon and `caravel image import`). The index is
-//! replaced atomically under a lock, and is read again when it has changed. A layer directory gets
-//! its final name only when it is complete. A layer that the caller reports as in use is never
-//! deleted.
+//! Several processes may use the store at once (the node daemon and `caravel image import`). The
+//! index is replaced atomically under a lock, and is read again when it has changed. A layer
+//! directory gets its final name only when the layer is complete. Garbage collection never deletes
+//! a layer that its caller reports as in use.
 //!
 //! A *diff ID* (`diff` in the code) is the digest of a layer's uncompressed tar. A *private* image
 //! was pulled with a pod's credentials, and only pods with the same credentials may use it. A
@@ -98,7 +98,7 @@ pub(crate) struct Inner {
     pub(crate) blobs: Blobs,
     pub(crate) registries: Mutex<Arc<Registries>>,
     pub(crate) settings: Settings,
-    /// The pulls in progress, which identical pulls join.
+    /// The pulls in progress, so that an identical pull can wait for their result.
     pub(crate) flights: Flights,
     pub(crate) cache: Mutex<Cache>,
     /// Limits concurrent unpacking. A permit is never held while waiting for a registry.
@@ -205,12 +205,15 @@ impl ImageStore {
         reference: &str,
         credentials: &[Credential],
     ) -> Result<Option<Image>, StoreError> {
+        // A proof identifies a credential without revealing its password. The index stores the
+        // proofs of each pull.
         let proofs: Vec<String> = credentials.iter().flat_map(Credential::proofs).collect();
         self.find(reference, |index, name, manifest| {
             index.allows(name, manifest, &proofs)
         })
     }
 
+    /// `is_allowed` gets the index, a name of the image, and the digest of its manifest.
     fn find(
         &self,
         reference: &str,
@@ -229,8 +232,8 @@ impl ImageStore {
             return Ok(None);
         }
         let name = Reference::parse(reference)?;
-        // A name with a digest is stored as `NAME@DIGEST`. It is also looked up in full, because
-        // earlier releases stored an archive's `NAME:TAG@DIGEST` unchanged.
+        // A name with a digest is stored as `NAME@DIGEST`. The name is also looked up with its tag,
+        // because earlier releases stored an archive's `NAME:TAG@DIGEST` unchanged.
         let keys = name
             .digest
             .iter()
@@ -272,8 +275,8 @@ impl ImageStore {
         Ok(images.into_values().collect())
     }
 
-    /// As [`Self::list`], without the tags that a peer resolved instead of a registry. Those are
-    /// not offered to other nodes, so that a false tag does not spread.
+    /// As [`Self::list`], without the tags that were resolved by a peer and not by a registry. Such
+    /// tags are not offered to other nodes, so that a false tag does not spread.
     pub fn list_for_status(&self) -> Result<Vec<Image>, StoreError> {
         let (index, mut images) = (self.inner.index()?, self.list()?);
         for image in &mut images {
@@ -283,12 +286,13 @@ impl ImageStore {
     }
 
     /// Removes one reference, and returns whether it existed. The next `gc` deletes an image that
-    /// has none left.
+    /// has no reference left.
     pub fn remove(&self, reference: &str) -> Result<bool, StoreError> {
         let keys = if is_digest(reference) {
             vec![reference.to_owned()]
         } else {
-            // `NAME:TAG@DIGEST` is stored as `NAME@DIGEST`, unless an earlier release stored it.
+            // `NAME:TAG@DIGEST` is stored as `NAME@DIGEST`, but earlier releases stored it
+            // unchanged, so try both forms.
             let name = Reference::parse(reference)?;
             let without_tag = name.digest.iter().map(|digest| name.at(digest));
             std::iter::once(name.to_string())
@@ -327,6 +331,8 @@ impl Inner {
         &self.root
     }
 
+    /// Locks the file `name` in the store. Returns `None` if a non-blocking `operation` finds the
+    /// file locked.
     pub(crate) fn lock(
         &self,
         name: &str,
@@ -408,6 +414,7 @@ impl Inner {
         Ok(())
     }
 
+    /// Reads the manifest with this digest, and the image configuration that it names.
     pub(crate) fn documents(&self, digest: &str) -> Result<(Document, Config), StoreError> {
         let document: Document = json::from_slice(&self.blobs.read(digest, MAX_DOCUMENT)?)
             .map_err(|source| StoreError::Document {
@@ -443,7 +450,7 @@ impl Inner {
         }
         let (document, config) = self.documents(digest)?;
         // An image may have an extra top layer that restores the attributes of directories (see
-        // `crate::unpack::implied`). It is named after the manifest's digest.
+        // `crate::unpack::implied`). That layer is named after the manifest's digest.
         let mut layers = Vec::from_iter(Some(self.layer(digest)?).filter(|top| top.exists()));
         for diff in config.rootfs.diff_ids.iter().rev() {
             let path = self.layer(diff)?;

@@ -63,12 +63,13 @@ impl Fixture {
     }
 }
 
-fn config(diff: &str) -> Vec<u8> {
-    format!(r#"{{"architecture":"{}","os":"linux","config":{{"Env":["A=1"],"Cmd":["sh"],"Entrypoint":null,"WorkingDir":"/w","StopSignal":"SIGQUIT"}},"rootfs":{{"type":"layers","diff_ids":["sha256:{diff}"]}}}}"#, crate::formats::platform::architecture()).into_bytes()
+/// An image configuration with one layer. `diff_id` is the SHA-256 of the uncompressed layer.
+fn config(diff_id: &str) -> Vec<u8> {
+    format!(r#"{{"architecture":"{}","os":"linux","config":{{"Env":["A=1"],"Cmd":["sh"],"Entrypoint":null,"WorkingDir":"/w","StopSignal":"SIGQUIT"}},"rootfs":{{"type":"layers","diff_ids":["sha256:{diff_id}"]}}}}"#, crate::formats::platform::architecture()).into_bytes()
 }
 
-fn docker_archive(layer: &[u8], diff: &str) -> Vec<u8> {
-    let config = config(diff);
+fn docker_archive(layer: &[u8], diff_id: &str) -> Vec<u8> {
+    let config = config(diff_id);
     let manifest = r#"[{"Config":"c.json","RepoTags":["busybox:1.36"],"Layers":["l/layer.tar"]}]"#;
     tar_of(&[
         ("l/layer.tar", layer),
@@ -100,10 +101,11 @@ async fn docker_archives_and_layouts_are_imported() {
     assert_eq!(fixture.store.get(&image.id).unwrap().as_ref(), Some(image));
     assert_eq!(fixture.store.get("busybox:1.37").unwrap(), None);
 
-    // The same content as an OCI layout with a compressed layer, under another name: the layer is shared.
+    // Import the same content again under another name, as an OCI layout with a compressed layer.
+    // Both images then share the unpacked layer.
     let zipped = gzip(&layer);
     let config = config(&sha(&layer));
-    let describe = |bytes: &[u8], more: &str| {
+    let descriptor = |bytes: &[u8], more: &str| {
         format!(
             r#"{{"mediaType":"x","digest":"sha256:{}","size":{}{more}}}"#,
             sha(bytes),
@@ -112,13 +114,13 @@ async fn docker_archives_and_layouts_are_imported() {
     };
     let manifest = format!(
         r#"{{"schemaVersion":2,"config":{},"layers":[{}]}}"#,
-        describe(&config, ""),
-        describe(&zipped, "")
+        descriptor(&config, ""),
+        descriptor(&zipped, "")
     )
     .into_bytes();
     let index = format!(
         r#"{{"schemaVersion":2,"manifests":[{}]}}"#,
-        describe(
+        descriptor(
             &manifest,
             r#","annotations":{"org.opencontainers.image.ref.name":"other:2"}"#
         )
@@ -142,7 +144,8 @@ async fn docker_archives_and_layouts_are_imported() {
     assert!(fixture.store.remove(&by_digest).unwrap());
     assert_eq!(fixture.store.get(&by_digest).unwrap(), None);
 
-    // A second process sees the image, and garbage collection deletes only what is unreferenced.
+    // A second store on the same directory, as in another process, sees the image. Garbage
+    // collection deletes only unreferenced layers.
     let second_store = ImageStore::open(
         &fixture.dir.path().join("store"),
         Registries::default(),
@@ -163,7 +166,7 @@ async fn docker_archives_and_layouts_are_imported() {
             .exists()
     );
     assert!(fixture.store.remove("other:2").unwrap());
-    // A layer that a container uses is kept, even when no image has it.
+    // A layer that a container uses is kept, even when no image refers to it.
     let in_use = image.layers.iter().cloned().collect();
     let freed = fixture.store.gc(&in_use).unwrap();
     assert!(freed > 0 && image.layers[0].join("bin/sh").exists());
@@ -184,6 +187,7 @@ async fn images_are_exempt_from_garbage_collection_while_their_archive_exists() 
     .unwrap();
     let imported = fixture.store.import_directory(&directory).await;
     let id = imported[0].as_ref().unwrap()[0].id.clone();
+    // `pinned` lists the images that are exempt from garbage collection.
     assert_eq!(fixture.store.pinned(), BTreeSet::from([id.clone()]));
     assert!(
         fixture.store.import_directory(&directory).await.is_empty(),
@@ -204,7 +208,7 @@ async fn archives_that_misstate_their_content_are_rejected() {
     let layer = tar_of(&[("bin/sh", b"#!")]);
     for (name, bytes, expected_error) in [
         (
-            "diff.tar",
+            "wrong-diff-id.tar",
             docker_archive(&layer, &"0".repeat(64)),
             "refused",
         ),
@@ -317,7 +321,7 @@ async fn a_refused_connection_fails_the_pull_at_once() {
 }
 
 #[tokio::test]
-async fn any_compression_and_any_ratio_is_unpacked() {
+async fn gzip_and_zstd_layers_are_unpacked_at_any_compression_ratio() {
     let layer = tar_of(&[("zeros", &vec![0; 16 << 20])]);
     let zstd = |window| {
         let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
@@ -325,6 +329,7 @@ async fn any_compression_and_any_ratio_is_unpacked() {
         encoder.write_all(&layer).unwrap();
         encoder.finish().unwrap()
     };
+    // This blob begins with a skippable zstd frame.
     let skippable = [b"\x5a\x2a\x4d\x18\x01\0\0\0x".to_vec(), zstd(20)].concat();
     let two_gzip_members = [gzip(&layer[..700]), gzip(&layer[700..])].concat();
     for blob in [two_gzip_members, skippable, zstd(28)] {
@@ -333,12 +338,12 @@ async fn any_compression_and_any_ratio_is_unpacked() {
         let image = &fixture.store.import(&archive).await.unwrap()[0];
         let file = image.layers[0].join("zeros").metadata().unwrap();
         assert_eq!(file.len(), 16 << 20);
-        assert!(file.blocks() * 512 < 4 << 20, "zeros are holes");
+        assert!(file.blocks() * 512 < 4 << 20, "the file of zeros is sparse");
     }
 }
 
 #[tokio::test]
-async fn leftovers_are_collected_and_recent_downloads_stay() {
+async fn leftovers_of_interrupted_pulls_are_deleted_but_recent_downloads_stay() {
     let fixture = fixture();
     let layer = tar_of(&[("bin/sh", b"#!")]);
     fixture
@@ -348,15 +353,16 @@ async fn leftovers_are_collected_and_recent_downloads_stay() {
         .unwrap();
     let staged = format!("layers/{}a", *crate::unpack::STAGED);
     let blob = format!("blobs/sha256/{}", sha(&layer));
-    // Each row has a path in the store, its age in seconds, and whether it is kept. A *staged*
-    // layer is fully unpacked and awaits its final name, which it can get only in the same boot.
+    // Each row has a path in the store, its age in seconds, and whether it is kept. `ingest` holds
+    // partial downloads. A *staged* layer is fully unpacked but not yet renamed to its final name.
+    // It is usable only until the next reboot. A blob is not needed once its layer is unpacked.
     let files = [
         ("ingest/recent", 60, true),
         ("ingest/old", 7200, false),
         ("ingest/.tmp1", 60, false),
         ("layers/.unpack-1", 60, false),
         ("layers/.staged-of-another-boot", 60, false),
-        ("layers/unnamed", 7200, true),
+        ("layers/unreferenced", 7200, true),
         (&staged, 60, true),
         (&blob, 60, false),
     ];

@@ -3,16 +3,19 @@
 //!
 //! An unpacked layer is *staged*: it is kept under a temporary name that contains the boot ID. The
 //! commit calls `syncfs` once for the whole image, and then renames its layers. A layer with its
-//! final name is therefore complete even after a power cut. A staged layer is reused if the process
-//! was killed, but not after a reboot, which may have lost unsynced data. A layer's directory has
-//! these names in turn, where `<diff>` is its *diff ID*, the digest of its uncompressed tar:
+//! final name is therefore complete even after a power cut. A staged layer is reused after the
+//! process was killed, but not after a reboot, which may have lost unsynced data.
+//!
+//! A layer's directory has these names in turn, where `<diff>` is its *diff ID*, the digest of its
+//! uncompressed tar:
 //!
 //! ```text
 //! .unpack-XXXX-<diff>/root  ->  .staged-<boot ID>-<diff>  ->  <diff>
 //! ```
 //!
 //! A *lease* protects files from garbage collection. If the node shares images with *peers* (other
-//! nodes), unpacking also writes a tar-split *record*, from which the layer's tar can be rebuilt.
+//! nodes), unpacking also writes a tar-split *record*, from which the layer's tar can be rebuilt
+//! for them.
 
 pub mod implied;
 pub mod layer;
@@ -40,7 +43,7 @@ use tar_split::{Splitter, Tee};
 
 /// The number of an image's layers that are downloaded or unpacked at a time.
 pub(crate) const PARALLEL_LAYERS: usize = 4;
-/// The number of a layer's bytes between two checks of the free disk space.
+/// The free disk space is checked each time that this many bytes of a layer have been read.
 const CHECK_SPACE: usize = 1 << 20;
 
 /// The name prefix of the layers that were staged in this boot.
@@ -54,11 +57,11 @@ pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
     format!(".staged-{}-", boot.trim())
 });
 
-/// Held while a layer is unpacked with the largest zstd window, so that only one at a time can use
-/// 512 MiB.
+/// Held while a layer is unpacked with the largest zstd window, which needs 512 MiB of memory. So
+/// only one layer at a time uses that window.
 static LARGEST_WINDOW: Mutex<()> = Mutex::new(());
 
-/// The references and access rules with which an image is added to the index.
+/// The references and access rules with which an image is added to the store's index of images.
 pub(crate) struct Names {
     pub references: Vec<String>,
     /// Strings that identify the credentials that pulled the image, such as `secret:<uid>`. A pod
@@ -68,7 +71,7 @@ pub(crate) struct Names {
     pub moves_existing: bool,
     /// Whether the image may be sent to any node, because no credential was needed to get it.
     pub is_shared: bool,
-    /// Whether the tag was resolved only by a peer.
+    /// Whether the tag's digest came from a peer, and was not confirmed by the registry.
     pub is_peer_tag: bool,
 }
 
@@ -100,7 +103,9 @@ impl ImageStore {
         diff: String,
         lease: &Lease,
     ) -> Result<(), StoreError> {
+        // The number of concurrent unpacks is limited, and shared fairly between namespaces.
         let permit = self.inner.unpacks.acquire(&self.namespace).await;
+        // This `Arc` is dropped with the future, which the job notices through its weak reference.
         let caller = Arc::new(());
         let job = Job {
             store: self.clone(),
@@ -141,6 +146,7 @@ impl ImageStore {
         spawn_blocking(move || {
             let _lease = lease;
             let store = &store.inner;
+            // If the index already refers to this image, its layers have their final names.
             if !store
                 .index()?
                 .references
@@ -149,6 +155,7 @@ impl ImageStore {
             {
                 store.publish_layers(&manifest, &caller)?;
             }
+            // An image that every pod may already use needs no credentials.
             if !names.proofs.is_empty()
                 && store.is_usable_by_all_pods(&manifest, &names.references)?
             {
@@ -164,6 +171,7 @@ impl ImageStore {
                 }
                 index.add(&manifest, &names.references, &names.proofs);
                 if names.is_peer_tag {
+                    // A reference with `@` is a digest, and not a tag.
                     let tags = names.references.iter().filter(|name| !name.contains('@'));
                     index.peer_tags.extend(tags.cloned());
                 }
@@ -179,6 +187,8 @@ impl ImageStore {
     }
 }
 
+// `Inner` is the state that all handles of an `ImageStore` share. `layer(diff)` is the final path
+// of a layer's directory, and `documents(digest)` reads an image's manifest and configuration.
 impl Inner {
     /// Whether the layer is present, either staged or under its final name.
     pub(crate) fn has_layer(&self, diff: &str) -> Result<bool, StoreError> {
@@ -187,9 +197,9 @@ impl Inner {
         Ok(staged(&path).exists() || path.exists())
     }
 
-    /// Whether any pod may already use an image with the same ID from the repository of
-    /// `references`. IDs are compared instead of manifests, because an image that was imported from
-    /// `docker save` has a different manifest than in its registry.
+    /// Whether the store already has this image without access restrictions, in the repository of
+    /// the first of `references`. Image IDs (configuration digests) are compared instead of
+    /// manifests, because `docker save` gives an image a different manifest than its registry does.
     fn is_usable_by_all_pods(
         &self,
         manifest: &str,
@@ -198,14 +208,15 @@ impl Inner {
         let id = |manifest: &str| Some(self.documents(manifest).ok()?.0.config?.digest);
         let wanted = id(manifest);
         let index = self.index()?;
-        let mut open = references
+        let mut unrestricted = references
             .iter()
             .take(1)
             .flat_map(|name| index.open_manifests(name));
-        Ok(wanted.is_some() && open.any(|other| id(other) == wanted))
+        Ok(wanted.is_some() && unrestricted.any(|other| id(other) == wanted))
     }
 
-    /// Creates a temporary directory for unpacking. Its name ends with `digest`, so that a lease on
+    /// Creates a temporary directory for unpacking, and returns a guard that removes it and the
+    /// path of its subdirectory `root`. The directory's name ends with `digest`, so that a lease on
     /// the digest covers it.
     fn scratch(&self, digest: &str) -> io::Result<(Scratch, PathBuf)> {
         let suffix = format!("-{}", digest.trim_start_matches("sha256:"));
@@ -219,6 +230,9 @@ impl Inner {
         Ok((work, root))
     }
 
+    /// Gives the image's staged layers their final names. If necessary, it also builds `top`, an
+    /// extra layer that restores the attributes of directories for which a layer's tar has no
+    /// entry.
     fn publish_layers(&self, manifest: &str, caller: &Weak<()>) -> Result<(), StoreError> {
         let (_, config) = self.documents(manifest)?;
         let layers = config.rootfs.diff_ids.iter().map(|diff| self.layer(diff));
@@ -239,7 +253,7 @@ impl Inner {
                 sync()?;
                 rename(&root, &top)?;
             }
-            // The index must not reach the disk before these names.
+            // Flush the renames, so that they reach the disk before the updated index does.
             File::open(self.layers())?.sync_all()
         };
         publish().map_err(|source| StoreError::Io {
@@ -278,7 +292,7 @@ struct Job {
     file: PathBuf,
     blob: String,
     diff: String,
-    /// Dangles once the future that started the job is dropped.
+    /// Has no strong reference left once the future that started the job is dropped.
     caller: Weak<()>,
     _lease: Lease,
 }
@@ -331,7 +345,7 @@ impl Job {
             if let Err(error) = save() {
                 tracing::warn!(layer = self.diff, %error, "layer cannot be sent to peers");
             }
-            // The layer was already present, and was unpacked again only to write its record.
+            // If the layer is already present, it was unpacked again only to write its record.
             if store.has_layer(&self.diff)? {
                 return Ok(());
             }
@@ -348,8 +362,9 @@ impl Job {
         })
     }
 
-    /// Completes the tar-split record. If the layer replaced some of its own files, the record is
-    /// rewritten to hold the whole tar.
+    /// Completes the tar-split record. The record normally refers to the unpacked files for their
+    /// content. If a later tar entry has overwritten one of those files, the record is rewritten to
+    /// hold the whole tar.
     fn finish(
         &self,
         splitter: Splitter,

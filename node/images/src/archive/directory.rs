@@ -1,5 +1,6 @@
-//! Records in `imported.json` which archives were imported from the directories that the node
-//! watches for image archives, so that an unchanged archive is not imported again.
+//! Remembers which image archives were imported from the directories that the node watches, so that
+//! an unchanged archive is not imported again. The record is `imported.json` in the image store's
+//! `root`.
 //!
 //! *Sharing* is the setting that prepares imported images for being sent to other nodes.
 
@@ -12,7 +13,7 @@ const IMPORTED: &str = "imported.json";
 /// The version of the import logic. Increment it when an import starts to record more data. Every
 /// archive is then imported again.
 const GENERATION: u32 = 2;
-/// The suffix of a mark if sharing was on during the import.
+/// The suffix of an [`Archive::mark`] if sharing was on during the import.
 const SHARED: &str = " shared";
 
 #[derive(Serialize, Deserialize)]
@@ -39,7 +40,7 @@ fn imported(root: &Path) -> BTreeMap<PathBuf, Imported> {
 }
 
 /// Lists the archives in `directory` that are new or have changed, sorted by name. If `is_sharing`,
-/// it includes those that were imported while sharing was off.
+/// the list also has the archives that were imported while sharing was off.
 pub(super) fn changed(root: &Path, directory: &Path, is_sharing: bool) -> Vec<Archive> {
     let known = imported(root);
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
@@ -84,6 +85,8 @@ pub(super) fn record(root: &Path, Archive { path, mark, .. }: Archive, images: V
     }
 }
 
+/// Returns the IDs of the imported images whose archives still exist. These images must not be
+/// garbage collected.
 pub(super) fn pinned(root: &Path) -> BTreeSet<String> {
     let present = imported(root).into_iter().filter(|(path, _)| path.exists());
     present.flat_map(|(_, archive)| archive.images).collect()

@@ -1,4 +1,6 @@
-//! Finds the images of an archive, and their names, in its `index.json` (OCI layout) or `manifest.json` (`docker save`).
+//! Finds the images in an image archive, and their names. They are listed in the archive's
+//! `index.json` (OCI layout) or `manifest.json` (`docker save`). The archive's files have already
+//! been copied into `Blobs`, the content-addressed store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -42,7 +44,7 @@ pub(super) fn images(blobs: &Blobs, files: &Files, archive: &Path) -> Result<Ima
     let is_named =
         |images: &Images| !images.is_empty() && images.iter().all(|(_, names)| !names.is_empty());
     // Docker 25 and later write both files. `index.json` is preferred if it has all the tags of
-    // `manifest.json`, because only it has the manifest digests that the registry knows.
+    // `manifest.json`, because only `index.json` has the same manifest digests as the registry.
     let mut images = match (from_index, files.get(Path::new("manifest.json"))) {
         (Some(found), None) => found?,
         (None, None) => return Err(LayoutError::Unknown),
@@ -61,6 +63,7 @@ pub(super) fn images(blobs: &Blobs, files: &Files, archive: &Path) -> Result<Ima
             images
         }
     };
+    // An image without a name is stored under its digest.
     for (manifest, references) in &mut images {
         if references.is_empty() {
             references.push(manifest.clone());
@@ -81,6 +84,7 @@ fn parse<T: DeserializeOwned>(
         .map_err(|error| LayoutError::Unreadable(name, error))
 }
 
+/// Reads `manifest.json`, which has this `digest`, and stores a generated manifest for each image.
 fn docker(blobs: &Blobs, files: &Files, digest: &str) -> Result<Images, LayoutError> {
     let describe = |name: &String, media_type: &str| match files.get(&clean(Path::new(name))) {
         Some(digest) => Ok(Descriptor {
@@ -117,12 +121,14 @@ fn docker(blobs: &Blobs, files: &Files, digest: &str) -> Result<Images, LayoutEr
     Ok(images)
 }
 
+/// Reads `index.json`, which has this `digest`.
 fn oci(blobs: &Blobs, digest: &str, archive: &Path) -> Result<Images, LayoutError> {
     let index: Document = parse(blobs, "index.json", digest)?;
     let mut images = Vec::new();
     let mut seen_names = BTreeSet::new();
     let mut entries = platform::candidates(&index.manifests);
-    // An entry for another platform is still imported if no better entry has its name.
+    // `entries` starts with those that may suit this machine, best first. A named entry for another
+    // platform is still tried if no earlier entry has the same name.
     entries.extend(
         index
             .manifests
@@ -159,8 +165,8 @@ impl Documents for Blobs {
     }
 }
 
-/// Returns the image name from an entry's annotations. If `ref.name` is only a tag, the archive's
-/// file name serves as the repository.
+/// Returns the image name from an entry's annotations. If the OCI annotation has only a tag, the
+/// archive's file name serves as the repository.
 fn name(entry: &Descriptor, archive: &Path) -> Option<String> {
     let annotations = entry.annotations.as_ref()?;
     if let Some(name) = annotations.get("io.containerd.image.name") {
@@ -178,17 +184,17 @@ fn name(entry: &Descriptor, archive: &Path) -> Option<String> {
     Some(format!("{repository}:{name}"))
 }
 
-/// Returns the references to store for an image, as k3s does: `NAME:TAG` if `name` has a tag,
-/// `NAME@DIGEST` if it has a digest, and `NAME@DIGEST` for `actual`, the digest in the archive's
-/// index.
-fn references(name: &str, actual: Option<&String>) -> Result<Vec<String>, InvalidReference> {
+/// Returns the references to store for an image, as k3s does. These are `NAME:TAG` if `name` has a
+/// tag, and `NAME@DIGEST` for each known digest: the one in `name`, and `index_digest` from the
+/// archive's `index.json`.
+fn references(name: &str, index_digest: Option<&String>) -> Result<Vec<String>, InvalidReference> {
     let name = Reference::parse(name)?;
     let tagged = name.tag.iter().map(|tag| format!("{}:{tag}", name.name()));
     Ok(tagged
         .chain(
             name.digest
                 .iter()
-                .chain(actual)
+                .chain(index_digest)
                 .map(|digest| name.at(digest)),
         )
         .collect())

@@ -30,6 +30,7 @@ impl<'de> Lenient<'de> {
 
     /// Fails for an array or object with too many items. It counts them without storing them.
     fn bounded(self) -> Result<Self, Error> {
+        // A text of at most `MAX_ITEMS` bytes cannot have too many items.
         if self.0.get().len() > MAX_ITEMS && self.0.deserialize_any(Count)? > MAX_ITEMS {
             return Err(Error::custom(format!(
                 "an array or object has more than {MAX_ITEMS} items"

@@ -2,7 +2,8 @@
 //! fields that containers need.
 //!
 //! Formats: OCI image-spec (image-index.md, manifest.md, config.md), and Docker image manifest v2
-//! schema 2. Parse them with `crate::formats::json`, which is as lenient as Go.
+//! schema 2. Parse these documents with `crate::formats::json`, which is as lenient as Go's JSON
+//! decoder.
 
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +58,7 @@ pub(crate) struct Config {
     pub rootfs: RootFs,
 }
 
+/// The image's defaults for a container.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Defaults {

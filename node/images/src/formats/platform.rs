@@ -8,7 +8,7 @@
 use crate::formats::json;
 use crate::formats::manifest::{Descriptor, Document, Platform};
 
-/// The most documents that are read for one image. Indexes may nest.
+/// The most documents that are read for one image. A limit is needed because indexes may nest.
 const MAX_DOCUMENTS: usize = 32;
 /// Digests from an index are truncated to this length, which bounds their memory. Every valid
 /// digest is shorter.
@@ -55,6 +55,7 @@ pub(crate) async fn select<D: Documents>(
             Err(source) => return Err(SelectError::Unreadable { digest, source }.into()),
         };
         let Some(config) = &document.config else {
+            // A document without a configuration is an index, unless it is an obsolete manifest.
             if document.schema_version == 1 {
                 return Err(SelectError::SchemaOne.into());
             }
@@ -80,7 +81,7 @@ pub(crate) async fn select<D: Documents>(
     Err(SelectError::NoMatch.into())
 }
 
-/// The entries that may suit this machine, best first; those without a platform last.
+/// Returns the entries that may suit this machine, best first. Those without a platform come last.
 pub(crate) fn candidates(entries: &[Descriptor]) -> Vec<&Descriptor> {
     let order = |entry| declared_platform(entry).map_or(Some(u8::MAX), rank);
     let mut suitable: Vec<_> = entries
@@ -133,6 +134,7 @@ fn rank_on(machine: &str, platform: &Platform) -> Option<u8> {
         normalized(&architecture),
         platform.variant.trim_start_matches(['v', 'V']),
     ) {
+        // These are the baseline variants: amd64 v1 and arm64 v8.
         (host, other, "" | "1" | "8" | "8.0") if host == other => Some(0),
         // A higher variant, such as amd64 v3, may need instructions that this CPU lacks.
         (host, other, _) if host == other => Some(1),

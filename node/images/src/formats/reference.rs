@@ -45,7 +45,8 @@ impl Reference {
             }
             None => (name, None),
         };
-        // A colon after the last slash separates the tag; one before it belongs to the registry's port.
+        // A colon after the last slash separates the tag; a colon before that slash belongs to the
+        // registry's port.
         let (path, tag) = match rest.rfind(':').filter(|at| !rest[*at..].contains('/')) {
             Some(at) => (&rest[..at], Some(rest[at + 1..].to_owned())),
             None => (rest, None),

@@ -1,8 +1,9 @@
 //! A streaming tar reader that accepts what Go's `archive/tar` accepts: V7, ustar, pax, GNU and star, with sparse files.
 //!
-//! Image build tools are tested against Go's reader, and the `tar` crate differs from it: it splits
-//! pax records at newlines, and trusts the size field of entries that have no content. Memory does
-//! not depend on the archive's size.
+//! Image build tools are tested against Go's reader, and the `tar` crate behaves differently. That
+//! crate splits pax records at newlines, and trusts the size field of entries that have no content.
+//!
+//! This reader's memory use does not depend on the archive's size.
 
 mod header;
 mod pax;
@@ -43,8 +44,8 @@ impl<R: BufRead> Reader<R> {
             };
             let mut header = block.parse()?;
             self.begin_content(header.size);
-            // `x` and `g` are pax headers, for the next entry and global. `L` and `K` are GNU's
-            // long name and long link target. `S` is a GNU sparse file.
+            // `x` is a pax header for the next entry, and `g` is a global pax header. `L` and `K`
+            // are GNU's long name and long link target. `S` is a GNU sparse file.
             match block.type_flag() {
                 b'x' => records = Records::parse(&self.read_extended_header()?)?,
                 b'g' => {}
@@ -66,12 +67,12 @@ impl<R: BufRead> Reader<R> {
                         header.size = 0;
                     }
                     self.begin_content(header.size);
-                    let map = match flag {
+                    let sparse_map = match flag {
                         b'S' => Some(sparse::gnu_map(&block, &mut self.input)?),
                         _ => sparse::pax_map(&records, self)?,
                     };
-                    if let Some(map) = map {
-                        map.apply(self.unread, &mut header)?;
+                    if let Some(sparse_map) = sparse_map {
+                        sparse_map.apply(self.unread, &mut header)?;
                     }
                     return Ok(Some(header));
                 }

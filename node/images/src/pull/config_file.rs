@@ -1,4 +1,8 @@
-//! Reads a YAML configuration file, and reports all its bad keys and values at once, each with its line.
+//! Reads a YAML configuration file, and reports all its bad keys and values at once, each with
+//! its line number.
+//!
+//! The file is read twice. The first pass compares it with a [`Shape`], and collects the problems.
+//! If there are none, the second pass deserializes the file.
 
 use std::marker::PhantomData;
 use std::path::{Path, PathBuf};
@@ -25,11 +29,13 @@ pub(crate) type Check = fn(&str) -> Result<(), String>;
 
 /// The schema of a part of the file. Null is allowed anywhere.
 pub(crate) enum Shape {
+    /// A mapping with these known keys.
     Fields(&'static [(&'static str, Shape)]),
     /// A mapping with any keys that pass the check.
     Map(Check, &'static Shape),
     List(&'static Shape),
     Text(Check),
+    /// A boolean.
     Flag,
 }
 
@@ -52,14 +58,15 @@ pub(crate) fn load<T: Schema>(path: &Path) -> Result<T, ConfigError> {
 }
 
 pub(crate) fn parse<T: Schema>(text: &str) -> Result<T, Vec<String>> {
-    let single = |error: caravel_yaml::Error| vec![error.to_string()];
-    let Problems::<T>(problems, _) = caravel_yaml::from_str(text).map_err(single)?;
+    let as_problems = |error: caravel_yaml::Error| vec![error.to_string()];
+    let Problems::<T>(problems, _) = caravel_yaml::from_str(text).map_err(as_problems)?;
     if !problems.is_empty() {
         return Err(problems);
     }
-    caravel_yaml::from_str(text).map_err(single)
+    caravel_yaml::from_str(text).map_err(as_problems)
 }
 
+/// The result of the first pass: the ways in which the file differs from `T::SHAPE`.
 struct Problems<T>(Vec<String>, PhantomData<T>);
 
 impl<'de, T: Schema> Deserialize<'de> for Problems<T> {
@@ -72,7 +79,7 @@ impl<'de, T: Schema> Deserialize<'de> for Problems<T> {
 }
 
 /// Collects the problems below one YAML node. The YAML reader adds the position to each error, and
-/// can continue with the next entry.
+/// can continue with the next entry after an error.
 struct Walk<'a>(&'a Shape);
 
 impl<'de> DeserializeSeed<'de> for Walk<'_> {

@@ -4,7 +4,7 @@
 //!
 //! To *stage* a layer is to unpack it under a temporary name, until its whole image is added to the
 //! store. `diff_id` is the digest of a layer's uncompressed tar. An `Ingest` is a partial download
-//! on disk.
+//! on disk. A `Lease` protects the files that a pull has *pinned* from garbage collection.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -60,6 +60,7 @@ impl Source<'_> {
         swarm: Option<&Swarm<'_>>,
     ) -> Result<BTreeSet<Origin>, Failure> {
         let layers = self.store.layers_of(manifest).await?;
+        // The inventories tell which peer has which layer.
         let inventories = swarm.map(|swarm| swarm.inventories(&layers));
         let mut downloads = futures::stream::iter(layers)
             .map(|(blob, diff_id)| Box::pin(self.layer(blob, diff_id, inventories.as_ref())))
@@ -82,6 +83,7 @@ impl Source<'_> {
         inventories: Option<&Inventories<'_>>,
     ) -> Result<Option<Origin>, Failure> {
         let store = &self.store.inner;
+        // This call only validates the digest.
         store.blobs.path(&blob.digest)?;
         let limit = store.settings.limits.bytes;
         if blob.size > limit {
@@ -96,6 +98,7 @@ impl Source<'_> {
             return Ok(None);
         };
         if let Some(inventories) = inventories {
+            // Try to get the layer from a peer. `sender` is the peer that supplied it.
             let sender = inventories.layer(&blob, &diff_id, self.lease).await?;
             // Delete the download file if a peer sent the layer, or if it is empty and there is no
             // registry to fill it. Otherwise keep it, so that a download from the registry can
@@ -115,8 +118,8 @@ impl Source<'_> {
             .store
             .unpack(path, blob.digest, diff_id, self.lease)
             .await;
-        // Delete the download after success, or to free a full disk. After any other failure it is
-        // kept, so that a retry need not repeat it.
+        // Delete the downloaded file after success, or to free a full disk. After any other failure
+        // the file is kept, so that a retry need not download it again.
         if unpacked.as_ref().err().is_none_or(is_disk_full) {
             spawn_blocking(move || ingest.delete()).await;
         }
@@ -124,8 +127,8 @@ impl Source<'_> {
         Ok(Some(Origin::Registry(registry.host.clone())))
     }
 
-    /// Locks the layer's download, and waits while another pull has it. Returns `None` if the store
-    /// has the layer.
+    /// Locks the layer's download, and waits while another pull holds the lock. Returns `None` if
+    /// the store has the layer.
     async fn lock_download(
         &self,
         path: &std::path::Path,
@@ -136,7 +139,8 @@ impl Source<'_> {
             let store = self.store.clone();
             let (path, blob, diff_id) = (path.to_owned(), blob.clone(), diff_id.to_owned());
             let lease = self.lease.clone();
-            // The outer `Option` is `None` if another pull has the lock.
+            // The result is `None` if another pull holds the lock, and `Some(None)` if the store
+            // has the layer.
             let locked = spawn_blocking(move || -> Result<_, Failure> {
                 if store.inner.has_layer(&diff_id)? {
                     return Ok(Some(None));
@@ -176,6 +180,7 @@ impl Source<'_> {
         }
     }
 
+    /// Appends the rest of the blob to `ingest`, and reconnects after an interruption.
     async fn transfer(
         &self,
         registry: &Repository,
@@ -188,6 +193,7 @@ impl Source<'_> {
             let mut body = registry.blob(blob, before).await?;
             let outcome = loop {
                 let mut batch = Vec::with_capacity(2 * BATCH);
+                // `Ok(true)` means that more data follows.
                 let outcome = body.read(&mut batch, BATCH).await;
                 if ingest.length() + batch.len() as u64 > blob.size {
                     spawn_blocking(move || ingest.delete()).await;

@@ -38,7 +38,7 @@ pub struct Pulled {
     pub image: Image,
     /// Where the layers that this pull downloaded came from.
     pub origins: BTreeSet<Origin>,
-    /// The name of the node that resolved the tag to an image, if no registry did.
+    /// The name of the node that resolved the tag to an image, or `None` if a registry did.
     pub resolved_by: Option<String>,
 }
 
@@ -51,8 +51,8 @@ type Outcome = Result<Pulled, PullError>;
 pub(crate) struct Flights(Mutex<BTreeMap<Key, Weak<OnceCell<Outcome>>>>);
 
 impl Flights {
-    /// Runs `pull`, or waits for the result of a running pull with the same key. If the caller that
-    /// runs it is dropped, a waiting caller runs its own `pull`.
+    /// Runs `pull`, or waits for the result of a running pull with the same key. If the running
+    /// pull is cancelled, one of the waiting callers runs its own `pull`.
     pub async fn join(&self, key: Key, pull: impl Future<Output = Outcome>) -> Outcome {
         let cell = self.cell(key);
         cell.get_or_init(|| pull).await.clone()

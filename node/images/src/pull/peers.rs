@@ -3,8 +3,8 @@
 //!
 //! Each candidate peer is first queried for its *inventory*: which of the image's layers it can
 //! send. Requests name each layer by a *ticket*: a hash of this node's name and the diff ID, which
-//! proves that the node knows the diff ID without revealing it. A peer that fails is not used again
-//! during the pull.
+//! proves that the node knows the diff ID, but does not reveal the diff ID. A peer that fails is
+//! not used again during the pull.
 
 #[cfg(test)]
 mod tests;
@@ -29,7 +29,7 @@ use crate::sharing::{Peer, PeerError, PeerRequest, Peers, ticket};
 use crate::store::ImageStore;
 use crate::store::lease::Lease;
 
-/// The timeout for a whole response, other than a layer.
+/// The timeout for a whole response. It does not apply to layers.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size limit for a JSON response, such as an inventory.
 const MAX_JSON: u64 = 64 << 10;
@@ -104,6 +104,7 @@ impl<'a> Swarm<'a> {
         }
     }
 
+    /// `layers` has the descriptor and the diff ID of each of the image's layers.
     pub fn inventories(&self, layers: &[(Descriptor, String)]) -> Inventories<'_> {
         let own = self.peers.own_name();
         Inventories {
@@ -122,6 +123,7 @@ impl<'a> Swarm<'a> {
     /// Records a peer's error. A *fault* is an error that counts against the peer, such as damaged
     /// data. Each peer's first fault is reported to [`Peers::failed`].
     pub fn record_error(&self, peer: &str, error: PeerError) {
+        // A peer that merely lacks the requested data has not failed.
         if error == PeerError::Absent {
             return;
         }
@@ -181,8 +183,8 @@ impl<'a> Swarm<'a> {
 }
 
 impl Inventories<'_> {
-    /// Downloads and unpacks the layer `diff_id`. Returns the peer that sent it, or `None` if none
-    /// did.
+    /// Downloads and unpacks the layer `diff_id`. Returns the peer that sent it, or `None` if no
+    /// peer did. `lease` protects the layer from garbage collection.
     pub async fn layer(
         &self,
         blob: &Descriptor,
@@ -218,7 +220,7 @@ impl Inventories<'_> {
     }
 
     /// Returns the first peer to respond that it has the layer, which favours near and idle peers.
-    /// Those that failed recently come last.
+    /// Peers that failed in a recent pull are queried last.
     async fn next_peer_with_layer(&self, ticket: &str, tried: &BTreeSet<&str>) -> Option<&str> {
         let swarm = self.swarm;
         for has_failed_recently in [false, true] {

@@ -1,6 +1,8 @@
-//! `registries.yaml`: the endpoints to try for a registry, with their TLS settings and credentials.
+//! Reads `registries.yaml`, which gives the endpoints to try for a registry, with their TLS
+//! settings and credentials.
 //!
-//! The format and its meaning are k3s's (pkg/agent/containerd/config.go). Plain HTTP needs an endpoint with `http://`, except on loopback.
+//! The format and its meaning are the same as in k3s (pkg/agent/containerd/config.go). Plain HTTP
+//! is used only for an endpoint that begins with `http://`, or that is on loopback.
 
 mod file;
 
@@ -11,7 +13,7 @@ use crate::pull::config_file::{self, ConfigError};
 use crate::pull::credentials::Login;
 use file::{Address, File, RegistryConfig};
 
-const HUB: &str = "registry-1.docker.io";
+const DOCKER_HUB: &str = "registry-1.docker.io";
 
 #[derive(Clone, Debug, Default)]
 pub struct Registries(File);
@@ -25,6 +27,7 @@ pub(crate) struct Endpoint {
     path: String,
     /// Whether the host differs from the image's registry.
     pub is_mirror: bool,
+    /// The rules that rewrite a repository's name, each a regular expression and its replacement.
     rewrite: BTreeMap<String, String>,
     pub tls: TlsFiles,
     pub login: Option<Login>,
@@ -58,7 +61,8 @@ impl Registries {
         paths.filter(|path| !path.exists()).collect()
     }
 
-    /// The endpoints to try for `registry`, in order: its mirrors, then the registry itself.
+    /// The endpoints to try for `registry`, in order: its mirrors, then the registry itself. With
+    /// `disable_default`, the registry itself is left out if it has mirrors.
     pub(crate) fn endpoints(&self, registry: &str, disable_default: bool) -> Vec<Endpoint> {
         let mirror = entries(&self.0.mirrors, registry).into_iter().next();
         let mut endpoints = Vec::new();
@@ -109,7 +113,12 @@ impl Registries {
             .iter()
             .find_map(|config| config.auth.as_ref()?.login());
         Endpoint {
-            host: if host == "docker.io" { HUB } else { host }.to_owned(),
+            host: if host == "docker.io" {
+                DOCKER_HUB
+            } else {
+                host
+            }
+            .to_owned(),
             plain_http: false,
             path: "/v2".into(),
             is_mirror: canonical(host) != canonical(registry),
@@ -124,9 +133,10 @@ impl Registries {
     }
 }
 
-/// Returns the endpoints that a mirror's address may mean, likeliest first. Its scheme and path may
-/// be ambiguous.
+/// Returns the endpoints that a mirror's address may mean, likeliest first. There can be several,
+/// because the address may omit its scheme, and its path may or may not include `/v2`.
 fn interpretations(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
+    // In these lists, `true` is plain HTTP and `false` is HTTPS.
     let schemes = match address.plain_http {
         Some(plain_http) => vec![plain_http],
         None if !prefers_http(&address.host) => vec![false],
@@ -161,8 +171,8 @@ fn tls_files(config: &RegistryConfig) -> Option<TlsFiles> {
     })
 }
 
-/// Returns the entries for `host`, exact match first, then aliases. If there is none, returns the
-/// entry for `*`.
+/// Returns the entries for `host` in one section of the file. The exact match comes first, and then
+/// other spellings of the same host. If nothing matches, returns the entry for `*`.
 fn entries<'a, T>(section: &'a BTreeMap<String, T>, host: &str) -> Vec<&'a T> {
     let is_alias = |key: &str| {
         Address::parse(key).is_ok_and(|address| canonical(&address.host) == canonical(host))
@@ -181,7 +191,7 @@ fn entries<'a, T>(section: &'a BTreeMap<String, T>, host: &str) -> Vec<&'a T> {
 
 fn canonical(host: &str) -> &str {
     match host.strip_suffix(":443").unwrap_or(host) {
-        "docker.io" | "index.docker.io" => HUB,
+        "docker.io" | "index.docker.io" => DOCKER_HUB,
         other => other,
     }
 }

@@ -2,8 +2,8 @@
 //! implements the pull half of the OCI distribution specification. The caller verifies digests.
 //!
 //! Any request may receive an authentication challenge, since a registry may allow anonymous access
-//! to `/v2/` but not to a repository, and a token may expire during a pull. A login is sent only to
-//! the endpoint and to the token service that the endpoint names.
+//! to `/v2/` but not to a repository, and a token may expire during a pull. The user's credentials
+//! (the `Login`) are sent only to the endpoint and to the token service that the endpoint names.
 
 mod response;
 mod token;
@@ -41,7 +41,7 @@ pub(crate) struct Repository {
     /// The base URL of requests. It ends with the repository's name and a slash.
     url: Url,
     name: String,
-    /// The registry that the image is from, if the endpoint is a mirror of it. It is sent as the
+    /// If the endpoint is a mirror, the name of the image's original registry. It is sent as the
     /// query parameter `ns`.
     namespace: Option<String>,
     login: Option<Login>,
@@ -83,9 +83,10 @@ impl Repository {
         !self.has_sent_login() && !self.has_client_certificate
     }
 
-    /// Returns the digest that the registry reports for a manifest, or `None` if the caller must
-    /// use GET. Not all registries support HEAD, its response cannot carry an error message, and a
-    /// success without a digest may be a sign-in page.
+    /// Requests a manifest's digest with HEAD. Returns `None` if the caller must use GET instead.
+    /// That is the case after most errors, because not all registries support HEAD and a response
+    /// to HEAD cannot carry an error message. It is also the case after a success without a digest,
+    /// which may be a sign-in page.
     pub async fn head(&self, reference: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url_of("manifests", reference);
         let response = self
@@ -105,15 +106,17 @@ impl Repository {
     }
 
     pub async fn manifest(&self, reference: &str) -> Result<Vec<u8>, RegistryError> {
-        self.document(self.url_of("manifests", reference), MANIFESTS)
+        self.get_document(self.url_of("manifests", reference), MANIFESTS)
             .await
     }
 
     pub async fn config(&self, digest: &str) -> Result<Vec<u8>, RegistryError> {
-        self.document(self.url_of("blobs", digest), "*/*").await
+        self.get_document(self.url_of("blobs", digest), "*/*").await
     }
 
-    async fn document(&self, url: Url, accept: &'static str) -> Result<Vec<u8>, RegistryError> {
+    /// Downloads a manifest or an image configuration. Retries if the transfer of the body fails,
+    /// except on a timeout.
+    async fn get_document(&self, url: Url, accept: &'static str) -> Result<Vec<u8>, RegistryError> {
         let mut retry = caravel_http::Retry::new();
         loop {
             let response = self
@@ -178,22 +181,23 @@ impl Repository {
         if first_response.status() != StatusCode::UNAUTHORIZED {
             return Ok(first_response);
         }
-        // Many projects' own domains only redirect to another registry. Authenticate there
-        // anonymously, without this endpoint's login.
+        // The endpoint may have redirected to another registry, as the domains of many open-source
+        // projects do. In that case, authenticate anonymously, so that the other registry never
+        // sees this endpoint's login.
         let target = first_response.url().clone();
-        let is_own = target.origin() == self.url.origin();
-        let login = self.login.as_ref().filter(|_| is_own);
+        let is_same_origin = target.origin() == self.url.origin();
+        let login = self.login.as_ref().filter(|_| is_same_origin);
         self.has_sent_login
             .fetch_or(login.is_some(), Ordering::Relaxed);
         let authorization = match Challenge::of(&first_response) {
             Some(challenge) => {
-                let name = is_own.then_some(self.name.as_str());
+                let name = is_same_origin.then_some(self.name.as_str());
                 Authorization::Bearer(challenge.token(&self.client, name, login).await?)
             }
             None if login.is_some() => Authorization::Basic,
             None => return Ok(first_response),
         };
-        if is_own {
+        if is_same_origin {
             *lock(&self.authorization) = authorization.clone();
         }
         let response = caravel_http::send(|| request(&target, &authorization)).await?;

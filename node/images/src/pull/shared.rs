@@ -1,10 +1,11 @@
 //! Pulls a shared image from peers alone, after every registry endpoint has failed. A *peer* is
-//! another node, and a *shared* image is one that it got without credentials. An *offer* is a
-//! peer's statement of which image it has under a tag.
+//! another node, and an image is *shared* if the peer pulled it without credentials. An *offer* is
+//! a peer's statement of which image it has under a tag. A `Swarm` is the set of peers that one
+//! pull may ask.
 //!
 //! If the pod or a registry has given a digest, everything is verified against it. A tag without a
-//! digest is accepted only if all the trusted peers that have it agree. Such a tag never replaces a
-//! tag that this node already has, and is not offered to other nodes.
+//! digest is accepted only if all the trusted peers that have the tag agree on its image. Such a
+//! tag never replaces a tag that this node already has, and is not offered to other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -34,7 +35,8 @@ const ABSENT: &str =
 const ONLY_SOURCES: &str =
     "; only nodes with the label node-restriction.kubernetes.io/image-source are queried for a tag";
 
-/// `registry_digest` is the digest to which a registry resolved the tag before it failed, if any.
+/// Pulls the image `name` from the peers. `registry_digest` is set if a registry resolved the tag
+/// before that registry failed. `lease` protects the downloaded data from garbage collection.
 pub(super) async fn pull(
     store: &ImageStore,
     peers: &Arc<dyn Peers>,
@@ -47,6 +49,8 @@ pub(super) async fn pull(
         ..name.clone()
     };
     let swarm = Swarm::new(store, peers, &wanted, Patience::WITHOUT_REGISTRY).await;
+    // `top_digest` identifies an index or a manifest. `resolved_by` is the peer that resolved the
+    // tag.
     let (top_digest, resolved_by) = match &wanted.digest {
         Some(digest) => (digest.clone(), None),
         None => {
@@ -54,6 +58,7 @@ pub(super) async fn pull(
             (manifest, Some(peer))
         }
     };
+    // Find the manifest for this machine's platform.
     let (digest, document) = platform::select(&swarm, &top_digest).await?;
     let config = swarm.config(&document.config.unwrap_or_default()).await?;
     let built_for: Platform = crate::formats::json::from_slice(&config).unwrap_or_default();
@@ -77,11 +82,13 @@ pub(super) async fn pull(
         name: name.name(),
         lease,
     };
+    // Download the missing layers.
     let origins = source.layers(&manifest, Some(&swarm)).await?;
     let mut references = vec![name.at(&top_digest)];
     references.extend(name.digest.is_none().then(|| name.to_string()));
     let names = Names {
         references,
+        // No credentials are required, so any pod may use the image.
         proofs: Vec::new(),
         moves_existing: resolved_by.is_none(),
         is_shared: true,
@@ -134,8 +141,9 @@ impl Swarm<'_> {
         let store = self.store.clone();
         let tag = name.to_string();
         let request = PeerRequest::Resolve { tag: tag.clone() };
-        // If this node already has the tag, the image is private and this pod may not use it. The
-        // error must not reveal that the image is here, so it is the usual one for a missing image.
+        // If this node already has the tag, then the pull was started only because the image is
+        // private and this pod may not use it. The error must not reveal that the image is on this
+        // node, so return the usual error for a missing image.
         if spawn_blocking(move || store.get(&tag)).await?.is_some() {
             return Err(self.failure(ABSENT));
         }
@@ -145,8 +153,12 @@ impl Swarm<'_> {
         }
         let offers = Vec::from_iter(join_all(requests).await.into_iter().flatten());
         let Some(id) = agreed_id(&offers).map_err(|problem| self.failure(&problem))? else {
-            let has_others = self.candidates.iter().any(|peer| !peer.may_resolve_tags);
-            let hint = if has_others { ONLY_SOURCES } else { "" };
+            let has_untrusted_peers = self.candidates.iter().any(|peer| !peer.may_resolve_tags);
+            let hint = if has_untrusted_peers {
+                ONLY_SOURCES
+            } else {
+                ""
+            };
             return Err(self.failure(&format!("{ABSENT}{hint}")));
         };
         let mut tried = BTreeSet::new();
@@ -155,7 +167,8 @@ impl Swarm<'_> {
             let Some(manifest) = manifest.filter(|digest| tried.insert(digest.clone())) else {
                 continue;
             };
-            // A peer may state the agreed ID with the manifest of another image.
+            // Check the manifest, because a peer could offer the agreed ID together with the
+            // manifest of another image.
             if let Ok((digest, document)) = platform::select(self, &manifest).await {
                 if digest == manifest && document.config.is_some_and(|config| config.digest == id) {
                     return Ok((peer.to_owned(), manifest));
@@ -174,6 +187,7 @@ impl Swarm<'_> {
     }
 
     async fn document(&self, digest: &str) -> Result<Vec<u8>, Failure> {
+        // This fails if `digest` is malformed.
         self.store.inner.blobs.path(digest)?;
         let mut responses = FuturesUnordered::new();
         for peer in &self.candidates {

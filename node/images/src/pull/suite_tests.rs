@@ -9,7 +9,9 @@ use crate::{FakeImages, Images, PeerUse, Reason};
 
 const APP: &str = "a.test/team/app:1";
 
+/// Expects a registry that has only the image `APP`.
 async fn suite(images: &dyn Images) {
+    // Pulls for the namespace `default`, without credentials and without help from other nodes.
     let pull = |name: &'static str| images.pull_for("default", name, &[], PeerUse::Nothing);
     for (name, reason) in [
         ("a.test/team/app:2", Reason::ErrImagePull),
@@ -26,6 +28,8 @@ async fn suite(images: &dyn Images) {
         assert_eq!(images.get(name).unwrap().unwrap(), image);
         assert_eq!(images.get_for(name, &[]).unwrap().unwrap(), image);
     }
+    // Garbage collection keeps an image that is still referenced. `gc` takes the layers that
+    // containers use, and returns the number of bytes that it has freed.
     images.collect_leftovers().unwrap();
     images.gc(&BTreeSet::new()).unwrap();
     assert_eq!(
@@ -57,6 +61,7 @@ async fn suite_on_the_store() {
 
 #[tokio::test]
 async fn suite_on_the_fake() {
+    // The arguments are the duration of a pull, and which images exist in the registry.
     let images = FakeImages::new(Duration::ZERO, |name| name == APP);
     suite(&images).await;
     assert!(images.stored().is_empty());

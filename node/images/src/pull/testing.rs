@@ -1,4 +1,4 @@
-//! A registry for tests, over plain HTTP on loopback.
+//! A fake image registry for tests, over plain HTTP on loopback.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::store::blobs::digest_of;
 use crate::{ImageStore, Registries, Settings};
 
-/// A request in lower case: its line, headers and body.
+/// The whole text of an HTTP request, in lower case: the request line, the headers and the body.
 pub(super) struct Request(pub String);
 
 impl Request {
@@ -75,7 +75,7 @@ impl Content {
         self.manifest(json!({"schemaVersion": 2, "config": config, "layers": [layer]}))
     }
 
-    /// Adds an index of these descriptors with their platforms.
+    /// Adds a multi-platform image index. Each entry is a manifest's descriptor and its platform.
     pub fn index(&mut self, entries: &[(&Value, Value)]) -> Value {
         let entries = entries.iter().map(|(entry, platform)| json!({"digest": entry["digest"], "size": entry["size"], "platform": platform}));
         self.manifest(json!({"schemaVersion": 2, "manifests": Vec::from_iter(entries)}))
@@ -109,8 +109,8 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// Starts a registry that serves `content`. `change` receives each request with the correct
-    /// reply, and returns the reply to send. The correct reply ignores `Range` headers.
+    /// Starts a registry that serves `content`. `change` receives each request together with the
+    /// default reply, and returns the reply to send. The default reply ignores `Range` headers.
     pub async fn start(
         content: Content,
         change: impl Fn(&Request, Reply) -> Reply + Send + 'static,

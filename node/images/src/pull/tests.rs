@@ -1,4 +1,9 @@
 //! Tests of pulls from honest and misbehaving registries.
+//!
+//! `Registry::start(content, change)` starts a fake registry. The closure `change` gets each
+//! request with the correct reply, and returns the reply to send. Setting `Reply::cut` closes the
+//! connection after that many bytes of the body. `registry.store()` opens an image store that pulls
+//! `a.test` from this registry, and `registry.count(text)` counts the requests that contain `text`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,12 +31,12 @@ fn text(image: &Image) -> String {
     std::fs::read_to_string(image.layers[0].join("file")).unwrap()
 }
 
-/// A layer's tar starts with the name of its only file.
+/// Whether the reply is a layer. A layer's tar starts with the name of its only file, `file`.
 fn is_layer(reply: &Reply) -> bool {
     reply.body.starts_with(b"file")
 }
 
-/// Honours the request's range.
+/// Applies the request's `Range` header to the reply.
 fn ranged(request: &Request, mut reply: Reply) -> Reply {
     if let Some(range) = request.header("range") {
         let start: usize = range["bytes=".len()..]
@@ -48,6 +53,7 @@ fn ranged(request: &Request, mut reply: Reply) -> Reply {
     reply
 }
 
+/// Returns the credentials of an image pull Secret with this UID, for the username `u`.
 fn secret(uid: &str, password: &str) -> Vec<Credential> {
     let mut keyring = Keyring::default();
     let config = json!({"a.test": {"username": "u", "password": password}});
@@ -73,10 +79,13 @@ async fn concurrent_pulls_share_one_download_and_later_pulls_send_only_head() {
     for reference in [APP, &by_digest] {
         assert_eq!(store.pull(reference, &[]).await.unwrap(), pulled[0]);
     }
+    // Each of the three pulls sends one HEAD. Only the first sends GETs, for the manifest, the
+    // configuration and the layer. All six requests name the mirrored registry in `ns`.
     assert_eq!(
         ["HEAD /", "GET /", "?ns=a.test "].map(|text| registry.count(text)),
         [3, 3, 6]
     );
+    // No partial download is left.
     assert_eq!(
         std::fs::read_dir(directory.path().join("ingest"))
             .unwrap()
@@ -135,6 +144,7 @@ async fn pulls_succeed_despite_the_quirks_of_registries() {
         // On loopback, plain HTTP needs no configuration.
         let pulled = store.pull(&format!("{}/app:1", registry.host), &[]).await;
         assert_eq!(text(&pulled.expect(case)), "hello");
+        // The registry is not used as a mirror, so no request has the parameter `ns`.
         assert_eq!(registry.count("ns="), 0);
     }
 }
@@ -179,6 +189,8 @@ async fn the_manifest_for_this_platform_is_selected_from_any_form_of_index() {
     let right = base.image(architecture(), "right");
     let mislabelled = base.image("unknown", "right");
     let nested = base.index(&[(&wrong, other()), (&right, own())]);
+    // Columns: the index's manifests, each with its platform, and the text of the pulled image or a
+    // part of the error.
     for (entries, expected) in [
         (vec![(&wrong, Value::Null), (&mislabelled, own())], "right"),
         (vec![(&nested, Value::Null)], "right"),
@@ -197,8 +209,8 @@ async fn the_manifest_for_this_platform_is_selected_from_any_form_of_index() {
     }
 }
 
-/// A registry that requires a token, which its token service issues to a request that contains
-/// `token_request`.
+/// Starts a registry that requires a bearer token. Its token service issues the token only to a
+/// request that contains the text `token_request`.
 async fn with_tokens(token_request: &'static str) -> Registry {
     Registry::start(content().0, move |request, reply| {
         let challenge = format!(
@@ -295,6 +307,8 @@ async fn a_private_image_needs_a_login_that_could_pull_it() {
         &image.id,
         &digest,
     ] {
+        // `get_for` finds the image if the credentials come from the Secret that pulled it, or have
+        // the same password.
         for (credentials, expected) in [
             (vec![], false),
             (secret("bob", "old"), false),
@@ -389,6 +403,7 @@ async fn an_unresponsive_registry_does_not_block_other_pulls() {
     }
 }
 
+/// Responds with 401 unless the request has `LOGIN`.
 fn behind_login(request: &Request, reply: Reply) -> Reply {
     if request.has(LOGIN) {
         reply
@@ -420,10 +435,10 @@ async fn the_login_is_not_forwarded_after_any_number_of_redirects() {
 #[tokio::test]
 async fn a_sign_in_page_gives_no_access_to_a_private_image() {
     let (content, digest) = content();
-    let is_signing_in = Arc::new(AtomicBool::new(false));
-    let switch = is_signing_in.clone();
+    let shows_sign_in_page = Arc::new(AtomicBool::new(false));
+    let switch = shows_sign_in_page.clone();
     let registry = Registry::start(content, move |request, reply| {
-        if is_signing_in.load(Ordering::SeqCst) {
+        if shows_sign_in_page.load(Ordering::SeqCst) {
             return Reply::new(200, "", "<html>");
         }
         behind_login(request, reply)

@@ -1,12 +1,14 @@
-//! Responds to the image requests of a peer (another node) from the store.
+//! Serves images from this node's image store to a peer (another node). `Inner` is the store's
+//! internal state.
 //!
-//! An image's *documents* (its index, manifest and configuration) are sent only if it is *shared*:
-//! imported, or pulled without any credential. A layer is sent only for a valid *ticket*: a hash of
-//! the peer's name and the layer's diff ID, which proves that the peer has read the image's
-//! configuration. If the image is not shared, the request must also name its repository.
+//! An image's *documents* (its index, manifest and configuration) are sent only if the image is
+//! *shared*: imported, or pulled without any credential. A layer is sent only for a valid *ticket*:
+//! a hash of the peer's name and the layer's diff ID. A ticket proves that the peer has read the
+//! image's configuration. If the image is not shared, the request must also name the image's
+//! repository.
 //!
-//! A layer's tar is rebuilt from its unpacked files and its tar-split *record*, which holds the
-//! rest of the tar. A layer without a record cannot be sent.
+//! A layer's tar is rebuilt from its unpacked files and its tar-split *record*, which holds
+//! everything in the tar except the files' contents. A layer without a record cannot be sent.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -36,6 +38,7 @@ impl ImageStore {
         match request {
             PeerRequest::Resolve { tag } => Ok(store.offer(tag)?.as_ref().and_then(json)),
             PeerRequest::Document { repository, digest } => store.document(repository, digest),
+            // The peer asks which of these layers this node can send.
             PeerRequest::Inventory {
                 repository,
                 tickets,
@@ -79,6 +82,7 @@ impl Inner {
         }))
     }
 
+    /// Returns the document with this digest, if it belongs to a shared image of `repository`.
     fn document(&self, repository: &str, digest: &str) -> Result<Response, StoreError> {
         let index = self.index()?;
         let belongs_to = |(name, manifest): (&String, &String)| {
@@ -114,6 +118,7 @@ impl Inner {
         let layers = images
             .filter_map(|(_, manifest)| self.image(manifest).ok())
             .flat_map(|image| image.layers);
+        // A layer's directory is named after its diff ID.
         let diff_ids =
             layers.filter_map(|path| Some(format!("sha256:{}", path.file_name()?.to_str()?)));
         Ok(diff_ids
@@ -121,6 +126,7 @@ impl Inner {
             .collect())
     }
 
+    /// Returns the layer as a zstd-compressed tar, or `None` if it has no record.
     fn upload(&self, diff_id: String) -> Result<Response, StoreError> {
         let root = self.layer(&diff_id)?;
         let record = self.tar_split(&diff_id)?;

@@ -159,7 +159,7 @@ impl BlobWriter {
     /// Makes the blob visible under its digest.
     #[expect(
         clippy::disallowed_methods,
-        reason = "nothing is replaced, and the name is known only now"
+        reason = "no file is replaced, and the file's name is known only after its content is hashed"
     )]
     pub fn finish(self) -> Result<String, BlobError> {
         let actual = format!("sha256:{}", hex::encode(self.hash.finalize()));
@@ -184,6 +184,7 @@ impl Write for BlobWriter {
         if buffer.len() as u64 > self.remaining {
             return Err(io::Error::other(BlobError::TooLong(self.max_bytes)));
         }
+        // Fail if the file system is nearly full.
         crate::store::space::check(self.file.as_file())?;
         let written = self.file.write(buffer)?;
         self.hash.update(&buffer[..written]);

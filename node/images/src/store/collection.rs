@@ -1,9 +1,10 @@
 //! Garbage collection of the image store: deletes unreferenced layers and blobs, and the leftovers
 //! of pulls and imports.
 //!
-//! It never deletes a layer that a container uses, even if its image is gone, nor a file that a
-//! running pull has protected with a *lease*. It does nothing during an import. The node agent
-//! decides which image references to remove.
+//! The collector never deletes a layer that a container uses, even if the layer's image is gone.
+//! Nor does it delete a file that a running pull has *pinned* with its *lease*. It does nothing
+//! during an import. The node agent decides which image references to remove from the store's
+//! *index*, which maps references to manifests.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirEntry};
@@ -40,6 +41,7 @@ impl ImageStore {
         Ok(self.collect(None)?.unwrap_or(0))
     }
 
+    /// Without `in_use`, only the leftovers are deleted. Returns `None` if the store is busy.
     fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<Option<u64>, StoreError> {
         let store = &self.inner;
         // Skip this collection if anything else, such as an import, holds the store's lock.
@@ -47,7 +49,7 @@ impl ImageStore {
             return Ok(None);
         };
         // Check the leases before reading the index. A pull adds its image to the index before it
-        // releases its lease, so its files are always covered by one of the two.
+        // releases its lease, so its files are always protected by the lease or by the index.
         let lease = store.lease()?;
         let unleased = |directory: &Path| -> Vec<DirEntry> {
             entries(directory)
@@ -66,12 +68,15 @@ impl ImageStore {
                 .is_ok_and(|path| lease.is_pinned_by_others(&path))
         });
 
+        // Make `store.index()` read the index from disk again.
         lock(&store.cache).read_at = None;
+        // These two sets collect what must be kept.
         let mut blobs = BTreeSet::new();
         let mut layers = in_use.cloned().unwrap_or_default();
         let index = store.index()?;
-        // Keep the OCI index of each image that is shared with other nodes. A node that pulls by
-        // the index's digest needs it to verify the manifest.
+        // Keep the OCI image index (the multi-platform manifest list) of each image that is shared
+        // with other nodes. A node that pulls by that list's digest needs the list to verify the
+        // manifest.
         for (name, manifest) in &index.references {
             if let Some((_, index_digest)) = name.split_once('@')
                 && index.is_shared(name, manifest)
@@ -81,10 +86,11 @@ impl ImageStore {
         }
         let referenced: BTreeSet<String> = index.references.into_values().collect();
         for digest in &referenced {
-            let (document, config) = store.documents(digest)?;
+            let (manifest, config) = store.documents(digest)?;
             blobs.insert(digest.clone());
-            blobs.extend(document.config.map(|config| config.digest));
-            // An image may have an extra top layer, which is named after its manifest's digest.
+            blobs.extend(manifest.config.map(|config| config.digest));
+            // An image may have an extra top layer that restores the modes of directories. That
+            // layer is named after the manifest's digest.
             for diff_id in config.rootfs.diff_ids.iter().chain([digest]) {
                 layers.insert(store.layer(diff_id)?);
             }
@@ -153,7 +159,7 @@ fn delete(path: PathBuf) -> Result<u64, StoreError> {
             .filter(|renamed| caravel_host::files::rename(&path, renamed).is_ok());
         caravel_tree::remove(renamed.as_ref().unwrap_or(&path)).map(|()| bytes)
     });
-    // A pull that has just finished may have removed it.
+    // A pull that has just finished may have removed the path itself.
     if deleted.is_err() && !path.exists() {
         return Ok(0);
     }

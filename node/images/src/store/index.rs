@@ -1,10 +1,10 @@
-//! The store's `index.json`: the references of images, and who may use the private ones. See
-//! docs/adr/031-*.
+//! The image store's `index.json`, which maps image references to manifests, and records which pods
+//! may use each private image. See docs/adr/031-*.
 //!
 //! An image is *private* if it was pulled with a pod's credentials. A *proof* is a string that
-//! identifies a credential, such as `secret:<uid>`. A pull records its proofs, and another pod may
-//! use the image only if it has one of them. Any other image is *open* to all pods. A *shared*
-//! image may also be sent to any other node.
+//! identifies a credential, such as `secret:<uid>`. A pull records the proofs of its credentials,
+//! and another pod may use the image only if that pod has one of those proofs. An image that is not
+//! private is *open* to all pods. A *shared* image may also be sent to any other node.
 //!
 //! This follows the kubelet's pull records (pkg/kubelet/images/pullmanager), with its default
 //! policy `NeverVerifyPreloadedImages`.
@@ -13,8 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-/// The most proofs that are kept for an image. The oldest are dropped, and their pods must contact
-/// the registry again.
+/// The most proofs that are kept for an image. The oldest proofs are dropped, and pods with those
+/// credentials must then contact the registry again.
 const MAX_PROOFS: usize = 200;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,15 +27,16 @@ pub(crate) struct Index {
     /// The shared images, as `REPOSITORY@MANIFEST`. See docs/adr/065-*.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     shared: BTreeSet<String>,
-    /// The tags that another node resolved for this one, instead of a registry. They are not
-    /// offered to further nodes, so that a false tag does not spread.
+    /// The tags whose digest this node learned from another node, and not from a registry. These
+    /// tags are not offered to further nodes, so that a wrong digest does not spread.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub peer_tags: BTreeSet<String>,
 }
 
 impl Index {
-    /// Points `references` at `manifest`. Empty `proofs` open the image to every pod. Otherwise,
-    /// all `references` must be of one repository.
+    /// Points `references` at `manifest`. If `proofs` is empty, the image becomes open to every
+    /// pod. If it is not empty, all `references` must belong to one repository. An image that is
+    /// already open stays open.
     pub fn add(&mut self, manifest: &str, references: &[String], proofs: &[String]) {
         for reference in references {
             let key = key(reference, manifest);
@@ -57,8 +58,8 @@ impl Index {
         }
     }
 
-    /// Marks the image as shared in the repository of each of `references`, except where it is
-    /// private or has no reference.
+    /// Marks the image as shared in the repository of each of `references`, except in repositories
+    /// where the image is private or has no reference.
     pub fn share(&mut self, manifest: &str, references: &[String]) {
         let keys = references.iter().map(|name| key(name, manifest));
         self.shared
@@ -79,6 +80,7 @@ impl Index {
         self.shared = referenced.filter(|key| self.shared.contains(key)).collect();
     }
 
+    /// Whether a pod with these proofs may use the image.
     pub fn allows(&self, reference: &str, manifest: &str, proofs: &[String]) -> bool {
         let known = self.private.get(&key(reference, manifest));
         known.is_none_or(|known| proofs.iter().any(|proof| known.contains(proof)))
@@ -144,8 +146,9 @@ mod tests {
 
     #[test]
     fn a_private_image_needs_a_proof_that_a_pull_recorded() {
-        // Each row: the references and proofs of each pull or import, the proofs of a pod that uses
-        // r:1/a:1, and whether it is allowed.
+        // `r:1/a:1` is the tag `1` of the repository `a` in the registry `r:1`. Each case has the
+        // references and proofs of each pull or import, the proofs of a pod that uses `r:1/a:1`,
+        // and whether that pod is allowed.
         for (added, proofs, expected) in [
             (&[("r:1/a:1 r:1/a@d", "ann")][..], "", false),
             (&[("r:1/a:1", "ann")], "bob", false),
@@ -176,6 +179,7 @@ mod tests {
         let allows = |reference: &str, proofs: &[String]| {
             index.allows(reference, &index.references[reference], proofs)
         };
+        // The image was pulled with this login. The same login in another Secret must be allowed.
         let mut keyring = Keyring::default();
         keyring
             .add_dockercfg(

@@ -1,8 +1,8 @@
-//! A partial download of a layer: a file in the image store's `ingest/` directory, which the next
-//! attempt resumes, even in another process.
+//! A partial download of a layer, stored as a file in the image store's `ingest/` directory. The
+//! next attempt resumes the download, even in another process.
 //!
 //! The file's name depends on the repository, so a repository that sends wrong bytes, or stalls,
-//! does not affect a download of the same layer from another.
+//! does not affect a download of the same layer from another repository.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufRead, BufReader, Seek, Write};
@@ -29,8 +29,8 @@ pub(crate) fn path(directory: &Path, repository: &str, digest: &str) -> PathBuf 
 }
 
 impl Ingest {
-    /// Opens and locks the download, and hashes what it already contains. Returns `None` while
-    /// another pull holds the lock.
+    /// Opens and locks the file, and hashes the bytes that are already downloaded. Returns `None`
+    /// while another pull holds the lock.
     pub fn open(path: &Path, blob: &Descriptor) -> io::Result<Option<Self>> {
         let file = File::options()
             .read(true)

@@ -1,10 +1,10 @@
-//! Leases protect the files of an image that is being added from garbage collection, even in
-//! another process.
+//! While an image is being added to the store, a *lease* keeps garbage collection from deleting the
+//! image's files, even if the collection runs in another process.
 //!
-//! A pull may wait for its registry indefinitely, so it must not block collection as a whole. It
-//! *pins* only its own files. A pin is a lock on one byte of `users.lock`, at the offset given by
-//! the first digits of the digest in the file's name. It needs no disk space, and is released when
-//! its process exits. For example:
+//! A pull may wait for its registry indefinitely, so it must not block collection as a whole. Its
+//! lease *pins* only the pull's own files. A pin is a lock on one byte of `users.lock`. The byte's
+//! offset is the first digits of the digest in the pinned file's name. A pin needs no disk space,
+//! and is released when its process exits. For example:
 //!
 //! ```text
 //! layers/3fa9...   is pinned by a read lock on byte 0x3fa9... (15 hex digits)
@@ -36,6 +36,7 @@ pub(crate) struct Lease {
     _whole_store: Option<Arc<File>>,
 }
 
+// `Inner` is the shared state of an `ImageStore`.
 impl Inner {
     /// Returns an empty lease, which protects nothing until something is pinned.
     pub(crate) fn lease(&self) -> Result<Lease, StoreError> {
@@ -81,7 +82,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Pins a stored manifest, its configuration and its layers.
+    /// Pins a stored manifest, its configuration and its layers. `manifest` is the manifest's
+    /// digest.
     pub(crate) fn pin_image(&self, lease: &Lease, manifest: &str) -> Result<(), StoreError> {
         let (document, config) = self.documents(manifest)?;
         let mut digests = std::collections::BTreeSet::from_iter(config.rootfs.diff_ids);
@@ -93,6 +95,7 @@ impl Inner {
         }
         digests.insert(manifest.to_owned());
         digests.extend(document.config.map(|config| config.digest));
+        // A pin depends only on the digest, so the layer's path also pins a blob with that digest.
         digests
             .iter()
             .try_for_each(|digest| self.pin(lease, &self.layer(digest)?))

@@ -7,8 +7,9 @@ const RESERVED_PERCENT: u64 = 2;
 const MAX_RESERVED: u64 = 1 << 30;
 const MAX_RESERVED_INODES: u64 = 1 << 16;
 
-/// Fails with `StorageFull` if the file system of `file` has too few free bytes or inodes: less
-/// than `RESERVED_PERCENT` of its total, and less than `MAX_RESERVED` or `MAX_RESERVED_INODES`.
+/// Fails with `StorageFull` if the file system of `file` has fewer free bytes or inodes than its
+/// reserve. The reserve is `RESERVED_PERCENT` of the total, up to `MAX_RESERVED` bytes or
+/// `MAX_RESERVED_INODES` inodes.
 pub(crate) fn check(file: impl AsFd) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);

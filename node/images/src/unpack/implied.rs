@@ -2,9 +2,9 @@
 //! entry for, such as `tmp/` in a layer that lists only `tmp/file`.
 //!
 //! containerd copies the mode, owner and extended attributes of such a directory from the lower
-//! layers (`mkparent`). Here an unpacked layer is shared by images with different lower layers, so
-//! it cannot hold those attributes. Instead, an image that needs them gets an extra top layer,
-//! which contains only these directories:
+//! layers (`mkparent`). In Caravel, images with different lower layers share one unpacked layer, so
+//! that layer cannot hold the inherited attributes. Instead, an image that needs them gets an extra
+//! top layer, which contains only these directories:
 //!
 //! ```text
 //! extra layer   tmp/ (1777)             restores the mode
@@ -24,19 +24,20 @@ use rustix::io::Errno;
 
 use crate::unpack::rooted;
 
-/// The extended attribute that marks an implied directory during unpacking.
+/// The extended attribute with which the unpacker marks an implied directory.
 pub(crate) const IMPLIED: &str = "trusted.caravel.implied";
-/// The extended attribute that replaces `IMPLIED` if the directory's own entry comes later in the
-/// tar. The entry sets the mode and owner, so only the extended attributes are inherited.
+/// The marker that replaces `IMPLIED` if the directory's own entry comes later in the tar. The
+/// entry sets the mode and owner, so only the extended attributes are inherited.
 pub(crate) const LISTED_LATE: &str = "trusted.caravel.listed-late";
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 
-/// Directories with longer paths are not restored: joined to the layer's path, they might exceed
-/// `PATH_MAX`.
+/// A directory with a longer path is not restored, because that path could exceed `PATH_MAX` once
+/// it is joined to the layer's path.
 const LONGEST_PATH: usize = 3072;
 /// Deeper directories are not restored, since the cost of a directory grows with its depth.
 const MAX_DEPTH: usize = 128;
-/// Restoring an image stops after this many lookups of a name in a layer.
+/// The work on one image stops after this many lookups. A lookup is one path component in one
+/// layer.
 const MAX_LOOKUPS: usize = 20_000_000;
 const SET_GROUP_ID: u32 = 0o2000;
 
@@ -78,8 +79,8 @@ impl Attributes {
     }
 }
 
-/// Builds the extra layer in the empty directory `top`, and returns whether it is needed. `layers`
-/// are listed lowest first. An error from `check_cancelled` cancels the work.
+/// Builds the extra layer in the empty directory `top`, and returns whether the image needs that
+/// layer. `layers` are listed lowest first. An error from `check_cancelled` cancels the work.
 pub(crate) fn restore(
     layers: &[PathBuf],
     top: &Path,
@@ -115,7 +116,7 @@ pub(crate) fn restore(
             }
             // If a directory exists in only one layer, overlayfs lists its whiteouts as if they
             // were files. With a copy of the directory in the extra layer, overlayfs merges the two
-            // and hides them.
+            // directories and hides the whiteouts.
             let is_in_no_lower_layer = || {
                 !layers[..level]
                     .iter()
@@ -127,6 +128,7 @@ pub(crate) fn restore(
             if (shows_whiteout || has_wrong_attributes)
                 && !upper.iter().any(|layer| covers(layer, &path))
             {
+                // Fail if the disk is nearly full.
                 crate::store::space::check(fs::File::open(top)?)?;
                 create(layers, &path, top)?;
                 is_needed = true;
@@ -137,8 +139,8 @@ pub(crate) fn restore(
     Ok(is_needed)
 }
 
-/// Creates the directory `path` and its ancestors in `top`, each with the [`intended`] attributes
-/// of the topmost layer that has it.
+/// Creates the directory `path` and its ancestors in `top`, each with the attributes that
+/// [`intended`] computes for the topmost layer that contains the directory.
 fn create(layers: &[PathBuf], path: &Path, top: &Path) -> io::Result<()> {
     let mut ancestor = PathBuf::new();
     for name in path {
@@ -207,7 +209,8 @@ fn inheritance_chain(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
     inheritance_chain
 }
 
-/// Resolves the symlinks in `path` within `layer`. If there are none, it takes a single lookup.
+/// Resolves the symlinks in `path` within `layer`. A path without symlinks needs only one `openat2`
+/// call.
 fn resolve(layer: &Path, path: &Path) -> io::Result<PathBuf> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     match openat2(
@@ -226,7 +229,8 @@ fn inherits(directory: &Path) -> bool {
     has_xattr(directory, IMPLIED) || has_xattr(directory, LISTED_LATE)
 }
 
-/// Whether `layer` has `path` itself, or hides it in the layers below.
+/// Whether `layer` contains `path`, or hides the lower layers' `path` with a whiteout, a file or an
+/// opaque directory.
 fn covers(layer: &Path, path: &Path) -> bool {
     let mut ancestor = layer.to_owned();
     for name in path {

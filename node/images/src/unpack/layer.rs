@@ -42,7 +42,7 @@ impl Default for Limits {
 }
 
 /// The number of entries between two checks of the free disk space.
-const CHECK_SPACE: u64 = 64;
+const SPACE_CHECK_INTERVAL: u64 = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
@@ -56,12 +56,12 @@ pub enum LayerError {
     Create { path: PathBuf, source: io::Error },
 }
 
-/// What unpacking reports to an observer. The observer records all of the tar except the content of
-/// files, so that the tar can later be rebuilt from that record and the unpacked files.
+/// What unpacking reports to an observer. The observer stores a copy of the tar without the content
+/// of files, so that the tar can later be rebuilt from that copy and the unpacked files.
 #[derive(Clone, Copy)]
 pub(crate) enum Event<'a> {
-    /// The next `size` bytes of the stream are the whole content of the file at `path`, a path
-    /// without symlinks.
+    /// The next `size` bytes of the stream are the whole content of the file at `path`. The path
+    /// contains no symlinks.
     Content { path: &'a Path, size: u64 },
     /// An entry has replaced an earlier one.
     Replaced,
@@ -116,19 +116,23 @@ fn unpack_entries(
         if let Err(source) = unpacker.entry(&path, &header, reader) {
             return Err(LayerError::Create { path, source });
         }
+        // Add the implied directories that were created for this entry.
         count += std::mem::take(&mut unpacker.root.implied);
         if count > limits.entries {
             return Err(LayerError::TooMany(limits.entries));
         }
-        if count - count_at_last_check >= CHECK_SPACE {
+        if count - count_at_last_check >= SPACE_CHECK_INTERVAL {
             count_at_last_check = count;
             crate::store::space::check(unpacker.root.fd()).map_err(failed)?;
         }
     }
+    // This restores the mtime of the last directory that was entered.
     unpacker.root.leave().map_err(failed)
 }
 
 struct Unpacker<'a> {
+    /// Opens directories without escaping the layer's root, and caches the last one. `invalidate`
+    /// drops that cache, which is necessary whenever an entry is removed or a symlink is created.
     root: Root,
     observer: Observer<'a>,
 }
@@ -148,6 +152,7 @@ impl Unpacker<'_> {
         if let Some(observer) = self.observer {
             observe(observer, &parent, name, header);
         }
+        // A whiteout, `.wh.NAME`, hides `NAME` in the lower layers.
         if let Some(hidden) = name.as_bytes().strip_prefix(b".wh.") {
             self.root.invalidate();
             return apply_whiteout(parent.fd(), hidden);
@@ -156,7 +161,9 @@ impl Unpacker<'_> {
         let existing = file_type(at, name);
         let is_merged = header.kind == Kind::Directory && existing == Some(FileType::Directory);
         if is_merged {
-            // If the directory was implied so far, mark it as one whose entry came late.
+            // An implied directory has the extended attribute `IMPLIED`, so that it later inherits
+            // its metadata from the lower layers. `LISTED_LATE` replaces that attribute now, so
+            // that the directory keeps this entry's mode and owner.
             if fs::fremovexattr(root::open_child(at, name)?, IMPLIED).is_ok() {
                 mark(at, name, LISTED_LATE)?;
             }
@@ -183,8 +190,8 @@ impl Unpacker<'_> {
         })
     }
 
-    /// Creates a hard link. Returns false if it is skipped because its target is itself or outside
-    /// the layer.
+    /// Creates a hard link. Returns false if the link is skipped, because it points to itself or
+    /// outside the layer.
     fn hard_link(&self, at: BorrowedFd<'_>, path: &Path, header: &Header) -> io::Result<bool> {
         let link_target = Path::new(OsStr::from_bytes(&header.link));
         let (Some(directory), Some(target_name)) = (link_target.parent(), link_target.file_name())
@@ -220,6 +227,7 @@ fn observe(observer: &dyn Fn(Event<'_>), parent: &root::Directory, name: &OsStr,
         Some(FileType::Directory | FileType::RegularFile) => observer(Event::Replaced),
         _ => {}
     }
+    // A sparse file, which has `extents`, is not stored as one run of bytes.
     if hidden.is_none() && header.kind == Kind::File && header.extents.is_none() && header.size > 0
     {
         observer(Event::Content {
@@ -232,6 +240,7 @@ fn observe(observer: &dyn Fn(Event<'_>), parent: &root::Directory, name: &OsStr,
 fn apply_whiteout(at: BorrowedFd<'_>, hidden: &[u8]) -> io::Result<()> {
     let name = OsStr::from_bytes(hidden);
     match hidden {
+        // `.wh..wh..opq` makes its directory opaque: it hides all that the lower layers have there.
         b".wh..opq" => Ok(fs::fsetxattr(at, OPAQUE, b"y", fs::XattrFlags::empty())?),
         // Ignore invalid names, and the `.wh..wh.*` files that aufs uses internally.
         b"" | b"." | b".." | [b'.', b'w', b'h', b'.', ..] => Ok(()),
@@ -294,7 +303,8 @@ fn create(
 }
 
 /// Sets the owner, extended attributes, mode and mtime. The owner comes first, since changing it
-/// clears set-ID bits and capabilities. The mode comes after the ACL, whose mask it sets.
+/// clears set-ID bits and capabilities. The mode comes after the extended attributes, because the
+/// mode also sets the mask of an ACL among them.
 fn set_metadata(
     at: BorrowedFd<'_>,
     name: &OsStr,
@@ -318,7 +328,7 @@ fn set_metadata(
             tracing::debug!(?name, ?key, %error, "extended attribute ignored");
         }
     }
-    // chmod follows symlinks, and a hard link may name one.
+    // chmod follows symlinks, and a hard link may refer to a symlink.
     let is_symlink = match header.kind {
         Kind::HardLink => file_type(at, name).is_none_or(|kind| kind == FileType::Symlink),
         kind => kind == Kind::Symlink,

@@ -22,8 +22,8 @@ pub(crate) fn clean(path: &Path) -> PathBuf {
     cleaned
 }
 
-/// Resolves `archive_path` to a relative path without symlinks, which need not exist. `read_link` is
-/// called only with paths whose parent is already resolved.
+/// Resolves `archive_path` to a relative path without symlinks. The path need not exist.
+/// `read_link` is called only with paths whose parent is already resolved.
 pub(crate) fn resolve(
     archive_path: &Path,
     read_link: impl Fn(&Path) -> io::Result<PathBuf>,
@@ -47,6 +47,7 @@ pub(crate) fn resolve(
                         pending.extend(reversed(&target));
                     }
                     Err(error) => match Errno::from_io_error(&error) {
+                        // The path is not a symlink, or does not exist.
                         Some(Errno::INVAL | Errno::NOENT | Errno::NOTDIR) => {}
                         _ => return Err(error),
                     },

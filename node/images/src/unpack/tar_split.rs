@@ -25,17 +25,18 @@ const MAGIC: &[u8; 20] = b"caravel tar-split 1\n";
 const LITERAL: u8 = b'L';
 const FILE: u8 = b'F';
 /// How many literal bytes are buffered for one segment.
-const SEGMENT: usize = 64 << 10;
+const LITERAL_BUFFER: usize = 64 << 10;
+/// The longest literal or path that is accepted when a record is read.
 const MAX_SEGMENT: u32 = 1 << 20;
 
 /// Writes a record.
 pub(crate) struct Splitter {
-    /// The record's encoder, or the first write error. The error is kept until `finish`, since it
-    /// must not stop the unpacking.
+    /// The record's encoder, or the first write error. The error is reported only by `finish`,
+    /// because a failed record must not stop the unpacking.
     output: io::Result<zstd::Encoder<'static, File>>,
     literal: Vec<u8>,
     /// The remaining bytes of the current file's content, which are not recorded.
-    content: u64,
+    content_left: u64,
     has_lost_content: bool,
 }
 
@@ -49,17 +50,19 @@ impl Splitter {
         Self {
             output: create(),
             literal: Vec::new(),
-            content: 0,
+            content_left: 0,
             has_lost_content: false,
         }
     }
 
+    /// Handles an event of the unpacker: a file's content begins, or an entry has replaced an
+    /// earlier one.
     pub fn observe(&mut self, event: Event<'_>) {
         match event {
             Event::Content { path, size } => {
                 self.flush_literal();
                 self.write_segment(FILE, path.as_os_str().as_bytes(), &size.to_be_bytes());
-                self.content = size;
+                self.content_left = size;
             }
             Event::Replaced => self.has_lost_content = true,
         }
@@ -76,11 +79,11 @@ impl Splitter {
     }
 
     fn consume_tar(&mut self, bytes: &[u8]) {
-        let skipped = self.content.min(bytes.len() as u64);
-        self.content -= skipped;
-        for part in bytes[skipped as usize..].chunks(SEGMENT) {
+        let skipped = self.content_left.min(bytes.len() as u64);
+        self.content_left -= skipped;
+        for part in bytes[skipped as usize..].chunks(LITERAL_BUFFER) {
             self.literal.extend_from_slice(part);
-            if self.literal.len() >= SEGMENT {
+            if self.literal.len() >= LITERAL_BUFFER {
                 self.flush_literal();
             }
         }
@@ -136,7 +139,7 @@ impl<R: BufRead> Read for Tee<'_, R> {
 }
 
 /// A reader that rebuilds the tar stream from a record and the unpacked layer. The caller checks
-/// its digest.
+/// the stream's digest.
 pub(crate) struct Assembler {
     record: zstd::Decoder<'static, BufReader<File>>,
     root: File,

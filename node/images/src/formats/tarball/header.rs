@@ -20,7 +20,7 @@ pub(crate) enum Kind {
     Other(u8),
 }
 
-/// A run of a sparse file's bytes that the archive stores.
+/// A range of a sparse file whose bytes are stored in the archive, as opposed to a hole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Extent {
     pub offset: u64,
@@ -129,6 +129,7 @@ pub(super) fn text(field: &[u8]) -> &[u8] {
 /// Parses a numeric field: octal padded with spaces or NULs, or base 256 if the first bit is set.
 fn number(field: &[u8]) -> io::Result<i64> {
     if field[0] & 0x80 != 0 {
+        // Drop the marker bit, and extend the sign of the remaining seven bits.
         let first = i128::from((field[0] << 1) as i8 >> 1);
         let value = field[1..]
             .iter()

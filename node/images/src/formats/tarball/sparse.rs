@@ -1,6 +1,6 @@
 //! Reads the map of a sparse file in a tar, which lists the *extents* (byte ranges) that are not
-//! holes. It supports GNU tar's own format, and versions 0.0, 0.1 and 1.0 of its pax format, which
-//! bsdtar writes too.
+//! holes. It supports GNU tar's own format, and versions 0.0, 0.1 and 1.0 of GNU tar's sparse
+//! format for pax archives. bsdtar writes the pax format too.
 
 use std::io::{self, Read};
 
@@ -8,7 +8,9 @@ use super::header::{self, BLOCK, Block, Extent, Header, MAX_METADATA, invalid};
 use super::pax::{Records, decimal};
 
 pub(super) struct Map {
+    /// The file's real name, if the header has a placeholder.
     name: Option<Vec<u8>>,
+    /// The file's size, including its holes.
     size: u64,
     /// Alternating offsets and lengths.
     numbers: Vec<u64>,
@@ -43,10 +45,11 @@ impl Map {
     }
 }
 
-/// Reads a map in GNU's own format. The header has room for four extents. Further blocks follow it,
-/// and do not count toward the entry's size.
+/// Reads a map in GNU's own format. The header has room for four extents. Further extents are in
+/// blocks after the header, which do not count toward the entry's size.
 pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map> {
     let mut numbers = Vec::new();
+    // Bytes 386 to 482 of the header are four extents and a flag, and the file's size follows them.
     let mut table = block.0[386..483].to_vec();
     for _ in 0..MAX_METADATA / BLOCK as u64 {
         for extent in table
@@ -57,7 +60,7 @@ pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map>
         {
             numbers.extend([header::size(&extent[..12])?, header::size(&extent[12..])?]);
         }
-        // The byte after the extents, of 24 bytes each, says whether another block follows.
+        // Each extent has 24 bytes. The byte after the last one says whether another block follows.
         if table[table.len() / 24 * 24] == 0 {
             let size = header::size(&block.0[483..495])?;
             return Ok(Map {
@@ -72,6 +75,8 @@ pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map>
     Err(too_long())
 }
 
+/// Reads a map in the pax format, or returns `None` if the file is not sparse. Version 1.0 has the
+/// map before the content, 0.1 has it in one record, and 0.0 has two records for each extent.
 pub(super) fn pax_map(records: &Records, content: &mut impl Read) -> io::Result<Option<Map>> {
     let Some(size) = records
         .get("GNU.sparse.size")

@@ -2,9 +2,12 @@
 
 use super::*;
 
-/// Builds a tar entry of the type `flag`. `fields` overwrite the header at their offsets: 108 is
-/// the UID, 124 the size, 257 the magic, 345 the name prefix (in GNU's format, the access time),
-/// 386 and 398 a sparse extent's offset and length, and 483 a sparse file's size.
+/// Builds a tar entry of the type `flag`: `0` is a file, `5` a directory, `L` a long name, `S` a
+/// sparse file, and `x` and `g` are local and global pax headers.
+///
+/// Each of `fields` overwrites the header at an offset: 108 is the UID, 124 the size, 257 the
+/// magic, 345 the name prefix (in GNU's format, the access time), 386 and 398 a sparse extent's
+/// offset and length, and 483 a sparse file's size.
 fn entry(name: &str, flag: u8, content: &[u8], fields: &[(usize, &[u8])]) -> Vec<u8> {
     let mut block = vec![0; BLOCK];
     let size = format!("{:011o}", content.len());
@@ -66,8 +69,11 @@ fn every_dialect_is_read() {
     content_with_map.extend(b"xy");
     let sparse = r#"File a 0 9 "xy" 7+2"#;
     for (entries, expected) in [
+        // An empty archive.
         (vec![], ""),
+        // In the oldest format, a trailing slash marks a directory.
         (vec![entry("a/", 0, b"", &[])], r#"Directory a/ 0 0 """#),
+        // A directory's size is ignored.
         (
             vec![entry("a", b'5', b"", &[(124, b"00000010000")]), file()],
             r#"Directory a 0 0 "", File a 0 2 "xy""#,
@@ -76,6 +82,7 @@ fn every_dialect_is_read() {
             vec![entry("a", b'0', b"", &[ustar, (345, b"b")])],
             r#"File b/a 0 0 """#,
         ),
+        // Old versions of Go wrote a name prefix where GNU's format has the access time.
         (
             vec![entry("a", b'0', b"", &[gnu, (345, b"old-go")])],
             r#"File old-go/a 0 0 """#,
@@ -84,6 +91,7 @@ fn every_dialect_is_read() {
             vec![entry("a", b'0', b"", &[gnu, (345, b"00000000123")])],
             r#"File a 0 0 """#,
         ),
+        // A number may be binary (base 256), or octal with spaces around it.
         (
             vec![entry("a", b'0', b"", &[(108, b"\x80\0\0\0\x01\0\0\0")])],
             r#"File a 16777216 0 """#,
@@ -104,11 +112,14 @@ fn every_dialect_is_read() {
             vec![pax(&["path=b\nc", "uid=5", "size=1", "gid="]), file()],
             "File b\nc 5 1 \"x\"",
         ),
+        // The padding after the last file may be missing.
         (vec![file()[..BLOCK + 2].to_vec()], r#"File a 0 2 "xy""#),
+        // Data after a block of zeros is ignored.
         (
             vec![file(), vec![0; BLOCK], b"garbage".to_vec()],
             r#"File a 0 2 "xy""#,
         ),
+        // The same sparse file in GNU's old format, and in the pax formats 0.0, 0.1 and 1.0.
         (
             vec![entry(
                 "a",

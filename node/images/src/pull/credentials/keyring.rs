@@ -56,8 +56,8 @@ pub enum Owner {
     Secret(String),
     /// A ServiceAccount, by UID.
     ServiceAccount(String),
-    /// A CRI client, such as `crictl`. A pod may use an image that it pulled if the pod has the
-    /// same login.
+    /// A CRI client, such as `crictl`. A pod may use an image that this client pulled if the pod
+    /// has the same login.
     Caller,
 }
 
@@ -85,9 +85,10 @@ impl Credential {
     }
 
     /// Returns this credential's *proofs*: strings that identify it without revealing the password.
-    /// A pull records them with the image. A later pod may use the image if its credentials have
-    /// one of them: the same Secret (even if rotated), the same ServiceAccount, or the same login.
-    /// The node's credentials have no proofs, so all pods may use the images that they pull.
+    /// A pull records the proofs with the image. A later pod may use the image if one of the pod's
+    /// credentials has a recorded proof: the same Secret (even if rotated), the same
+    /// ServiceAccount, or the same login. The node's credentials have no proofs, so all pods may
+    /// use the images that are pulled with those credentials.
     pub(crate) fn proofs(&self) -> Vec<String> {
         let login = || {
             let Login { username, password } = &self.login;
@@ -147,7 +148,8 @@ impl Keyring {
         self.add(json::from_slice(bytes).map_err(KeyringError::Json)?, owner)
     }
 
-    /// Loads the node's own logins from the first of `files` that can be read and parsed. Blocks.
+    /// Loads the node's own logins from the first of `files` that can be read and parsed. This does
+    /// blocking I/O.
     pub fn of_node(files: &[PathBuf]) -> Self {
         let mut keyring = Self::default();
         for path in files {

@@ -32,8 +32,8 @@ pub struct Providers(Arc<[Provider]>);
 pub struct Provider {
     config: ProviderConfig,
     program: PathBuf,
-    /// Responses with their expiry, by scope (an image, a registry, or empty for all) and service
-    /// account.
+    /// The cached credentials with their expiry. The key is the scope (an image, a registry, or
+    /// empty for all images) and a string that identifies the service account.
     cache: Mutex<BTreeMap<(String, String), (Instant, Keyring)>>,
     /// Serializes runs of the plugin, so that pods that start together share one response.
     running: tokio::sync::Mutex<()>,
@@ -73,7 +73,7 @@ struct Response {
 
 impl Providers {
     /// Loads the providers from `config`, a file or a directory. Each provider's program is the
-    /// file of its name in `bin_dir`.
+    /// file in `bin_dir` that has the provider's name.
     pub fn load(config: &Path, bin_dir: &Path) -> Result<Self, ConfigError> {
         let providers = provider_config::load(config, bin_dir)?
             .into_iter()
@@ -177,6 +177,7 @@ impl Provider {
                     "the service account token as the password needs the cacheType Token",
                 ));
             }
+            // The owner of the credentials decides which pods may use the images that they pull.
             let owner = account.map_or(Owner::Node, |account| {
                 Owner::ServiceAccount(account.uid.clone())
             });
@@ -234,8 +235,8 @@ impl Provider {
             .map_err(|_| ProviderError::Response("an auth is not base64"))?;
         let credentials = keyring.lookup(image);
         let mut cache = lock(&self.cache);
-        // A negative duration, which means that the password is about to expire, does not parse.
-        // Such a response is not cached.
+        // A plugin may return a negative duration if the password is about to expire. `lifetime` is
+        // then an error, and the response is not cached.
         if let Ok(lifetime) = lifetime
             && cache.len() < MAX_CACHED
         {

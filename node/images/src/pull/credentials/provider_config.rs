@@ -1,4 +1,7 @@
-//! The kubelet's `CredentialProviderConfig`: one file, or a directory of them (pkg/credentialprovider/plugin/config.go).
+//! Loads and validates the kubelet's `CredentialProviderConfig`, from one file or from a directory
+//! of files.
+//!
+//! Follows `pkg/credentialprovider/plugin/config.go`.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -47,6 +50,8 @@ pub struct TokenAttributes {
     pub(super) optional_service_account_annotation_keys: Vec<String>,
 }
 
+/// The fields that the file may have, with their types. `TEXT` is any string, and `Shape::Text` is
+/// a string that must pass the given check.
 impl Schema for File {
     const SHAPE: Shape = Shape::Fields(&[
         (

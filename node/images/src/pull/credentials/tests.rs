@@ -1,5 +1,5 @@
-//! Tests that pull secrets are read as the kubelet reads them, and tests of credential provider
-//! plugins.
+//! Tests registry credentials: pull secrets, which must be read as the kubelet reads them, and
+//! credential provider plugins.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,8 @@ fn logins(credentials: &[Credential]) -> String {
     Vec::from_iter(each).join(" ")
 }
 
-/// Returns whether the Docker configuration is valid, and its logins for `image`.
+/// Returns whether the Docker configuration is valid, and its logins for `image`. `owner` says
+/// whether the configuration is the node's own or comes from a Secret.
 fn look_up(config: &str, owner: Owner, image: &str) -> (bool, String) {
     let mut keyring = Keyring::default();
     let is_valid = keyring.add_config_json(config.as_bytes(), &owner).is_ok();
@@ -29,7 +30,8 @@ fn look_up(config: &str, owner: Owner, image: &str) -> (bool, String) {
 
 #[test]
 fn entries_are_read_as_go_reads_them() {
-    // `dTpw` is the base64 of `u:p`, and `dTpwOnE=` that of `u:p:q`.
+    // `dTpw` is the base64 of `u:p`, and `dTpwOnE=` is the base64 of `u:p:q`. `entry` is the value
+    // for the registry `a.io`. The last two cases append an entry for `b.io` to it.
     for (entry, is_valid, expected) in [
         (r#"{"auth": "dTpwOnE="}"#, true, "u:p:q"),
         (r#"{"auth": "dTpw\r\nOnE=\n"}"#, true, "u:p:q"),
@@ -107,6 +109,7 @@ fn logins_are_selected_by_host_and_path_most_specific_first() {
         ),
         (&["https://index.docker.io/v1/"], secret(), "a.io/app", ""),
         (&["a.io/other"], Owner::Node, "a.io/app", ""),
+        // If no key matches, a Secret's login applies to its whole host, whatever its path.
         (&["a.io/other"], secret(), "a.io/app", "0:p"),
     ] {
         let entries = keys
@@ -122,8 +125,9 @@ fn logins_are_selected_by_host_and_path_most_specific_first() {
     }
 }
 
-/// A provider, written in shell, that returns its run count as the username and saves its last
-/// request.
+/// A provider, written in shell, that returns its run count as the username, and saves its last
+/// request. `response` has further fields for its response, and `extra_config` for its
+/// configuration.
 fn provider(response: &str, extra_config: &str) -> (tempfile::TempDir, Providers) {
     let directory = tempfile::tempdir().unwrap();
     let script = format!(
@@ -195,6 +199,8 @@ async fn service_accounts_do_not_share_responses() {
     let attributes = providers.matching(&Reference::parse("a.io/x").unwrap())[0]
         .token_attributes()
         .unwrap();
+    // `annotations` selects those that the plugin gets. It returns `None` if a required one is
+    // missing.
     assert_eq!(attributes.annotations(&BTreeMap::new()), None);
     let all = BTreeMap::from([("role".into(), "r".into()), ("other".into(), "o".into())]);
     let account = |uid: &str, token: &str| Account {

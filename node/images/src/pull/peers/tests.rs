@@ -1,8 +1,10 @@
-//! Tests of pulls from honest and misbehaving peers. A *peer* is another node, which here is an
-//! image store in this process. The node that pulls is named `me`.
+//! Tests of image pulls from honest and misbehaving peers. A *peer* is another node, which these
+//! tests simulate with an image store in this process. The node that pulls is named `me`.
 //!
 //! A node *shares* an image with its peers if it got the image without credentials while sharing
-//! was on. It requests a layer by *ticket*: a hash of its own name and the layer's diff ID.
+//! was on. The pulling node requests a layer by *ticket*, which is a hash of that node's name and
+//! the layer's diff ID. A layer's `tar-split` file lets a node rebuild the layer's exact tar from
+//! the unpacked files. `ingest` is the directory of unfinished downloads.
 
 use std::io::Read;
 use std::path::Path;
@@ -70,6 +72,7 @@ impl Node {
         self.store.pull_with(name, &[], usage).await
     }
 
+    /// This node's response when the node named `node` requests a layer. `None` is a refusal.
     fn layer_for(
         &self,
         node: &str,
@@ -93,7 +96,8 @@ impl Node {
     }
 }
 
-/// How a peer behaves: it gets the request and the correct response, and returns what it sends.
+/// A peer's behaviour: a function that gets the request and the correct response, and returns the
+/// response that the peer actually sends.
 type Behaviour = fn(&PeerRequest, Vec<u8>) -> Result<PeerBody, PeerError>;
 
 fn respond_with(bytes: Vec<u8>) -> Result<PeerBody, PeerError> {
@@ -107,7 +111,7 @@ const HONEST: Behaviour = |_, bytes| respond_with(bytes);
 #[derive(Default)]
 struct Cluster {
     nodes: Vec<(Node, Behaviour)>,
-    /// The index of the peer that may not resolve tags.
+    /// The index of the peer that is not trusted to resolve tags to digests.
     untrusted: Option<usize>,
     /// The reported failures, as `PEER REASON`.
     faults: Mutex<Vec<String>>,
@@ -344,6 +348,8 @@ async fn the_registry_resolves_tags_and_sends_only_the_layers_that_peers_do_not(
     })
     .await;
     let by_digest = format!("{REPOSITORY}@{}", index["digest"].as_str().unwrap());
+    // Columns: the reachable registry, the image's name, the peers, and the expected source of the
+    // layer.
     for (registry, name, nodes, origins) in [
         (
             Some(&registry),
@@ -402,6 +408,7 @@ async fn a_private_layer_is_sent_only_to_a_node_that_has_logged_in_to_its_regist
     let manifest = content.image(architecture(), "secret");
     let manifest = manifest["digest"].as_str().unwrap();
     let registry = Registry::start(content, |request, reply| {
+        // `dTpw` is `u:p` in Base64.
         if request.has("Basic dTpw") {
             return reply;
         }

@@ -22,11 +22,11 @@ use crate::store::lease::Lease;
 
 /// How many bytes are buffered for one write.
 const BATCH: usize = 512 << 10;
-/// The period in which a peer must send the `min_bytes` of [`super::Patience`].
-const WINDOW: Duration = Duration::from_secs(30);
+/// A peer is too slow if it sends fewer than `swarm.patience.min_bytes` in this period.
+const SPEED_PERIOD: Duration = Duration::from_secs(30);
 
 /// The most bytes that a peer may send. The manifest has only the size of the registry's blob, and
-/// a peer's stream can be larger, because it uses a fast, weak compression level.
+/// a peer's stream can be larger, because peers compress at a fast, weak level.
 fn max_compressed(blob: &Descriptor) -> u64 {
     blob.size.saturating_mul(4).saturating_add(1 << 20)
 }
@@ -36,8 +36,9 @@ fn max_uncompressed(blob: &Descriptor) -> u64 {
     blob.size.saturating_mul(1032).saturating_add(1 << 30)
 }
 
-/// Downloads, verifies and unpacks the layer. The inner error is the peer's fault. The outer one is
-/// this machine's or the image's.
+/// Downloads, verifies and unpacks the layer. `swarm` has the image store and the peers of this
+/// pull. The inner error is the peer's fault. The outer error is the fault of this machine or of
+/// the image.
 pub(super) async fn layer(
     swarm: &Swarm<'_>,
     peer: &str,
@@ -46,6 +47,7 @@ pub(super) async fn layer(
     lease: &Lease,
 ) -> Result<Result<(), PeerError>, Failure> {
     let store = swarm.store;
+    // `limit` is the configured size limit, and `ingest` is the directory for downloads.
     let limit = store.inner.settings.limits.bytes;
     let directory = store.inner.blobs.ingest().to_owned();
     let disk_error = |source| Failure::Disk {
@@ -88,7 +90,7 @@ async fn receive(
     file: &File,
     max: u64,
 ) -> io::Result<Result<(), PeerError>> {
-    let mut deadline = Instant::now() + WINDOW;
+    let mut deadline = Instant::now() + SPEED_PERIOD;
     let response = timeout_at(deadline, swarm.peers.request(peer, request)).await;
     let mut body = match response.unwrap_or(Err(PeerError::TooSlow)) {
         Ok(body) => body,
@@ -117,7 +119,7 @@ async fn receive(
         }
         if received >= next_target {
             next_target = received + swarm.patience.min_bytes;
-            deadline = Instant::now() + WINDOW;
+            deadline = Instant::now() + SPEED_PERIOD;
         }
     }
 }
@@ -128,13 +130,13 @@ async fn append(file: &File, bytes: Vec<u8>) -> io::Result<()> {
         .await
 }
 
-/// Checks the download against its diff ID. It decompresses as unpacking will, so a later failure
-/// is not the peer's fault.
+/// Checks the download against its diff ID. The check decompresses in the same way as unpacking, so
+/// a later failure to unpack is not the peer's fault.
 fn verify(path: &Path, diff_id: &str, max: u64) -> io::Result<Result<(), PeerError>> {
     let content = decompressed(File::open(path)?, Window::Usual)?;
     let mut tar = Hashing::new(content.take(max.saturating_add(1)));
-    // The message omits the diff ID: errors become Events, and a node that knows the diff ID of a
-    // private layer can download it from its peers.
+    // The message omits the diff ID, because errors become Events. Any node that learns the diff ID
+    // of a private layer can download that layer from its peers.
     let damaged = |why: &str| Err(PeerError::Damaged(format!("a layer {why}")));
     Ok(match io::copy(&mut tar, &mut io::sink()) {
         Err(error) => damaged(&format!("cannot be decompressed: {error}")),

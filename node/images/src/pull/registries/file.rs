@@ -39,6 +39,7 @@ pub(super) struct RegistryConfig {
 pub(super) struct Auth {
     username: String,
     password: String,
+    /// `USERNAME:PASSWORD` in base64.
     auth: String,
     #[serde(alias = "identitytoken")]
     identity_token: String,
@@ -53,6 +54,9 @@ pub(super) struct Tls {
     pub insecure_skip_verify: bool,
 }
 
+// These shapes describe the same structure as the types above. They are used to validate the file.
+// `Text` takes a check of the value, and `Map` takes a check of the keys and the shape of the
+// values.
 const ENDPOINTS: Shape = Shape::List(&Shape::Text(|url| Address::parse(url).map(drop)));
 const AUTH: Shape = Shape::Fields(&[
     ("username", TEXT),
@@ -131,6 +135,7 @@ impl fmt::Debug for Auth {
 /// An endpoint, or a registry's key in `mirrors`, `configs` or `auths`:
 /// `[SCHEME://]HOST[:PORT][/PATH]`.
 pub(super) struct Address {
+    /// Whether the scheme is `http`. It is `None` if no scheme is given.
     pub plain_http: Option<bool>,
     pub host: String,
     pub path: String,

@@ -3,8 +3,12 @@
 
 use super::*;
 
-/// Describes the endpoints for `registry`. Each has its URL, `ns` if it is a mirror (which gets the
-/// query parameter `ns`), `insecure` if TLS is not verified, its TLS files, and its login.
+/// Describes the endpoints from which the image `team/app` of `registry` is pulled, separated by
+/// commas. An endpoint is written as these words:
+/// - its URL, which includes the repository only if a rule has rewritten it
+/// - `ns` if it is a mirror, whose requests name the original registry in the query parameter `ns`
+/// - `insecure` if TLS is not verified
+/// - its TLS files, and its `user:password`
 fn describe_endpoints(file: &str, registry: &str, disable_default: bool) -> String {
     let endpoints = Registries::parse(file)
         .unwrap()
@@ -77,7 +81,7 @@ fn endpoints_in_order() {
 }
 
 #[test]
-fn the_default_endpoint_is_disabled_only_where_there_are_mirrors() {
+fn the_default_endpoint_is_disabled_only_for_a_registry_with_mirrors() {
     let file = "mirrors: {a.io: {endpoint: [m]}}";
     assert_eq!(describe_endpoints(file, "a.io", true), "https://m/v2 ns");
     assert_eq!(describe_endpoints(file, "b.io", true), "https://b.io/v2");

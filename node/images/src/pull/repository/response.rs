@@ -14,9 +14,9 @@ use crate::formats::json;
 use crate::formats::manifest::MAX_DOCUMENT;
 use crate::pull::registries::TlsFiles;
 
-/// The longest time that received bytes are buffered, so that a slow transfer loses little if the
-/// process is killed.
-const FLUSH: Duration = Duration::from_millis(500);
+/// The longest time that [`Body::read`] holds received bytes before it returns them. The caller can
+/// then save them, so that a slow transfer loses little if the process is killed.
+const MAX_BUFFER_TIME: Duration = Duration::from_millis(500);
 /// The timeout for reading the body of a manifest, a configuration or a token.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -48,7 +48,8 @@ pub(crate) enum RegistryError {
     Tls(#[from] TlsError),
 }
 
-/// Names the innermost cause. The errors around it only name the layers of the HTTP client.
+/// Describes an error by its innermost cause. The outer errors only say which parts of the HTTP
+/// client it passed through.
 fn explain(error: &reqwest::Error) -> String {
     if caravel_http::is_plaintext_response(error) {
         return "server gave HTTP response to HTTPS client; to allow plain HTTP, give the registry an endpoint with http:// in registries.yaml".to_owned();
@@ -57,7 +58,7 @@ fn explain(error: &reqwest::Error) -> String {
     while let Some(source) = cause.source() {
         cause = source;
     }
-    // The host is named because, after a redirect or for a token service, it may not be the
+    // The host is named because, after a redirect or for a token service, the host may not be the
     // registry.
     match error.url() {
         Some(url) => format!("{}: {cause}", url.authority()),
@@ -90,6 +91,7 @@ pub(super) fn client(files: &TlsFiles) -> Result<Client, RegistryError> {
             source,
         })
     };
+    // The identity is the client's certificate and key.
     let identity: Vec<_> = files.identity.iter().map(read).collect::<Result<_, _>>()?;
     let tls = Tls {
         roots: files
@@ -104,6 +106,8 @@ pub(super) fn client(files: &TlsFiles) -> Result<Client, RegistryError> {
     Ok(caravel_http::client(&tls)?.build()?)
 }
 
+/// Returns the response if its status is a success, and otherwise an error with the registry's
+/// message.
 pub(super) async fn successful(response: Response) -> Result<Response, RegistryError> {
     #[derive(Default, Deserialize)]
     #[serde(default)]
@@ -129,6 +133,7 @@ pub(super) async fn successful(response: Response) -> Result<Response, RegistryE
     })
 }
 
+/// Reads the whole body of a manifest, a configuration or a token.
 pub(super) async fn document(response: Response) -> Result<Vec<u8>, RegistryError> {
     let mut body = Body { response, skip: 0 };
     let mut bytes = Vec::new();
@@ -151,6 +156,7 @@ pub(crate) struct Body {
 }
 
 impl Body {
+    /// `offset` is the position in the blob from which the request asked for bytes.
     pub(super) fn new(response: Response, offset: u64) -> Result<Self, RegistryError> {
         let range = response
             .headers()
@@ -170,11 +176,12 @@ impl Body {
         Ok(Self { response, skip })
     }
 
-    /// Appends to `into` until it has `enough` bytes, or until `FLUSH` has passed and some have
-    /// arrived. Returns false at the end of the body. After an error, `into` keeps what was read.
+    /// Appends to `into` until it has `enough` bytes, or until `MAX_BUFFER_TIME` has passed and
+    /// some bytes have arrived. Returns false at the end of the body. After an error, `into` keeps
+    /// what was read.
     pub async fn read(&mut self, into: &mut Vec<u8>, enough: usize) -> Result<bool, RegistryError> {
         let before = into.len();
-        let deadline = tokio::time::Instant::now() + FLUSH;
+        let deadline = tokio::time::Instant::now() + MAX_BUFFER_TIME;
         while into.len() < enough {
             let next = self.response.chunk();
             let chunk = if into.len() == before {

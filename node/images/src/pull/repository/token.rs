@@ -1,5 +1,5 @@
-//! Fetches a token for a Bearer challenge: by GET in Docker's token authentication, or by POST in
-//! its OAuth2 form.
+//! Fetches a token for a registry's Bearer challenge. A token service may accept a GET (Docker's
+//! token authentication), a POST (OAuth2), or both.
 
 use std::collections::BTreeSet;
 
@@ -66,6 +66,7 @@ impl Challenge {
         repository: Option<&str>,
         login: Option<&Login>,
     ) -> Result<String, RegistryError> {
+        // Never send a password to a plain HTTP token service on behalf of an HTTPS registry.
         if login.is_some()
             && self.is_secure
             && !self.realm.to_ascii_lowercase().starts_with("https://")
@@ -88,13 +89,14 @@ impl Challenge {
                 None => request,
             }
         };
+        // A login without a username holds an OAuth2 refresh token, which is tried by POST first.
         let response = match login {
             Some(login) if login.username.is_empty() => self.post(client, &scopes, login).await?,
             _ => caravel_http::send(get).await?,
         };
         let response = match login {
-            // The service may support only one of the two forms. If both fail, the first has the
-            // better message.
+            // The service may support only one of GET and POST, so try the other method. If both
+            // fail, the first response has the better error message.
             Some(login) if matches!(response.status().as_u16(), 400 | 401 | 404 | 405) => {
                 let fallback = if login.username.is_empty() {
                     caravel_http::send(get).await?

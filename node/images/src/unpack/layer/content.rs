@@ -9,7 +9,8 @@ use crate::formats::tarball::{Extent, Header};
 
 /// A block of zeros to compare with. Its length is the shortest run of zeros that becomes a hole.
 static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
-/// From this size on, a file's write-back starts at once, and overlaps with unpacking instead of delaying the final sync.
+/// A file of at least this size starts being written to disk at once. Its write-back then overlaps
+/// with unpacking, instead of delaying the final sync.
 const WRITE_BACK: u64 = 256 << 10;
 
 pub(super) fn write(content: &mut impl BufRead, header: &Header, file: &File) -> io::Result<()> {
@@ -18,6 +19,7 @@ pub(super) fn write(content: &mut impl BufRead, header: &Header, file: &File) ->
         length: header.size,
     }];
     let mut written_to = 0;
+    // Only a sparse file has `extents`, which are the ranges that the tar stores.
     for extent in header.extents.as_deref().unwrap_or(&whole_file) {
         let mut offset = extent.offset;
         let end = extent.offset + extent.length;

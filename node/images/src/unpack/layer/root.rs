@@ -1,7 +1,7 @@
 //! Finds and creates the parent directories of a layer's entries, as if the layer's root were `/`.
 //!
-//! This module resolves `..` and symlinks itself, and stops them at the root. The kernel never
-//! follows either, so an entry cannot escape.
+//! This module resolves `..` and symlinks itself, and stops them at the root. The kernel is
+//! never left to resolve them, so an entry cannot escape.
 //!
 //! A directory is *implied* if an entry needs it as a parent, but the tar has had no entry for it
 //! so far.
@@ -75,10 +75,12 @@ impl Directory {
             fs::mkdirat(self.fd(), name, DEFAULT_MODE)?;
             fs::chmodat(self.fd(), name, DEFAULT_MODE, AtFlags::empty())?;
             if is_whiteout {
+                // The whiteout hid the lower layers' content, so the new directory must hide it
+                // too.
                 mark(self.fd(), name, OPAQUE)?;
             } else {
                 // The mark lets the directory inherit its mode from the lower layers later. Only
-                // root may set it, and without it the directory keeps the default mode.
+                // the root user may set the mark. Without it, the directory keeps the default mode.
                 let _ = mark(self.fd(), name, IMPLIED);
             }
             self.restore_mtime()?;
@@ -115,8 +117,8 @@ impl Root {
         })
     }
 
-    /// Opens the parent directory `archive_path`, and creates it if necessary. The path must come from
-    /// `rooted::clean`.
+    /// Opens the parent directory `archive_path`, and creates it if necessary. The path must
+    /// already be normalized by `rooted::clean`.
     pub fn enter(&mut self, archive_path: &Path) -> io::Result<Rc<Directory>> {
         if let Some(current) = &self.current
             && self.archive_path.as_deref() == Some(archive_path)
@@ -129,6 +131,7 @@ impl Root {
             match fs::openat2(&self.fd, archive_path, DIRECTORY, Mode::empty(), no_escape) {
                 Ok(fd) => Directory::new(archive_path.to_owned(), fd)?,
                 Err(Errno::NAMETOOLONG) => return Err(Errno::NAMETOOLONG.into()),
+                // The path has a symlink or a missing directory, so walk it one name at a time.
                 Err(_) => {
                     let top = Directory::new(PathBuf::new(), self.fd.try_clone()?)?;
                     self.resolve(archive_path)?

@@ -1,7 +1,9 @@
 //! Tests that layers unpack to the same files as with containerd, and that nothing outside their
 //! root changes.
 //!
-//! A directory is *implied* if a layer has entries inside it, but none for the directory itself.
+//! A directory is *implied* if a layer has entries inside it, but no entry for the directory
+//! itself. Such a directory should inherit its mode from the lower layers. `implied::restore`
+//! builds an extra top layer that corrects these modes.
 
 use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -56,7 +58,8 @@ fn tar_of(items: &[Item]) -> Vec<u8> {
             }
             Hard(name, target) => {
                 header.set_entry_type(EntryType::Link);
-                // A link's header repeats its target's mode, and is applied to it.
+                // The mode in a hard link's header is applied to the target, so it must repeat the
+                // target's mode.
                 header.set_mode(0o4755);
                 (name, Some(target), "")
             }
@@ -76,7 +79,7 @@ fn tar_of(items: &[Item]) -> Vec<u8> {
         };
         header.set_size(body.len() as u64);
         // The names are copied into the header directly, because the builder refuses the unsafe
-        // ones that are tested.
+        // names that these tests need.
         let gnu = header.as_gnu_mut().unwrap();
         gnu.name[..name.len()].copy_from_slice(name.as_bytes());
         if let Some(target) = target {
@@ -361,8 +364,8 @@ fn implied_directories_take_the_mode_of_the_lower_layers() {
         return;
     }
     let file = |name| File(name, "x", 0o644);
-    // Each row has the layers above the lowest, and the listing of the extra top layer in which
-    // `restore` corrects modes. The lowest layer has the directory `a`, with mode 0700.
+    // Each row has the upper layers, and the expected listing of the extra top layer. The lowest
+    // layer has the directory `a`, with mode 0700.
     for (upper, expected) in [
         (vec![vec![file("a/x")]], "a/"),
         (vec![vec![file("a/x")], vec![file("a/b/y")]], "a/"),
