@@ -1,5 +1,5 @@
-//! Tells the node's daemon whether to run the proxy. It is needed if the built-in IngressClass
-//! exists and selects the node, and an Ingress or a Gateway uses it.
+//! Tells the node's daemon whether to run the Ingress proxy. The proxy is needed if the built-in
+//! IngressClass exists and selects the node, and an Ingress or a Gateway uses the proxy.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -30,19 +30,20 @@ struct Observed {
     /// `None` until the Node has been read.
     labels: Option<BTreeMap<String, String>>,
     /// The UIDs of the class's Ingresses. Nothing more is stored, because every node's daemon keeps
-    /// this set, even where nothing is served.
+    /// this set, even on a node that runs no proxy.
     ingresses: HashSet<Option<String>>,
+    /// Whether a Gateway uses the proxy. This is read from the IngressClass.
     has_gateways: bool,
 }
 
 /// Yields the demand after each change.
 pub fn demand(client: &kube::Client, node: &str) -> impl Stream<Item = Demand> + use<> {
     let paged = watcher::Config::default().page_size(crate::source::changes::PAGE_SIZE);
-    let own = watcher::Config::default().fields(&format!("metadata.name={node}"));
+    let own_node = watcher::Config::default().fields(&format!("metadata.name={node}"));
     let classes = events(Api::all(client.clone()).watcher(watcher::Config::default()));
     let ingresses = events(Api::all(client.clone()).watcher(paged));
     // The Node watch starts when it is first polled, which happens only if there is a selector.
-    let nodes = events::<Node>(Api::all(client.clone()).watcher(own));
+    let nodes = events::<Node>(Api::all(client.clone()).watcher(own_node));
     let start = (classes, ingresses, nodes, Observed::default());
     stream::unfold(
         start,

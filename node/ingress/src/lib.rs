@@ -1,9 +1,9 @@
-//! The built-in Ingress controller's proxy: a process on each node that serves ports 80 and 443
-//! while an Ingress of its class exists, and the ports of Gateways.
+//! The built-in Ingress controller's proxy: a process on each node. It serves ports 80 and 443
+//! while an Ingress of the built-in class exists. It also serves the ports of Gateways.
 //!
-//! `source` watches the cluster and publishes a `State`. `server` accepts connections, `route`
-//! matches each request, `proxy` runs the steps that handle it, and `pool` connects to the pods.
-//! `shares` limits the memory that one client or namespace can take.
+//! `source` watches the cluster and publishes a `State`. `server` accepts connections, `routing`
+//! finds each request's route, `proxy` runs the steps that handle the request, and `pool` connects
+//! to the pods. `limits` bounds the memory that one client or namespace can take.
 //!
 //! Without an API server, the proxy keeps serving its last state. No text from an Ingress is ever
 //! written to a file.
@@ -30,8 +30,8 @@ use caravel_host::DedicatedThread;
 use caravel_ingress_rules::traffic::{LISTENERS, LOAD_SOCKET, SOCKET};
 use std::sync::Arc;
 
-/// The files that the proxy creates in [`Config::run_dir`] for the node's daemon and for the proxy
-/// process that replaces it.
+/// The files that the proxy creates in [`Config::run_dir`] for two readers: the node's daemon, and
+/// the next proxy process, which replaces this one.
 pub const SHARED_FILES: &[&str] = &[
     SOCKET,
     LOAD_SOCKET,
@@ -42,11 +42,12 @@ pub const SHARED_FILES: &[&str] = &[
 
 /// Serves until `shutdown` completes, or until no Ingress or Gateway needs the proxy, and then lets
 /// open requests finish. If `shutdown` yields true, another process is replacing this one, and the
-/// ports stay open until it listens.
+/// ports stay open until that process listens.
 ///
 /// # Errors
 /// When a worker thread or the fallback certificate cannot be created.
 pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow::Result<()> {
+    // The latest routing state. It is `None` until the cluster has been read once.
     let current = source::state::Current::default();
     let certificates = source::certificates::LoadedCertificates::default();
     let threads = (0..config.workers).map(|_| DedicatedThread::start("proxy"));
@@ -60,13 +61,14 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
     );
     let server = Arc::new(server?);
     let states = current.subscribe();
-    let read = || {
+    let traffic_counters = || {
         let state = states.borrow().clone();
         let traffic =
             state.map(|state| [state.routes.traffic(), state.gateways.traffic()].concat());
         traffic.unwrap_or_default()
     };
-    let feed = source::certificates::follow(
+    // Each `follow` is an endless loop that keeps a part of the proxy's state up to date.
+    let certificate_feed = source::certificates::follow(
         config.client.clone(),
         certificates.clone(),
         server.shared.passwords.clone(),
@@ -75,23 +77,26 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
         socket: config.feed_socket.clone(),
         client: config.client.clone(),
     };
+    // `egress` decides which destinations the requests for external authentication may reach.
     let egress = (server.shared.egress.clone()).follow(services.clone(), config.network.clone());
     let changes = Arc::<source::changes::Changes>::default();
-    let ingresses = changes.clone().follow(config.client.clone());
-    let source = source::follow(
+    let ingress_watch = changes.clone().follow(config.client.clone());
+    let state_updates = source::follow(
         services,
         changes,
         current,
         certificates,
         config.run_dir.clone(),
     );
+    // The two `telemetry` futures report traffic and load to the node's daemon. `spawn::source`
+    // runs a future as its own task, and aborts the task when it is dropped.
     tokio::select! {
-        () = telemetry::traffic::serve(&config.run_dir, read) => {}
+        () = telemetry::traffic::serve(&config.run_dir, traffic_counters) => {}
         () = spawn::source(telemetry::reporter::serve(config.run_dir.clone(), server.loads(), server.open_requests.clone())) => {}
-        () = spawn::source(Box::pin(feed)) => {}
+        () = spawn::source(Box::pin(certificate_feed)) => {}
         () = spawn::source(Box::pin(egress)) => {}
-        () = spawn::source(Box::pin(ingresses)) => {}
-        () = spawn::source(Box::pin(source)) => {}
+        () = spawn::source(Box::pin(ingress_watch)) => {}
+        () = spawn::source(Box::pin(state_updates)) => {}
         () = Box::pin(server.serve(&config, shutdown)) => {}
     }
     Ok(())

@@ -1,5 +1,5 @@
-//! One worker's connection pool to pods. A failed request is retried on another pod if it was not
-//! sent, or if it is safe to repeat and got no response.
+//! The pool of connections from one worker thread of the Ingress proxy to pods. A failed request is
+//! retried on another pod if it was not sent, or if it is safe to repeat and got no response.
 //!
 //! The memory of each connection is charged to the route's namespace, in an [`Account`]. So a
 //! backend that hangs cannot use up the connections of other namespaces.
@@ -35,14 +35,15 @@ pub(crate) use failure::Failure;
 
 const TRIES: usize = 4;
 
+/// The pods that may serve a request, and how to connect to them.
 pub(crate) struct Target<'a> {
     /// The namespace that the connection is charged to.
     pub namespace: &'a str,
     pub pods: Pods<'a>,
     pub tls: Option<&'a BackendTls>,
     pub is_http2: bool,
-    /// Whether to omit the mark by which NetworkPolicies recognize the proxy's connections. This is
-    /// supported only for HTTP/1.1.
+    /// Whether to omit the packet mark by which NetworkPolicies recognize the proxy's connections.
+    /// This is supported only for HTTP/1.1.
     pub is_anonymous: bool,
     /// The request's timeout, so that the connection's own timeouts can be extended to match. Zero
     /// keeps their defaults.
@@ -50,9 +51,13 @@ pub(crate) struct Target<'a> {
 }
 
 pub(crate) struct Pool {
+    /// Counts the open requests to each pod.
     requests: OpenRequests,
+    /// Admits a new connection if its namespace is within its limit, and returns the connection's
+    /// `Account`.
     backends: Backends,
     idle: Arc<http1::Idle>,
+    /// The HTTP/2 connections, which requests share.
     shared: http2::Connections,
     /// Counts the requests, so that load balancing starts at a different pod for each.
     sequence: AtomicU64,
@@ -79,6 +84,7 @@ impl<'a> Target<'a> {
         }
     }
 
+    /// Completes when the pod's node becomes unreachable.
     async fn until_unreachable(&self, pod: Peer<'_>) -> Failure {
         match self.pods.failures {
             Some(failures) => failures.until_unreachable(pod.address).await,
@@ -87,6 +93,8 @@ impl<'a> Target<'a> {
         Failure::Unreachable(pod.address)
     }
 
+    /// Updates the list of pods that load balancing avoids. A success removes the pod from the
+    /// list, and a failure that is the pod's fault adds it for some time.
     fn record_outcome(&self, pod: Peer<'_>, failure: Option<&Failure>) {
         match (self.pods.failures, failure.map(Failure::avoid_for)) {
             (Some(failures), None) => failures.remove(pod.address),
@@ -158,6 +166,7 @@ impl Pool {
             target.record_outcome(pod, sent.as_ref().err());
             match sent {
                 Ok((response, account, link)) => {
+                    // The response's head was parsed, so its bytes no longer count as buffered.
                     account.note_parsed();
                     return Ok(response.map(|incoming| PodBody {
                         incoming,

@@ -44,12 +44,13 @@ pub(crate) async fn handle(
     let (mut head, body) = request.into_parts();
     let started = connection.note_request();
 
-    // 1. The client and its scheme.
+    // 1. Identify the client. It is the connection's direct peer, unless that peer is a trusted
+    // proxy whose headers name the real client.
     let peer = matching::peer(connection, state);
     let client =
         forwarded::read(&head.headers, peer, &state.settings.trusted_proxies).unwrap_or(peer);
 
-    // 2. The host and the path.
+    // 2. Validate the host and the path.
     let authority = headers::check(&mut head).map_err(Page::bad_request)?;
     if headers::is_looping(&head) {
         return Err(Page::new(
@@ -60,7 +61,7 @@ pub(crate) async fn handle(
     }
     let host = headers::host_name(&authority);
 
-    // 3. Matching.
+    // 3. Match a route. The cluster's own ACME challenges take precedence over every route.
     if let Some(response) = matching::challenge(connection, state, &host, &head).await {
         return Ok(response);
     }
@@ -88,11 +89,12 @@ pub(crate) async fn handle(
         route: &route,
         started,
     };
+    // Steps 4 to 6 are in `serve`. Its error is a response that the proxy itself gives.
     let mut response = serve(&exchange, destination, head, body)
         .await
         .unwrap_or_else(|local| *local);
 
-    // 7. The response, from the backend or from the proxy itself.
+    // 7. Edit and log the response, whether it came from the backend or from the proxy itself.
     let status = response.status();
     if let Some(cors) = cors {
         cors::apply(cors, response.headers_mut());
@@ -118,18 +120,20 @@ async fn serve(
     head: Parts,
     body: Body,
 ) -> Result<Response<Body>, LocalResponse> {
-    // 4. Access and limits. If the rule responds itself, as with a redirect, `destination` is that
-    // response. It needs no authentication, but the client's address must be allowed.
+    // 4. Check access and limits. If the route has no backend to call, as with a redirect,
+    // `destination` is an `Err` with the response. Such a response needs no authentication, but
+    // `admit` must first allow the client's address.
     guards::admit(exchange, &head)?;
     let destination = destination?;
+    // Apply the rate limits, reserve memory for the request, and then authenticate it.
     let admission = guards::reserve(exchange, &head, &body)?;
     let granted = access::check(exchange, &admission.account, &head).await?;
 
-    // 5. Metrics. A tally holds this worker's request counts for the route and Service.
+    // 5. Count the request. A tally holds this worker's request counts for the route and Service.
     let tally = exchange.connection.worker.tallies.of(destination.counter);
     let arrival = tally.arrival(exchange.started);
 
-    // 6. The backend.
+    // 6. Call the backend.
     let call = backend::Call {
         exchange,
         destination: &destination,

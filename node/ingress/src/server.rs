@@ -1,5 +1,6 @@
-//! Accepts client connections: TLS by SNI, then HTTP/1.1 or HTTP/2, with limits on slow and
-//! numerous clients.
+//! Accepts the Ingress proxy's client connections. It terminates TLS with a certificate that is
+//! chosen by SNI, and then serves HTTP/1.1 or HTTP/2. It limits slow clients and clients with many
+//! connections.
 
 mod certificate;
 pub mod connection;
@@ -63,6 +64,7 @@ pub struct Config {
     pub listen: IpAddr,
     /// The number of threads that serve connections.
     pub workers: usize,
+    /// The cluster's domain and pod ranges.
     pub network: crate::guards::egress::Network,
     /// The directory for the proxy's sockets, and for the lock files by which an old and a new
     /// proxy detect each other.
@@ -70,11 +72,13 @@ pub struct Config {
 }
 
 pub(crate) struct Server {
+    /// The state that all connections share. `shared.current` is a watch channel with the latest
+    /// routing `State`.
     pub shared: Arc<Shared>,
     /// The limits on connections and memory, which are shared fairly among client addresses.
     clients: Clients,
-    /// Tracks the clients' connections. It is closed from the start, so that `wait` completes
-    /// whenever no connection is open.
+    /// Tracks the clients' connections. The tracker is closed from the start, so that its `wait`
+    /// completes whenever no connection is open.
     open: TaskTracker,
     /// The TLS configuration of Ingresses.
     tls: Arc<rustls::ServerConfig>,
@@ -86,12 +90,13 @@ pub(crate) struct Server {
 #[derive(Default)]
 struct Stop {
     token: CancellationToken,
-    /// Whether a new proxy process replaces this one. The ports then stay open until it listens
-    /// too.
+    /// Whether a new proxy process replaces this one. The ports then stay open until the new
+    /// process listens on them too.
     has_successor: AtomicBool,
 }
 
 impl Server {
+    /// The request counters of all Service ports, which are reported for autoscaling.
     pub fn loads(&self) -> Arc<crate::telemetry::load::Loads> {
         self.shared.held.loads.clone()
     }
@@ -123,8 +128,11 @@ impl Server {
         })
     }
 
-    /// Keeps the ports open while they are needed. Returns after `shutdown`, or once they are not needed and no connection is left.
+    /// Keeps the ports open while they are needed. Returns after `shutdown`, or once no port is
+    /// needed and no connection is left. `shutdown` yields whether a new proxy process replaces
+    /// this one.
     pub async fn serve(self: &Arc<Self>, config: &Config, shutdown: impl Future<Output = bool>) {
+        // Gives the responder for ACME challenges its API client.
         self.shared.challenges.connect(&config.client);
         let stop = Stop::default();
         let end = async {
@@ -191,8 +199,8 @@ impl Server {
             .await;
     }
 
-    /// Completes once the proxy is not needed and has no connections. An Ingress that is created
-    /// while connections remain keeps it running.
+    /// Completes once the proxy is not needed and has no connections. If an Ingress is created
+    /// while connections remain, the proxy keeps running.
     async fn unused(&self) {
         loop {
             self.until(|state| !state.is_needed()).await;
@@ -279,9 +287,13 @@ impl Server {
         });
     }
 
-    /// Hands the connection to the least loaded worker. A connection that exceeds the limits is
-    /// closed at once, because no error can be sent before the TLS handshake.
+    /// Hands the connection to the least loaded worker. `port` is the local port that accepted it,
+    /// and `client.port` is the port to which the client connected, possibly on a load balancer.
+    ///
+    /// A connection that exceeds the limits is closed at once, because no error can be sent before
+    /// the TLS handshake.
     fn admit(self: &Arc<Self>, stream: TcpStream, client: Client, port: u16) -> Option<()> {
+        // The account tracks the connection's memory, and can close the connection to free memory.
         let account = self.clients.admit(client.ip).ok()?;
         let worker = Worker::least_loaded(&self.workers)?;
         let connection = Connection::new(

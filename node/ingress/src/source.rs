@@ -1,5 +1,8 @@
 //! Watches Ingresses, their class, Gateways, Services and EndpointSlices, and publishes the
-//! resulting `State`.
+//! resulting `State`, by which the Ingress proxy routes requests.
+//!
+//! `Changes` queues the changed Ingresses, and `Configs` queues the changed Gateways and routes. A
+//! `DaemonFile` is a file through which the node's daemon passes information to the proxy.
 
 pub mod certificates;
 pub mod changes;
@@ -41,6 +44,7 @@ struct Ingresses {
 }
 
 impl Ingresses {
+    /// `class` is the built-in IngressClass. Without it, no Ingress is served.
     fn state(&self, class: Option<&IngressClass>, configs: &Configs) -> State {
         State {
             settings: class.map(|class| Settings::of(class).0).unwrap_or_default(),
@@ -76,11 +80,13 @@ pub(crate) async fn follow(
     let mut ingresses = Ingresses::default();
     let mut services = ServiceIndex::default();
     let mut configs = Configs::default();
+    // `due` is when the pending changes will be published. `earliest` enforces `MIN_INTERVAL`.
     let (mut due, mut earliest) = (None, Instant::now());
     loop {
         if classes.iter().any(gateways::are_in_use) {
             configs.start(&source.client);
         }
+        // Nothing is published until every watch has finished its first list.
         let is_listed = classes.is_listed()
             && changes.is_listed()
             && services.is_listed()
@@ -102,7 +108,8 @@ pub(crate) async fn follow(
                     }
                 });
                 let state = ingresses.state(classes.iter().find(|class| is_built_in(class)), &configs);
-                // Publish nothing without the certificates, or a replacement process would accept
+                // If the state has anything to serve, publish it only once the TLS certificates are
+                // loaded. Otherwise a proxy process that is replacing an old one would accept
                 // connections that it cannot serve.
                 let is_complete = certificates.borrow().is_some() || !state.is_needed();
                 blocking(|| {
@@ -138,6 +145,7 @@ mod tests {
         changes.add(Event::Apply(ingress("deleted", "b")));
         ingresses.apply(&changes, &services);
         let (_, target) = ingresses.routes.route("a", "/").unwrap();
+        // Count one request with a 200 response.
         crate::telemetry::traffic::Tallies::default()
             .of(&target.counter)
             .arrival(tokio::time::Instant::now())
@@ -155,6 +163,7 @@ mod tests {
             .traffic()
             .into_iter()
             .map(|traffic| traffic.requests);
+        // The counts are by status class, from 1xx to 5xx.
         assert_eq!(Vec::from_iter(counts), [[0, 1, 0, 0, 0]]);
     }
 }

@@ -1,5 +1,5 @@
-//! Basic authentication. Passwords are hashed on blocking threads, on at most half of the CPUs, and
-//! namespaces are queued fairly.
+//! HTTP Basic authentication. Passwords are hashed on blocking threads, which use at most half of
+//! the CPUs. Requests that wait for a thread are queued fairly between namespaces.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,21 +17,22 @@ use tokio::time::timeout;
 
 use super::hashes;
 
-/// Passwords are limited because SHA-crypt's time grows with their length.
+/// The length of a password is limited, because SHA-crypt's time grows with it.
 const MAX_PASSWORD: usize = 256;
 const MAX_WAIT: Duration = Duration::from_secs(10);
 /// The capacity of each of the two sets in the cache `verified`.
 const MAX_VERIFIED: usize = 7000;
 
-/// The htpasswd lines of each Secret, by the name under which the API server sends them.
+/// The htpasswd lines of each Secret, by the name that the API server has sent with them.
 pub(crate) type Users = HashMap<ObjectName, Arc<str>>;
 
 pub(crate) struct Passwords {
     users: RwLock<Users>,
     hashing: FairSemaphore<String>,
     /// A cache of successful checks, because a browser sends its password with every request. Each
-    /// entry is a salted digest of the stored hash and the password. When the first set is full, it
-    /// replaces the second, which evicts the entries that were not used recently.
+    /// entry is a salted digest of the stored hash and the password. The two sets hold the recent
+    /// and the older entries. When the recent set is full, it becomes the older set, and the
+    /// previous older set is dropped.
     verified: Mutex<[HashSet<[u8; 32]>; 2]>,
     salt: [u8; 16],
 }
@@ -59,6 +60,8 @@ impl Passwords {
         *self.users.write() = users;
     }
 
+    /// Checks the request's credentials against the htpasswd lines that are stored under the name
+    /// `users`.
     pub async fn check(&self, users: &ObjectName, headers: &HeaderMap) -> Result<(), Denial> {
         let lines = self.users.read().get(users).cloned();
         let lines = lines
@@ -75,8 +78,8 @@ impl Passwords {
         }
         let acquired = timeout(MAX_WAIT, self.hashing.acquire(&users.namespace));
         let permit = acquired.await.map_err(|_| Denial::Busy)?;
-        // Check the cache again. A browser sends many requests at once, and one of them may have
-        // verified the password while this one waited.
+        // Check the cache again. A browser sends many requests at once, and another request may
+        // have verified the password while this one waited.
         if self.is_verified(key) {
             return Ok(());
         }
@@ -125,7 +128,8 @@ fn credentials(headers: &HeaderMap) -> Option<(Vec<u8>, Vec<u8>)> {
 mod tests {
     use super::*;
 
-    /// A cached password skips the queue until its hash changes.
+    /// A cached password is accepted without waiting for a hashing thread. It is no longer accepted
+    /// once the stored hash has changed.
     #[tokio::test(start_paused = true)]
     async fn a_known_password_needs_no_turn_and_ends_with_its_hash() {
         let (passwords, name) = (Passwords::default(), ObjectName::new("a", "users"));

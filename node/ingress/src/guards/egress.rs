@@ -1,10 +1,12 @@
 //! Restricts where the proxy sends the authentication requests of ingress-nginx's annotation
-//! `auth-url`. The proxy runs in the node's network namespace, and NetworkPolicies may admit it
-//! where they admit no tenant's pod. A tenant must not use it to bypass them.
+//! `auth-url`. The proxy runs in the node's network namespace, so it may reach destinations that
+//! NetworkPolicies close to a tenant's pods. A tenant must not be able to bypass the policies
+//! through the proxy.
 //!
-//! Policies select pods, but such a request belongs to no particular pod. So it is blocked by any
-//! egress policy in the Ingress's namespace, and by any ingress policy in the destination's
-//! namespace. To allow it, one of those policies lists the URL's host in an annotation.
+//! Policies select pods, but such a request belongs to no particular pod. So the request is blocked
+//! by any egress policy in the Ingress's namespace, and by any ingress policy in the destination's
+//! namespace. To allow the request, one of the blocking policies in each namespace must list the
+//! URL's host in an annotation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
@@ -28,11 +30,13 @@ use tokio::time::Instant;
 use super::exposed::Exposed;
 use crate::source::changes::PAGE_SIZE;
 
-/// The NetworkPolicy annotation that lists, separated by commas, the `auth-url` hosts that may pass
-/// its namespace's policies.
+/// The NetworkPolicy annotation that lists, separated by commas, the `auth-url` hosts that are
+/// exempt from the policies of that NetworkPolicy's namespace.
 const AUTH_HOSTS: &str = "ingress.caravel.io/auth-hosts";
 /// The size limit of that annotation, in bytes.
 const MAX_AUTH_HOSTS: usize = 1024;
+// The limits of the DNS cache: its names, the addresses of each name, and how long a successful
+// and a failed lookup are kept.
 const MAX_NAMES: usize = 256;
 const MAX_ADDRESSES: usize = 8;
 const KEEP_ADDRESSES: Duration = Duration::from_secs(30);
@@ -112,7 +116,8 @@ impl Egress {
                 .is_some_and(|network| network.domain == domain)
     }
 
-    /// Whether the namespace `from` may send to `host`, which is in the namespace `to` or outside the cluster.
+    /// Checks that the namespace `from` may send to `host`. `to` is the host's namespace, or `None`
+    /// if the host is outside the cluster.
     pub async fn permit(
         &self,
         from: &str,
@@ -274,7 +279,7 @@ fn look_up(resolved: &mut Resolved, name: String) -> Vec<IpAddr> {
     let found = found.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
     let allowed = found
         .take(MAX_ADDRESSES)
-        .filter(|address| is_routable(address.ip()) && is_remote_or_public(*address));
+        .filter(|address| is_routable(address.ip()) && is_remote_or_web_port(*address));
     let all = Vec::from_iter(allowed.map(|address| address.ip()));
     if resolved.len() >= MAX_NAMES {
         resolved.clear();
@@ -289,8 +294,8 @@ fn look_up(resolved: &mut Resolved, name: String) -> Vec<IpAddr> {
 }
 
 /// Whether the address is on another machine, or is port 80 or 443 of this one. Other local ports
-/// are forbidden, because a local connection passes no firewall. No packet is sent.
-fn is_remote_or_public(address: SocketAddr) -> bool {
+/// are forbidden, because no firewall filters a local connection. No packet is sent.
+fn is_remote_or_web_port(address: SocketAddr) -> bool {
     let any = if address.is_ipv4() {
         "0.0.0.0:0"
     } else {
@@ -306,9 +311,10 @@ fn is_remote_or_public(address: SocketAddr) -> bool {
 
 /// Whether this machine can send from an IPv4 address, which means that the address is its own.
 ///
-/// The caller's comparison with the default source address misses a secondary address, because the
-/// kernel reaches that from the primary one. Binding alone is not enough either, because with
-/// `ip_nonlocal_bind` any address can be bound. So the socket is also connected.
+/// The caller first checks whether the kernel picks the destination itself as the source address.
+/// That check misses a secondary address, for which the kernel picks the primary address. So this
+/// function binds a socket to the address. It also connects the socket, because with
+/// `ip_nonlocal_bind` any address can be bound.
 fn may_be_source(address: SocketAddr) -> bool {
     let result = UdpSocket::bind((address.ip(), 0)).and_then(|socket| socket.connect(address));
     !matches!(
@@ -331,7 +337,7 @@ mod tests {
             ("127.0.0.2:443", true),
         ] {
             assert_eq!(
-                is_remote_or_public(address.parse().unwrap()),
+                is_remote_or_web_port(address.parse().unwrap()),
                 expected,
                 "{address}"
             );
@@ -353,6 +359,8 @@ mod tests {
                 Exposed::of(&from_value(service).unwrap())?,
             ))
         };
+        // Each Service's external IP is its load balancer address with a `0` appended. The Ingress
+        // proxy's own Service, `caravel-ingress`, is exempt from policies.
         let services = [
             service("closed", "s", "192.0.2.1", 30001),
             service("open", "s", "192.0.2.2", 30002),
@@ -403,6 +411,7 @@ mod tests {
             )
         };
         let egress = Egress::default();
+        // The namespace `in` has an ingress policy, and `out` an egress policy. Others have none.
         egress.policies.send_replace(Some(
             [
                 policy("in", true, "a, listed"),

@@ -1,6 +1,6 @@
 //! Finds a Service's load balancer addresses, external IPs and node ports. The proxy uses them to
-//! recognize that an address outside the cluster's CIDRs still leads to pods, whose NetworkPolicies
-//! must then be respected.
+//! recognize that an address outside the cluster's CIDRs still routes to pods, so that the proxy
+//! must respect the NetworkPolicies of those pods.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -25,6 +25,7 @@ impl Exposed {
         let (meta, spec) = (&service.metadata, service.spec.as_ref()?);
         let is_gateway = meta.labels.iter().any(|all| all.contains_key(GATEWAY_NAME));
         let is_ingress = (meta.namespace(), meta.name()) == ("kube-system", "caravel-ingress");
+        // The Services that Caravel creates for the Ingresses and for Gateways have no selector.
         let has_selector = spec.selector.iter().any(|labels| !labels.is_empty());
         if (is_gateway || is_ingress) && !has_selector {
             return None;

@@ -1,8 +1,9 @@
 //! External authentication, like nginx's `auth_request`. The service at the Ingress's `auth-url`
 //! gets the request's headers, and responds with 2xx, 401 or 403.
 //!
-//! Connections to that service count against the memory limit of the Ingress's namespace, like
-//! those to backends. An *unguarded* rule is one that admits the client without authentication.
+//! Connections to that service count against the memory limit of the Ingress's namespace, as
+//! connections to backends do. An Ingress rule is *unguarded* if it admits the client without
+//! authentication.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -38,10 +39,13 @@ const TIMED_OUT: Page = Page::new(
     "the authentication service did not respond in time\n",
 );
 
+/// One call to the authentication service, made for one request of a client.
 pub(crate) struct Call<'a> {
+    /// The Ingress's settings for external authentication.
     pub external: &'a External,
     pub ingress: &'a ObjectName,
     pub timeout: Duration,
+    /// The client's request.
     pub request: &'a Variables<'a>,
     pub routes: &'a Routes,
     pub connection: &'a Connection,
@@ -71,9 +75,9 @@ impl Call<'_> {
         let (location, tls) = self.locate(&mut head).await.map_err(Page::unavailable)?;
         let (pods, is_anonymous) = match &location {
             Location::Service(upstream) => (upstream.pods(), false),
-            // Connect anonymously, which means without the mark by which NetworkPolicies recognize
-            // and admit the proxy. Another node may forward this address to a pod, as for a
-            // `hostPort`.
+            // NetworkPolicies recognize and admit the proxy by a packet mark. Connect anonymously,
+            // without that mark, because an outside address can still lead to a pod: another node
+            // may forward it, as for a `hostPort`.
             Location::Outside(addresses) => (Pods::at(addresses), true),
         };
         if pods.addresses.is_empty() {
@@ -108,15 +112,17 @@ impl Call<'_> {
     }
 
     /// Resolves `auth-url` to a Service, or else to an Ingress rule of the same namespace, or else
-    /// to a host outside the cluster.
+    /// to a host outside the cluster. `egress.permit` fails if the Ingress's namespace may not send
+    /// requests to that destination.
     async fn locate(
         &self,
         head: &mut Parts,
     ) -> Result<(Location, Option<BackendTls>), &'static str> {
         let (url, ingress) = (&self.external.url, self.ingress);
         let egress = &self.connection.shared.egress;
+        // A URL without an authority uses `$host`, the host of the client's request.
         let Some(host) = url.authority.as_ref().map(Authority::host) else {
-            let own = self.own_rule(self.request.host, head, true);
+            let own = self.rule_in_namespace(self.request.host, head, true);
             return own.ok_or("no unguarded rule of this namespace serves the path of auth-url\n");
         };
         let service = url
@@ -135,7 +141,7 @@ impl Call<'_> {
             ));
         }
         if matches!(url.port(), 80 | 443)
-            && let Some(own) = self.own_rule(host, head, false)
+            && let Some(own) = self.rule_in_namespace(host, head, false)
         {
             return Ok(own);
         }
@@ -154,24 +160,24 @@ impl Call<'_> {
 
     /// Finds an unguarded rule of the Ingress's namespace that serves the URL. Rules of other
     /// namespaces are never used, because any tenant could name an identity provider's host in an
-    /// Ingress and receive the credentials. `is_own_host` says that `host` is that of the client's
-    /// request, in which case a rule without a host counts too.
-    fn own_rule(
+    /// Ingress and receive the credentials. If `is_clients_host` is set, `host` comes from the
+    /// client's request, and a rule without a host is accepted too.
+    fn rule_in_namespace(
         &self,
         host: &str,
         head: &mut Parts,
-        is_own_host: bool,
+        is_clients_host: bool,
     ) -> Option<(Location, Option<BackendTls>)> {
         let route = self
             .routes
             .table
             .find(host, &path::normal(&path::resolved(head.uri.path()).ok()?))?;
         let options = &route.backend.options;
-        let is_open = route.refusal.is_none()
+        let is_unguarded = route.refusal.is_none()
             && options.admits(self.request.client)
             && !options.authenticates();
-        let is_own = route.backend.ingress.namespace == self.ingress.namespace;
-        if !is_open || !is_own || !is_own_host && !route.has_host() {
+        let is_same_namespace = route.backend.ingress.namespace == self.ingress.namespace;
+        if !is_unguarded || !is_same_namespace || !is_clients_host && !route.has_host() {
             return None;
         }
         let request = Variables {
@@ -179,6 +185,7 @@ impl Call<'_> {
             host,
             ..*self.request
         };
+        // Skip a rule for which the proxy itself responds, for example with a redirect.
         if route.answer(&request).ok()?.is_some() {
             return None;
         }
@@ -198,7 +205,8 @@ fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Op
     head.method = external.method.clone();
     head.uri = Uri::try_from(external.url.target.expand(request, &[])?).ok()?;
     let headers = &mut head.headers;
-    // Drop names with `_`. Some servers read it as `-`, so a client could forge the headers below.
+    // Drop the headers that concern the body or the connection. Also drop every name with `_`: some
+    // servers read `_` as `-`, so a client could forge the headers that are set below.
     let is_dropped = |name: &&HeaderName| {
         matches!(
             name.as_str(),
@@ -208,8 +216,8 @@ fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Op
     for name in Vec::from_iter(headers.keys().filter(is_dropped).cloned()) {
         headers.remove(name);
     }
-    // Authentication services choose their rules by these headers, and a trusted proxy in front may
-    // have passed on the client's values.
+    // Authentication services choose their rules by the next two headers. Remove them, because even
+    // a trusted proxy in front of this one may have passed on values that the client forged.
     for name in ["x-forwarded-uri", "x-forwarded-method"] {
         headers.remove(name);
     }

@@ -13,7 +13,8 @@ pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
     match Hash::parse(hash) {
         Err(_) => false,
         Ok(Hash::Plain(expected)) => is_same(expected.as_bytes(), password),
-        // The library reads only a cost of two digits, and treats all versions alike.
+        // The hash is rebuilt because the `bcrypt` crate needs a cost of two digits. The crate
+        // treats all bcrypt versions alike, so `2b` can stand for any of them.
         Ok(Hash::Bcrypt { cost, digest }) => {
             bcrypt::verify(password, &format!("$2b${cost:02}${digest}")).unwrap_or(false)
         }
@@ -48,8 +49,8 @@ pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
     }
 }
 
-/// Computes and encodes a SHA-crypt digest. The library encodes digests only as part of verifying a
-/// whole hash string, and its parser refuses some salts that OpenSSL accepts.
+/// Computes and encodes a SHA-crypt digest. The `sha_crypt` crate encodes digests only while it
+/// verifies a whole hash string, and its parser refuses some salts that OpenSSL accepts.
 fn sha_crypt(password: &[u8], is_512: bool, salt: &[u8], params: Params) -> Vec<u8> {
     let (digest, rotation, last): (&[u8], usize, &[usize]) = if is_512 {
         (&sha512_crypt(password, salt, params), 1, &[63])
@@ -66,7 +67,8 @@ fn sha_crypt(password: &[u8], is_512: bool, salt: &[u8], params: Params) -> Vec<
     encode(digest, groups.chain([last]))
 }
 
-/// Apache's `apr1`, the default of `htpasswd`, is MD5-crypt with another prefix.
+/// Computes and encodes an MD5-crypt digest. Apache's `apr1`, the default of `htpasswd`, is the
+/// same algorithm with another `prefix`.
 fn md5_crypt(password: &[u8], prefix: &str, salt: &[u8]) -> Vec<u8> {
     let alternate = Md5::digest([password, salt, password].concat());
     let mut first = [password, prefix.as_bytes(), salt].concat();
@@ -98,7 +100,8 @@ fn md5_crypt(password: &[u8], prefix: &str, salt: &[u8]) -> Vec<u8> {
     encode(&digest, groups)
 }
 
-/// The Base64 of `crypt`. Each group lists up to three indexes into the digest.
+/// Encodes a digest in the Base64 variant of `crypt(3)`. Each group lists up to three indexes into
+/// the digest.
 fn encode<'a>(digest: &[u8], groups: impl IntoIterator<Item = &'a [usize]>) -> Vec<u8> {
     const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let encode = |group: &[usize]| {

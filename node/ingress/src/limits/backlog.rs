@@ -1,11 +1,12 @@
 //! Accounts for a body's *backlog*: its data that is buffered in the proxy.
 //!
 //! The proxy's memory is divided among its clients. An [`Account`] tracks how much one connection
-//! uses, and a [`Charge`] is an amount in that account, which is released when it is dropped.
+//! uses, and a [`Charge`] is an amount in that account, and dropping the `Charge` releases it.
 //!
-//! The libraries do not tell how much they buffer, so the most that they could buffer is charged.
-//! Data piles up only while an earlier frame has not been written. So the unwritten frames own the
-//! charge together, it is released with the last of them, and an idle stream costs nothing.
+//! The HTTP libraries do not report how much they buffer, so the most that they could buffer is
+//! charged. Data piles up only while an earlier frame has not been written. All unwritten frames of
+//! a body therefore share one charge, which is released when the last of them is written. An idle
+//! stream costs nothing.
 
 use std::sync::{Arc, Weak};
 
@@ -27,7 +28,7 @@ pub(crate) struct Backlog {
     unread: Option<Arc<Charge>>,
 }
 
-/// Bytes that own a charge, which is released when they have been written and dropped.
+/// Bytes together with a charge. The charge is released once the bytes are written and dropped.
 pub(crate) struct Charged<T>(pub Bytes, pub T);
 
 impl<T> AsRef<[u8]> for Charged<T> {
@@ -39,6 +40,7 @@ impl<T> AsRef<[u8]> for Charged<T> {
 impl Backlog {
     /// `version` is the HTTP version of the `source` connection.
     pub fn new(client: &Arc<Account>, source: &Arc<Account>, version: Version) -> Self {
+        // `STREAM_WINDOW` is the flow control window, and `MAX_BUFFER` the largest read buffer.
         let capacity = if version == Version::HTTP_2 {
             STREAM_WINDOW + MAX_BUFFER
         } else {
@@ -61,6 +63,7 @@ impl Backlog {
         Ok(())
     }
 
+    /// Releases the charge of [`Self::hold`].
     pub fn release(&mut self) {
         self.unread = None;
     }
@@ -68,6 +71,7 @@ impl Backlog {
     /// Returns `data` with the charge attached. `rest` is the remaining length of the body, if
     /// known.
     pub fn attach(&mut self, data: Bytes, rest: Option<u64>) -> Result<Bytes, Full> {
+        // This frame was parsed from the source's read buffer, which now counts as empty.
         self.source.note_parsed();
         let charge = self.charge(rest.map(|rest| rest.saturating_add(data.len() as u64)))?;
         Ok(Bytes::from_owner(Charged(data, charge)))
@@ -77,7 +81,8 @@ impl Backlog {
         if let Some(charge) = self.charge.upgrade() {
             return Ok(charge);
         }
-        // Even a short frame keeps its whole read buffer alive.
+        // Even a short frame keeps its whole read buffer alive, so charge at least the initial size
+        // of a buffer, `FREE_BUFFER`.
         let bytes = length
             .unwrap_or(u64::MAX)
             .clamp(FREE_BUFFER as u64, self.capacity as u64);

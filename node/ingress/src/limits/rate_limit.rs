@@ -11,12 +11,14 @@ use caravel_ingress_rules::Limits;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The capacity of the maps `recent` and `older`. When `recent` is full, it replaces `older`, which
-/// evicts the inactive clients. A client that is in neither map starts with an empty bucket.
+/// The capacity of the maps `recent` and `older`. When `recent` is full, it replaces `older`. That
+/// evicts the clients that have been inactive since the previous replacement. A client that is in
+/// neither map starts with an empty bucket.
 const MAX_CLIENTS: usize = 7000;
 
 #[derive(Default)]
 pub(crate) struct Limiter {
+    /// Hashes an Ingress and a client's address to the key of the maps in `State`.
     keys: RandomState,
     state: Mutex<State>,
 }
@@ -47,7 +49,7 @@ impl Limiter {
         if limits.exempt.iter().any(|range| range.contains(&client)) {
             return Ok(None);
         }
-        // One IPv6 host may use a whole /64.
+        // One IPv6 host may use a whole /64, so all of that prefix counts as one client.
         let key = match client {
             IpAddr::V4(ip) => self.keys.hash_one((ingress, ip)),
             IpAddr::V6(ip) => self.keys.hash_one((ingress, ip.to_bits() >> 64)),
@@ -67,6 +69,7 @@ impl Limiter {
 }
 
 impl State {
+    /// Adds a request to the client's buckets, unless it exceeds a rate. A rate of 0 is no limit.
     fn count(&mut self, key: u64, limits: &Limits, now: Instant) -> Result<(), Exceeded> {
         if self.recent.len() >= MAX_CLIENTS {
             self.older = std::mem::take(&mut self.recent);

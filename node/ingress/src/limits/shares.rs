@@ -1,10 +1,11 @@
-//! Fair sharing of the proxy's connections and memory (`docs/project/pools.md`).
+//! Fair sharing of the Ingress proxy's connections and memory (`docs/project/pools.md`).
 //!
-//! - A *pool* is a fixed amount: of client connections, of client memory, or of backend memory.
+//! - A *pool* is a fixed amount of one resource. There are three: client connections, memory for
+//!   clients, and memory for backends.
 //! - A *holder* is a client address or a namespace. When a pool is full, its largest holder is
 //!   refused or disconnected.
 //! - An *account* is one connection's part of the pools.
-//! - A *charge* is a number of bytes in an account, which are returned when it is dropped.
+//! - A *charge* is a number of bytes in an account. Dropping the charge returns the bytes.
 //!
 //! ```text
 //! 192.0.2.1 leaves responses unread, and fills the pool of client memory.
@@ -31,11 +32,13 @@ const CONNECTIONS: usize = 10_240;
 /// The memory for requests, and for the data that their clients or backends have not read yet.
 const CLIENT_BYTES: usize = 160 << 20;
 const BACKEND_BYTES: usize = 128 << 20;
-/// The memory charged for a connection to a pod with its initial buffers, or for a stream on one.
+/// The memory charged for a connection to a pod with its initial buffers, or for a stream on such a
+/// connection.
 pub(crate) const BACKEND_COST: usize = 20 << 10;
-/// The size limit of a connection's read buffer, and so of a message's head.
+/// The size limit of a connection's read buffer, and so of a message's *head* (its first line and
+/// headers).
 pub(crate) const MAX_BUFFER: usize = 64 << 10;
-/// The initial size of each of a connection's buffers, which is not charged.
+/// The initial size of each of a connection's buffers. Only growth beyond this size is charged.
 pub(crate) const FREE_BUFFER: usize = 8 << 10;
 /// The most concurrent streams on a client's HTTP/2 connection.
 pub(crate) const MAX_STREAMS: usize = 128;
@@ -63,13 +66,14 @@ pub(crate) enum Holder {
     Namespace(Arc<str>),
 }
 
+/// The two pools for connections from clients.
 pub(crate) struct Clients {
     connections: Pool<Holder>,
     bytes: Arc<Memory>,
 }
 
 /// A pool of bytes. Optimizations that cost memory, such as idle connections and wide HTTP/2
-/// windows, are allowed only while at most half of it is used.
+/// windows, are allowed only while at most half of the pool is used.
 struct Memory {
     pool: Pool<Holder>,
     /// Half of the pool's size, in bytes.
@@ -78,6 +82,7 @@ struct Memory {
     has_spare: AtomicBool,
 }
 
+/// The pool of memory for connections to pods.
 #[derive(Clone)]
 pub(crate) struct Backends(Arc<Memory>);
 
@@ -96,11 +101,12 @@ pub(crate) struct Account {
     buffers: Mutex<Buffers>,
 }
 
-/// Estimates the buffers of hyper and rustls from above, since they do not expose their sizes.
+/// An upper estimate of the memory in the buffers of hyper and rustls, which do not expose their
+/// buffer sizes.
 #[derive(Default)]
 struct Buffers {
-    /// The bytes read since the last head or frame was parsed. `most_unparsed` is its maximum,
-    /// because a read buffer never shrinks.
+    /// The bytes read since the last head or frame was parsed. `most_unparsed` is the highest value
+    /// so far, which matters because a read buffer never shrinks.
     unparsed: usize,
     most_unparsed: usize,
     is_upgraded: bool,
@@ -187,7 +193,7 @@ impl Memory {
         let bytes = self
             .pool
             .take_cancelling(holder.clone(), bytes, close_token.clone())?;
-        self.changed();
+        self.update_has_spare();
         Ok(Arc::new(Account {
             close_token,
             stall_limit: StallLimit::default(),
@@ -199,14 +205,15 @@ impl Memory {
         }))
     }
 
-    fn changed(&self) {
+    fn update_has_spare(&self) {
         self.has_spare.store(self.pool.used() <= self.half, Relaxed);
     }
 }
 
 impl Account {
-    /// Opens an account of `namespace` for one request from a trusted proxy, whose address
-    /// represents the clients of all tenants. If the account is revoked, the connection closes.
+    /// Opens an account of `namespace` for one request from a trusted proxy, such as a load
+    /// balancer. That proxy's address cannot be the holder, because it stands for the clients of
+    /// all tenants. If the pool revokes the new account to make room, this connection closes.
     pub fn for_namespace(&self, namespace: &str) -> Result<Arc<Self>, Full> {
         self.memory.account(
             Holder::Namespace(namespace.into()),
@@ -226,7 +233,7 @@ impl Account {
     }
 
     /// Like [`Account::charge`], but only if half of the pool stays free, and the holder ends up
-    /// with at most an eighth.
+    /// with at most an eighth of the pool.
     pub fn charge_spare(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         let Memory { pool, half, .. } = &*self.memory;
         let fits = pool.used() + bytes <= *half && pool.held_by(&self.holder) + bytes <= half / 4;
@@ -244,14 +251,14 @@ impl Account {
 
     fn grow(&self, bytes: usize) -> Result<(), Full> {
         self.bytes.grow(bytes)?;
-        self.memory.changed();
+        self.memory.update_has_spare();
         Ok(())
     }
 
     fn shrink(&self, bytes: usize) {
         if bytes > 0 {
             self.bytes.shrink(bytes);
-            self.memory.changed();
+            self.memory.update_has_spare();
         }
     }
 
@@ -291,8 +298,8 @@ impl Account {
         });
     }
 
-    /// Updates the buffers' charge. The memory is already in use, so if the pool refuses it, the
-    /// connection is closed.
+    /// Updates the buffers' charge. The memory is already in use, so if the pool refuses the
+    /// charge, the connection is closed.
     fn update(&self, change: impl FnOnce(&mut Buffers)) {
         let mut buffers = self.buffers.lock();
         change(&mut buffers);
@@ -312,6 +319,7 @@ impl Buffers {
         let read = (2 * self.most_unparsed.min(MAX_BUFFER / 2)).saturating_sub(FREE_BUFFER);
         let kept = read + self.largest_head.saturating_sub(FREE_BUFFER);
         if self.is_blocked {
+            // Add a full write buffer, and the HTTP/2 heads that may be queued.
             kept + MAX_BUFFER + self.all_heads.min(MAX_STREAMS * self.largest_head)
         } else {
             kept
@@ -355,6 +363,8 @@ pub(crate) fn size_of_headers(headers: &HeaderMap) -> usize {
 mod tests {
     use super::*;
 
+    /// Reserves and `charge_spare`, which pays for wide HTTP/2 windows, use at most half of the
+    /// pool.
     #[test]
     fn reserves_and_wide_windows_take_only_half_of_the_pool() {
         let clients = Clients::new(100, 10 * RESERVE);

@@ -29,6 +29,7 @@ pub(crate) struct BackendTls {
     /// A keyed hash of the settings. Connections are reused only between requests with the same ID.
     pub id: u64,
     verifier: Arc<Verifier>,
+    /// The client certificate that the proxy presents, if any.
     certificate: Option<Arc<CertifiedKey>>,
 }
 
@@ -72,6 +73,7 @@ impl BackendTls {
             verifier: Arc::new(Verifier {
                 roots: None,
                 policy: config::BackendTls {
+                    // rustls sends no SNI for an IP address.
                     hostname: std::net::Ipv4Addr::UNSPECIFIED.to_string(),
                     ..config::BackendTls::default()
                 },

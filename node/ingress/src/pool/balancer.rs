@@ -9,11 +9,14 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// While one request tests a failed pod again, the other requests keep avoiding it for this long.
+/// While one request tests a failed pod again, the other requests keep avoiding the pod for this
+/// long.
 const RETEST_PERIOD: Duration = Duration::from_secs(3);
-/// A request that waits for its response checks this often whether its pod's node has become unreachable.
+/// While a request waits for its response, it checks at this interval whether the pod's node has
+/// become unreachable.
 const RECHECK: Duration = Duration::from_millis(250);
 
+/// The pods among which a request's backend is chosen.
 #[derive(Clone, Copy)]
 pub(crate) struct Pods<'a> {
     pub addresses: &'a [SocketAddr],
@@ -66,8 +69,8 @@ impl Failures {
         self.unreachable.lock().clone()
     }
 
-    /// Completes once the pod's node is unreachable. It polls, so that fast requests take no lock
-    /// that workers share.
+    /// Completes once the pod's node is unreachable. It sleeps before each check, so a fast request
+    /// never takes the lock, which all worker threads share.
     pub async fn until_unreachable(&self, pod: SocketAddr) {
         loop {
             tokio::time::sleep(RECHECK).await;
@@ -124,10 +127,11 @@ impl<'a> Pods<'a> {
         {
             return Some(index);
         }
-        // All Services share the counter, so it is scrambled. Otherwise two Services that are
-        // requested alternately would each use only half of their pods. The step is a large prime,
-        // so it visits every pod. It varies, so that a failed pod's requests do not all go to the
-        // same next one.
+        // The candidates are the pods at `start`, `start + step` and so on, modulo `count`. All
+        // Services share the counter `sequence`, so `start` is a hash of it. Otherwise two Services
+        // that are requested alternately would each use only half of their pods. `step` is a large
+        // prime, so no pod is visited twice. It differs between requests, so that the requests for
+        // a failed pod do not all go to the same other pod.
         let count = u64::try_from(self.addresses.len())
             .ok()
             .filter(|count| *count > 0)?;
@@ -165,7 +169,8 @@ mod tests {
     async fn a_retry_goes_to_a_healthy_pod_on_another_node() {
         let addresses = addresses();
         // Columns: the pods that failed earlier, the pods already tried for this request,
-        // `is_strict` if a cookie names pod 0, and the pods that may be chosen.
+        // `Some(is_strict)` if session affinity selects pod 0, and the pods that may be chosen.
+        // Only pod 3 is on another node.
         #[rustfmt::skip] // a table
         let cases = [
             (&[][..], &[][..], None, &[0, 1, 2, 3][..]),

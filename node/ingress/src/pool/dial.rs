@@ -15,23 +15,23 @@ use crate::pool::backend_tls::BackendTls;
 use crate::server::socket::{Io, Socket};
 
 pub(super) const HTTP1: &[u8] = b"http/1.1";
-/// The connect timeout is short, because a pod that was just deleted does not refuse connections
-/// but drops them.
+/// The connect timeout is short, because a connection attempt to a pod that was just deleted is not
+/// refused, but gets no response.
 const CONNECT: Duration = Duration::from_secs(2);
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// A fixed receive buffer. The kernel would grow it to megabytes, which stay filled while a client
-/// does not read.
+/// The fixed size of the socket's receive buffer. Otherwise the kernel would grow the buffer to
+/// megabytes, which would stay filled while the proxy's client does not read.
 const RECEIVE_BUFFER: usize = 256 << 10;
 
-/// The pool's key: the address, the ID of the TLS settings, and whether the connection is
-/// anonymous.
+/// The connection pool's key: the address, the ID of the TLS settings, and `Peer::is_anonymous`.
 pub(super) type Key = (SocketAddr, Option<u64>, bool);
 
 #[derive(Clone, Copy)]
 pub(super) struct Peer<'a> {
     pub address: SocketAddr,
     pub tls: Option<&'a BackendTls>,
-    /// Whether to omit the TTL by which NetworkPolicies recognize the proxy.
+    /// Whether to use the default IP TTL. Otherwise the packets get a special TTL, by which
+    /// NetworkPolicies recognize the ingress proxy.
     pub is_anonymous: bool,
     /// The request's timeout.
     pub timeout: Duration,
@@ -58,6 +58,8 @@ impl Peer<'_> {
             .await
             .map_err(|error| Failure::Connect(self.address, error.into()))?;
         let mut socket = Socket::new(stream, account.clone());
+        // An HTTP/1.1 backend may respond to an upload early and close the connection. Ignore write
+        // errors, so that its response is still read.
         socket.reads_after_reset = protocol == Some(HTTP1);
         let Some(tls) = self.tls else {
             return Ok(Box::new(socket));

@@ -12,6 +12,7 @@ use crate::proxy::body::BoxError;
 
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum Failure {
+    /// The proxy is at its capacity, and this client or namespace uses the most.
     #[error(transparent)]
     Full(#[from] Full),
     #[error("it has no endpoints")]
@@ -48,12 +49,12 @@ impl Failure {
         matches!(self, Self::Http { error, .. } if error.is_parse())
     }
 
-    /// Returns how long other requests should avoid the pod. Failures that a request or a route's
-    /// settings can cause do not count.
+    /// Returns how long other requests should avoid the pod. It is `None` for failures that a
+    /// request or a route's settings can cause.
     pub(super) fn avoid_for(&self) -> Option<Duration> {
         match self {
-            // Avoid a pod that refuses connections only briefly. Trying it again is cheap, and a
-            // pod without a readiness probe may be about to listen.
+            // A pod that refuses connections is avoided for only a second. Trying it again is
+            // cheap, and a pod without a readiness probe may be about to listen.
             Self::Connect(_, error) if error.kind() == ErrorKind::ConnectionRefused => {
                 Some(Duration::from_secs(1))
             }
@@ -62,7 +63,7 @@ impl Failure {
         }
     }
 
-    /// The text of the 502.
+    /// The body of the 502 response.
     pub fn text(&self) -> &'static str {
         match self {
             Self::Connect(_, error) => match error.kind() {

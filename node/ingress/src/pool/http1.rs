@@ -1,5 +1,5 @@
-//! Pooled HTTP/1.1 connections to pods. A connection has no task of its own: the request that uses
-//! it polls it (ADR 77).
+//! Pooled HTTP/1.1 connections to pods. A connection has no task of its own. It is polled by the
+//! task of the request that uses it (ADR 77).
 //!
 //! An [`Account`] tracks the memory of one connection. Its `close_token` is cancelled when the
 //! connection must close, for example to free memory for another namespace.
@@ -31,29 +31,31 @@ use crate::spawn;
 
 const MAX_IDLE_PER_POD: usize = 256;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
-/// A request that is unsafe to repeat uses no connection that has been idle for longer than this,
-/// because the pod may be closing it.
+/// A request that is unsafe to repeat avoids connections that have been idle for longer than this,
+/// because the pod may be about to close such a connection.
 const FRESH: Duration = Duration::from_millis(900);
 /// The most headers in a response.
 const MAX_HEADERS: usize = 400;
-/// How often a connection is polled before its task yields.
+/// How many times in a row a connection is polled before the polling task yields.
 const MAX_POLLS: usize = 4;
 
+/// The idle connections to each pod, oldest first, each with the time at which it became idle.
 #[derive(Default)]
 pub(super) struct Idle(Mutex<BTreeMap<Key, VecDeque<(Connection, Instant)>>>);
 
 struct Connection {
     sender: SendRequest<Body>,
     /// hyper's connection future, which reads and writes. It is dropped as soon as it completes,
-    /// because only that makes hyper fail or return the pending request.
+    /// because hyper fails a pending request, or gives it back unsent, only when this future is
+    /// dropped.
     io: Option<BoxFuture<'static, ()>>,
     /// The waker with which `io` is polled. It records whether `io` needs to be polled again.
     relay: Relay,
     account: Arc<Account>,
 }
 
-/// A connection whose response is being read. On drop, it returns to the pool if that response is
-/// complete.
+/// A connection whose response is being read. When the lease is dropped, the connection returns to
+/// the pool if that response is complete.
 pub(super) struct Lease {
     connection: Option<Connection>,
     idle: Arc<Idle>,
@@ -76,15 +78,16 @@ pub(super) fn set_framing(request: &mut Request<Body>) {
 }
 
 impl Idle {
-    /// Sends the request on an idle or a new connection. `admit` opens the account of a new one.
+    /// Sends the request on an idle or a new connection. `admit` opens the account of a new
+    /// connection. After a failure, `request` still holds the request if it may be sent again.
     pub async fn send(
         self: &Arc<Self>,
         pod: Peer<'_>,
         admit: impl Fn() -> Result<Arc<Account>, Full>,
         request: &mut Option<Request<Body>>,
     ) -> Result<(Response<Incoming>, Arc<Account>, Lease), Failure> {
-        // The body holds a second reference to this marker, so its count shows whether the upload
-        // is still running.
+        // The body holds a second reference to this marker, so the reference count shows whether
+        // the upload is still running.
         let upload = request
             .as_mut()
             .filter(|request| !request.body().is_end_stream())
@@ -100,9 +103,11 @@ impl Idle {
                     Some(connection) => (connection, true),
                     None => (Box::pin(Connection::open(pod, admit()?)).await?, false),
                 };
+            // A request with a long timeout allows the connection to be silent for longer.
             connection.account.stall_limit.extend_for(pod.timeout);
             let response = {
                 let request = take_request(request)?;
+                // Charge the request's head to the account. `false` means that this is not HTTP/2.
                 connection.account.note_sent_head(
                     size_of_target(request.uri()) + size_of_headers(request.headers()),
                     false,
@@ -213,7 +218,7 @@ impl Connection {
         })
     }
 
-    /// Polls the connection until `result` is ready. When hyper's sender and connection wake each
+    /// Polls `result`, and the connection along with it. When `result` and the connection wake each
     /// other, this loop polls them again, without rescheduling the task.
     fn drive<T>(
         &mut self,
@@ -259,7 +264,7 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         // Keep the connection only while plenty of memory is free, so that idle connections never
-        // displace those in use.
+        // take memory that active connections need.
         if let Some(mut connection) = self.connection.take()
             && connection.io.is_some()
             && (connection.sender.is_ready() || connection.becomes_ready())

@@ -1,5 +1,5 @@
-//! HTTP/2 connections to pods, shared by a worker's clients. When all connections to a pod are at
-//! its stream limit, another one is opened.
+//! Pools the Ingress proxy's HTTP/2 connections to pods. All clients of one worker thread share the
+//! pool. When every connection to a pod has reached the pod's stream limit, another one is opened.
 //!
 //! An [`Account`] tracks the memory of one connection and its streams. Its `close_token` is
 //! cancelled when the connection must close, for example to free memory for another namespace.
@@ -35,14 +35,14 @@ const MAX_CONNECTIONS_PER_POD: usize = 256;
 /// The flow control window of a connection. It is the largest possible, so that a client that does
 /// not read cannot stall the other clients' streams.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// The most streams per connection, so that their windows fit into the connection's.
+/// The most streams per connection, so that the streams' windows fit into the connection's window.
 const MAX_STREAMS: usize = 1024;
 
-/// After this time, a pod's connections get no new streams.
+/// A pod's connections get no new streams once the first of them is this old.
 const LIFETIME: Duration = Duration::from_secs(30);
 
 /// A connection that may still be opening. Requests that arrive during the handshake wait for it,
-/// instead of each opening their own.
+/// instead of opening more connections.
 type Opening = Shared<BoxFuture<'static, Result<Arc<Connection>, Failure>>>;
 
 /// The connections to each pod, with the time at which the first was opened.
@@ -65,6 +65,7 @@ struct Streams {
 pub(super) struct Stream {
     streams: Arc<Streams>,
     pub account: Arc<Account>,
+    /// The memory that is charged to the account for this stream.
     charge: Option<Charge>,
 }
 
@@ -91,7 +92,9 @@ pub(super) fn convert(request: &mut Request<Body>, is_tls: bool) -> Option<()> {
 }
 
 impl Connections {
-    /// Sends the request on a free stream. `admit` opens the account of a new connection.
+    /// Sends the request on a free stream. `admit` creates the account for a new connection, or
+    /// fails if there is no memory for it. After a failure, `request` is still set if the request
+    /// can be retried.
     pub async fn send(
         &self,
         pod: Peer<'_>,
@@ -99,6 +102,7 @@ impl Connections {
         request: &mut Option<Request<Body>>,
     ) -> Result<(Response<Incoming>, Arc<Stream>), Failure> {
         let (mut sender, stream) = self.stream(pod, admit).await?;
+        // The connection must not count as stalled before this request's timeout.
         stream.account.stall_limit.extend_for(pod.timeout);
         let stream = Arc::new(stream);
         let sent = sender.try_send_request(
@@ -210,6 +214,7 @@ async fn connect(
     let pod = Peer {
         address,
         tls: tls.as_ref(),
+        // Mark the packets as the proxy's, so that NetworkPolicies recognize them.
         is_anonymous: false,
         timeout: Duration::ZERO,
     };
@@ -218,6 +223,7 @@ async fn connect(
         .handshake(hyper_util::rt::TokioIo::new(stream))
         .await
         .map_err(|error| Failure::http(address, error))?;
+    // The limit was set to 0 above, and stays so until the pod's SETTINGS frame arrives.
     while connection.current_max_send_streams() == 0 {
         tokio::select! {
             _ = &mut connection => return Err(Failure::NoHttp2(address)),
@@ -229,6 +235,7 @@ async fn connect(
         limit: connection.current_max_send_streams().into(),
     });
     let updated = streams.clone();
+    // Drive the connection in a task that stops when the account's `close_token` is cancelled.
     spawn::serving(
         account.clone(),
         poll_fn(move |context| {
@@ -245,7 +252,7 @@ async fn connect(
 }
 
 /// The executor for one connection's hyper tasks. hyper does not signal the arrival of SETTINGS, so
-/// this notifies `polled` after every poll.
+/// the executor notifies `polled` after every poll.
 #[derive(Clone)]
 struct Tasks {
     account: Arc<Account>,
@@ -295,6 +302,7 @@ mod tests {
         (address, accepted)
     }
 
+    /// More connections are opened at the stream limit, up to `MAX_CONNECTIONS_PER_POD`.
     #[tokio::test]
     async fn a_pod_at_its_stream_limit_gets_another_connection_up_to_a_limit() {
         let ((address, accepted), connections) = (pod().await, Connections::default());

@@ -14,8 +14,8 @@ use crate::limits::shares::Account;
 use crate::telemetry::busy::OpenRequest;
 
 pub(crate) struct PodBody {
-    /// Declared first so that it is dropped before `link`, which then checks whether its connection
-    /// can be reused.
+    /// This field is declared first so that it is dropped before `link`. Dropping `link` checks
+    /// whether the connection can be reused.
     pub(super) incoming: Incoming,
     pub(super) link: Link,
     pub pod: SocketAddr,
@@ -41,6 +41,7 @@ impl Body for PodBody {
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
         let Self { incoming, link, .. } = &mut *self;
         let mut frame = |context: &mut Context<'_>| Pin::new(&mut *incoming).poll_frame(context);
+        // An HTTP/1.1 connection has no task of its own, so `drive` polls it along with the body.
         match link {
             Link::Http1(lease) => lease.drive(context, frame),
             Link::Http2 { .. } => frame(context),

@@ -1,5 +1,9 @@
 //! Authenticates a request as its route requires, and applies the resulting header changes to the
 //! request and its response.
+//!
+//! A route may have basic authentication, an external authentication service, or both. An
+//! `Exchange` is one request in progress, with its route and its client's connection. A
+//! `LocalResponse` is a response from the proxy itself, such as a denial.
 
 use std::sync::Arc;
 
@@ -44,6 +48,7 @@ pub(super) async fn check<'a>(
     else {
         return Ok(None);
     };
+    // Count the request as open during authentication, so that the connection is not idle.
     let _busy = exchange.connection.track(exchange.route.timeout);
     let headers = Box::pin(
         Access {
@@ -56,6 +61,7 @@ pub(super) async fn check<'a>(
     .await?;
     let charge = account
         .charge(2 * size_of_headers(&headers))
+        // The client is over its share of the proxy's memory.
         .map_err(|_| Page::from(Cut::OverShare))?;
     Ok(Some(Box::new(Granted {
         features,
@@ -67,11 +73,12 @@ pub(super) async fn check<'a>(
 impl Access<'_> {
     async fn check(self, features: &Features) -> Result<HeaderMap, LocalResponse> {
         let route = self.exchange.route;
-        let is_listed = features.satisfy_any && !route.options.allowed.is_empty();
+        // With `satisfy: any`, a client on the IP allowlist needs no other authentication.
+        let allowlist_suffices = features.satisfy_any && !route.options.allowed.is_empty();
         // ACME challenges need no authentication. cert-manager may add the challenge's path to the
         // protected Ingress itself, and the CA has no credentials.
         let is_challenge = route.path.starts_with(acme::PATH);
-        if (is_listed || is_challenge) && route.options.admits(self.exchange.client.ip) {
+        if (allowlist_suffices || is_challenge) && route.options.admits(self.exchange.client.ip) {
             return Ok(HeaderMap::new());
         }
         let by_password = match &features.basic {
@@ -80,14 +87,15 @@ impl Access<'_> {
         };
         match (by_password, &features.external) {
             (Some(Ok(())), _) if features.satisfy_any => Ok(HeaderMap::new()),
-            (Some(Err(first)), Some(external)) if features.satisfy_any => {
-                let second = self.external(external).await;
-                // If both fail, prefer a redirect to the sign-in page to the password prompt.
-                second.map_err(|second| {
-                    if second.status() == StatusCode::FOUND {
-                        second
+            (Some(Err(password_prompt)), Some(external)) if features.satisfy_any => {
+                let by_service = self.external(external).await;
+                // If both fail, respond with the service's redirect to its sign-in page, if there
+                // is one.
+                by_service.map_err(|denied| {
+                    if denied.status() == StatusCode::FOUND {
+                        denied
                     } else {
-                        first
+                        password_prompt
                     }
                 })
             }
@@ -130,6 +138,7 @@ impl Access<'_> {
             connection: exchange.connection,
             account: self.account,
         };
+        // The service gets the request's headers as a backend would.
         let mut forwarded = self.head.clone();
         exchange.forward(&mut forwarded)?;
         let (status, headers) = call.send(forwarded).await?;
@@ -159,8 +168,9 @@ impl Access<'_> {
 }
 
 impl Granted<'_> {
-    /// Copies the `auth-response-headers` into the request. Backends trust them, so the client's
-    /// own are removed even if the request was admitted in another way.
+    /// Copies the headers that `auth-response-headers` lists from the authentication service's
+    /// response into the request. Backends trust these headers, so any that the client sent are
+    /// removed, even if the request was admitted without that service.
     pub fn change_request(&self, headers: &mut HeaderMap) {
         let Some(external) = &self.features.external else {
             return;
@@ -190,6 +200,7 @@ impl Granted<'_> {
         }
     }
 
+    /// Adds the authentication service's cookies to the response.
     pub fn change_response(&self, status: StatusCode, headers: &mut HeaderMap) {
         let always = self
             .features

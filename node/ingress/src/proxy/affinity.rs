@@ -1,5 +1,8 @@
 //! Session affinity by cookie and by `upstream-hash-by`: finds a request's preferred pod, and
 //! builds the cookie for the pod that served it.
+//!
+//! An `Exchange` is one request on its way through the proxy. `pod_for` picks a pod by consistent
+//! hashing of a key.
 
 use std::net::SocketAddr;
 
@@ -10,6 +13,8 @@ use http::request::Parts;
 use super::exchange::Exchange;
 use crate::pool::balancer::{Pods, Preference};
 
+/// Returns the pod that the request should go to. A strict preference holds even if that pod has
+/// failed.
 pub(super) fn preference(
     exchange: &Exchange<'_>,
     head: &Parts,
@@ -23,8 +28,8 @@ pub(super) fn preference(
             is_strict: true,
         });
     };
-    // While the node of the cookie's pod is unreachable, the client is sent to one fixed substitute
-    // pod. It keeps its cookie, and so returns to its own pod later.
+    // If the cookie names a pod on an unreachable node, the client is sent to one fixed substitute
+    // pod. The client keeps its cookie, and so returns to the original pod later.
     let substitute = || {
         let avoided = affinity.pod(&request, &pods.failures?.unreachable())?;
         pod_for(&avoided.to_string(), pods.addresses)
@@ -35,7 +40,7 @@ pub(super) fn preference(
     })
 }
 
-/// The value of `Set-Cookie` for `pod`. `service` is the hash that identifies its Service.
+/// The value of `Set-Cookie` for `pod`. `service` is the hash that identifies the pod's Service.
 pub(super) fn cookie(
     exchange: &Exchange<'_>,
     service: u64,

@@ -1,4 +1,9 @@
 //! The last step of handling a request: forwards it to a pod, and returns the pod's response.
+//!
+//! A `Page` is an error response of the proxy's own, and a `Cut` is the reason why a body was
+//! aborted. An `Upstream` is the pods behind a Service's port. An `account` tracks the memory of
+//! one connection, and a `Backlog` charges a body's buffered data to it. `connection.shared.held`
+//! is the queue of requests that wait for a Service to scale up from zero.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -64,12 +69,13 @@ impl Call<'_> {
         }
         // These guards count the request as open for limits, autoscaling and metrics. They are kept
         // until the response's body or the WebSocket is finished.
-        let held = (
+        let guards = (
             admission.held,
             connection.shared.held.loads.open(&upstream.load),
             self.tally.begin(),
         );
         // A Service is asleep while it is scaled to zero, or its first pod does not listen yet.
+        // `external` is set for an ExternalName Service.
         let awaited = if upstream.is_asleep() || upstream.external.is_some() {
             Some(Box::pin(self.await_pods(&upstream)).await?)
         } else {
@@ -81,7 +87,9 @@ impl Call<'_> {
         let is_http2_client = head.version == Version::HTTP_2;
         let speaks_http2 = upstream.h2c || destination.is_grpc || headers::is_grpc(&head);
         let upgrade = Upgrade::take(&mut head, speaks_http2);
+        // `informational` relays the backend's 1xx responses to the client.
         exchange.informational.begin(&head);
+        // `progress` records the last activity of both bodies, for the idle timeout.
         let progress = connection.track(route.timeout);
         let limits = |bytes, backlog| Limits {
             bytes,
@@ -112,6 +120,7 @@ impl Call<'_> {
             pods,
             tls: destination.tls.as_ref(),
             is_http2: speaks_http2 && upgrade.is_none(),
+            // Mark the connection, so that NetworkPolicies recognize the proxy.
             is_anonymous: false,
             timeout: route.timeout,
         };
@@ -123,7 +132,7 @@ impl Call<'_> {
         let mut response = self.await_response(sent, &progress).await?;
 
         progress.lock().note_response();
-        let (pod, backend) = (response.body().pod, response.body().account.clone());
+        let (pod, backend_account) = (response.body().pod, response.body().account.clone());
         if upstream.external.is_none()
             && pods.preference.is_none_or(|preferred| preferred.pod != pod)
             && let Some(cookie) = affinity::cookie(exchange, destination.affinity_key, pod)
@@ -139,7 +148,12 @@ impl Call<'_> {
             ))?;
             let upgraded = hyper::upgrade::on(&mut response);
             let (head, lease) = response.into_parts();
-            upgrade.open(connection.clone(), upgraded, backend, (lease, held));
+            upgrade.open(
+                connection.clone(),
+                upgraded,
+                backend_account,
+                (lease, guards),
+            );
             return Ok(Response::from_parts(head, body::empty()));
         }
         headers::forward_response(response.headers_mut())
@@ -147,8 +161,8 @@ impl Call<'_> {
         if is_http2_client {
             response.extensions_mut().insert(Timeout(route.timeout));
         }
-        let backlog = Backlog::new(&admission.account, &backend, version);
-        Ok(response.map(|body| body::limited(body, limits(u64::MAX, backlog), held)))
+        let backlog = Backlog::new(&admission.account, &backend_account, version);
+        Ok(response.map(|body| body::limited(body, limits(u64::MAX, backlog), guards)))
     }
 
     /// Waits for the head of the backend's response, within the route's timeout.
@@ -157,8 +171,8 @@ impl Call<'_> {
         mut sent: impl Future<Output = Result<T, Failure>> + Unpin,
         progress: &Mutex<Progress>,
     ) -> Result<T, Page> {
-        // The deadline moves with each frame, so that a long upload does not count as a silent
-        // backend.
+        // Each frame of the request's body extends the deadline, so that a long upload does not
+        // count as a silent backend.
         let deadline = || progress.lock().last_frame + self.exchange.route.timeout;
         loop {
             match timeout_at(deadline(), &mut sent).await {
@@ -170,6 +184,7 @@ impl Call<'_> {
                         .map_or_else(|| self.failed(&failure), Page::from));
                 }
                 Err(_) if Instant::now() < deadline() => {}
+                // The client, and not the backend, has stopped sending.
                 Err(_) if progress.lock().awaits_sender => return Err(Cut::Stalled.into()),
                 Err(_) => return Err(TIMED_OUT),
             }
@@ -199,6 +214,7 @@ impl Call<'_> {
         })
     }
 
+    /// Builds the request to the backend, with the changes that the route and authentication make.
     fn prepare(
         &self,
         mut head: Parts,

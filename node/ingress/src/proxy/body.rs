@@ -33,7 +33,7 @@ pub(crate) enum Cut {
     Broken,
 }
 
-/// The progress of a request's body and of its response's, used for timeouts.
+/// The progress of one request and its response, which their bodies share for the idle timeout.
 #[derive(Clone, Copy)]
 pub(crate) struct Progress {
     /// When a head or a frame last passed, in either direction.
@@ -67,9 +67,10 @@ pub(crate) struct Limits {
 struct Limited<B, T> {
     inner: B,
     limits: Limits,
-    /// Since when the next frame is awaited.
+    /// When the wait for the next frame began.
     waiting_since: Option<Instant>,
-    /// The idle timer. It is moved only when it fires, so that frames need not touch it.
+    /// The idle timer. Its deadline is extended only when it fires, which saves a reset for every
+    /// frame.
     timer: Option<Pin<Box<Sleep>>>,
     /// An error to return from the next poll.
     error: Option<BoxError>,
@@ -156,7 +157,7 @@ pub(crate) fn limited(
 }
 
 impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited<B, T> {
-    /// Completes once neither direction has moved for the timeout.
+    /// Completes once no data has passed in either direction for the length of the timeout.
     fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let limits = &self.limits;
         let since = *self.waiting_since.get_or_insert_with(|| {
@@ -169,9 +170,9 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
             ready!(timer.as_mut().poll(context));
             let progress = *limits.progress.lock();
             let mut deadline = since.max(progress.last_frame) + limits.timeout;
-            // Once the response has begun, the upload gets extra time. If the backend is silent,
-            // the timer of the response's body should fire first. If the client has stopped
-            // reading, it is allowed `STALL` beyond the timeout.
+            // Once the response has begun, the request's body gets extra time, for two reasons. If
+            // the backend is silent, the response's body should time out first. And a client may
+            // leave the response unread for the duration `STALL` beyond the timeout.
             if limits.is_request && progress.has_response {
                 deadline += STALL;
             }
@@ -186,6 +187,7 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame<Bytes>>, BoxError>> {
+        // Release the memory that was charged for the body until its first read.
         self.limits.backlog.release();
         let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
             return self.poll_idle(context).map(|()| Err(Cut::Stalled.into()));
@@ -235,8 +237,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T: Unpin> 
         };
         drop(progress);
         if matches!(cut, Some(Cut::Broken)) {
-            // Delay the error by one poll, so that the connection can first write the data that it
-            // has. An error would discard it.
+            // Delay the error by one poll, so that the connection can first write its buffered
+            // data. An immediate error would discard that data.
             self.error = next.err();
             context.waker().wake_by_ref();
             return Poll::Pending;

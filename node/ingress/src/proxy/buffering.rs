@@ -16,7 +16,8 @@ use crate::proxy::body::{self, Body, BoxError};
 const MAX_BUFFERED: usize = 16 << 20;
 
 /// Reads the whole body and sets its length. A body that exceeds `MAX_BUFFERED` or its client's
-/// share of the memory is streamed instead, and stays chunked.
+/// share of the memory is streamed instead, and stays chunked. The buffer's memory is charged to
+/// the client's `account`, until the `Charged` bytes have been sent.
 pub(crate) async fn collect(
     mut body: Body,
     account: &Arc<Account>,
@@ -56,8 +57,8 @@ mod tests {
 
     #[tokio::test]
     async fn an_upload_that_is_too_large_to_buffer_arrives_whole_without_a_length() {
-        // Columns: the size of the upload and the memory for all clients, in MiB, and whether the
-        // upload gets a `Content-Length`.
+        // The columns are the upload's size in MiB, the memory for all clients in MiB, and whether
+        // the upload gets a `Content-Length`.
         for (mib, pool, has_length) in [(16, 160, true), (17, 160, false), (3, 2, false)] {
             let account = Clients::new(1, pool << 20)
                 .admit([192, 0, 2, 1].into())

@@ -19,6 +19,7 @@ pub(super) const MALFORMED: Page = Page::bad_request("the request cannot be forw
 pub(super) struct Exchange<'a> {
     pub connection: &'a Arc<Connection>,
     pub state: &'a State,
+    /// The queue of 1xx responses for the client.
     pub informational: &'a Informational,
     pub client: Client,
     pub authority: &'a Authority,
@@ -29,6 +30,7 @@ pub(super) struct Exchange<'a> {
 }
 
 impl Exchange<'_> {
+    /// The request's values for nginx variables, such as `$host`.
     pub fn request<'a>(&'a self, head: &'a Parts) -> Variables<'a> {
         self.client.request(head, self.authority, self.host)
     }

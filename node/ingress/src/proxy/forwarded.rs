@@ -1,4 +1,5 @@
-//! Determines the real client behind a trusted proxy from the `X-Forwarded-*` headers. Pure.
+//! Determines the real client behind a trusted proxy from the `X-Forwarded-*` headers. This module
+//! does no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -10,8 +11,9 @@ use crate::proxy::headers::Client;
 /// The most entries of `X-Forwarded-For` that are read, starting from its end.
 const MAX_PROXIES: usize = 16;
 
-/// Returns the real client, or `None` unless `peer` is trusted. The client is the last address that
-/// is not itself trusted. Earlier entries could be forged by the client.
+/// Returns the real client, or `None` if the directly connected `peer` is not a trusted proxy. The
+/// client is the last address in `X-Forwarded-For` that is not itself a trusted proxy. Earlier
+/// entries could be forged by the client.
 pub(crate) fn read(headers: &HeaderMap, peer: Client, trusted: &Ranges) -> Option<Client> {
     if !trusted.contains(peer.ip) {
         return None;
@@ -41,7 +43,7 @@ pub(crate) fn read(headers: &HeaderMap, peer: Client, trusted: &Ranges) -> Optio
 }
 
 /// Returns a header's comma-separated items, last first. An item that is not UTF-8 becomes empty,
-/// so that it cannot hide those that a proxy has appended after it.
+/// so that it cannot hide the items that a proxy has appended after it.
 fn from_last<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let values = headers.get_all(name).into_iter().rev();
     let items = values.flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b','));
@@ -64,7 +66,7 @@ mod tests {
     type Headers = [(&'static str, &'static str)];
 
     #[test]
-    fn only_what_trusted_proxies_have_added_is_believed() {
+    fn only_entries_from_trusted_proxies_are_used() {
         let annotations = json!({"ingress.caravel.io/trusted-proxies": "10.0.0.0/8"});
         let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
         let trusted = Settings::of(&from_value(class).unwrap()).0.trusted_proxies;

@@ -1,5 +1,7 @@
-//! The checks that need no I/O: the HTTPS redirect, the client's address, its rate limits and its
-//! share of the memory.
+//! The Ingress proxy's checks of a request that need no I/O: the HTTPS redirect, the client's
+//! address, the client's rate limits and the client's share of the proxy's memory.
+//!
+//! An `Exchange` is one request with its connection and its route. A `Page` is an error response.
 
 use std::sync::Arc;
 
@@ -15,17 +17,18 @@ use crate::limits::shares::{Account, BACKEND_COST, Charge, size_of_headers, size
 use crate::proxy::body::{Body, Cut};
 use crate::proxy::page::{self, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL, Page};
 
-/// The memory charged for a request, in addition to its head. It includes a connection to a pod, so
-/// that one client reaches its own limit before it exhausts a namespace's.
+/// The memory charged for a request, in addition to its head. The charge includes the cost of a
+/// connection to a pod, so that one client reaches its own limit before it exhausts the limit of a
+/// namespace.
 const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
 /// The status is 503, as in ingress-nginx.
 const RATE_EXCEEDED: Page =
     Page::unavailable("this address exceeds the limit of this Ingress\n").temporary();
 
 pub(super) struct Admission {
-    /// The account to which the request's memory is charged. It is the client's, unless the request
-    /// comes from a trusted proxy. That proxy's address stands for many clients, so the route's
-    /// namespace is charged instead.
+    /// The account to which the request's memory is charged. It is the client's account, unless the
+    /// request comes from a trusted proxy. Such a proxy's address stands for many clients, so the
+    /// route's namespace is charged instead.
     pub account: Arc<Account>,
     /// The charge for the request body's buffered data.
     pub backlog: Backlog,
@@ -45,6 +48,7 @@ pub(super) fn admit(exchange: &Exchange<'_>, head: &Parts) -> Result<(), LocalRe
         );
         return Err(page::redirect(StatusCode::PERMANENT_REDIRECT, url));
     }
+    // The route has a refusal if its rule is invalid, or refuses this request.
     if let Some(refusal) = route.refusal {
         return Err(refusal.into());
     }
@@ -65,27 +69,31 @@ pub(super) fn reserve(
     head: &Parts,
     body: &Body,
 ) -> Result<Admission, Page> {
-    let open = limit_rate(exchange)?;
-    let own = &exchange.connection.account;
-    let (account, full) = if exchange.client.is_forwarded {
+    let rate_limit_slot = limit_rate(exchange)?;
+    let connection_account = &exchange.connection.account;
+    let (account, over_limit_page) = if exchange.client.is_forwarded {
         (
-            own.for_namespace(exchange.namespace())
+            connection_account
+                .for_namespace(exchange.namespace())
                 .map_err(|_| NAMESPACE_IS_FULL)?,
             NAMESPACE_IS_FULL,
         )
     } else {
-        (own.clone(), Cut::OverShare.into())
+        (connection_account.clone(), Cut::OverShare.into())
     };
-    let line =
+    let request_line_size =
         head.method.as_str().len() + exchange.authority.as_str().len() + size_of_target(&head.uri);
-    let size = REQUEST_COST + line + size_of_headers(&head.headers) + exchange.route.size();
-    let charge = account.charge(size).map_err(|_| full)?;
-    let mut backlog = Backlog::new(&account, own, head.version);
-    backlog.hold(body.size_hint().upper()).map_err(|_| full)?;
+    let size =
+        REQUEST_COST + request_line_size + size_of_headers(&head.headers) + exchange.route.size();
+    let charge = account.charge(size).map_err(|_| over_limit_page)?;
+    let mut backlog = Backlog::new(&account, connection_account, head.version);
+    backlog
+        .hold(body.size_hint().upper())
+        .map_err(|_| over_limit_page)?;
     Ok(Admission {
         account,
         backlog,
-        held: (charge, open),
+        held: (charge, rate_limit_slot),
     })
 }
 

@@ -1,4 +1,5 @@
-//! Validates requests, and rewrites the headers of requests and responses that are forwarded. Pure.
+//! Validates requests, and rewrites the headers of requests and responses that are forwarded. This
+//! module does no I/O.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv6Addr};
@@ -44,6 +45,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Describes the request for the evaluation of variables in Ingress annotations.
     pub fn request<'a>(
         &self,
         head: &'a Parts,
@@ -63,14 +65,14 @@ impl Client {
 /// Resolves the dot segments of the path, and returns the host that the request is for.
 ///
 /// # Errors
-/// A backend could interpret the request differently than the proxy does. The error is the body of
-/// the 400 response.
+/// Fails if a backend could interpret the request differently than the proxy does. The error is the
+/// body of the 400 response.
 pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
     let headers = &head.headers;
     if head.method == Method::CONNECT || !head.uri.path().starts_with('/') {
         return Err("the request target must be a path\n");
     }
-    let named = head.uri.authority().cloned();
+    let uri_authority = head.uri.authority().cloned();
     if let Cow::Owned(mut target) =
         path::resolved(head.uri.path()).map_err(path::PathError::message)?
     {
@@ -88,14 +90,14 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
     let mut hosts = headers.get_all(header::HOST).iter();
     // Health checks send HTTP/1.0 without a host. They get the host `_`, which no rule can name, so
     // only the rules without a host apply.
-    let is_hostless = named.is_none() && !headers.contains_key(header::HOST);
+    let is_hostless = uri_authority.is_none() && !headers.contains_key(header::HOST);
     if is_hostless && head.version == Version::HTTP_10 {
         return Ok(Authority::from_static("_"));
     }
     let host = hosts
         .next()
         .and_then(|host| host.as_bytes().try_into().ok());
-    let host: Option<Authority> = named.or(host);
+    let host: Option<Authority> = uri_authority.or(host);
     host.filter(|host| hosts.next().is_none() && is_host_and_port(host))
         .ok_or("the request must have one valid Host header\n")
 }
@@ -105,7 +107,7 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
 fn is_host_and_port(authority: &Authority) -> bool {
     let (text, host) = (authority.as_str(), authority.host());
     let is_host = match host.strip_prefix('[') {
-        // A zone may follow the address.
+        // An IPv6 zone, such as `%eth0`, may follow the address.
         Some(rest) => {
             let address = rest.split(['%', ']']).next();
             address.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
@@ -121,7 +123,7 @@ fn is_host_and_port(authority: &Authority) -> bool {
 }
 
 /// Whether a load balancer in front claims to have terminated TLS. A client that forges this header
-/// gains nothing but not being redirected to HTTPS.
+/// only avoids the redirect to HTTPS.
 pub(crate) fn claims_https(head: &Parts) -> bool {
     let claimed = head.headers.get("x-forwarded-proto");
     claimed.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"https"))
@@ -137,6 +139,7 @@ pub(crate) fn host_name(host: &Authority) -> Cow<'_, str> {
     }
 }
 
+/// Formats an IP address as a header value.
 pub(crate) fn address(ip: IpAddr) -> HeaderValue {
     ip.to_string()
         .try_into()
@@ -166,16 +169,17 @@ pub(crate) fn is_grpc(head: &Parts) -> bool {
 }
 
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    // Most messages have no such header, or only `Connection: keep-alive`. One scan is cheaper than
-    // a lookup of each name.
-    let is_listed = |name: &HeaderName| HOP_BY_HOP.contains(&name.as_str());
+    // Most messages have no hop-by-hop header, or only `Connection: keep-alive`. One scan is
+    // cheaper than a lookup of each name.
+    let is_hop_by_hop = |name: &HeaderName| HOP_BY_HOP.contains(&name.as_str());
     let is_plain = |(name, value): (&HeaderName, &HeaderValue)| {
-        !is_listed(name) || name == header::CONNECTION && value == "keep-alive"
+        !is_hop_by_hop(name) || name == header::CONNECTION && value == "keep-alive"
     };
     if headers.iter().all(is_plain) {
         headers.remove(header::CONNECTION);
         return;
     }
+    // The headers that `Connection` lists are hop-by-hop too.
     let listed = headers.get_all(header::CONNECTION).iter();
     let listed = listed.flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
     let listed: Vec<_> = listed
@@ -187,8 +191,9 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
         .for_each(|name| _ = headers.remove(name));
 }
 
-/// Turns `head` into the request to an HTTP/1.1 backend. The `X-Forwarded-*` headers are replaced,
-/// except that a trusted proxy's additional ones are kept.
+/// Turns `head` into the request to an HTTP/1.1 backend. It sets the usual `X-Forwarded-*` headers,
+/// with `address` as the client's IP. Other `X-Forwarded-*` headers, and a given
+/// `X-Forwarded-Host`, are kept only if a trusted proxy sent them.
 pub(crate) fn forward(
     head: &mut Parts,
     host: &Authority,
@@ -201,8 +206,8 @@ pub(crate) fn forward(
     let mut dropped = Vec::new();
     for (name, value) in headers.iter_mut() {
         match name.as_str() {
-            // CGI-style servers read `Proxy` as the variable HTTP_PROXY. The proxy itself answers `Expect`,
-            // and drops the fields that `Trailer` announces.
+            // CGI-style servers read `Proxy` as the variable HTTP_PROXY. This proxy answers
+            // `Expect` itself, and does not forward the trailers that `Trailer` announces.
             "forwarded" | "proxy" | "expect" | "trailer" => dropped.push(name.clone()),
             // Some applications trust this header, because ingress-nginx always sets it.
             "x-scheme" => *value = scheme.clone(),
@@ -253,8 +258,8 @@ pub(crate) fn forward(
     Ok(())
 }
 
-/// Whether the header is `X-Forwarded-*` or `X-Real-IP`, also with `_`, which CGI-style servers
-/// read as `-`.
+/// Whether the header is `X-Forwarded-*` or `X-Real-IP`. A spelling with `_` counts too, because
+/// CGI-style servers read `_` as `-`.
 fn is_forwarding_header(name: &str) -> bool {
     let mut words = name.split(['-', '_']);
     name.starts_with('x')
@@ -268,7 +273,8 @@ fn is_forwarding_header(name: &str) -> bool {
 /// Turns a backend's response headers into those for the client.
 ///
 /// # Errors
-/// The response has an unknown transfer encoding. The error is the body of the 502 response.
+/// Fails if the response has an unknown transfer encoding. The error is the body of the 502
+/// response.
 pub(crate) fn forward_response(headers: &mut HeaderMap) -> Result<(), &'static str> {
     if let Some(encoding) = headers.get(header::TRANSFER_ENCODING) {
         // The header is removed below, so the client would mistake an encoded body for the content.
@@ -280,7 +286,7 @@ pub(crate) fn forward_response(headers: &mut HeaderMap) -> Result<(), &'static s
         }
         headers.remove(header::CONTENT_LENGTH);
     }
-    // hyper accepts a length that is repeated, which must not be passed on (RFC 9110, 8.6).
+    // hyper accepts a repeated `Content-Length`, but only one may be forwarded (RFC 9110, 8.6).
     if let header::Entry::Occupied(mut lengths) = headers.entry(header::CONTENT_LENGTH)
         && (lengths.iter().nth(1).is_some() || lengths.get().as_bytes().contains(&b','))
         && let Some(Ok(first)) = lengths
@@ -362,7 +368,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_cannot_forge_or_remove_its_origin() {
+    fn a_client_cannot_forge_or_remove_the_forwarding_headers() {
         let sent = [
             ("host", "other"),
             ("x-forwarded-for", "192.0.2.66"),

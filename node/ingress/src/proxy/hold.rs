@@ -2,8 +2,8 @@
 //! connections (ADR 62).
 //!
 //! A [`Load`] is the shared state of one Service port, with its current pods and its waiting
-//! requests. Its `can_sleep` says that the Service scales to zero, and is scaled up when a request
-//! waits.
+//! requests. The flag `can_sleep` means that the Service may be scaled to zero, and that a waiting
+//! request makes the autoscaler scale it up.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::telemetry::load::{Load, Loads};
 const MAX_HELD: usize = 2048;
 const MAX_HELD_OF_SERVICE: u64 = 1024;
 /// The longest hold, regardless of the route's timeout.
-const LONGEST: Duration = Duration::from_secs(300);
+const LONGEST_HOLD: Duration = Duration::from_secs(300);
 /// The bounds of the delay between connection attempts to a pod that is ready but does not listen
 /// yet. The delay is an eighth of the time waited so far.
 const RETRY: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
@@ -52,8 +52,8 @@ impl Refusal {
 
 pub(crate) struct Queue {
     pub loads: Arc<Loads>,
-    /// One permit for each held request. When none is left, the namespace with the most is refused,
-    /// or has a permit revoked in favour of another namespace.
+    /// One permit for each held request. When no permit is left, the namespace that holds the most
+    /// gets no more. A request for another namespace revokes one of its permits.
     held: Pool<String>,
 }
 
@@ -68,19 +68,21 @@ impl Default for Queue {
 
 impl Queue {
     /// Waits until a pod accepts connections, and returns the pods. `accepts` tries to connect to
-    /// one, because a pod without a readiness probe is ready before it listens.
+    /// one of the pods. That is needed because a pod without a readiness probe is ready before it
+    /// listens.
     pub async fn hold<F: Future<Output = bool>>(
         &self,
         load: &Load,
         deadline: Duration,
         accepts: impl Fn(Arc<[SocketAddr]>) -> F,
     ) -> Result<Arc<[SocketAddr]>, Refusal> {
+        // The request counts as waiting while this guard lives.
         let _waiting = (self.loads.wait(load, MAX_HELD_OF_SERVICE)).ok_or(Refusal::Full)?;
         let permit = self.held.take(load.service.namespace.clone(), 1);
         let permit = permit.map_err(|_| Refusal::Full)?;
         tokio::select! {
             () = permit.revoked() => Err(Refusal::Full),
-            pods = timeout(deadline.min(LONGEST), listening(load, accepts)) => pods.unwrap_or(Err(Refusal::TimedOut)),
+            pods = timeout(deadline.min(LONGEST_HOLD), listening(load, accepts)) => pods.unwrap_or(Err(Refusal::TimedOut)),
         }
     }
 }
@@ -132,6 +134,7 @@ mod tests {
 
     fn scaled_to_zero(namespace: &str) -> Arc<Load> {
         let load = Load::of(&ObjectName::new(namespace, "web"));
+        // The arguments are `can_sleep` and the pods' addresses.
         load.publish(true, &[]);
         load
     }
@@ -147,6 +150,7 @@ mod tests {
         let requests = join_all((0..100).map(|_| queue.hold(&load, MINUTE, accepts)));
         let scale_up = async {
             sleep(MINUTE / 2).await;
+            // `is_urgent` is set when a Service gets its first waiting request.
             assert!(queue.loads.is_urgent.load(SeqCst));
             load.publish(true, &[pod()]);
         };

@@ -1,9 +1,9 @@
 //! Answers the HTTP-01 challenges of the cluster's ACME account, before any route, redirect or
 //! access rule applies. Requests for other tokens are routed normally.
 //!
-//! The leader publishes the challenges in ConfigMaps. They are listed when a request for one
-//! arrives, rather than watched. So the CA's request can never arrive before this node knows the
-//! challenge, and an idle proxy does no work.
+//! The leader publishes the challenges in ConfigMaps. The proxy does not watch these ConfigMaps,
+//! but lists them whenever a challenge request arrives. It therefore never misses a challenge that
+//! was just published, and an idle proxy does no work.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -22,9 +22,10 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::limits::shares::{Account, size_of_headers};
 use crate::proxy::body::Body;
 
-/// The minimum time between two lists, however many requests arrive.
+/// The minimum time between two list calls, however many challenge requests arrive.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The timeout of one list. A request may wait for two, and CAs wait for about 10 s.
+/// The timeout of one list call. A challenge request may have to wait for two calls, and CAs wait
+/// only about 10 s for the response.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The memory charged for a waiting request, in addition to its headers.
 const COST: usize = 8 << 10;
@@ -35,7 +36,7 @@ pub(crate) struct Challenges {
     last: Mutex<Option<Read>>,
 }
 
-/// The start time of a list request, and its result unless it was cancelled.
+/// The start time of a list call, and its result unless the call was cancelled.
 type Read = (Instant, Option<Arc<[Challenge]>>);
 
 impl Challenges {
@@ -45,7 +46,8 @@ impl Challenges {
     }
 
     /// Returns the response to a known challenge. `gateway` is the UID of the Gateway that got the
-    /// request, or `None` on the ports of Ingresses.
+    /// request, or `None` if the request came through the ports that serve Ingresses. `account`
+    /// tracks the memory that the client's connection uses.
     pub async fn respond(
         &self,
         account: &Arc<Account>,
@@ -57,6 +59,7 @@ impl Challenges {
         let client = self.client.get()?;
         let _charge = account.charge(COST + size_of_headers(&head.headers)).ok()?;
         let challenges = Box::pin(self.current(|| read(client))).await;
+        // A challenge lists its *frontends*: the Ingress ports or the Gateways that may answer it.
         let frontend = gateway.map_or(Frontend::Ingress, |uid| Frontend::Gateway(uid.to_owned()));
         let text = find(&challenges, &frontend, host, token)?;
         let body = Full::new(Bytes::from(text.to_owned())).map_err(|never| match never {});
@@ -67,7 +70,8 @@ impl Challenges {
         Some(response)
     }
 
-    /// Returns the result of a list that started after this call. Waiting requests share one list.
+    /// Returns the result of a list call that started after the request arrived. All waiting
+    /// requests share one list call.
     async fn current<F>(&self, read: impl FnOnce() -> F) -> Arc<[Challenge]>
     where
         F: Future<Output = Vec<Challenge>>,
@@ -80,8 +84,8 @@ impl Challenges {
                 _ => sleep_until(*started + PAUSE).await,
             }
         }
-        // Record the start first: a client that disconnects cancels the list, but not the pause
-        // after it.
+        // Record the start time before the call. A client that disconnects cancels the call, and
+        // the next call must still wait for `PAUSE`.
         let (_, result) = last.insert((Instant::now(), None));
         let challenges = timeout(READ_TIMEOUT, read()).await.unwrap_or_default();
         result.insert(challenges.into()).clone()

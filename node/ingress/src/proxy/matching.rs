@@ -1,5 +1,7 @@
-//! Finds a request's route: first whether the Ingresses or a Gateway own its host on this port, and
-//! then the matching rule.
+//! Finds a request's route. It first decides whether the Ingresses or a Gateway own the request's
+//! host on this port, and then finds the matching rule.
+//!
+//! A *frontend* is one port of a Gateway. `state.gateways.ports` has the frontends by node port.
 
 use caravel_gateway::config::Mode;
 use caravel_gateway::path;
@@ -15,8 +17,8 @@ use crate::routing::shared_ports;
 use crate::server::connection::{Connection, Handshake};
 use crate::source::state::State;
 
-/// Returns the connection's direct peer. The proxy serves a Gateway on a node port, so that port is
-/// replaced by the listener's port, which is the one that the peer connected to.
+/// Returns the connection's direct peer, with the port that the peer connected to. For a Gateway,
+/// that is the listener's port, and not the node port on which the proxy accepted the connection.
 pub(super) fn peer(connection: &Connection, state: &State) -> Client {
     let mut peer = connection.client;
     if let Some(frontend) = state.gateways.ports.get(&peer.port) {
@@ -57,10 +59,10 @@ pub(super) fn find<'a>(
     port: u16,
 ) -> Result<Matched<'a>, Page> {
     let path = path::normal(request.head.uri.path());
-    // These are the other ways in which a backend might interpret the path, such as `%2F` as a
-    // slash. They must not match a rule with stricter access restrictions.
+    // A backend might interpret the path in other ways, such as `%2F` as a slash. None of these
+    // `readings` may match a rule with stricter access restrictions.
     let readings = path::other_readings(&path);
-    // A frontend is one port of a Gateway. Without one, the Ingresses serve the host.
+    // If no frontend serves the host, the Ingresses do.
     let Some(frontend) = shared_ports::frontend(state, connection.port, request.host) else {
         if matches!(connection.handshake, Some(Handshake::Gateway(..))) {
             return Err(MISDIRECTED);
@@ -68,14 +70,15 @@ pub(super) fn find<'a>(
         return ingress::find(&state.routes, request, &path, &readings);
     };
     let listener = frontend.port.listener(request.host).ok_or(NOT_FOUND)?;
-    // The connection must have been set up as this listener requires. Otherwise a client could skip
-    // its certificate check by sending another SNI.
+    // The connection's TLS handshake must fit this listener. Otherwise a client could skip the
+    // listener's check of client certificates by sending another listener's SNI.
     let fits_listener = match &connection.handshake {
         None => listener.mode == Mode::Http,
         // The host has moved to the Gateway since the handshake.
         Some(Handshake::Ingress) => {
             listener.mode == Mode::Https && frontend.port.client_ca.is_none()
         }
+        // The port must still have the same Gateway and client CA as at the handshake.
         Some(Handshake::Gateway(earlier, name)) => {
             listener.mode == Mode::Https
                 && listener.name == *name

@@ -65,6 +65,7 @@ impl Page {
     }
 }
 
+// A `Cut` is the reason why the proxy stopped reading a request's body.
 impl From<Cut> for Page {
     fn from(cut: Cut) -> Self {
         let page = match cut {

@@ -40,14 +40,15 @@ impl Upgrade {
         is_passed.then_some(Self { protocols, client })
     }
 
+    /// Adds the upgrade headers to the request for the backend.
     pub fn offer(&self, headers: &mut HeaderMap) {
         headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
         headers.insert(header::UPGRADE, self.protocols.clone());
     }
 
-    /// Starts the tunnel in a new task, which keeps `held` until it closes. `backend` is the memory
-    /// account of the connection to the pod. The tunnel closes if either connection is evicted to
-    /// free memory.
+    /// Starts the tunnel in a new task, which keeps the value `held` alive until the tunnel closes.
+    /// `backend` is the memory account of the connection to the pod. The tunnel closes if either
+    /// connection is evicted to free memory.
     pub fn open(
         self,
         connection: Arc<Connection>,
@@ -56,8 +57,10 @@ impl Upgrade {
         held: impl Send + 'static,
     ) {
         spawn::serving(connection.account.clone(), async move {
+            // A tunnel's buffers have a fixed size, so the accounts stop counting received bytes.
             connection.account.note_upgraded();
             backend.note_upgraded();
+            // The pod may stop reading for any length of time.
             backend.stall_limit.extend_for(Duration::MAX);
             if let Ok((client, pod)) = tokio::try_join!(self.client, pod) {
                 let (mut client, mut pod) = (TokioIo::new(client), TokioIo::new(pod));

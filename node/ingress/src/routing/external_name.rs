@@ -1,5 +1,5 @@
-//! Backends that are ExternalName Services. They point outside their namespace, so the IngressClass
-//! must allow them.
+//! Resolves the Ingress backends that are ExternalName Services. Such a Service can point outside
+//! its namespace, so it is used only if the IngressClass allows ExternalName backends.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -15,7 +15,9 @@ use crate::guards::egress::{Egress, Resolved};
 /// A name outside the cluster, which is resolved when a request needs it.
 #[derive(Clone, Debug)]
 pub(crate) enum External {
+    /// The IngressClass does not allow ExternalName backends.
     Forbidden,
+    /// The host name, the port, and the DNS cache of the Service's namespace.
     Host(String, u16, Arc<Mutex<Resolved>>),
 }
 
@@ -47,8 +49,11 @@ impl PartialEq for External {
 impl Eq for External {}
 
 impl External {
+    /// Resolves the name to the addresses that the proxy may connect to.
+    ///
     /// # Errors
-    /// The name is not allowed or has no usable address. The error is the body of the 503 response.
+    /// Fails if the name is forbidden or has no usable address. The error is the body of the 503
+    /// response.
     pub async fn addresses(&self, egress: &Egress) -> Result<Arc<[SocketAddr]>, &'static str> {
         let Self::Host(host, port, resolved) = self else {
             return Err("ExternalName backends are not allowed\n");
@@ -58,7 +63,7 @@ impl External {
     }
 }
 
-/// Returns the Service's `externalName`, if it is of that type.
+/// Returns the Service's `externalName`, if the Service has the type ExternalName.
 pub(crate) fn of<'a>(index: &'a ServiceIndex, service: &ObjectName) -> Option<&'a str> {
     let spec = index.service(service)?.spec.as_ref()?;
     let is_external = spec.type_.as_deref() == Some("ExternalName");
@@ -108,7 +113,7 @@ impl ExternalNames {
         if let Some(other) = in_cluster(name).filter(|other| index.service(other).is_some()) {
             return Some(Target::Service(other, Port::Number(number)));
         }
-        let (port, resolved) = (number.try_into().ok()?, self.resolved(&service.namespace));
+        let (port, resolved) = (number.try_into().ok()?, self.dns_cache(&service.namespace));
         Some(Target::External(External::Host(
             name.to_owned(),
             port,
@@ -116,7 +121,8 @@ impl ExternalNames {
         )))
     }
 
-    fn resolved(&mut self, namespace: &str) -> Arc<Mutex<Resolved>> {
+    /// Returns the namespace's DNS cache, and creates it if necessary.
+    fn dns_cache(&mut self, namespace: &str) -> Arc<Mutex<Resolved>> {
         if let Some(known) = self.resolved.get(namespace).and_then(Weak::upgrade) {
             return known;
         }

@@ -1,5 +1,6 @@
-//! The Gateways and their routes, from the ConfigMaps in which the leader publishes them (ADR 59).
-//! Each port of a Gateway is served on its node port.
+//! The proxy's view of the Gateways and their routes. The Gateway controller publishes each of them
+//! as a `Config` in a ConfigMap (ADR 59). The proxy serves each port of a Gateway on that port's
+//! node port.
 
 mod configs;
 mod mirror;
@@ -26,6 +27,7 @@ pub(crate) use mirror::Mirrors;
 pub(crate) struct Gateways {
     /// The Gateways' ports, by node port.
     pub ports: Arc<BTreeMap<u16, Arc<Frontend>>>,
+    /// The index in which a request's route is looked up.
     pub table: Table<Vec<Target>>,
     /// The compiled routes, by the name of their ConfigMap.
     routes: imbl::HashMap<String, Arc<Compiled<Vec<Target>>>>,
@@ -34,6 +36,7 @@ pub(crate) struct Gateways {
 }
 
 impl Gateways {
+    /// Returns the request counts for each route and Service.
     pub fn traffic(&self) -> Vec<Traffic> {
         let of_route = |compiled: &Arc<Compiled<Vec<Target>>>| {
             let route = traffic::Route {
@@ -63,6 +66,7 @@ pub(crate) struct Frontend {
 
 /// One of a route's Services.
 pub(crate) struct Target {
+    /// The pods behind the Service's port.
     pub upstream: UpstreamSlot,
     /// The request counter, which all ports of one Service share.
     pub counter: Arc<Counter>,
@@ -94,8 +98,10 @@ impl Builder {
                 ports_have_changed = true;
             }
             Some(Config::Route(route)) => {
-                let kept = old_route.as_deref().map(counters).unwrap_or_default();
-                match Compiled::new(route, |route| targets(route, kept, upstreams, services)) {
+                let old_counters = old_route.as_deref().map(counters).unwrap_or_default();
+                match Compiled::new(route, |route| {
+                    targets(route, old_counters, upstreams, services)
+                }) {
                     Ok(compiled) => {
                         let compiled = Arc::new(compiled);
                         self.current.table.insert(&compiled);
@@ -145,8 +151,9 @@ fn counters(route: &Compiled<Vec<Target>>) -> BTreeMap<ObjectName, Arc<Counter>>
         .collect()
 }
 
-/// Builds a target for each of the route's Services, and registers its use in `upstreams`, which
-/// tracks its pods. A Service that is in `counters` keeps its request counts.
+/// Builds a target for each of the route's Services, and registers the Service's port in
+/// `upstreams`, which tracks the pods behind that port. A Service that is in `counters` keeps its
+/// request counts.
 fn targets(
     route: &Route,
     mut counters: BTreeMap<ObjectName, Arc<Counter>>,

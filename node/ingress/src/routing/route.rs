@@ -1,7 +1,7 @@
 //! The route model: how to handle a request that has matched a rule (ADR 77).
 //!
-//! Only the two submodules distinguish Ingresses from Gateways. They do no I/O; `proxy` serves the
-//! resulting `Route`.
+//! Only the two submodules distinguish Ingresses from Gateways. Each builds a [`Route`] without any
+//! I/O, and the module `proxy` then serves that route.
 
 pub(crate) mod gateway;
 pub(crate) mod ingress;
@@ -18,19 +18,21 @@ use crate::proxy::page::{LocalResponse, Page};
 use crate::routing::destination::Destination;
 
 pub(crate) struct Route<'a> {
-    /// The Ingress or Gateway API route. Connections to pods are charged to its namespace.
+    /// The Ingress or Gateway API route. Connections to pods count towards the limits of this
+    /// object's namespace.
     pub owner: &'a ObjectName,
     /// The path of the matched Ingress rule, or the literal start of its regular expression. It is
     /// empty for a Gateway API route.
     pub path: &'a str,
-    /// The address lists, authentication, rate limits, affinity and body limits.
+    /// The IP allowlists and denylists, authentication, rate limits, affinity and body limits.
     pub options: &'a Options,
     pub requires_https: bool,
     /// The error response, if the rule is invalid or refuses this request.
     pub refusal: Option<Page>,
     /// The CORS settings, with the status of a preflight's response.
     pub cors: Option<(&'a Cors, StatusCode)>,
-    /// The idle timeout: for the backend's response, and between the frames of either body.
+    /// The idle timeout. It limits the wait for the backend's response, and the time between two
+    /// frames of the request's or the response's body.
     pub timeout: Duration,
     /// The time limit of the whole request.
     pub deadline: Option<Duration>,
@@ -40,14 +42,18 @@ pub(crate) struct Route<'a> {
 /// A route, with either its backend or a response that the proxy gives itself, such as a redirect.
 pub(crate) type Matched<'a> = (Route<'a>, Result<Destination<'a>, LocalResponse>);
 
-/// A change to the request or response. Changes apply in order, after the proxy's own headers.
+/// A change to the request or response. Changes apply in order, after the proxy has added its own
+/// headers.
 pub(crate) enum Change<'a> {
+    /// Replaces the request's path and query.
     Target(Uri),
+    /// Sets a header of the request.
     SetHeader(HeaderName, HeaderValue),
     RequestHeaders(&'a Headers),
     ResponseHeaders(&'a Headers),
     /// An Ingress's header edits, for both the request and the response.
     Edits(Edits),
+    /// Sends a copy of the request to another backend.
     Mirror(Destination<'a>),
 }
 

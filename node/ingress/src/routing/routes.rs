@@ -1,5 +1,8 @@
 //! The Ingresses' routing table, with the pods and the counters of each backend. A changed Ingress
 //! replaces only its own entries.
+//!
+//! A [`Backend`] is a Service port as an Ingress names it. Its [`Target`] is the runtime state: the
+//! *upstream*, which holds the port's current pods, and a request counter.
 
 pub(crate) mod tenants;
 
@@ -20,6 +23,7 @@ pub(crate) struct Routes {
     pub table: Table,
     /// The targets of each Ingress, in the order of its backends.
     targets: imbl::HashMap<Arc<ObjectName>, Arc<[Target]>>,
+    /// Each namespace's state for Ingress annotations, such as rate limiters.
     pub tenants: tenants::Tenants,
 }
 
@@ -49,7 +53,8 @@ impl Routes {
         services: &ServiceIndex,
     ) {
         let old = self.table.get(name).cloned();
-        if !self.table.set(name, rules) {
+        let has_changed = self.table.set(name, rules);
+        if !has_changed {
             return;
         }
         let old_backends = old.iter().flat_map(|old| &old.backends);
@@ -69,6 +74,7 @@ impl Routes {
         old_backends.for_each(|backend| upstreams.release(backend));
     }
 
+    /// Returns the request counts, with one entry for each Service of each Ingress.
     pub fn traffic(&self) -> Vec<Traffic> {
         let mut traffic = Vec::new();
         for rules in self.table.ingresses() {

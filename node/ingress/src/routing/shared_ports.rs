@@ -1,9 +1,9 @@
-//! Decides whether a Gateway or the Ingresses serve a host, when they share ports 80 and 443
-//! (ADR 81). It does no I/O.
+//! Decides whether a host is served by a Gateway or by the Ingresses, when both share ports 80 and
+//! 443 (ADR 81). This module does no I/O.
 //!
 //! A *claim* is a hostname that an Ingress, a Gateway or a route asks for, and the earliest claim
-//! gets the host. A [`Frontend`] is one port of a Gateway, which is also served on a node port of
-//! its own.
+//! gets the host. A [`Frontend`] is one port of a Gateway. Even if that port is shared, the
+//! frontend also has a node port to itself.
 
 use std::sync::{Arc, LazyLock};
 
@@ -17,12 +17,13 @@ use crate::source::state::State;
 /// that accepted the connection, and `host` is its SNI or the request's host, in lower case.
 pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'a Arc<Frontend>> {
     let (shared, ingresses) = (&state.shared_ports, &state.routes.table);
-    // A Gateway's node port never serves Ingresses. A tenant controls the Service in front of it,
-    // so other namespaces' traffic must not pass through it.
-    let own = state.gateways.ports.get(&port);
-    if own.is_some() || !shared.is_in_use() {
-        return own;
+    // A Gateway's node port never serves Ingresses. A tenant controls the Service in front of that
+    // port, so other namespaces' traffic must not pass through the port.
+    let on_node_port = state.gateways.ports.get(&port);
+    if on_node_port.is_some() || !shared.is_in_use() {
+        return on_node_port;
     }
+    // Find the Gateway that shares `port`, if there is one.
     let node_port = shared.node_port(port);
     let gateway = node_port.and_then(|node_port| state.gateways.ports.get(&node_port));
     match shared.owner(ingresses, host) {
@@ -31,8 +32,9 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
         Owner::Gateway(claim) => gateway.or_else(|| {
             // On a port that the Gateway does not use, Ingresses may serve the host if they are in
             // the claim's namespace, or if the claim names no host.
-            let is_own = ingresses.namespace_of(host) == Some(&claim.source.namespace);
-            let is_left_to_ingresses = node_port.is_none() && (claim.is_hostless || is_own);
+            let is_same_namespace = ingresses.namespace_of(host) == Some(&claim.source.namespace);
+            let is_left_to_ingresses =
+                node_port.is_none() && (claim.is_hostless || is_same_namespace);
             if is_left_to_ingresses {
                 None
             } else {
@@ -42,8 +44,8 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
     }
 }
 
-/// Returns a placeholder port without routes and certificates. It refuses a host that belongs to a
-/// Gateway, so that no Ingress serves it.
+/// Returns a placeholder frontend without routes and certificates, which refuses every request. It
+/// is used for a host that belongs to a Gateway, so that no Ingress serves that host.
 fn closed(port: u16) -> Option<&'static Arc<Frontend>> {
     static CLOSED: LazyLock<Vec<Arc<Frontend>>> = LazyLock::new(|| {
         frontends(Gateway {
@@ -77,10 +79,12 @@ mod tests {
     /// Returns a state with one Ingress, and a Gateway in the namespace `own` that shares port 443.
     /// At revision 812, the Gateway has claimed `a.test`, `*.wild.test`, any host, and
     /// `*.idle.test`. That last claim loses to every Ingress that names a matching host. `rank`
-    /// says when the Ingress made its claim: `r` and a revision, or `t` and a creation time.
+    /// says when the Ingress made its claim: `r` and a revision, or `t` and a creation time. A
+    /// claim with a creation time precedes any claim with a revision.
     fn state(namespace: &str, host: &str, rank: &str) -> State {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
+        // In the annotation, `x1` means that the rank applies to one claim.
         let ingress = json!({
             "metadata": {"namespace": namespace, "name": "web", "annotations": {"caravel.io/ingress-claims": format!("{rank}x1")}},
             "spec": {"ingressClassName": "caravel", "rules": [{"host": host, "http": {"paths": paths}}]},
@@ -148,6 +152,7 @@ mod tests {
 
     #[test]
     fn an_upgraded_route_without_hostnames_keeps_its_hosts_from_other_namespaces() {
+        // `expected` is whether the Gateway serves the host that an Ingress in `namespace` names.
         for (namespace, expected) in [("other", true), ("own", false)] {
             let mut state = state(namespace, "b.test", "r813");
             // Revision 0 marks a claim that release 0.4.0 already served.
@@ -161,6 +166,7 @@ mod tests {
     #[test]
     fn a_gateway_whose_config_is_refused_keeps_its_hosts() {
         let mut state = state("own", "a.test", "r813");
+        // A Gateway whose config is refused has no ports, but its claims remain.
         state.gateways.ports = Arc::default();
         assert!(frontend(&state, 443, "a.test").is_some_and(|closed| closed.port.is_tls()));
     }

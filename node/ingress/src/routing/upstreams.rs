@@ -53,8 +53,8 @@ impl Upstream {
     }
 }
 
-/// The *slot* of one Service port, which all routes to it share. It holds the current upstream, so
-/// the pods can be replaced without changing the routing table.
+/// The *slot* of one Service port, which all routes to that port share. It holds the current
+/// upstream, so the pods can be replaced without changing the routing table.
 pub(crate) type UpstreamSlot = Arc<RwLock<Arc<Upstream>>>;
 
 #[derive(Default)]
@@ -63,6 +63,7 @@ pub(crate) struct Upstreams {
     slots: HashMap<ObjectName, HashMap<Port, (UpstreamSlot, usize)>>,
     /// The Services in `slots` that are of type ExternalName.
     external_name_services: HashSet<ObjectName>,
+    /// Resolves ExternalName Services, if they are allowed.
     names: ExternalNames,
 }
 
@@ -119,13 +120,17 @@ impl Upstreams {
     pub fn update(&mut self, index: &mut ServiceIndex, allows_external_names: bool) {
         let mut changed = index.take_changed();
         let was_allowed = std::mem::replace(&mut self.names.are_allowed, allows_external_names);
-        let follows = |alias: &&ObjectName| {
+        let needs_update = |alias: &&ObjectName| {
             let target = external_name::of(index, alias).and_then(external_name::in_cluster);
             was_allowed != allows_external_names
                 || target.is_some_and(|service| changed.contains(&service))
         };
-        let external_name_services =
-            Vec::from_iter(self.external_name_services.iter().filter(follows).cloned());
+        let external_name_services = Vec::from_iter(
+            self.external_name_services
+                .iter()
+                .filter(needs_update)
+                .cloned(),
+        );
         changed.extend(external_name_services);
         for service in changed {
             let Some(ports) = self.slots.get(&service) else {
@@ -152,8 +157,9 @@ fn resolve(
     let mut unreachable = Vec::new();
     let upstream = match names.target(index, &load.service, port) {
         None => upstream(index, &load.service, port, &mut unreachable).unwrap_or_default(),
-        // Requests are counted for the ExternalName Service and not for its target. They would
-        // never scale the target up from zero, so they must not wait for that.
+        // The ExternalName points to another Service of this cluster. Requests are counted for the
+        // ExternalName Service, so they would never scale that target up from zero. They must
+        // therefore not wait for a scale-up.
         Some(Target::Service(service, port)) => Upstream {
             can_sleep: false,
             ..upstream(index, &service, &port, &mut unreachable).unwrap_or_default()
@@ -164,13 +170,14 @@ fn resolve(
         },
     };
     load.failures.set_unreachable(unreachable);
+    // Tell the requests that are waiting for a pod about the new addresses.
     load.publish(upstream.can_sleep, &upstream.addresses);
     Arc::new(Upstream { load, ..upstream })
 }
 
 /// Selects the ready pods, or if there are none, those that are terminating but still serving. A
 /// Service that can scale to zero waits for a new pod instead. Pods on unreachable nodes are used
-/// only if there are no others, and are otherwise added to `unreachable`.
+/// only if no pod is reachable. If they are not used, they are added to `unreachable`.
 fn upstream(
     index: &ServiceIndex,
     service_name: &ObjectName,
@@ -199,6 +206,7 @@ fn upstream(
         .slices(service_name)
         .filter(|slice| slice.address_type == family.name())
     {
+        // `ASLEEP` means that the slice's pods are deleted or about to be stopped.
         let scale_to_zero = annotation(&slice.metadata, SCALE_TO_ZERO);
         can_sleep |= scale_to_zero.is_some();
         if scale_to_zero == Some(ASLEEP) {
@@ -263,7 +271,7 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     #[test]
-    fn ready_pods_come_before_terminating_ones() {
+    fn ready_pods_are_preferred_to_terminating_ones() {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let ingress = json!({"metadata": {"namespace": "a"}, "spec": {"ingressClassName": "caravel", "defaultBackend": backend}});
         let rules = Rules::of(&from_value(ingress).unwrap()).unwrap();
@@ -345,6 +353,7 @@ mod tests {
             index.set_unreachable_nodes(nodes.chars().map(String::from).collect());
             upstreams.update(&mut index, false);
             assert_eq!(slot.read().addresses, first.addresses[..used], "{nodes}");
+            // Requests in flight to the second pod are abandoned only while it is out of use.
             let abandoned = first.load.failures.until_unreachable(first.addresses[1]);
             let abandoned = tokio::time::timeout(std::time::Duration::from_secs(5), abandoned);
             assert_eq!(abandoned.await.is_ok(), used == 1, "{nodes}");
@@ -397,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_slice_resolves_one_upstream_however_many_there_are() {
+    fn a_changed_slice_updates_only_the_upstream_of_its_service() {
         for count in [2, 2000] {
             let mut index = ServiceIndex::default();
             for number in 0..count {

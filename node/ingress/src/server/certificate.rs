@@ -1,4 +1,5 @@
-//! The TLS settings of Ingresses: the certificate is selected by SNI, with a self-signed fallback.
+//! Builds the proxy's TLS settings for Ingresses. The certificate is selected by SNI, with a
+//! self-signed fallback.
 
 use std::sync::Arc;
 
@@ -13,7 +14,9 @@ use crate::source::state::Current;
 const DEFAULT_SUBJECT: &str = "Caravel Ingress default certificate";
 
 struct Resolver {
+    /// The proxy's latest routing state, which maps each host to the name of its TLS Secret.
     current: Current,
+    /// The parsed certificates, by the name of their Secret.
     certificates: LoadedCertificates,
     /// A self-signed certificate, for hosts without a usable one.
     fallback: Arc<CertifiedKey>,
@@ -30,8 +33,9 @@ impl ResolvesServerCert for Resolver {
         let state = self.current.borrow().clone()?;
         let (table, host) = (&state.routes.table, hello.server_name().unwrap_or_default());
         let secret = table.secret(host).or_else(|| table.default_secret());
-        let own = secret.and_then(|name| self.certificates.borrow().as_ref()?.get(name).cloned());
-        Some(own.unwrap_or_else(|| self.fallback.clone()))
+        let from_secret =
+            secret.and_then(|name| self.certificates.borrow().as_ref()?.get(name).cloned());
+        Some(from_secret.unwrap_or_else(|| self.fallback.clone()))
     }
 }
 

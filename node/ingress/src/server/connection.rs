@@ -1,5 +1,5 @@
-//! A client's connection and the progress of its requests. It counts as open while a request or a
-//! WebSocket holds it.
+//! A client's connection and the progress of its requests. The connection counts as open as long as
+//! a request or a WebSocket holds a reference to it.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -25,17 +25,20 @@ use crate::telemetry::access_log::AccessLog;
 /// The state that all connections share.
 #[derive(Default)]
 pub(crate) struct Shared {
+    /// The latest routing state, which is built from the cluster's objects.
     pub current: Current,
     /// Cancelled at shutdown, once the listeners are closed.
     pub draining: CancellationToken,
-    /// Mirrors `draining`, and can be read without a lock.
+    /// Whether `draining` is cancelled. This copy can be read without a lock.
     is_draining: AtomicBool,
     pub access_log: AccessLog,
+    /// The ACME HTTP-01 challenges to answer.
     pub challenges: crate::proxy::http01::Challenges,
     pub failures: crate::telemetry::failure_log::FailureLog,
     pub certificates: LoadedCertificates,
     pub passwords: Arc<crate::guards::basic::Passwords>,
     pub egress: Arc<crate::guards::egress::Egress>,
+    /// The memory pool for mirrored requests.
     pub mirrors: Mirrors,
     /// The requests that wait for a Service that is scaled to zero.
     pub held: crate::proxy::hold::Queue,
@@ -60,7 +63,7 @@ impl Shared {
     }
 }
 
-/// Whether the TLS handshake of a connection used the settings of the Ingresses or of a Gateway.
+/// Whose TLS settings a connection's handshake used: those of the Ingresses, or those of a Gateway.
 pub(crate) enum Handshake {
     Ingress,
     /// A Gateway's port, with the name of the listener that the SNI selected.
@@ -96,8 +99,8 @@ pub(crate) enum Activity {
     /// No request has arrived yet.
     Silent,
     Busy,
-    /// A request has made no progress for its timeout plus `STALL`, as when the client stops
-    /// reading.
+    /// A request has made no progress for its timeout plus the grace period `STALL`, as when the
+    /// client stops reading.
     Stalled,
     Idle(Duration),
 }
@@ -126,7 +129,7 @@ impl Connection {
         }
     }
 
-    /// Returns the current state, or `None` if the connection's port is no longer served.
+    /// Returns the current routing state, or `None` if the connection's port is no longer served.
     pub fn state(&self) -> Option<Arc<State>> {
         self.shared
             .current
@@ -159,19 +162,23 @@ impl Connection {
         self.may_release_buffers.load(Relaxed)
     }
 
+    /// Sets [`Self::may_release_buffers`].
     pub fn allow_release(&self, is_allowed: bool) {
         self.may_release_buffers.store(is_allowed, Relaxed);
     }
 
     /// Records that a request has arrived, and returns the current time.
     pub fn note_request(&self) -> Instant {
+        // Parsing the request's head has emptied the read buffer.
         self.account.note_parsed();
         *self.requests.lock().last_busy.insert(Instant::now())
     }
 
-    /// Starts tracking a request's progress. It counts as open until the last reference to the
-    /// result is dropped.
+    /// Starts tracking a request's progress. The request counts as open until the last reference to
+    /// the returned value is dropped.
     pub fn track(&self, timeout: Duration) -> Arc<Mutex<Progress>> {
+        // Raise the connection's limit on stalls, so that it does not cut this request's timeout
+        // short.
         self.account.stall_limit.extend_for(timeout);
         let progress = Arc::new(Mutex::new(Progress {
             last_frame: Instant::now(),
@@ -187,8 +194,8 @@ impl Connection {
 
     pub fn activity(&self, now: Instant) -> Activity {
         let mut requests = self.requests.lock();
-        // The end of a request is not timestamped. So if one was open since the last check, the
-        // connection counts as busy until now.
+        // The end of a request is not timestamped. So if any request was open since the last check,
+        // the connection counts as busy until now.
         if !requests.open.is_empty() {
             requests.last_busy = Some(now);
         }

@@ -2,7 +2,10 @@
 //!
 //! hyper keeps 16 KiB of buffers for each connection, and cannot release them. So when a connection
 //! is idle, the stream is taken back from hyper, and a new hyper instance is created when the next
-//! request arrives. [`Phase`] infers when hyper is between two requests.
+//! request arrives.
+//!
+//! [`Phase`] infers hyper's `Stage` from its I/O: `Fresh` before the first request, `Flushed` after
+//! a response was sent, and `Idle` once hyper has then found nothing to read.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -46,6 +49,8 @@ pub(super) async fn serve(
         if matches!(ending, Ending::Closed) {
             return Some(stream);
         }
+        // Wait for the next request. `stream.unread` has bytes that were received but not yet
+        // parsed.
         let next_request = poll_fn(|context| {
             if connection.is_closing() {
                 Poll::Ready(None)
@@ -86,9 +91,11 @@ async fn serve_until_idle(
             Pin::new(&mut served).graceful_shutdown();
         }
         let mut polled = Pin::new(&mut served).poll(context);
+        // Buffers are released only occasionally, so that a busy connection rarely allocates new
+        // ones.
         let may_release = connection.may_release_buffers();
         if polled.is_pending() && may_release && phase.stage() == Stage::Flushed {
-            // Let hyper try to read the next request.
+            // Let hyper try to read the next request. If there is none, the stage becomes `Idle`.
             polled = Pin::new(&mut served).poll(context);
         }
         match polled {
@@ -118,6 +125,7 @@ async fn respond(
     request: Request<Incoming>,
 ) -> Result<Response<Reported>, &'static str> {
     let state = connection.state().ok_or("the port is no longer served")?;
+    // `unread` receives the rest of the request's body if the proxy does not read all of it.
     let (version, mut unread) = (request.version(), None);
     let request = request.map(|incoming| {
         if incoming.is_end_stream() {
@@ -132,21 +140,23 @@ async fn respond(
         .await
         .unwrap_or_else(|local| *local);
     if !informational.is_empty() {
-        // Yield, so that the stream writes the informational responses first. They are dropped if
-        // the client is not reading.
+        // Yield, so that the stream writes the queued informational (1xx) responses first. If the
+        // client is not reading, they stay queued, and are then dropped.
         tokio::task::yield_now().await;
         informational.take();
     }
-    // Such a response may close the connection. Give it the request's version, or hyper would still
-    // promise keep-alive to an HTTP/1.0 client.
+    // A response of unknown length, or with a `Connection` header, may close the connection. Give
+    // that response the request's HTTP version, or hyper would still promise keep-alive to an
+    // HTTP/1.0 client.
     if response.body().size_hint().exact().is_none()
         || response.headers().contains_key(header::CONNECTION)
     {
         *response.version_mut() = version;
     }
     let headers = response.headers_mut();
-    // Close the connection if the request had `Expect: 100-continue` and its body was not read. The
-    // client may or may not still send that body, so the next bytes would be ambiguous.
+    // Close the connection if the proxy is draining, or if the request had `Expect: 100-continue`
+    // and its body was not read. The client may or may not still send that body, so the next bytes
+    // would be ambiguous.
     if connection.shared.is_draining()
         || expects_continue && unread.as_ref().is_some_and(Unread::exists)
     {
@@ -157,6 +167,7 @@ async fn respond(
     if let Some(unread) = unread.filter(|_| !headers.contains_key(header::CONNECTION)) {
         unread.discard(&connection.account);
     }
+    // Count the headers towards the connection's memory. `false` means not HTTP/2.
     connection
         .account
         .note_sent_head(size_of_headers(headers), false);

@@ -1,6 +1,8 @@
 //! Serves a client's HTTP/2 connection. It uses h2 directly rather than hyper, in order to reset a
-//! single stalled stream, to send informational responses, and to widen its flow control windows
-//! only as far as memory is reserved.
+//! single stalled stream, to send informational responses, and to widen the flow control windows
+//! only after memory has been reserved for them.
+//!
+//! A connection's `account` tracks the memory that is charged to the connection.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -29,8 +31,8 @@ use crate::{proxy, spawn};
 
 const PING_PERIOD: Duration = Duration::from_secs(75);
 /// The most streams that a client may open and reset before the proxy has accepted them. A normal
-/// client may cancel all its streams, and then their replacements too. Any more are taken for a
-/// rapid reset attack (CVE-2023-44487), and close the connection.
+/// client may cancel all its streams, and then their replacements too. Any more resets count as a
+/// rapid reset attack (CVE-2023-44487), and the connection is closed.
 const MAX_CANCELLED: usize = 2 * MAX_STREAMS;
 const CONNECTION_WINDOW: u32 = 1 << 20;
 /// The windows of a connection with a large upload. A stream then carries 80 MB/s at a round-trip
@@ -48,7 +50,8 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
         .max_header_list_size(MAX_BUFFER as u32)
         .handshake::<_, Bytes>(stream);
     let mut session = handshake.await.ok()?;
-    // The largest progress of any upload since this was last read, in bytes.
+    // The bytes received so far by the largest upload that has made progress since this value was
+    // last reset.
     let uploaded = Arc::new(AtomicUsize::new(0));
     // The memory that is reserved for the wide windows. A window that was granted cannot be taken
     // back, so the reservation lasts as long as the connection.
@@ -65,6 +68,7 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
             if connection.is_closing() {
                 session.graceful_shutdown();
             }
+            // Widen the windows once an upload is large, if the proxy has memory to spare.
             if wide_windows.is_none()
                 && uploaded.swap(0, Relaxed) >= STREAM_WINDOW / 2
                 && let Some(charge) = connection
@@ -83,13 +87,14 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
     }
 }
 
-/// Pings the client, and returns when it does not answer. TCP keepalive only reaches a load
-/// balancer in front, and does not detect a frozen process.
+/// Pings the client, and returns when the client does not answer. TCP keepalive is not enough: a
+/// load balancer in front of the proxy answers it in the client's place, and it does not detect a
+/// frozen client process.
 async fn keep_alive(mut pings: PingPong, limit: &StallLimit) -> Option<()> {
     loop {
         sleep(PING_PERIOD).await;
-        // A client that has paused reading does not see the ping either. So wait as long as it is
-        // allowed to pause.
+        // A client that has paused reading does not see the ping either. So wait for as long as the
+        // client is allowed to pause.
         timeout(limit.get(), pings.ping(Ping::opaque()))
             .await
             .ok()?
@@ -97,7 +102,8 @@ async fn keep_alive(mut pings: PingPong, limit: &StallLimit) -> Option<()> {
     }
 }
 
-/// Returns the code with which a backend has reset its stream, which gRPC clients map to a status.
+/// Returns the error code with which a backend has reset its stream. gRPC clients map that code to
+/// a status.
 fn reason(error: &(dyn std::error::Error + 'static)) -> Reason {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     causes
@@ -105,8 +111,8 @@ fn reason(error: &(dyn std::error::Error + 'static)) -> Reason {
         .unwrap_or(Reason::INTERNAL_ERROR)
 }
 
-/// Serves one stream. It stops if the client resets the stream or the connection closes. A stream
-/// that is dropped unfinished is reset.
+/// Serves one stream. The function returns early if the client resets the stream or the connection
+/// closes. A stream that is dropped unfinished is reset.
 async fn respond(
     connection: &Arc<Connection>,
     request: Request<RecvStream>,
@@ -118,6 +124,7 @@ async fn respond(
     let (body, unread) = if stream.is_end_stream() {
         (body::empty(), None)
     } else {
+        // `unread` gets the request's body back if the body is dropped before its end.
         let (body, unread) =
             Unread::watch(Upload::new(stream, &head.headers, uploaded).boxed_unsync());
         (body, Some(unread))
@@ -143,12 +150,15 @@ async fn respond(
             }
             response.map(Some)
         });
+        // An `Err` is a response that the proxy has generated itself.
         response.await?.unwrap_or_else(|local| *local)
     };
+    // Read and discard the rest of the request's body in the background.
     if let Some(unread) = unread {
         unread.discard(&connection.account);
     }
     let (mut head, body) = response.into_parts();
+    // The client may stop reading for the route's timeout plus `STALL`.
     let stall = STALL
         + head
             .extensions
@@ -196,7 +206,7 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Bytes>, stall: Durati
             Ok(data) => data,
             Err(frame) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),
         };
-        // h2 queues a whole frame regardless of the window, so wait for capacity before each one.
+        // h2 queues a whole frame regardless of the window, so wait for capacity before each frame.
         if !data.is_empty() {
             stream.reserve_capacity(1);
             let window = poll_fn(|context| {

@@ -15,10 +15,12 @@ use crate::proxy::body::BoxError;
 
 pub(super) struct Upload {
     stream: RecvStream,
-    /// The `Content-Length`. h2 fails a stream whose length differs.
+    /// The `Content-Length`. h2 fails the stream if the body's actual length differs.
     length: Option<u64>,
+    /// The number of bytes that have been read so far.
     read: usize,
-    /// Reports `read` to the connection, which widens its windows for large uploads.
+    /// The largest `read` among the connection's uploads. The connection watches it, and enlarges
+    /// its flow control windows for a large upload.
     uploaded: Arc<AtomicUsize>,
 }
 

@@ -14,6 +14,7 @@ use crate::proxy::headers;
 
 /// The size limit of one request's informational responses. Further ones are dropped.
 const MAX_BYTES: usize = 16 << 10;
+/// The bytes that each response counts towards that limit, in addition to its headers.
 const RESPONSE_COST: usize = 128;
 
 #[derive(Clone, Default)]
@@ -40,8 +41,8 @@ impl Informational {
         }
     }
 
-    /// Queues the informational responses that a backend sends for `request`. Each resets the
-    /// request's idle timeout.
+    /// Queues the informational responses that a backend sends for `request`. Each response
+    /// resets the request's idle timeout. A backend's `100 Continue` is not forwarded.
     pub fn collect<B>(&self, request: &mut Request<B>, progress: &Arc<Mutex<Progress>>) {
         let (queue, progress) = (self.0.clone(), Arc::downgrade(progress));
         hyper::ext::on_informational(request, move |sent| {

@@ -1,6 +1,6 @@
 //! Lingering close: reads and discards the rest of a refused upload. Many clients read no response
-//! until they have sent everything, and a TCP reset would hide it from them (RFC 9112, 9.6). The
-//! timeouts are those of nginx.
+//! until they have sent everything. Closing the connection earlier would cause a TCP reset, and
+//! they would never see the response (RFC 9112, 9.6). The timeouts are those of nginx.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,27 +19,28 @@ use crate::proxy::body::{Body, BoxError};
 use crate::spawn;
 
 /// The time limit for draining.
-const LONGEST: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Draining stops when the client sends nothing for this long.
-const SILENCE: Duration = Duration::from_secs(5);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The memory that is charged to the client for the task that drains a body.
 const TASK_COST: usize = 2 << 10;
 
-/// Receives a request's body if that is dropped before its end.
+/// Receives the rest of a request's body if the body is dropped before it was read to its end.
 pub(super) struct Unread(oneshot::Receiver<Body>);
 
 /// A body that sends its remainder to [`Unread`] when it is dropped.
-struct Returning {
+struct ReturnedOnDrop {
     inner: Body,
     /// The channel to [`Unread`], or `None` once the body has ended.
     owner: Option<oneshot::Sender<Body>>,
 }
 
 impl Unread {
+    /// Wraps `inner`. Returns the body to pass on, and the receiver of its unread rest.
     pub fn watch(inner: Body) -> (Body, Self) {
         let (owner, unread) = oneshot::channel();
         (
-            Returning {
+            ReturnedOnDrop {
                 inner,
                 owner: Some(owner),
             }
@@ -55,6 +56,7 @@ impl Unread {
 
     /// Drains the body in the background, now or once the backend stops reading it.
     pub fn discard(mut self, account: &Arc<Account>) {
+        // A closed, empty channel means that the body was read to its end.
         if !self.exists() && matches!(self.0.try_recv(), Err(oneshot::error::TryRecvError::Closed))
         {
             return;
@@ -64,9 +66,10 @@ impl Unread {
         };
         spawn::serving(account.clone(), async move {
             if let Ok(mut body) = self.0.await {
-                let frames =
-                    async { while let Ok(Some(Ok(_))) = timeout(SILENCE, body.frame()).await {} };
-                _ = timeout(LONGEST, frames).await;
+                let frames = async {
+                    while let Ok(Some(Ok(_))) = timeout(IDLE_TIMEOUT, body.frame()).await {}
+                };
+                _ = timeout(DRAIN_TIMEOUT, frames).await;
             }
             drop(charge);
         });
@@ -77,11 +80,11 @@ impl Unread {
 pub(super) async fn close(mut stream: impl AsyncRead + Unpin) {
     let mut buffer = vec![0; 8 << 10];
     let reads =
-        async { while let Ok(Ok(1..)) = timeout(SILENCE, stream.read(&mut buffer)).await {} };
-    _ = timeout(LONGEST, reads).await;
+        async { while let Ok(Ok(1..)) = timeout(IDLE_TIMEOUT, stream.read(&mut buffer)).await {} };
+    _ = timeout(DRAIN_TIMEOUT, reads).await;
 }
 
-impl http_body::Body for Returning {
+impl http_body::Body for ReturnedOnDrop {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -105,7 +108,7 @@ impl http_body::Body for Returning {
     }
 }
 
-impl Drop for Returning {
+impl Drop for ReturnedOnDrop {
     fn drop(&mut self) {
         if let Some(owner) = self.owner.take().filter(|_| !self.inner.is_end_stream()) {
             _ = owner.send(std::mem::take(&mut self.inner));

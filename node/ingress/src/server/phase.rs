@@ -1,6 +1,6 @@
 //! Infers when hyper is between two HTTP/1 requests, which hyper does not expose. The proxy needs
-//! that to release the buffers of an idle connection. The stage is derived from hyper's reads,
-//! writes and flushes:
+//! to know this to release the buffers of an idle connection. A [`Phase`] tracks the [`Stage`] of
+//! one connection, which it derives from hyper's reads, writes and flushes:
 //!
 //! ```text
 //! Fresh       no request has arrived yet
@@ -43,7 +43,7 @@ struct State {
     has_body: bool,
 }
 
-/// A response's body, whose end is reported to `phase`.
+/// A response body that tells `phase` when it is dropped.
 pub(super) struct Reported {
     pub body: Body,
     pub phase: Option<Arc<Phase>>,
@@ -65,8 +65,8 @@ impl Phase {
         state.has_body = has_body;
     }
 
-    /// Records a write, and returns whether it happens between requests. hyper writes then only to
-    /// send a response of its own, such as a 400 for a request that it cannot parse.
+    /// Records a write, and returns whether it happens between requests. At that time, hyper writes
+    /// only to send a response of its own, such as a 400 for a request that it cannot parse.
     pub fn note_write(&self) -> bool {
         std::mem::replace(&mut self.0.lock().stage, Stage::Responding) != Stage::Responding
     }

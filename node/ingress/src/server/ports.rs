@@ -1,4 +1,5 @@
-//! Opens a port of the node, or reports that another program has it and waits.
+//! Opens a listening port of the Ingress proxy. If another program occupies the port, it reports
+//! that and retries. During an upgrade, the old and the new proxy process listen on the same port.
 
 use std::fs::File;
 use std::io;
@@ -26,7 +27,7 @@ const REPORT_EVERY: u64 = 900;
 
 pub(super) struct Port {
     pub listener: TcpListener,
-    /// Every proxy that has the port holds a shared lock on this file.
+    /// Every proxy that listens on the port holds a shared lock on this file.
     lock: File,
     /// A file named after the socket's inode. It tells the node's daemon that this socket belongs
     /// to a proxy, and not to another program that occupies the port.
@@ -40,7 +41,8 @@ impl Drop for Port {
 }
 
 impl Port {
-    /// Waits until another proxy has the port too.
+    /// Waits until another proxy listens on the port too. The other proxy's shared lock then makes
+    /// the exclusive lock fail.
     pub async fn handed_over(&self) {
         while self.lock.try_lock().is_ok() {
             _ = self.lock.lock_shared();
@@ -54,8 +56,8 @@ fn try_open(address: SocketAddr, run_dir: &Path) -> io::Result<Port> {
     std::fs::create_dir_all(&marks)?;
     let lock = File::create(run_dir.join(format!("ingress.{port}.lock")))?;
     if lock.try_lock().is_ok() {
-        // No other proxy has the port, so test it without SO_REUSEPORT. With that option, the bind
-        // would succeed beside any other program that sets it too.
+        // No other proxy has the port, so check that it is free by binding without SO_REUSEPORT.
+        // With that option, the bind would succeed beside any other program that sets it too.
         std::net::TcpListener::bind(address)?;
     }
     let socket = bound(address)?;
@@ -103,7 +105,7 @@ pub(super) async fn open(port: u16, config: &Config) -> Port {
     }
 }
 
-/// Binds a socket, whose options accepted connections inherit. SO_REUSEPORT lets a replacement
+/// Binds a socket. Accepted connections inherit its options. SO_REUSEPORT lets a replacement
 /// process bind too, so that an upgrade leaves no gap.
 fn bound(address: SocketAddr) -> io::Result<Socket> {
     let configure = |socket: &Socket| {
@@ -117,11 +119,12 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
         crate::server::timeouts::detect_dead_peer(socket)
     };
     if matches!(address.port(), super::HTTP | super::HTTPS) {
+        // Ports 80 and 443 use a socket that was reserved while this process was still root.
         return caravel_privileges::sockets::bind(address, Type::STREAM, configure);
     }
-    // For a Gateway's node port, create a new socket instead of taking one that was reserved while
-    // the process was root. SO_REUSEPORT requires that both sockets have the same owner, and the
-    // next proxy will create its socket as this user too.
+    // For a Gateway's node port, create a new socket as the unprivileged user instead.
+    // SO_REUSEPORT requires that the sockets of the old and the new proxy have the same owner, and
+    // the new proxy will create its socket as this user too.
     let socket = Socket::new(socket2::Domain::for_address(address), Type::STREAM, None)?;
     configure(&socket)?;
     socket.bind(&address.into())?;
@@ -135,7 +138,7 @@ fn event(node: &str, message: String) -> Event {
             name: Some(caravel_api::generate::event_name(node, now.as_nanosecond())),
             ..ObjectMeta::default()
         },
-        // kubectl finds a node's events by its name as the UID.
+        // kubectl looks for a node's events with the node's name in place of the UID.
         involved_object: ObjectReference {
             kind: Some("Node".into()),
             name: Some(node.into()),

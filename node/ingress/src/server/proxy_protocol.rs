@@ -1,4 +1,5 @@
-//! Reads the header of HAProxy's PROXY protocol, version 1 or 2, and no byte beyond it.
+//! Reads the header of HAProxy's PROXY protocol, version 1 (a line of text) or 2 (binary). It reads
+//! no byte beyond the header.
 
 use std::io;
 use std::net::IpAddr;
@@ -68,6 +69,8 @@ mod tests {
     async fn a_header_is_read_to_its_end_and_no_further() {
         let binary = |rest: &[u8]| [v2::PROTOCOL_PREFIX, rest].concat();
         let line = |text: &str| text.as_bytes().to_vec();
+        // Version 2 with the command PROXY, TCP over IPv4, a length of 16, the source and
+        // destination addresses, their ports, and a TLV without meaning.
         let ipv4 = [
             0x21, 0x11, 0, 16, 192, 0, 2, 9, 10, 0, 0, 1, 0, 9, 0, 80, 4, 0, 1, 0,
         ];
@@ -84,6 +87,7 @@ mod tests {
             ),
             (line("PROXY UNKNOWN\r\n"), "own"),
             (binary(&ipv4), "192.0.2.9 80"),
+            // The command LOCAL.
             (binary(&[0x20, 0, 0, 0]), "own"),
             (binary(&[0x21, 0x11, 0, 0]), "refused"),
             (binary(&[0x21, 0x11, 255, 255]), "refused"),

@@ -15,8 +15,8 @@ use crate::server::connection::{Activity, Connection};
 use crate::server::socket::Io;
 use crate::server::wakes::poll_when_woken;
 
-/// The idle timeout between requests. It exceeds the 60 s of common load balancers, so that they
-/// close first.
+/// The idle timeout between requests. It exceeds the 60 s of common load balancers, so that a load
+/// balancer closes the connection before this proxy does.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
 /// The interval between activity checks. A connection is closed at the first check if no complete
 /// request head has arrived by then.
@@ -25,6 +25,7 @@ const CHECK: Duration = Duration::from_secs(10);
 /// a busy client learns from its next response that the connection will close.
 const DRAIN_CHECK: Duration = Duration::from_secs(2);
 
+/// Serves the connection until it is closed. The return value only exists so that `?` can be used.
 pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Option<()> {
     let first_check = Instant::now() + CHECK;
     let (stream, is_http2) = timeout_at(first_check, ClientStream::detect(io))
@@ -36,47 +37,54 @@ pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Optio
         Either::Right(Box::pin(http1::serve(stream, &connection)))
     };
     let supervised = pin!(supervise(&connection, first_check, is_http2));
-    // Poll `supervise` first, so that the protocol notices a close in the same poll.
+    // Poll `supervise` first. If it starts a graceful close, the HTTP server then notices that in
+    // the same poll.
     let stream = tokio::select! {
         biased;
         () = poll_when_woken(supervised) => None,
         stream = served => stream,
     };
+    // HTTP/1 returns the stream after its last response. Discard what the client still sends,
+    // because a TCP reset could destroy that response.
     Box::pin(linger::close(stream?)).await;
     Some(())
 }
 
 /// Checks the connection periodically, and returns when it must be dropped.
-async fn supervise(connection: &Connection, mut check: Instant, is_http2: bool) {
+async fn supervise(connection: &Connection, mut next_check: Instant, is_http2: bool) {
     let draining = &connection.shared.draining;
     loop {
         if draining
-            .run_until_cancelled(sleep_until(check))
+            .run_until_cancelled(sleep_until(next_check))
             .await
             .is_none()
         {
             sleep(DRAIN_CHECK).await;
         }
         let now = Instant::now();
-        check = now + CHECK;
-        // Give back the memory that the connection has kept for its next requests.
+        next_check = now + CHECK;
+        // Give back the memory that the connection has reserved for its next requests, and let it
+        // free its buffers when it is next idle.
         connection.account.release_reserve();
         connection.allow_release(true);
         let idle = match connection.activity(now) {
-            // HTTP/2 resets only the stalled stream.
+            // With HTTP/2, only the stalled stream is reset, and the connection stays open.
             Activity::Stalled if is_http2 => Duration::ZERO,
+            // `Silent` means that the client has not sent its first request.
             Activity::Silent | Activity::Stalled => return,
             Activity::Busy => Duration::ZERO,
             Activity::Idle(time) => time,
         };
         // An idle connection is first closed gracefully below, because the end of its last response
-        // may still be buffered. Drop it only when the client has had its full time to read that.
+        // may still be buffered. The connection is dropped only after `stall_limit`, the time for
+        // which a client may stop reading.
         if idle > connection.account.stall_limit.get() {
             return;
         }
         if idle < KEEP_ALIVE {
-            check = check.min(now + (KEEP_ALIVE - idle));
+            next_check = next_check.min(now + (KEEP_ALIVE - idle));
         }
+        // `state` returns `None` if the connection's port is no longer served.
         if idle >= KEEP_ALIVE || draining.is_cancelled() || connection.state().is_none() {
             connection.close();
         }

@@ -1,7 +1,7 @@
-//! A TCP connection to a client or a pod. It reports reads and blocked writes to its [`Account`],
-//! which estimates the connection's memory use from them. It also passes the account's *stall
-//! limit* to the kernel. That is how long the peer may stop reading before the connection is
-//! closed.
+//! A TCP connection to a client or a pod. The socket reports reads and blocked writes to its
+//! [`Account`], which estimates the connection's memory use from them. The socket also passes the
+//! account's *stall limit* to the kernel: the time for which the peer may stop reading before the
+//! connection is closed.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -23,8 +23,8 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 pub(crate) struct Socket {
-    /// Whether to ignore write errors. A backend may respond to an upload early and close, and its
-    /// response must still be read.
+    /// Whether to ignore write errors. A backend may respond to an upload early and close the
+    /// connection, and its response must still be read.
     pub reads_after_reset: bool,
     stream: TcpStream,
     account: Arc<Account>,
@@ -36,7 +36,7 @@ pub(crate) struct Socket {
 impl Socket {
     pub fn new(stream: TcpStream, account: Arc<Account>) -> Self {
         // Limit the unsent data. Otherwise the kernel would buffer megabytes for a peer that does
-        // not read, and they would count against the process's memory limit.
+        // not read, and those buffers would count against the process's memory limit.
         _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_BUFFER as u32);
         Self {
             stream,
@@ -47,6 +47,8 @@ impl Socket {
         }
     }
 
+    /// Passes a changed stall limit to the kernel, and tells the account whether the write blocked.
+    /// If write errors are ignored, a failed write is reported as `length` bytes written.
     fn after_write(
         &mut self,
         written: Poll<io::Result<usize>>,
@@ -110,7 +112,8 @@ impl AsyncWrite for Socket {
         self.after_write(written, length)
     }
 
-    /// If this were false, hyper would copy frames into its own buffer, which is not charged.
+    /// If this were false, hyper would copy frames into its own buffer, which the account does not
+    /// count.
     fn is_write_vectored(&self) -> bool {
         true
     }
@@ -132,15 +135,15 @@ mod tests {
     use crate::limits::shares::Backends;
 
     #[tokio::test]
-    async fn the_kernel_waits_as_long_as_the_longest_request_and_keeps_probing() {
+    async fn tcp_user_timeout_follows_the_longest_request_timeout_and_keepalive_stays_on() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = caravel_host::net::connect(listener.local_addr().unwrap());
         let stream = stream.await.unwrap();
         timeouts::detect_dead_peer(&socket2::SockRef::from(&stream)).unwrap();
         let mut socket = Socket::new(stream, Backends::default().admit("a").unwrap());
         // Columns: a request's timeout, and the socket's `TCP_USER_TIMEOUT` afterwards, in seconds.
-        // It is a minute more than the longest timeout so far, at least 120, and unset if very
-        // long.
+        // `TCP_USER_TIMEOUT` is a minute more than the longest request timeout so far, and at least
+        // 120. It is unset after a very long request timeout.
         for (timeout, expected) in [
             (5, Some(120)),
             (600, Some(660)),

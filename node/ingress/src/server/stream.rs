@@ -1,5 +1,6 @@
 //! Wraps a client's byte stream for HTTP. It replays the bytes that were read to detect the HTTP
-//! version, and writes what hyper's server cannot send: informational responses, and the text of its own 400.
+//! version, and writes two things that hyper's server cannot send: informational responses, and a
+//! body for the 400 that hyper itself generates.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -21,8 +22,10 @@ pub(super) struct ClientStream {
     io: Box<dyn Io>,
     /// Bytes that were read from `io`, but not yet passed to the HTTP library.
     pub unread: Vec<u8>,
-    /// Bytes of this wrapper's own that must be written before the library's next ones.
+    /// Bytes that this wrapper has generated. They must be written before the HTTP library's next
+    /// bytes.
     unwritten: Vec<u8>,
+    /// The queue of 1xx responses to write.
     pub informational: Informational,
     /// Tracks whether hyper is between two requests. It is set only for HTTP/1.
     pub phase: Option<Arc<Phase>>,
@@ -55,9 +58,10 @@ impl ClientStream {
         Poll::Ready(read.ok().filter(|()| !buffer.filled().is_empty()))
     }
 
-    /// Records a write. If `data` is hyper's empty 400 for a request that it cannot parse, a
-    /// version with an explanatory body is queued instead, and the result is true.
+    /// Records a write in `phase`. If `data` is hyper's empty 400 for an unparsable request, this
+    /// queues a version with an explanatory body instead, and returns true.
     fn intercept_write(&mut self, data: &[u8]) -> bool {
+        // `note_write` is true between requests, when only hyper's own responses are written.
         if self.phase.as_ref().is_some_and(|phase| phase.note_write())
             && let Ok(head) = str::from_utf8(data)
             && head.get(8..13) == Some(" 400 ")

@@ -1,6 +1,8 @@
-//! Tests a proxy between clients and a backend on loopback, mostly with low limits on connections
-//! and memory. A client is identified by a number `N`, and connects from 127.0.0.N. `Clients::new`
-//! takes the most connections and bytes for all clients together.
+//! Tests the Ingress proxy with real clients and backends on loopback, mostly with low limits on
+//! connections and memory. A client is identified by a number `N`, and connects from 127.0.0.N.
+//!
+//! `Clients::new` takes the limits on connections and on bytes, for all clients together.
+//! `Backends::new` takes the limit on the memory of all connections to pods.
 
 mod idle;
 mod messages;
@@ -68,7 +70,8 @@ async fn pod() -> SocketAddr {
     address
 }
 
-/// Starts a proxy for the namespaces `a` and `b`, each with one pod and a host of the same name.
+/// Starts a proxy for the namespaces `a` and `b`, each with one pod. The host `a` routes to the
+/// namespace `a`, and likewise for `b`. With `h2c`, the pods speak HTTP/2 without TLS.
 async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
     start(clients, backends, h2c).await.0
 }
@@ -91,6 +94,7 @@ async fn start(
             &ServiceIndex::default(),
         );
         let addresses = vec![pod().await];
+        // Replace the route's endpoints with the test's backend.
         *routes.route(name, "/").unwrap().1.upstream.write() = Arc::new(Upstream {
             addresses,
             h2c,
@@ -134,7 +138,8 @@ async fn connect(client: u8, proxy: SocketAddr) -> TcpStream {
         .unwrap()
 }
 
-/// Opens an HTTP/2 connection whose streams have this flow control `window`.
+/// Opens an HTTP/2 connection whose streams have this flow control `window`. With a window of 0,
+/// the client never reads a response body.
 async fn session(client: u8, proxy: SocketAddr, window: u32) -> SendRequest<String> {
     let mut builder = Builder::new(TokioExecutor::new());
     let stream = TokioIo::new(connect(client, proxy).await);
@@ -159,7 +164,8 @@ async fn assert_served(client: u8, proxy: SocketAddr, url: &str) {
     assert_eq!(body.collect().await.unwrap().to_bytes(), "ok");
 }
 
-/// A client that has all connections is refused and one is closed for another client.
+/// A client that holds all connections cannot open another. When a second client connects, the
+/// first client's newest connection is closed to make room.
 #[tokio::test]
 async fn an_address_with_all_connections_is_refused_and_loses_one_to_another() {
     let proxy = proxy(Clients::new(3, PLENTY), Backends::default(), false).await;
@@ -200,7 +206,7 @@ async fn open_streams_and_unread_responses_refuse_only_their_client() {
 }
 
 #[tokio::test]
-async fn behind_a_trusted_proxy_a_namespace_fills_only_its_own_share() {
+async fn behind_a_trusted_proxy_one_namespace_cannot_use_up_the_memory_of_another() {
     let proxy = proxy(Clients::new(10, 1 << 20), Backends::default(), false).await;
     let (mut session, mut open) = (session(TRUSTED, proxy, 0).await, Vec::new());
     let refusal = loop {
@@ -213,7 +219,7 @@ async fn behind_a_trusted_proxy_a_namespace_fills_only_its_own_share() {
     assert_served(TRUSTED, proxy, "http://b/").await;
 }
 
-/// A backend that hangs blocks only requests to its namespace.
+/// If a backend hangs, the proxy refuses only the requests to that backend's namespace.
 #[tokio::test]
 async fn a_backend_that_hangs_refuses_only_requests_to_its_namespace() {
     // Columns: whether the pod speaks HTTP/2, and how many requests fit. With HTTP/2, the
@@ -266,6 +272,7 @@ async fn refused_held_and_abandoned_requests_count_as_load() {
     let target = state.routes.route("a", "/").unwrap().1;
     let traffic = || target.counter.read(&caravel_api::ObjectName::default(), "");
     let mut session = session(2, proxy, 1 << 16).await;
+    // A Service without pods. The refused request counts as one second in flight.
     *target.upstream.write() = Arc::default();
     assert_eq!(get(&mut session, "http://a/").await.unwrap().status(), 503);
     assert_eq!(
@@ -278,15 +285,18 @@ async fn refused_held_and_abandoned_requests_count_as_load() {
         can_sleep: true,
         ..Upstream::default()
     };
+    // The arguments are whether the Service scales to zero, and the addresses of its pods.
     asleep.load.publish(true, &[]);
     *target.upstream.write() = Arc::new(asleep);
     tokio::select! {
         response = get(&mut session, "http://a/") => panic!("not held: {response:?}"),
         () = until("counted while held", || traffic().received == 2) => {}
     }
+    // `requests` counts responses by status class, from 1xx to 5xx. The abandoned request is a 4xx.
     until("counted as abandoned", || {
         traffic().requests == [0, 0, 0, 1, 1]
     })
     .await;
+    // `started` lists the Service ports that were idle and have received a request.
     assert_eq!(server.loads().started.lock().len(), 1);
 }

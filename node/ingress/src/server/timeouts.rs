@@ -1,8 +1,9 @@
-//! The timeouts of a whole connection, to a client or to a pod.
+//! The timeouts that apply to a whole connection of the Ingress proxy, to a client or to a pod.
 //!
-//! A connection's *stall limit* is how long its peer may stop reading before it is closed. The
-//! limit grows with the longest timeout of any request that the connection has carried. So neither
-//! the kernel nor an HTTP/2 ping aborts a request before its own timeout.
+//! A connection's *stall limit* is how long its peer may stop reading before the connection is
+//! closed. The limit grows with the longest timeout of any request that the connection has carried.
+//! A request is therefore never aborted by the kernel or by an unanswered HTTP/2 ping before the
+//! request's own timeout expires.
 
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -12,7 +13,7 @@ use socket2::{Socket, TcpKeepalive};
 
 /// How long a peer may leave data unread, beyond the request's own timeout.
 pub(crate) const STALL: Duration = Duration::from_secs(60);
-/// The smallest stall limit, which results from the default request timeout. It is also the time
+/// The smallest stall limit, which is the default request timeout plus `STALL`. It is also the time
 /// that keepalive probes take to find a dead peer.
 pub(crate) const UNRESPONSIVE: Duration = Duration::from_secs(120);
 /// Linux gives up on data that is not acknowledged after about this time (`tcp_retries2`).
@@ -40,7 +41,8 @@ impl StallLimit {
     }
 }
 
-/// Makes the kernel close the connection if its peer vanishes. Accepted sockets inherit this from their listener.
+/// Makes the kernel close the connection if its peer vanishes. Accepted sockets inherit these
+/// options from their listener.
 pub(crate) fn detect_dead_peer(socket: &Socket) -> io::Result<()> {
     let probes = TcpKeepalive::new()
         .with_time(UNRESPONSIVE / 2)
@@ -50,12 +52,12 @@ pub(crate) fn detect_dead_peer(socket: &Socket) -> io::Result<()> {
     set_stall_limit(socket, UNRESPONSIVE)
 }
 
-/// Sets `TCP_USER_TIMEOUT`, or clears it if the limit is long.
+/// Sets `TCP_USER_TIMEOUT`, or clears it if the limit exceeds `KERNEL_LIMIT`.
 ///
 /// That option cannot distinguish a peer that has stopped reading from one that has vanished, and
-/// it overrides the number of keepalive probes. A long value would therefore keep dead connections
-/// open. So a long limit is enforced only by the proxy's own timers, and the kernel's defaults
-/// still find a dead peer.
+/// the option overrides the number of keepalive probes. A long value would therefore keep dead
+/// connections open. So a long limit is enforced only by the proxy's own timers, and the kernel's
+/// defaults still find a dead peer.
 pub(crate) fn set_stall_limit(socket: &Socket, limit: Duration) -> io::Result<()> {
     socket.set_tcp_user_timeout(Some(limit).filter(|limit| *limit <= KERNEL_LIMIT))
 }

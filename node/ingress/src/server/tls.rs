@@ -1,5 +1,5 @@
-//! Handles a connection to a TLS port. Its SNI decides whether the proxy serves HTTPS, terminates
-//! TLS for a TCP backend, or passes the bytes through.
+//! Handles a connection to a TLS port. The server name (SNI) in the ClientHello decides whether the
+//! proxy serves HTTPS, terminates TLS for a TCP backend, or passes the bytes through.
 //!
 //! If a Gateway does not serve the SNI, the connection is closed without a TLS alert. The handshake
 //! is not completed, because that would reveal another host's certificate.
@@ -24,7 +24,7 @@ use crate::server::connection::{Connection, Handshake};
 use crate::server::socket::{Io, Socket};
 
 pub(super) const HANDSHAKE: Duration = Duration::from_secs(10);
-/// The size limit of a ClientHello. With post-quantum key shares, one has about 2 KiB.
+/// The size limit of a ClientHello. A real one has about 2 KiB, with post-quantum key shares.
 const MAX_HELLO: usize = 16 << 10;
 /// The memory charged for a tunnel's buffers in both directions.
 const TUNNEL_COST: usize = 32 << 10;
@@ -35,14 +35,18 @@ enum Handling {
     Passthrough(Tunnel),
 }
 
+/// A TCP connection that is relayed to a backend.
 struct Tunnel {
     namespace: String,
+    /// The backend's pods.
     upstream: Arc<Upstream>,
+    /// The TLS settings, if the proxy itself encrypts the connection to the backend.
     tls: Option<BackendTls>,
 }
 
-/// Returns the decrypted stream if the connection carries HTTPS. Otherwise it runs the tunnel until
-/// it closes, and returns `None`.
+/// Returns the decrypted stream if the connection carries HTTPS. Otherwise runs a tunnel until the
+/// tunnel closes, and returns `None`. `ingresses` is the TLS configuration for the hosts of
+/// Ingresses.
 pub(super) async fn accept(
     mut client: Socket,
     connection: &Connection,
@@ -94,8 +98,8 @@ pub(super) async fn accept(
     None
 }
 
-/// Decides how to handle the server name `host`. A `frontend` is one port of a Gateway. Without
-/// one, the Ingresses serve the host.
+/// Decides how to handle the server name `host`. A `frontend` is one port of a Gateway. If no
+/// frontend has this port and host, the Ingresses serve the host.
 fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) -> Option<Handling> {
     let (state, certificates) = (connection.state()?, &connection.shared.certificates);
     let Some(frontend) = shared_ports::frontend(&state, connection.port, host) else {
@@ -145,7 +149,8 @@ fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) ->
     })
 }
 
-/// Reads the ClientHello. Returns it or the alert that refuses it, with the bytes that were read.
+/// Reads the ClientHello. Returns the ClientHello or the alert that refuses it, together with the
+/// bytes that were read.
 async fn read_hello(client: &mut Socket) -> Option<(Result<Accepted, AcceptedAlert>, Vec<u8>)> {
     let (mut acceptor, mut bytes) = (Acceptor::default(), Vec::with_capacity(2048));
     while bytes.len() < MAX_HELLO {
@@ -177,6 +182,8 @@ impl Tunnel {
         mut client: Box<dyn Io>,
         hello: &[u8],
     ) -> Option<()> {
+        // An `account` tracks the memory of a connection. A tunnel's buffers have a fixed size, so
+        // charge that size, and stop counting the received bytes.
         connection.account.note_upgraded();
         let _charge = connection.account.charge(TUNNEL_COST + hello.len()).ok()?;
         let namespace = &self.namespace;
@@ -195,6 +202,7 @@ impl Tunnel {
             ))
         };
         let (mut pod, account, _open) = opened.inspect_err(log).ok()?;
+        // Stop counting the bytes from the pod too, and let the pod stop reading for any time.
         account.note_upgraded();
         account.stall_limit.extend_for(Duration::MAX);
         let copy = async {

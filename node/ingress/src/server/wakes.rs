@@ -1,5 +1,5 @@
 //! Polls a future within a task only if that future was woken. A connection's task is polled for
-//! every request, and most of its futures have nothing to do.
+//! every request, but most of the futures in that task have nothing to do.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -9,8 +9,8 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures::task::AtomicWaker;
 
-/// A waker between a future and the task that polls it, which records whether the future was woken.
-/// The task may change between polls.
+/// A waker for one future. It records that the future was woken, and then wakes the task that polls
+/// the future. The task may change between polls.
 pub(crate) struct Relay {
     signal: Arc<Signal>,
     waker: Waker,
@@ -51,8 +51,9 @@ impl Relay {
         Context::from_waker(&self.waker)
     }
 
-    /// Returns whether the future was woken since the last call, and clears that flag. If it was
-    /// not woken, `task` is registered to be woken once, when the future next is.
+    /// Returns whether the future was woken since the last call, and clears that flag. If the
+    /// future was not woken, registers `task`, so that the future's next wake-up also wakes the
+    /// task.
     pub fn take_wake(&self, task: &Waker) -> bool {
         let Signal {
             is_woken,
@@ -65,8 +66,9 @@ impl Relay {
     }
 }
 
-/// Wraps a future that is rarely woken, so that it is not polled along with a busy one in the same
-/// task. The caller pins it, because an `async fn` would store it twice.
+/// Wraps a future that is rarely woken, so that it is not polled every time that a busy future
+/// wakes the same task. The caller must pin `future`. Pinning it here would need an `async fn`,
+/// whose state would store the future twice.
 pub(crate) fn poll_when_woken<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
     let relay = Relay::default();
     poll_fn(move |task| {

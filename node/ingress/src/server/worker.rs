@@ -1,5 +1,5 @@
-//! The state of one worker thread. A client's connection stays on one worker, and so do its
-//! connections to pods (ADR 77).
+//! The state of one worker thread. A client's connection stays on one worker, and its requests use
+//! only that worker's connections to pods (ADR 77).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,14 +12,15 @@ use crate::spawn;
 use crate::telemetry::busy::OpenRequests;
 use crate::telemetry::traffic::Tallies;
 
-/// The interval at which old idle connections are closed and unused tallies are merged.
+/// How often a worker closes its old idle connections and merges its request counts.
 const SWEEP: Duration = Duration::from_secs(2);
 
 pub(crate) struct Worker {
     pub runtime: Handle,
     /// The worker's connections to pods.
     pub pool: Arc<Pool>,
-    /// The worker's own request counts, which are merged into the totals when they are idle.
+    /// The worker's own request counts for each route. A route's counts are merged into the proxy's
+    /// totals when the worker has no open request for that route.
     pub tallies: Tallies,
 }
 
@@ -44,7 +45,8 @@ impl Worker {
         worker
     }
 
-    /// Returns the worker with the fewest connections, each of which holds one reference to it.
+    /// Returns the worker with the fewest client connections. Each connection holds one `Arc` of
+    /// its worker, so the reference count measures the load.
     pub fn least_loaded(workers: &[Arc<Self>]) -> Option<&Arc<Self>> {
         workers
             .iter()

@@ -1,5 +1,5 @@
 //! Receives the API server's stream of TLS certificates and basic-auth password hashes. While the
-//! stream is interrupted, those that were last received stay in use.
+//! stream is interrupted, the certificates and hashes that were last received stay in use.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -43,17 +43,19 @@ async fn stream(
     let request = http::Request::get(PATH).body(Vec::new())?;
     let body = timeout(HEARTBEAT * 3, client.request_stream(request)).await??;
     let mut lines = std::pin::pin!(body.lines());
-    let (mut all, mut has_changed) = (HashMap::new(), true);
+    let (mut certificates, mut has_changed) = (HashMap::new(), true);
     let mut all_users = Users::new();
     while let Some(line) = timeout(HEARTBEAT * 3, lines.next()).await? {
         match serde_json::from_str(&line?)? {
+            // `Synced` means that the set is complete. The server repeats that message, so publish
+            // the set only if it has changed.
             Update::Synced if !std::mem::take(&mut has_changed) => continue,
             Update::Synced => {
                 passwords.set(all_users.clone());
-                loaded.send_replace(Some(Arc::new(all.clone())));
+                loaded.send_replace(Some(Arc::new(certificates.clone())));
                 continue;
             }
-            Update::Removed(name) => _ = (all.remove(&name), all_users.remove(&name)),
+            Update::Removed(name) => _ = (certificates.remove(&name), all_users.remove(&name)),
             Update::Secret {
                 name,
                 users: Some(users),
@@ -65,13 +67,14 @@ async fn stream(
                 let new = caravel_host::blocking(|| {
                     certificate::from_pem(chain.as_bytes(), key.as_bytes())
                 });
-                // Keep the last good certificate. The leader reports the broken one on the Ingress.
+                // If the new certificate is invalid, keep the last good one. The Ingress controller
+                // reports the error on the Ingress.
                 let last_good = || loaded.borrow().as_ref()?.get(&name).cloned();
                 let key = new
                     .ok()
                     .map(|parsed| Arc::new(parsed.key))
                     .or_else(last_good);
-                all.extend(key.map(|key| (name, key)));
+                certificates.extend(key.map(|key| (name, key)));
             }
         }
         has_changed = true;

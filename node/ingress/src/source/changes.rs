@@ -1,8 +1,9 @@
-//! Compiles Ingresses as the watch delivers them, and keeps only the latest version of each until
-//! it is applied to the routing table.
+//! Compiles Ingresses into routing `Rules` as the watch delivers them. Until the routing table is
+//! next updated, only the latest version of each Ingress is kept.
 //!
-//! So a namespace that keeps changing its Ingresses builds up no queue. One update of the table
-//! handles each Ingress at most once, and the namespace's memory budget bounds their total size.
+//! A namespace that keeps changing its Ingresses therefore builds up no queue. One update of the
+//! table handles each Ingress at most once, and a per-namespace memory limit bounds the total size
+//! of the rules.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -34,6 +35,7 @@ struct Pending {
     known: HashSet<ObjectName>,
     /// During a relist, the known Ingresses that have not appeared in it yet.
     unlisted: HashSet<ObjectName>,
+    /// Whether the watch has completed its first list.
     is_listed: bool,
 }
 
@@ -53,6 +55,7 @@ impl Changes {
         };
         match event {
             Event::Apply(ingress) | Event::InitApply(ingress) => {
+                // The result is `None` for an Ingress of another class.
                 let rules = Rules::of(&ingress);
                 self.pending.lock().set(name(&ingress), rules);
             }

@@ -1,5 +1,5 @@
 //! Polls the files in which the node's daemon describes how to reach the other nodes. The files are
-//! in the parent of the proxy's run directory.
+//! in the parent of the Ingress proxy's run directory.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -9,9 +9,11 @@ use caravel_host::blocking;
 use k8s_openapi::serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep_until};
 
-/// The nodes whose `hostNetwork` endpoints are dialed at a bridge address (ADR 80). It exists only while pod traffic is encrypted.
+/// The file that lists the nodes whose `hostNetwork` endpoints must be dialed at the address of the
+/// node's pod bridge, instead of the node's IP (ADR 80). It exists only while pod traffic is
+/// encrypted.
 pub const BRIDGE_ADDRESSES: &str = "bridge-addresses.json";
-/// The nodes that no longer answer probes (ADR 89).
+/// The file that lists the nodes that no longer answer probes (ADR 89).
 const UNREACHABLE_NODES: &str = "unreachable-nodes.json";
 
 pub(crate) struct DaemonFile {
@@ -39,8 +41,8 @@ impl DaemonFile {
         }
     }
 
-    /// Waits until the file changes, and returns its new content. An unreadable or invalid file is
-    /// ignored. Cancel-safe.
+    /// Waits until the file changes, and returns its new content. A deleted file yields the
+    /// default value, and an unreadable or invalid file is ignored. Cancel-safe.
     pub async fn changed<T: DeserializeOwned + Default>(&mut self) -> T {
         loop {
             sleep_until(self.due).await;

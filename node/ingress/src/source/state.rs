@@ -1,5 +1,5 @@
-//! The proxy's view of the cluster. Each change replaces the whole snapshot, except that the pods
-//! of a Service are updated in place.
+//! The Ingress proxy's view of the cluster. Each change replaces the whole `State`, except that the
+//! pods of a Service are updated in place.
 
 use std::sync::Arc;
 
@@ -30,6 +30,7 @@ impl State {
         matches!(port, 80 | 443) && self.has_ingresses || self.gateways.ports.contains_key(&port)
     }
 
+    /// Whether the proxy has an Ingress or a Gateway to serve.
     pub fn is_needed(&self) -> bool {
         self.has_ingresses || self.gateways.exist
     }

@@ -29,6 +29,7 @@ pub(crate) struct Line<'a> {
 #[derive(Default)]
 pub(crate) struct AccessLog(Mutex<Second>);
 
+/// The current one-second window of the rate limit.
 #[derive(Default)]
 struct Second {
     end: Option<Instant>,
@@ -52,7 +53,7 @@ impl AccessLog {
     }
 
     /// Whether the namespace is within its rate. The first call in a new second also logs how many
-    /// lines the previous one dropped.
+    /// lines were dropped in the previous second.
     fn admits(&self, namespace: &str, now: Instant) -> bool {
         let mut second = self.0.lock();
         let mut ended = HashMap::new();
@@ -86,6 +87,7 @@ fn truncate(text: &str, bytes: usize) -> &str {
 mod tests {
     use super::*;
 
+    /// Each namespace has its own rate limit, and a long path is truncated.
     #[test]
     fn each_namespace_has_its_own_rate_of_bounded_lines() {
         let (log, start) = (AccessLog::default(), Instant::now());

@@ -1,4 +1,5 @@
-//! Tracks which pods have open requests, so that scaling in can spare them (ADR 62).
+//! Tracks the pods to which the Ingress proxy has open requests. These pods are reported, so that a
+//! scale-down can remove other pods first (ADR 62).
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -10,15 +11,16 @@ use caravel_scrape::changes::MAX_ITEMS;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A pod counts as busy after this time. A shorter request finishes within the pod's grace period,
-/// and would only cause needless reports.
+/// A pod counts as busy once it has had open requests for this long. A shorter request finishes
+/// within the pod's grace period, and would only cause needless reports.
 const BUSY_AFTER: Duration = Duration::from_secs(1);
 
-/// One worker's open requests by pod: since when the pod has had any, and how many it has.
+/// The open requests of one worker of the proxy, by pod IP. Each value is the time since which the
+/// pod has had open requests, and their current number.
 #[derive(Clone, Default)]
 pub(crate) struct OpenRequests(Arc<Mutex<BTreeMap<IpAddr, (Instant, usize)>>>);
 
-/// A request or a tunnel, which is open until this is dropped.
+/// A request or a tunnel, which counts as open until this value is dropped.
 pub(crate) struct OpenRequest {
     all: OpenRequests,
     pod: IpAddr,

@@ -1,5 +1,5 @@
 //! Tracks the load on each Service port for autoscaling, and which ports have had recent requests
-//! (ADR 62).
+//! (ADR 62). The *reporter* is the task that samples this load and sends it to the node's daemon.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -10,15 +10,17 @@ use caravel_api::ObjectName;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The load on one Service port. It exists while a route uses the port, even if the pods change.
+/// The load on one Service port. This value exists as long as a route uses the port, even if the
+/// pods change.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
     pub service: ObjectName,
+    /// The pods that could not be reached.
     pub failures: crate::pool::balancer::Failures,
     pub pods: watch::Sender<Pods>,
-    /// Whether a pod has accepted a connection since the Service last had none.
+    /// Whether a pod has accepted a connection since the Service last had no pods.
     pub is_listening: AtomicBool,
-    /// Held by the one waiting request that tries to connect to a pod.
+    /// Of the requests that wait for a pod, only the one that holds this lock tries to connect.
     pub probe: tokio::sync::Mutex<()>,
     /// The requests that have arrived since the last sample.
     pub requests: AtomicU64,
@@ -26,12 +28,11 @@ pub(crate) struct Load {
     pub open: AtomicU64,
     /// The requests that wait for the Service to be scaled up from zero.
     pub waiting: AtomicU64,
-    /// Whether the reporter, the task that sends load reports to the node's daemon, samples this
-    /// port or is about to.
+    /// Whether the reporter is sampling this port, or has been asked to.
     pub is_sampled: AtomicBool,
 }
 
-/// The latest endpoints, for requests that wait.
+/// The port's current endpoints, which waiting requests watch.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Pods {
     /// Whether the Service scales to zero, and is scaled up when a request waits for it.
@@ -73,7 +74,7 @@ impl Load {
 pub(crate) struct Loads {
     /// The ports that were idle and now have a request.
     pub started: Mutex<Vec<Arc<Load>>>,
-    /// Whether a Service has got its first waiting request.
+    /// Whether a request has begun to wait for a Service that had no waiting request before.
     pub is_urgent: AtomicBool,
     pub changed: Notify,
 }
@@ -85,6 +86,7 @@ pub(crate) struct Open(Arc<Load>);
 pub(crate) struct Waiting<'a>(&'a Load);
 
 impl Loads {
+    /// Counts a new request, and asks the reporter to sample its port.
     pub fn open(&self, load: &Arc<Load>) -> Open {
         load.requests.fetch_add(1, SeqCst);
         load.open.fetch_add(1, SeqCst);

@@ -1,9 +1,11 @@
-//! Reports load to the node's daemon for autoscaling (ADR 62). A report is sent at once when
-//! requests wait for a Service that is scaled to zero, traffic rises sharply, or a pod becomes
-//! busy.
+//! Reports the Ingress proxy's load to the node's daemon, for autoscaling (ADR 62). The daemon
+//! connects to a Unix socket and waits for one report, which comes after `LOAD_PERIOD` at the
+//! latest. The report is sent at once when requests wait for a Service that is scaled to zero, when
+//! traffic rises sharply, or when a pod becomes *busy*, which means that it has had open requests
+//! for a second.
 //!
-//! The load of a Service port is sampled once per *tick*, but only while the port has had recent
-//! requests. So an idle proxy samples nothing.
+//! The load of a Service port is sampled once per `TICK`, but only while the port has had recent
+//! requests. An idle proxy therefore samples nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,26 +28,32 @@ use crate::telemetry::load::{Load, Loads};
 const REQUESTS_MARGIN: f64 = 2.5;
 const OPEN_MARGIN: f64 = 1.5;
 
+/// A Service port that is being sampled.
 struct Sampled {
+    /// The port's counters, which the requests update.
     load: Arc<Load>,
+    /// Detects a sharp rise in the requests per tick.
     requests: Detector,
+    /// Detects a sharp rise in the requests in flight.
     open: Detector,
     idle_ticks: usize,
     was_in_use: bool,
 }
 
 impl Sampled {
-    /// Whether to report the Service as in use, which keeps it from being scaled to zero. Only
-    /// Services that can scale to zero are reported, for as long as they are sampled. That is
-    /// longer than the interval between two scrapes, so the last request is scraped before the
-    /// Service is scaled down. Otherwise the scrape would scale it up again.
+    /// Whether to report the Service as in use, which keeps it from being scaled to zero. A
+    /// Service that can scale to zero (`can_sleep`) is in use for as long as it is sampled.
+    ///
+    /// Sampling outlasts the last request by more than the interval between two metrics scrapes.
+    /// The autoscaler therefore sees that request before it scales the Service to zero. If it saw
+    /// the request only afterwards, it would scale the Service up again.
     fn is_in_use(&self) -> bool {
         self.load.pods.borrow().can_sleep
     }
 
     /// Returns whether to keep sampling the port, and otherwise marks it as not sampled. A request
-    /// that arrives at the same moment is not lost: either it is seen here, or it sees the cleared
-    /// mark and registers the port again.
+    /// that arrives at the same moment is not lost: either this function sees the request, or the
+    /// request sees that `is_sampled` is false and registers the port again.
     fn keep_or_retire(&self) -> bool {
         if self.idle_ticks < REMEMBERED_TICKS {
             return true;
@@ -58,16 +66,19 @@ impl Sampled {
 #[derive(Default)]
 struct Reporter {
     sampled: Vec<Sampled>,
+    /// The Services whose traffic has risen sharply since the last report.
     risen: BTreeSet<ObjectName>,
+    /// Each worker thread's open requests, by pod.
     requests: Vec<OpenRequests>,
-    /// The busy pods of the last report. A pod that becomes idle does not trigger a new one.
+    /// The busy pods of the last report. A pod that becomes idle does not trigger a new report.
     reported_busy: BTreeSet<IpAddr>,
     /// Whether a report should be sent at once.
     has_news: bool,
 }
 
 impl Reporter {
-    fn adopt(&mut self, loads: &Loads) {
+    /// Starts to sample the ports that were idle and now have a request.
+    fn start_sampling(&mut self, loads: &Loads) {
         self.has_news |= loads.is_urgent.swap(false, SeqCst);
         let started = std::mem::take(&mut *loads.started.lock());
         self.sampled.extend(started.into_iter().map(|load| Sampled {
@@ -140,7 +151,8 @@ impl Reporter {
     }
 }
 
-/// Serves the load socket. A replacement process takes over its path. Never returns.
+/// Serves the Unix socket for load reports. A new proxy process that replaces this one takes over
+/// the socket's path. Never returns.
 pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>, requests: Vec<OpenRequests>) {
     let listener = crate::telemetry::traffic::bind(&run_dir.join(LOAD_SOCKET)).await;
     let mut ticks = interval(TICK);
@@ -156,7 +168,7 @@ pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>, requests: Vec<Ope
                 Ok((stream, _)) => (daemon, due) = (Some(stream), Instant::now() + LOAD_PERIOD),
                 Err(_) => sleep(TICK).await,
             },
-            () = loads.changed.notified() => reporter.adopt(&loads),
+            () = loads.changed.notified() => reporter.start_sampling(&loads),
             _ = ticks.tick(), if !reporter.sampled.is_empty() => reporter.tick(),
             () = sleep_until(due), if daemon.is_some() => reporter.has_news = true,
         }
@@ -175,10 +187,12 @@ mod tests {
         let (loads, mut reporter) = (Loads::default(), Reporter::default());
         let [sleeper, plain] =
             ["sleeper", "plain"].map(|name| Load::of(&ObjectName::new("a", name)));
+        // Only `sleeper` can scale to zero. In `in_use`, the flag says whether a request is
+        // waiting.
         sleeper.publish(true, &[]);
         let (request, waiting) = (loads.open(&sleeper), loads.wait(&sleeper, 1));
         (0..10).for_each(|_| drop(loads.open(&plain)));
-        reporter.adopt(&loads);
+        reporter.start_sampling(&loads);
         assert!(reporter.has_news);
         assert_eq!(reporter.report().in_use, [(sleeper.service.clone(), true)]);
         drop(waiting);
@@ -191,7 +205,7 @@ mod tests {
         assert_eq!(reporter.report().in_use, []);
         assert!(reporter.sampled.is_empty());
         drop(loads.open(&sleeper));
-        reporter.adopt(&loads);
+        reporter.start_sampling(&loads);
         assert_eq!(reporter.report().in_use.len(), 1);
     }
 

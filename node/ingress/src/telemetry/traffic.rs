@@ -1,8 +1,8 @@
 //! Counts the requests from each Ingress or route to each of its Services, and serves the counts to
 //! the node's daemon.
 //!
-//! A *counter* is the total for one such pair. Each worker counts in its own *tally*, so that
-//! requests share no lock between workers.
+//! A *counter* holds the total for one pair of an Ingress or route and a Service. Each worker
+//! thread counts in its own *tally* of that counter, so that workers do not contend for a lock.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,15 +26,15 @@ const REFUSED_IN_FLIGHT: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct Counter(Mutex<(Counts, Vec<Arc<Tally>>)>);
 
-/// One worker's tallies, keyed by the memory address of their counter. Each entry holds the
-/// counter, so that address cannot be reused.
+/// One worker's tallies, keyed by the memory address of their counter. Each entry keeps its counter
+/// alive, so the address cannot be reused.
 #[derive(Default)]
 pub(crate) struct Tallies(Mutex<BTreeMap<usize, CounterTally>>);
 
 type CounterTally = (Arc<Counter>, Arc<Tally>);
 
 #[derive(Default)]
-pub(crate) struct Tally(Mutex<Running>);
+pub(crate) struct Tally(Mutex<TallyState>);
 
 #[derive(Clone, Copy, Default)]
 struct Counts {
@@ -43,13 +43,13 @@ struct Counts {
     requests: [u64; 5],
     /// The total time until the response headers, in microseconds.
     micros: u64,
-    /// The sum of all requests' durations. Its growth over time gives the average concurrency, and
-    /// unlike a gauge it includes the requests between two samples.
+    /// The sum of all requests' durations. Its rate of growth is the average concurrency. Unlike a
+    /// gauge, it includes the requests that begin and end between two samples.
     in_flight: Duration,
 }
 
 #[derive(Default)]
-struct Running {
+struct TallyState {
     counts: Counts,
     open: u32,
     /// The time up to which `counts.in_flight` is summed.
@@ -66,7 +66,7 @@ impl Counts {
     }
 }
 
-impl Running {
+impl TallyState {
     /// Adds the time since the last call to `in_flight`, once for each open request.
     fn advance(&mut self) -> &mut Self {
         let now = Instant::now();
@@ -77,7 +77,7 @@ impl Running {
     }
 }
 
-/// A request is in flight until this is dropped.
+/// A guard that counts a request as in flight until the guard is dropped.
 pub(crate) struct InFlight(Arc<Tally>);
 
 impl Drop for InFlight {
@@ -86,8 +86,8 @@ impl Drop for InFlight {
     }
 }
 
-/// A request that is counted when this is dropped. If it has no response by then, the client has
-/// disconnected, which counts as nginx's status 499.
+/// A guard that records a request's status and latency when it is dropped. If the request has no
+/// response by then, the client has disconnected, which counts as nginx's status 499.
 pub(crate) struct Arrival<'a> {
     tally: &'a Tally,
     at: Instant,
@@ -114,8 +114,8 @@ impl Tally {
         InFlight(self.clone())
     }
 
-    /// Counts a refused request as briefly in flight. Overload can make every pod unready, and the
-    /// Service must not then look idle to an autoscaler.
+    /// Counts a request that was refused for lack of ready pods as briefly in flight. Overload can
+    /// make every pod unready, and the Service must not then look idle to an autoscaler.
     pub fn refused(&self) {
         self.0.lock().counts.in_flight += REFUSED_IN_FLIGHT;
     }
@@ -179,8 +179,8 @@ impl Counter {
     }
 }
 
-/// Binds a Unix socket, replacing that of an earlier proxy. If that fails, it logs a warning and
-/// never returns.
+/// Binds a Unix socket, replacing any socket that an earlier proxy has left. If binding fails, this
+/// function logs a warning and never returns.
 pub(crate) async fn bind(path: &Path) -> UnixListener {
     _ = std::fs::remove_file(path);
     match UnixListener::bind(path) {

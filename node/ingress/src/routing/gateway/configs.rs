@@ -1,5 +1,6 @@
-//! Watches the ConfigMaps in which the leader publishes each Gateway and route. Only the latest
-//! version of each is kept until it is applied to the routing table.
+//! Watches the ConfigMaps in which the leading server publishes the configuration of each Gateway
+//! and route. Changes are buffered until the routing table takes them, and only the latest version
+//! of each ConfigMap is kept.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,10 +20,12 @@ pub(crate) struct Configs {
     /// The watch. It starts only once Gateways are in use, because API servers of an earlier
     /// release would refuse it.
     events: Option<BoxStream<'static, Event<ConfigMap>>>,
-    /// The changed configurations, with `None` for one to remove.
+    /// The changed configurations by ConfigMap name. `None` means that the configuration is to be
+    /// removed.
     pending: HashMap<String, Option<Config>>,
+    /// The names of all ConfigMaps that exist, as far as the watch has shown.
     known: HashSet<String>,
-    /// During a relist, the known ConfigMaps that have not appeared in it yet.
+    /// During a relist, the known ConfigMaps that have not been listed again yet.
     unlisted: HashSet<String>,
     is_listed: bool,
     /// The hosts that Gateways and routes ask for on ports 80 and 443, which Ingresses use too.
@@ -40,6 +43,7 @@ impl Configs {
         });
     }
 
+    /// Whether the initial list is complete, or no watch is needed.
     pub fn is_listed(&self) -> bool {
         self.is_listed || self.events.is_none()
     }
@@ -54,6 +58,8 @@ impl Configs {
             Some(Event::Apply(object) | Event::InitApply(object)) => {
                 let name = object.metadata.name.unwrap_or_default();
                 let mut data = object.data.unwrap_or_default();
+                // Besides the configuration at `KEY`, the ConfigMap names its Gateway or route (the
+                // `source`), and has a record of the hosts that this object wants on shared ports.
                 let record = data.get(shared_ports::KEY);
                 let record = record.and_then(|json| serde_json::from_str(json).ok());
                 self.shared_ports

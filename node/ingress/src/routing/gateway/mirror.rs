@@ -1,5 +1,6 @@
-//! Request mirroring: sends a copy of a request to another Service, and discards the response. A
-//! slow mirror loses its copy instead of delaying the original request.
+//! Request mirroring: sends a copy of a request to another Service, the *mirror*, and discards the
+//! response. If the mirror is slow, the copy is aborted, so that the original request is not
+//! delayed.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -81,6 +82,7 @@ impl Mirrors {
     }
 }
 
+/// Splits a body into the one for the original request, and a copy for the mirror.
 fn tee(inner: Body, permit: &Permit) -> (Body, Body) {
     let (sender, receiver) = mpsc::channel::<Part>(FRAMES);
     let frames = futures::stream::unfold(
@@ -109,10 +111,12 @@ struct Tee {
 }
 
 impl Tee {
+    /// Sends a chunk, or the end of the body, to the mirror. The channel is closed after the end,
+    /// or as soon as the memory pool or the channel is full.
     fn pass_on(&mut self, part: Option<&Bytes>) {
         self.copy.take_if(|(sender, permit)| {
             // Copy the data. The original buffer counts against the client's memory limit until it
-            // is dropped, and a slow mirror must not prolong that.
+            // is dropped, and a slow mirror must not keep it alive.
             let copy = part.map(|data| Bytes::copy_from_slice(data));
             permit.grow(part.map_or(0, Bytes::len)).is_err()
                 || sender.try_send(copy).is_err()

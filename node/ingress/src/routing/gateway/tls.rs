@@ -1,5 +1,8 @@
 //! The TLS settings of a Gateway's port: its listeners' certificates, the validation of client
-//! certificates, and the certificate that it presents to backends.
+//! certificates, and the certificate that the Gateway presents to backends.
+//!
+//! A [`Frontend`] is one port of a Gateway, and its `uid` is the Gateway's. [`LoadedCertificates`]
+//! holds the node's certificates by Secret, or `None` until the first set has arrived.
 
 use std::sync::Arc;
 
@@ -14,8 +17,9 @@ use super::Frontend;
 use crate::source::certificates::LoadedCertificates;
 
 impl Frontend {
-    /// Whether a connection that was accepted with the settings `earlier` is still valid. Since its
-    /// handshake, the port may have passed to another Gateway, or its client CA may have changed.
+    /// Whether a connection that was accepted with the settings `earlier` is still valid. After the
+    /// connection's handshake, another Gateway may have taken over the port, or the CA for client
+    /// certificates may have changed.
     pub fn accepts_clients_of(&self, earlier: &Self) -> bool {
         std::ptr::eq(self, earlier)
             || self.uid == earlier.uid && self.port.client_ca == earlier.port.client_ca
@@ -34,6 +38,8 @@ impl Frontend {
         Some(tls.with_certificate(certificates.borrow().as_ref()?.get(secret)?.clone()))
     }
 
+    /// Returns the rustls configuration for `listener`, or `None` if the listener has no
+    /// certificate or the CA for client certificates is unusable.
     pub fn server_config(
         &self,
         listener: &Listener,
@@ -67,6 +73,7 @@ impl Frontend {
             }
             Some(Arc::new(config))
         };
+        // The port caches two configurations: at index 0 for TLS listeners, and at 1 for HTTPS.
         self.tls[usize::from(is_https)].get_or_init(build).clone()
     }
 }
@@ -83,8 +90,8 @@ impl std::fmt::Debug for Resolver {
 }
 
 impl ResolvesServerCert for Resolver {
-    /// Picks the listener's certificate that the client supports and that matches the SNI, or else
-    /// its first one.
+    /// Finds the listener for the SNI, and picks one of its certificates that matches the SNI and
+    /// that the client supports. If there is none, picks the listener's first certificate.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
         let all = self.certificates.borrow().clone()?;

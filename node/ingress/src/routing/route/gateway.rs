@@ -1,5 +1,8 @@
-//! Builds the `Route` for a rule of an HTTPRoute or a GRPCRoute, with the filters of the rule and
-//! of the chosen backend.
+//! Matches a request against the HTTPRoutes, GRPCRoutes and TLSRoutes of a Gateway's listener.
+//!
+//! The result for an HTTP request is a `Route`: the timeouts and changes that the proxy applies to
+//! the request, built from the matching rule and the chosen backend. A `Page` is an error response
+//! from the proxy itself.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -36,9 +39,11 @@ pub(crate) struct Listener<'a> {
 
 impl<'a> Listener<'a> {
     /// Matches a request. `path` is its normalized path, and `readings` are other ways in which a
-    /// backend might interpret it. A *guard* is a rule that sends its requests to no backend, for
-    /// example to hide `/admin`. The request is refused if a reading matches a guard but `path`
-    /// does not.
+    /// backend might interpret that path.
+    ///
+    /// A *guard* is a rule that sends its requests to no backend, for example to hide `/admin`. So
+    /// that no spelling bypasses a guard, the request is refused if a reading matches a guard but
+    /// `path` does not.
     pub fn find(
         &self,
         request: &Variables<'_>,
@@ -86,7 +91,8 @@ impl<'a> Listener<'a> {
 
     fn route(&self, found: &Found<'a, Vec<Target>>, url: Url<'_>) -> Result<Matched<'a>, Page> {
         let (rule, is_grpc) = (found.rule, found.compiled.route.is_grpc);
-        // gRPC clients map 503 to UNAVAILABLE, which the Gateway API prescribes for them.
+        // The Gateway API prescribes UNAVAILABLE for gRPC requests, and gRPC clients map 503 to
+        // that code.
         let failure = |text| {
             if is_grpc {
                 Page::unavailable(text)
@@ -104,7 +110,8 @@ impl<'a> Listener<'a> {
             timeout: match rule.timeout_ms {
                 None if !is_grpc => IDLE_TIMEOUT,
                 None | Some(0) => LONG_IDLE_TIMEOUT,
-                // Longer than the deadline, so that the deadline expires first.
+                // The rule's timeout becomes the `deadline` of the whole request. The idle timeout
+                // is longer, so that the deadline expires first.
                 Some(millis) => Duration::from_millis(millis) + IDLE_TIMEOUT,
             },
             deadline: rule
@@ -113,6 +120,7 @@ impl<'a> Listener<'a> {
                 .map(Duration::from_millis),
             changes: Vec::new(),
         };
+        // Pick a backend at random, by weight.
         let backend = choose(&rule.backends, |total| {
             caravel_host::random::range(0..total)
         });
@@ -129,7 +137,7 @@ impl<'a> Listener<'a> {
                     ))
                 }
                 Filter::Cors(cors) => route.cors = route.cors.or(Some((cors, StatusCode::OK))),
-                Filter::Redirect(first) => redirect = redirect.or(Some(first)),
+                Filter::Redirect(settings) => redirect = redirect.or(Some(settings)),
                 Filter::RequestHeaders(headers) => changes.push(Change::RequestHeaders(headers)),
                 Filter::ResponseHeaders(headers) => changes.push(Change::ResponseHeaders(headers)),
                 Filter::Rewrite(rewrite) => {
@@ -145,9 +153,9 @@ impl<'a> Listener<'a> {
                 }
                 Filter::Mirror {
                     service,
-                    share: [part, whole],
+                    share: [numerator, denominator],
                 } => {
-                    if caravel_host::random::range(0..*whole.max(&1)) < *part {
+                    if caravel_host::random::range(0..*denominator.max(&1)) < *numerator {
                         changes.extend(self.destination(found, *service).map(Change::Mirror));
                     }
                 }
@@ -196,6 +204,9 @@ impl<'a> Listener<'a> {
         ))
     }
 
+    /// The destination for the Service at the index `service` among the route's Services. Returns
+    /// `None` if there is no such Service, or if the Gateway's client certificate is needed but not
+    /// yet loaded.
     fn destination(
         &self,
         found: &Found<'a, Vec<Target>>,

@@ -10,9 +10,11 @@ use crate::proxy::{body, headers};
 use crate::routing::destination::Destination;
 use crate::routing::routes::Routes;
 
-/// Matches a request. `path` is its normalized path, and `readings` are other ways in which a
-/// backend might interpret it. The request is refused if one of those matches a rule of another
-/// Ingress that has a *guard*: an annotation that restricts access, such as authentication.
+/// Matches a request. Returns its route, with either a backend or a response from the proxy itself.
+///
+/// `path` is the request's normalized path, and `readings` are other ways in which a backend might
+/// interpret that path. A *guard* is an annotation that restricts access, such as authentication.
+/// The request is refused if a reading matches a guarded rule of a different Ingress.
 pub(crate) fn find<'a>(
     routes: &'a Routes,
     request: &Variables<'_>,
@@ -30,6 +32,7 @@ pub(crate) fn find<'a>(
             other.refusal.is_some() || !guards.admits(request.client) || guards.checks_requests();
         is_guarded && *other.backend.ingress != *owner
     });
+    // `claims_https` is true if a load balancer in front says that it has terminated TLS.
     let wants_https = || {
         options.force_ssl_redirect && !headers::claims_https(request.head)
             || options.ssl_redirect && routes.table.has_secret(&owner.namespace, request.host)
@@ -68,17 +71,20 @@ pub(crate) fn find<'a>(
     {
         return Ok((route, Err(answer)));
     }
-    let backend = rewritten.unwrap_or_else(|| backend(routes, &rule, request));
+    let backend = rewritten.unwrap_or_else(|| choose_backend(routes, &rule, request));
     let destination = routes.target(backend).map(|target| Destination {
         upstream: &target.upstream,
         counter: &target.counter,
         tls: options.backend_tls.then(BackendTls::unverified),
         is_grpc: options.is_grpc,
+        // Cookie affinity is one of the optional `features`. Without them, no key is needed.
         affinity_key: options.features.as_ref().map_or(0, |_| backend.key()),
     });
     Ok((route, destination.ok_or_else(|| NOT_FOUND.into())))
 }
 
+/// Adds the annotations' header edits and path rewrite to `changes`. The error is a response that
+/// the proxy sends instead of forwarding the request.
 fn apply_annotations(
     rule: &rules::Route<'_>,
     request: &Variables<'_>,
@@ -102,7 +108,7 @@ fn apply_annotations(
 
 /// Chooses between the canary, the rule's own backend and its `default-backend` annotation. A
 /// client with an affinity cookie stays with the backend that it had before.
-fn backend<'a>(
+fn choose_backend<'a>(
     routes: &'a Routes,
     rule: &rules::Route<'a>,
     request: &Variables<'_>,
@@ -121,16 +127,15 @@ fn backend<'a>(
             .features
             .as_ref()
             .and_then(|features| features.affinity.as_ref());
-        let sticks = |backend: &Backend| {
+        let has_cookie_for = |backend: &Backend| {
             affinity.is_some_and(|cookie| cookie.is_for(request, backend.key()))
         };
         let is_for_canary = || {
-            canary
-                .options
-                .canary()
-                .is_some_and(|share| share.takes(request, caravel_host::random::value()))
+            canary.options.canary().is_some_and(|canary_rule| {
+                canary_rule.takes(request, caravel_host::random::value())
+            })
         };
-        if !sticks(main) && (sticks(canary) || is_for_canary()) {
+        if !has_cookie_for(main) && (has_cookie_for(canary) || is_for_canary()) {
             return canary;
         }
     }
@@ -145,6 +150,7 @@ fn refused(why: Refusal) -> Page {
             Page::bad_request("the path is too long for this host's regular expressions\n")
         }
         Refusal::LineBreak => Page::bad_request("the path must not contain a line break\n"),
+        // The Ingress has a guard that cannot be enforced.
         Refusal::Closed => FORBIDDEN,
     }
 }

@@ -1,5 +1,6 @@
 //! The runtime state that Ingress annotations need: rate limiters, DNS caches and authentication
-//! Services. Each namespace has its own, so that none can displace another's.
+//! Services. Each namespace, called a *tenant*, has its own limiter and cache, so that one
+//! namespace cannot evict the entries of another.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use crate::routing::upstreams::{UpstreamSlot, Upstreams};
 #[derive(Clone, Default)]
 pub(crate) struct Tenants {
     namespaces: imbl::HashMap<String, Arc<Tenant>>,
-    /// The Service that an Ingress's `auth-url` names.
+    /// For each Ingress, the endpoints of the Service that its `auth-url` names.
     auth_services: imbl::HashMap<Arc<ObjectName>, UpstreamSlot>,
 }
 
@@ -35,7 +36,8 @@ impl Tenants {
         self.auth_services.get(ingress)
     }
 
-    /// Updates the state after the Ingress `name` has changed in `table`.
+    /// Updates the state after the Ingress `name` has changed in `table`. `old` is its previous
+    /// version. `upstreams` holds the endpoints of each Service port, with a reference count.
     pub(super) fn update(
         &mut self,
         table: &Table,
@@ -46,6 +48,7 @@ impl Tenants {
     ) {
         self.auth_services.remove(name);
         match table.get(name) {
+            // Only an Ingress with optional features, such as authentication, needs this state.
             Some(new) if new.options.features.is_some() => {
                 self.namespaces.entry(name.namespace.clone()).or_default();
                 if let Some((service, port)) = auth_service(new) {
@@ -53,6 +56,7 @@ impl Tenants {
                     self.auth_services.insert(new.name.clone(), slot);
                 }
             }
+            // Drop the namespace's state if it has no other Ingress with served rules.
             _ if table.cost_of_others(name) == 0 => _ = self.namespaces.remove(&name.namespace),
             _ => {}
         }
@@ -62,6 +66,7 @@ impl Tenants {
     }
 }
 
+/// The Service and port of the Ingress's external authentication, if `auth-url` names a Service.
 fn auth_service(rules: &Rules) -> Option<(&ObjectName, Port)> {
     let url = &rules.options.features.as_ref()?.external.as_ref()?.url;
     Some((&url.service.as_ref()?.0, Port::Number(url.port().into())))

@@ -18,6 +18,7 @@ fn rule(host: &str, paths: impl IntoIterator<Item = (String, String)>) -> Value 
 /// No Ingress takes more memory than its estimated cost.
 #[test]
 fn no_ingress_takes_more_memory_than_its_price() {
+    // `each` builds 1,000 items, and `hostless` one rule without a host that has 1,000 paths.
     let each = |item: &dyn Fn(usize) -> Value| Value::from_iter((0..1000).map(item));
     let hostless =
         |path: &dyn Fn(usize) -> (String, String)| json!([rule("", (0..1000).map(path))]);
@@ -64,8 +65,10 @@ fn no_ingress_takes_more_memory_than_its_price() {
         };
         let ingresses = Vec::from_iter((0..count).map(ingress));
         let (mut routes, mut upstreams) = (Routes::default(), Upstreams::default());
+        // `ALLOCATED` counts the bytes that this thread has allocated and not freed.
         let (before, mut cost) = (ALLOCATED.get(), 0);
         for rules in ingresses.iter().filter_map(Rules::of) {
+            // `extras` is the cost of nginx snippets and aliases, which have a separate budget.
             cost += rules.cost + rules.extras;
             let name = rules.name.clone();
             routes.set(&name, Some(rules), &mut upstreams, &ServiceIndex::default());

@@ -1,5 +1,5 @@
-//! Tests that an idle HTTP/1 connection releases its buffers, and that no data is lost when it
-//! does.
+//! Tests that an idle HTTP/1 connection releases its buffers, and that releasing them loses no
+//! data.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -14,6 +14,8 @@ use crate::allocations::ALLOCATED;
 #[tokio::test]
 async fn an_idle_connection_holds_no_buffers() {
     const COUNT: usize = 200;
+    // Start a proxy whose host `b` responds with `ok`. `ALLOCATED` counts the bytes in use. The
+    // baseline is taken after the first connection, to exclude one-time allocations.
     let (proxy, _) = scripted(&[]).await;
     let (mut clients, mut before) = (Vec::with_capacity(COUNT + 1), None);
     for _ in 0..=COUNT {
@@ -28,8 +30,9 @@ async fn an_idle_connection_holds_no_buffers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_are_answered_once_each_wherever_the_client_pauses() {
-    // The bodies would get a 400 if they were taken for requests.
+async fn each_request_gets_one_response_no_matter_where_the_client_pauses() {
+    // No route has the host `none`, so each request gets a 404. A body would get a 400 if it were
+    // mistaken for a request.
     let requests = [
         "GET / HTTP/1.1\r\nHost: none\r\n\r\n",
         "HEAD / HTTP/1.1\r\nHost: none\r\n\r\n",
@@ -46,7 +49,7 @@ async fn requests_are_answered_once_each_wherever_the_client_pauses() {
         let random = &mut StdRng::seed_from_u64(seed);
         let count = random.random_range(0..40);
         let text = String::from_iter((0..count).map(|_| *requests.choose(random).unwrap()));
-        // The request after the last one must not be answered.
+        // `last` closes the connection, so the request after it must not be answered.
         let text = [requests[0], &text, last, requests[0]].concat();
         let (mut client, mut rest) = (peers.connect(), text.as_bytes());
         while !rest.is_empty() {

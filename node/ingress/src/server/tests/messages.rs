@@ -1,5 +1,7 @@
-//! Tests the exact bytes that reach a backend and a client. `tests/proxy` compares many more
-//! messages with nginx.
+//! Tests the exact bytes that reach a backend and a client. `tests/proxy` compares the proxy with
+//! nginx for many more messages.
+//!
+//! The `2` in `connect(2, ..)` and similar calls makes the client connect from 127.0.0.2.
 
 use tokio::io::AsyncWriteExt as _;
 
@@ -7,8 +9,8 @@ use super::*;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// Starts a proxy whose host `a` routes to `others` and to the returned listener, at which the test
-/// plays the pod. The host `b` has an ordinary pod, which responds with `ok`.
+/// Starts a proxy whose host `a` routes to `others` and to the returned listener, on which the test
+/// acts as the pod. The host `b` has an ordinary pod, which responds with `ok`.
 pub(super) async fn scripted(others: &[SocketAddr]) -> (SocketAddr, TcpListener) {
     let (proxy, state, _) = start(Clients::default(), Backends::default(), false).await;
     let (listener, address) = listen().await;
@@ -36,9 +38,9 @@ pub(super) async fn read_until(stream: &mut TcpStream, end: &str) -> String {
 }
 
 #[tokio::test]
-async fn messages_change_only_as_they_must() {
-    // Columns: a request, part of what the backend gets, its response, and part of what the client
-    // gets.
+async fn messages_are_forwarded_with_only_the_necessary_changes() {
+    // Columns: a request, part of what the backend gets, the backend's response, and part of what
+    // the client gets.
     #[rustfmt::skip] // a table
     let cases = [
         ("GET / HTTP/1.1\r\nx-aMz: 1", "x-aMz: 1", "200 OK\r\nx-amz-meta: 1", "x-amz-meta: 1"),
@@ -66,7 +68,8 @@ async fn messages_change_only_as_they_must() {
 #[tokio::test]
 async fn a_request_that_cannot_be_parsed_gets_a_400_with_the_reason() {
     let (proxy, _) = scripted(&[]).await;
-    // Columns: the number of valid requests before it on the connection, and the invalid target.
+    // Columns: the number of valid requests that are sent first on the connection, and the invalid
+    // request's target.
     for (earlier, target) in [(0, &b"/a`b"[..]), (1, b"/?a=\xe9"), (2, b"/?a=<")] {
         let mut client = connect(2, proxy).await;
         for _ in 0..earlier {
@@ -150,6 +153,7 @@ async fn a_grpc_call_loses_the_trailers_of_its_request_and_keeps_those_of_its_re
 #[tokio::test]
 async fn a_client_that_uploads_before_reading_still_gets_the_error_response() {
     const SIZE: usize = 16 << 20;
+    // The proxy itself responds with 404 and 400. The 413 comes from the pod.
     for (target, status) in [("http://none/", " 404 "), ("/..", " 400 "), ("/", " 413 ")] {
         let (proxy, listener) = scripted(&[]).await;
         spawn::connection(async move {
@@ -188,7 +192,7 @@ async fn a_failure_is_blamed_on_the_side_that_caused_it() {
 }
 
 #[tokio::test]
-async fn requests_skip_a_pod_that_refuses_connections_and_reuse_one_to_the_other_pod() {
+async fn requests_skip_a_pod_that_refuses_connections_and_share_a_connection_to_the_other_pod() {
     let closed = TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let (proxy, listener) = scripted(&[closed.local_addr().unwrap()]).await;
@@ -214,6 +218,7 @@ async fn requests_skip_a_pod_that_refuses_connections_and_reuse_one_to_the_other
 async fn a_stalled_download_resets_only_its_own_stream() {
     let (proxy, listener) = scripted(&[]).await;
     let mut session = session(2, proxy, 1 << 16).await;
+    // The client never reads `paused`. It keeps reading `ticks` on the same connection.
     let paused = get(&mut session, "http://b/endless").await.unwrap();
     let (ticks, mut pod) = tokio::join!(get(&mut session, "http://a/"), async {
         let mut pod = listener.accept().await.unwrap().0;
@@ -232,6 +237,7 @@ async fn a_stalled_download_resets_only_its_own_stream() {
         tokio::time::advance(Duration::from_secs(15)).await;
         tokio::time::resume();
     }
+    // The stalled stream fails with a reset, and not by reaching this size limit.
     let ended = http_body_util::Limited::new(paused.into_body(), 1 << 20)
         .collect()
         .await;
@@ -264,7 +270,7 @@ async fn a_large_upload_gets_a_wider_flow_control_window() {
 }
 
 #[tokio::test]
-async fn a_backend_s_reset_keeps_its_code() {
+async fn a_stream_reset_by_the_backend_reaches_the_client_with_its_error_code() {
     let (proxy, listener) = scripted(&[]).await;
     spawn::connection(async move {
         let mut pod = h2::server::handshake(listener.accept().await.unwrap().0)

@@ -1,5 +1,5 @@
-//! A test fixture with a proxy between a client and a pod, both of which the test controls. All
-//! connections are in memory, so that the tests can run on paused time.
+//! A test fixture with a proxy between two *peers*, a client and a pod, both of which the test
+//! controls. All connections are in memory, so that the tests can run on paused time.
 
 use hyper::client::conn::http1;
 use rand::RngExt as _;
@@ -11,7 +11,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::*;
 use crate::pool::in_memory;
 
-/// Sends the frames of a body, which ends when this is dropped.
+/// Sends the frames of a body. The body ends when the sender is dropped.
 pub(super) type Sender = mpsc::Sender<Frame<Bytes>>;
 
 #[derive(Clone, Copy, Debug)]
@@ -28,15 +28,20 @@ pub(super) struct Peers {
 
 /// A request that has reached the pod.
 pub(super) struct Call {
+    /// Sends the client's request body.
     pub upload: Sender,
+    /// The request as the pod receives it.
     pub request: Request<Incoming>,
+    /// Sends the pod's response.
     pub reply: oneshot::Sender<Response<Body>>,
+    /// The response as the client receives it.
     pub response: oneshot::Receiver<hyper::Result<Response<Incoming>>>,
     /// Stops the client's connection for some time, like a process that is paused.
     pub pause: mpsc::Sender<Duration>,
 }
 
 impl Protocols {
+    /// Chooses both protocols at random.
     pub fn draw(random: &mut StdRng) -> Self {
         Self {
             is_http2_client: random.random(),
@@ -51,7 +56,8 @@ pub(super) fn streamed() -> (Sender, Body) {
     (sender, StreamBody::new(frames.map(Ok)).boxed_unsync())
 }
 
-/// A state with one Ingress for the host `a`, whose pod has `address`.
+/// The proxy's routing state with one Ingress for the host `a`. Its backend pod is at `address`,
+/// and speaks cleartext HTTP/2 if `h2c` is set.
 pub(super) fn state(annotations: &Value, address: SocketAddr, h2c: bool) -> Arc<State> {
     let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
     let spec =
@@ -64,6 +70,7 @@ pub(super) fn state(annotations: &Value, address: SocketAddr, h2c: bool) -> Arc<
     };
     let (name, services) = (rules.name.clone(), ServiceIndex::default());
     (state.routes).set(&name, Some(rules), &mut Upstreams::default(), &services);
+    // There are no Services or EndpointSlices, so set the route's endpoints directly.
     *state.routes.route("a", "/").unwrap().1.upstream.write() = Arc::new(Upstream {
         addresses: vec![address],
         h2c,
@@ -100,6 +107,7 @@ impl Peers {
         }
     }
 
+    /// Opens a connection to the proxy, and returns the client's end.
     pub fn connect(&self) -> DuplexStream {
         let client = Client {
             ip: [192, 0, 2, 1].into(),
@@ -108,6 +116,7 @@ impl Peers {
             port: HTTP,
         };
         let server = &self.server;
+        // The account is this connection's share of the proxy's limits.
         let account = server.clients.admit(client.ip).unwrap();
         let (shared, worker) = (server.shared.clone(), server.workers[0].clone());
         let connection = Connection::new(

@@ -1,5 +1,6 @@
 //! Seeded property tests, on paused time, of the timeouts that `docs/reference/ingress.md`
-//! documents. The client and the pod each speak HTTP/1.1 or HTTP/2.
+//! documents. `Peers` is a client and a pod with the Ingress proxy between them. The client and the
+//! pod each speak HTTP/1.1 or HTTP/2.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -14,7 +15,7 @@ const SEEDS: u64 = 24;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 /// The proxy checks a connection this often, so it may notice a timeout this much later.
-const CHECK: Duration = Duration::from_secs(10);
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 struct Case {
     random: StdRng,
@@ -25,10 +26,13 @@ struct Case {
 
 /// A request and its response, whose bodies are both open.
 struct TwoWay {
+    /// The client writes the request's body to `upload`, and the pod reads it from `uploaded`.
     upload: Sender,
     uploaded: Incoming,
+    /// The pod writes the response's body to `download`, and the client reads it from `downloaded`.
     download: Sender,
     downloaded: Incoming,
+    /// Freezes the client's connection for the duration that is sent.
     pause: tokio::sync::mpsc::Sender<Duration>,
 }
 
@@ -52,6 +56,7 @@ impl Case {
         sleep(time).await;
     }
 
+    /// Sends a request to the pod, which sends the response's head after a wait.
     async fn two_way(&mut self) -> TwoWay {
         let call = self.peers.call(Request::builder()).await;
         let (download, body) = streamed();
@@ -123,13 +128,15 @@ fn a_stream_is_idle_only_when_both_directions_are() {
 }
 
 #[test]
-fn silence_before_the_response_is_blamed_on_its_side_after_the_timeout() {
+fn a_timeout_before_the_response_gives_408_for_a_silent_client_and_504_for_a_silent_pod() {
     each_case(SEEDS, async |mut case| {
         let mut call: Call = case.peers.call(Request::builder()).await;
         for _ in 0..case.random.random_range(0..4) {
             case.wait().await;
             case.pass(&call.upload, call.request.body_mut()).await;
         }
+        // Dropping the sender ends the request's body. If the body is unfinished, the timeout is
+        // the client's fault, and otherwise the pod's.
         let unfinished = case.random.random::<bool>().then_some(call.upload);
         let start = Instant::now();
         let status = call.response.await.unwrap().unwrap().status();
@@ -151,7 +158,7 @@ fn a_client_may_read_nothing_for_a_minute_more_than_the_timeout() {
         for _ in 0..2 {
             stream.pause.send(limit - SECOND).await.unwrap();
             sleep(limit - SECOND).await;
-            // This is more than all buffers and windows hold.
+            // Read 1.5 MiB, which is more than all buffers and flow-control windows hold.
             let mut left = 3_usize << 19;
             while left > 0 {
                 let frame = stream.downloaded.frame().await.expect(&case.name);
@@ -160,7 +167,7 @@ fn a_client_may_read_nothing_for_a_minute_more_than_the_timeout() {
         }
         let start = Instant::now();
         stream.download.closed().await;
-        case.assert_took(start, limit, CHECK);
+        case.assert_took(start, limit, CHECK_INTERVAL);
     });
 }
 
@@ -180,12 +187,13 @@ fn a_ping_detects_a_frozen_client_before_its_buffers_are_full() {
         while stream.download.send(Frame::data("x".into())).await.is_ok() {
             sleep(2 * SECOND).await;
         }
+        // The slack covers the wait for the next ping, which the proxy sends every 75 s.
         case.assert_took(start, case.timeout.max(MINUTE) + MINUTE, 80 * SECOND);
     });
 }
 
 #[test]
-fn an_idle_connection_closes_after_75_s_and_a_silent_one_after_10() {
+fn an_idle_connection_closes_after_75_s_or_after_10_s_if_it_has_sent_no_request() {
     each_case(SEEDS, async |mut case| {
         case.peers = Peers::new(
             Protocols {
@@ -220,6 +228,6 @@ fn an_idle_connection_closes_after_75_s_and_a_silent_one_after_10() {
         }
         let start = Instant::now();
         assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
-        case.assert_took(start, expected, CHECK);
+        case.assert_took(start, expected, CHECK_INTERVAL);
     });
 }

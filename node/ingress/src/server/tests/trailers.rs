@@ -38,6 +38,8 @@ async fn a_removed_header_does_not_arrive_as_a_trailer() {
         for name in names {
             trailers.insert(name, HeaderValue::from_static("forged"));
         }
+        // `Peers` is a client and a pod with the proxy between them. `call.request` is the request
+        // as the pod receives it, and `call.upload` sends the client's body.
         let mut peers = Peers::new(protocols, annotations);
         let head = Request::builder().header("trailer", names.join(", "));
         let call = peers.call(head).await;
