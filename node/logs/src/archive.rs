@@ -1,10 +1,11 @@
 //! The archive of *kept logs*: the logs of deleted pods and earlier container runs, which are moved
-//! here from `/var/log/pods`. Logs that are still there, and pods that are still on the node, are
-//! *live*. A pod's *record* holds its name, namespace, owner and labels for searches.
+//! out of `/var/log/pods`. A log is *live* while it is still in `/var/log/pods`, and a pod is live
+//! while it is still on the node. A pod's *record* holds its name, namespace, owner and labels for
+//! searches.
 //!
 //! ```text
 //! kept-logs/UID/pod.json                        the pod's record
-//! kept-logs/UID/web.1767225600000000000.0.log   was web/0.log in the pod's log directory
+//! kept-logs/UID/web.1767225600000000000.0.log   a kept log, formerly web/0.log
 //! ```
 //!
 //! Keeping logs is best effort. A full or broken disk loses logs, but never delays a pod.
@@ -30,7 +31,7 @@ use index::Index;
 /// The archive's directory, below the node's data directory.
 pub const DIRECTORY: &str = "kept-logs";
 
-/// The limits of the archive. If either is zero, nothing is kept.
+/// The limits of the archive. If either limit is zero, nothing is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     pub max_bytes: u64,
@@ -70,13 +71,15 @@ impl Archive {
         self.index.lock().track(record)
     }
 
-    /// Moves the log of one run of a container to the archive. The caller then deletes whatever remains of it.
+    /// Moves the log of one run of a container to the archive. The caller then deletes any files
+    /// of that run that were not moved.
     pub fn keep_run(&self, uid: &str, container: &str, restart: u32, now: Timestamp) {
         let is_run = |name: &LogName| name.container == container && name.restart == restart;
         self.keep(uid, &is_run, now);
     }
 
-    /// Moves all logs of a pod that leaves the node to the archive. The caller then deletes whatever remains of them.
+    /// Moves all logs of a pod that leaves the node to the archive. The caller then deletes any
+    /// files that were not moved.
     pub fn keep_pod(&self, uid: &str, now: Timestamp) {
         self.keep(uid, &|_| true, now);
     }
@@ -93,14 +96,15 @@ impl Archive {
     fn keep(&self, uid: &str, selects: &dyn Fn(&LogName) -> bool, now: Timestamp) {
         let max_bytes = self.retention.max_bytes;
         let directories = self.index.lock().prepare_move(uid);
-        let Some((from, directory)) = directories.filter(|_| max_bytes > 0) else {
+        let Some((live_directory, kept_directory)) = directories.filter(|_| max_bytes > 0) else {
             return;
         };
-        let mut live = files::live(&from);
+        let mut live = files::live(&live_directory);
         live.retain(|file| selects(&file.name));
         for file in live {
             // The lock is not held here, because a move across file systems is a copy.
-            let to = directory.join(file.name.kept());
+            let to = kept_directory.join(file.name.kept());
+            // If the file is larger than `max_bytes`, only its end is kept.
             match files::move_tail(&file.path, &to, max_bytes, now) {
                 Ok(size) => {
                     let kept = KeptFile {
@@ -119,7 +123,8 @@ impl Archive {
         }
     }
 
-    /// Enforces both limits, and deletes the records of departed pods that have no kept logs.
+    /// Enforces the limits on size and age. Also deletes the record of each pod that has left the
+    /// node and has no kept logs.
     pub fn sweep(&self, now: Timestamp) {
         let oldest = now.checked_sub(self.retention.max_age);
         let oldest = oldest.unwrap_or(Timestamp::MIN);
@@ -131,7 +136,8 @@ impl Archive {
         }
     }
 
-    /// Relieves disk pressure by deleting half of the archive, from the largest namespaces first. Returns false if it was empty.
+    /// Relieves disk pressure by deleting half of the archive, from the largest namespaces first.
+    /// Returns false if the archive was empty.
     pub fn release_half(&self) -> bool {
         let mut index = self.index.lock();
         let used = index.quota.used();
@@ -139,6 +145,7 @@ impl Archive {
         used > 0
     }
 
+    /// Returns the pods of this namespace, but not those of a deleted namespace of the same name.
     pub(crate) fn sources(&self, namespace: &Namespace) -> Vec<Source> {
         let index = self.index.lock();
         let pods = index.pods.values();

@@ -1,4 +1,4 @@
-//! The names of container log files, and the functions that move or shorten one. A *live* file is
+//! Names, lists, moves and shortens container log files. A *live* file is
 //! below `/var/log/pods`, and a *kept* file has been moved to the node's log archive.
 
 use std::fs::{self, File};
@@ -13,9 +13,10 @@ pub(crate) const PARTIAL: &str = ".part";
 /// One file of a container's CRI log.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LogName {
-    /// When the container last wrote to it.
+    /// When the container last wrote to the file.
     pub written: Timestamp,
     pub container: String,
+    /// The container's restart count.
     pub restart: u32,
     /// The file's name below `/var/log/pods`, such as `3.log`, with a suffix if it was rotated.
     original: String,
@@ -56,7 +57,8 @@ pub(crate) fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + 
     fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
-/// The logs in a pod's directory below `/var/log/pods`, oldest first. Symbolic links are left out.
+/// The logs in a pod's directory below `/var/log/pods`, oldest first. Symbolic links and empty
+/// files are left out.
 pub(crate) fn live(directory: &Path) -> Vec<LiveFile> {
     let file = |container: &fs::DirEntry, entry: fs::DirEntry| {
         let metadata = entry.metadata().ok().filter(fs::Metadata::is_file)?;

@@ -2,8 +2,8 @@
 //! 68). It enforces the size and age limits, and deletes the logs of deleted namespaces.
 //!
 //! The archive has a *record* for each pod. A record is *unbound* until the UID of the pod's
-//! namespace has been read from the API and stored in it. That UID keeps a new namespace of the
-//! same name from seeing the old one's logs.
+//! namespace has been read from the API and stored in the record. That UID keeps a new namespace of
+//! the same name from seeing the old one's logs.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,8 +22,9 @@ use crate::{Archive, PodRecord, Retention};
 
 /// How often the size and age limits are enforced.
 const SWEEP: Duration = Duration::from_secs(60);
-/// How often all namespaces are read again, to find deleted ones. The delay exposes no logs,
-/// because a search selects records by the namespace's UID.
+/// How often all namespaces are read again, to find deleted ones. Until then, a new namespace of
+/// the same name still cannot read the old logs, because a search selects records by the
+/// namespace's UID.
 const RECHECK: Duration = Duration::from_secs(600);
 /// The delay before namespaces are read, so that pods that start together share one request.
 const BATCH: Duration = Duration::from_secs(1);
@@ -47,14 +48,16 @@ impl KeptLogs {
     /// Records a new or changed pod. Blocks.
     pub fn track(&self, pod: &Pod) {
         // A pod that was deleted while the daemon was down is passed without containers, because
-        // only its identity is known. It must not overwrite the full record on disk.
+        // only its identity is known. Such a pod must not overwrite the full record on disk.
         let is_known = (pod.spec.as_ref()).is_some_and(|spec| !spec.containers.is_empty());
+        // `Archive::track` returns true if the record is unbound.
         if is_known && self.archive.track(record(pod)) {
             self.unbound.notify_one();
         }
     }
 
-    /// Enforces the retention limits. An offline node has no `api`, and does not check namespaces.
+    /// Returns the supervised task that enforces the retention limits. An offline node has no
+    /// `api`, and does not check namespaces.
     pub fn component(self: &Arc<Self>, api: Option<Api>) -> Component {
         let inputs = (self.clone(), api);
         Component::restarting("log-retention", inputs, |(logs, api)| logs.run(api)).auxiliary()
@@ -92,15 +95,19 @@ impl KeptLogs {
         }
     }
 
+    /// Reads the namespace `name` from the API, binds its unbound records, and deletes the logs
+    /// that belong to a deleted namespace of that name.
     async fn reconcile(&self, api: &Api, name: &str) -> kube::Result<()> {
         let pods = caravel_host::blocking(|| self.archive.pods_of(name));
         let namespaces = caravel_client::Api::<Namespace>::all(api.client());
         let current = api.request(namespaces.get_opt(name)).await?;
         let current = current.and_then(|namespace| wire::Namespace::of(&namespace.metadata));
         let undecided = caravel_host::blocking(|| self.archive.reconcile(&pods, current.as_ref()));
+        // A record is undecided if the namespace changed after the pod was last seen, so that the
+        // pod may belong to an earlier namespace of the same name.
         for record in undecided {
-            // The pod was recorded before the namespace was read. If it still exists now, the
-            // namespace cannot have been replaced in between, so the pod belongs to it.
+            // The pod was recorded before the namespace was read. If the pod still exists now, the
+            // namespace cannot have been replaced in between, so the pod belongs to `current`.
             let pods = api.namespaced::<Pod>(name);
             let pod = api.request(pods.get_opt(&record.name)).await;
             let exists = match pod {
@@ -110,6 +117,7 @@ impl KeptLogs {
                 Err(error) if code(&error) == Some(403) => false,
                 Err(error) => return Err(error),
             };
+            // If the pod is gone, its record is bound to no namespace, and no search finds it.
             let uid = current
                 .as_ref()
                 .filter(|_| exists)

@@ -1,15 +1,18 @@
-//! Names a pod's log directory and its containers' links as the kubelet does, since log collectors parse both.
+//! Builds the names of a pod's log directory and of the symlinks to its containers' logs. They are
+//! the same as the kubelet's, because log collectors parse them.
 //!
-//! A file name has at most 255 bytes. Where the kubelet's name is too long to work, the pod's name in it is shortened.
+//! A file name has at most 255 bytes. If the kubelet's format would exceed that, the pod's name is
+//! shortened within the file name.
 
 const MAX_FILE_NAME: usize = 255;
 /// The fewest digits of the container's ID that a link's name must keep. The kubelet truncates a
-/// long name at its end, where the ID is, and with fewer digits two runs could get the same link.
+/// long name at its end, where the ID is. With fewer digits, two runs of a container could get the
+/// same link.
 const MIN_ID: usize = 8;
 const SUFFIX: &str = ".log";
 
-/// The name of a pod's directory in `/var/log/pods`. If the pod's name had to be shortened, passing
-/// the shortened name gives the same directory.
+/// The name of a pod's directory in `/var/log/pods`. A pod name that was parsed from the result,
+/// and so may be shortened, gives the same result again.
 #[must_use]
 pub fn log_directory(namespace: &str, pod: &str, uid: &str) -> String {
     let pod = truncate_pod_name(pod, namespace.len() + uid.len() + 2);
@@ -28,7 +31,8 @@ pub fn log_link(namespace: &str, pod: &str, container: &str, id: &str) -> String
     format!("{pod}{middle}{id}{SUFFIX}")
 }
 
-/// Truncates a pod's name to fit in a file name with `taken` other bytes. The result is still a valid name.
+/// Truncates a pod's name to fit in a file name that has `taken` other bytes. The result is still a
+/// valid pod name.
 fn truncate_pod_name(pod: &str, taken: usize) -> &str {
     let free = MAX_FILE_NAME.saturating_sub(taken);
     if pod.len() <= free {
@@ -64,6 +68,7 @@ mod tests {
             assert!(links[0] != links[1] && links[0].len() <= 255);
             let untruncated = format!("{pod}_{namespace}_{container}-{}", ids[0]);
             let kubelet_name = format!("{untruncated:.251}.log");
+            // The kubelet's name is used exactly if it keeps eight digits of the ID.
             assert_eq!(links[0] == kubelet_name, kubelet_name.contains("-11111111"));
         }
     }

@@ -1,5 +1,6 @@
-//! Decides which file is deleted next when a node's archive of *kept logs*, those of deleted pods
-//! and earlier container runs, is over its size limit. It does no I/O.
+//! Decides which file is deleted next when a node's log archive is over its size limit. The archive
+//! holds *kept logs*: the logs of deleted pods and of earlier container runs. This module does no
+//! I/O.
 //!
 //! The oldest file of the namespace that uses the most space is deleted first. So a namespace that
 //! stays within an equal share of the limit never loses logs because of the others.
@@ -12,7 +13,8 @@ use crate::files::LogName;
 
 /// Each file counts as at least `1 / MAX_FILES` of the size limit, which bounds the number of files.
 pub(crate) const MAX_FILES: u64 = 10_000;
-/// The bytes that are added to each file's size, for its pod's directory and record and for its last block.
+/// The bytes that are added to each file's size. They account for its pod's directory and metadata,
+/// and for the file's partly used last disk block.
 const OVERHEAD: u64 = 16 << 10;
 /// A namespace's only file is halved repeatedly, down to this size, before it is deleted.
 const SMALLEST_TAIL: u64 = 8 << 10;

@@ -53,13 +53,14 @@ impl PodRecord {
                 // A static pod keeps running while its namespace is deleted and created again.
                 (None, _) if is_live => true,
                 (_, Some(uid)) => *uid == namespace.uid,
-                // The pod existed when the namespace already had its current resource version.
+                // Without a UID, check that the pod existed at or after the namespace's current
+                // resource version.
                 (Some(revision), None) => revision >= namespace.revision,
                 (None, None) => false,
             }
     }
 
-    /// The name of its directory below `/var/log/pods`.
+    /// The name of the pod's directory below `/var/log/pods`.
     pub(crate) fn log_directory(&self) -> String {
         crate::log_directory(&self.namespace, &self.name, &self.uid)
     }
@@ -79,8 +80,20 @@ mod tests {
         for (case, uid, revision, is_live, expected) in [
             ("same UID", Some("new"), Some(5), false, true),
             ("old UID", Some("old"), Some(5), false, false),
-            ("old UID, node was off", Some("old"), Some(5), true, false),
-            ("old UID, pre-restore", Some("old"), Some(500), false, false),
+            (
+                "old UID, still on the node",
+                Some("old"),
+                Some(5),
+                true,
+                false,
+            ),
+            (
+                "old UID, newer revision",
+                Some("old"),
+                Some(500),
+                false,
+                false,
+            ),
             ("newer than namespace", None, Some(101), true, true),
             ("older than namespace", None, Some(99), true, false),
             ("static, running", Some("old"), None, true, true),

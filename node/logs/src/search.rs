@@ -2,8 +2,9 @@
 //! *live* files, which are below `/var/log/pods`, and *kept* files, which were moved to the
 //! archive.
 //!
-//! All files are read backwards together, always continuing with the one whose unread part is newest. A search that stops early therefore
-//! has all matches from some time onwards, and reports that time.
+//! Each file is read backwards by a *cursor*, and the search always continues with the file whose
+//! unread part is newest. A search that stops early has therefore found all matches after some
+//! time, and reports that time.
 
 mod cursor;
 #[cfg(test)]
@@ -35,8 +36,9 @@ pub struct Search {
     max_scanned_bytes: u64,
     /// The pods that the query selects.
     sources: Vec<Source>,
-    /// The unfinished files, each with the index of its source. The key is the latest possible time of the file's unread lines, and a
-    /// number that makes it unique.
+    /// The unfinished files, each with its pod's index in `sources`. The key is the cursor's
+    /// *bound* (the latest possible time of its unread lines) and a number that makes the key
+    /// unique.
     cursors: BTreeMap<(Timestamp, usize), (Cursor, usize)>,
     /// The newest matches so far, up to the requested number of lines.
     newest: Newest,
@@ -56,8 +58,9 @@ impl Search {
         sources.retain(|source| selects(query, &selector, source));
         let mut cursors = BTreeMap::new();
         for (index, source) in sources.iter().enumerate() {
-            // A static pod, which has no revision, can be older than its namespace. Its earlier
-            // lines belong to a deleted namespace of the same name, and are left out.
+            // Only a static pod has no `revision` (resource version), and it can be older than its
+            // namespace. Lines from before the namespace's creation belong to a deleted namespace
+            // of the same name, and are left out.
             let since = match source.record.revision {
                 Some(_) => query.since,
                 None => query.since.max(request.namespace.created),
@@ -90,7 +93,8 @@ impl Search {
         self.scanned_bytes >= self.max_scanned_bytes
     }
 
-    /// Searches until `should_pause`, which is called after each line, returns true. Returns false when the search is finished.
+    /// Continues the search, and pauses as soon as `should_pause` returns true. `should_pause` is
+    /// called after each line. Returns whether there is more to search.
     pub fn advance(&mut self, should_pause: &mut dyn FnMut() -> bool) -> bool {
         while self.unread_until().is_some()
             && !self.is_over_budget()
@@ -101,7 +105,8 @@ impl Search {
             self.scanned_bytes += cursor.read_block(&mut |line, since| {
                 // Skip lines after `until` before matching them. A client continues a truncated
                 // search with an earlier `until`, and a costly pattern must not spend the time
-                // limit on the same lines again.
+                // limit on the same lines again. `name.written` is the time of the file's last
+                // write.
                 let is_too_new = name.written > self.until
                     && line
                         .timestamp
@@ -127,7 +132,8 @@ impl Search {
         self.unread_until().is_some() && !self.is_over_budget()
     }
 
-    /// Returns the matches so far, oldest first. An unfinished search that is within its byte budget is reported as out of time.
+    /// Returns the matches so far, oldest first. If the search is unfinished, the summary blames
+    /// the byte limit if that was reached, and otherwise the time limit.
     #[must_use]
     pub fn finish(self) -> (Vec<Line>, Summary) {
         let limit = if self.is_over_budget() {

@@ -21,7 +21,7 @@ use crate::record::PodRecord;
 const RECORD: &str = "pod.json";
 
 pub(super) struct Pod {
-    /// The pod's record, which is shared with the searches that are running.
+    /// The pod's record. Running log searches hold references to it.
     pub record: Arc<PodRecord>,
     /// Whether the pod is still on this node, so that more of its logs may be kept later.
     pub is_live: bool,
@@ -101,8 +101,8 @@ impl Index {
         self.pod_logs.join(record.log_directory())
     }
 
-    /// Creates or updates the record of a pod that is on this node. Returns true if the UID of its
-    /// namespace is still unknown.
+    /// Creates or updates the record of a pod that is on this node. Returns true if the UID of the
+    /// pod's namespace is still unknown. [`Self::bind`] records that UID.
     pub fn track(&mut self, mut record: PodRecord) -> bool {
         let uid = record.uid.clone();
         let pod = (self.pods.entry(uid.clone())).or_insert_with(|| Pod::new(record.clone(), false));
@@ -118,7 +118,7 @@ impl Index {
         lacks_namespace_uid
     }
 
-    /// Saves the pod's record, and returns its live and its kept directory.
+    /// Saves the pod's record, and returns the pod's live directory and its archive directory.
     pub fn prepare_move(&mut self, uid: &str) -> Option<(PathBuf, PathBuf)> {
         self.save(uid);
         let from = self.live_directory(&self.pods.get(uid)?.record);
@@ -156,7 +156,8 @@ impl Index {
         let Some(pod) = self.pods.get_mut(&file.pod_uid) else {
             return;
         };
-        // A file is kept a second time if the daemon was killed before it deleted the original.
+        // The file may already be in the index, if it was shortened or kept twice. It is kept twice
+        // if the daemon was killed before it deleted the original.
         if let Some(kept) = pod.files.insert(file.name.clone(), file.kept) {
             let replaced = KeptFile {
                 kept,
@@ -167,6 +168,8 @@ impl Index {
         self.quota.insert(&pod.record.namespace, file, size);
     }
 
+    /// Deletes or shortens kept files until they take at most `max_bytes`. The quota selects each
+    /// file. If `victim.tail` is set, the file keeps that many of its last bytes.
     pub fn shrink_to(&mut self, max_bytes: u64) {
         while let Some(victim) = self.quota.victim(max_bytes) {
             let path = self.path(&victim.file);
@@ -210,8 +213,9 @@ impl Index {
         self.remove_if_unused(&file.pod_uid);
     }
 
-    /// Forgets a pod that has left the node and has no kept files. A pod whose live directory still exists stays, because it was deleted
-    /// while the node was off and its logs have yet to be moved.
+    /// Forgets a pod that has left the node and has no kept files. A pod is not forgotten while its
+    /// live directory exists. Such a pod was deleted while the node was off, and its logs have yet
+    /// to be moved.
     pub fn remove_if_unused(&mut self, uid: &str) {
         let is_unused = |pod: &Pod| {
             !pod.is_live && pod.files.is_empty() && !self.live_directory(&pod.record).exists()

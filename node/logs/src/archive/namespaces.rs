@@ -3,8 +3,8 @@
 //!
 //! A namespace can be deleted and created again under the same name, and the new one must not see
 //! the old one's logs. The archive has a *record* for each pod, and to *bind* a record is to store
-//! the namespace's UID in it. A pod does not name that UID, so its record is *unbound* until the
-//! node has read the namespace.
+//! the namespace's UID in it. A Pod object does not contain that UID, so its record is *unbound*
+//! until the node has read the namespace.
 
 use std::collections::BTreeSet;
 
@@ -35,12 +35,13 @@ impl Archive {
             .collect()
     }
 
-    /// Binds the records of those `pods` that belong to `current`, and deletes the archived logs of
-    /// those that belong to a deleted namespace. `current` is the namespace as the API has it, or
-    /// `None` if it does not exist.
+    /// Binds the records of the pods that belong to `current`, and deletes the archived logs of the
+    /// pods that belong to a deleted namespace. Only the pods whose UIDs are in `pods` are
+    /// considered. `current` is the namespace as the API has it, or `None` if it does not exist.
     ///
-    /// Returns the records that remain undecided, because the namespace changed after their pod was last seen. The caller checks whether
-    /// each such pod still exists, and passes the result to [`Archive::bind`].
+    /// Returns the records that remain undecided, because the namespace was modified after their
+    /// pod was last seen, and so might have been created again. The caller checks whether each such
+    /// pod still exists, and passes the result to [`Archive::bind`].
     pub fn reconcile(
         &self,
         pods: &BTreeSet<String>,
@@ -63,8 +64,8 @@ impl Archive {
             if bound.is_some() {
                 of_deleted_namespace.insert(record.uid.clone());
             }
-            // A running static pod belongs to the new namespace, even if it was bound to the old
-            // one.
+            // `is_of` says whether the pod is known to belong to this namespace. That is true for a
+            // running static pod even if its record was bound to the deleted namespace.
             if record.is_of(namespace, pod.is_live) {
                 to_bind.push((record.uid.clone(), &namespace.uid));
             } else if bound.is_none() {

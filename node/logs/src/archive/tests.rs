@@ -1,8 +1,11 @@
 //! Tests of which logs a node keeps in its archive, for how long, and for which namespace.
 //!
-//! Times are in seconds. `namespace` takes a name, a UID and a resource version, and `Node::start`
-//! creates pods at the resource version 10. `Node::open` simulates a restart of the daemon. A pod's
-//! record is *bound* once `reconcile` has stored its namespace's UID in it.
+//! `Node::new` takes the archive's size limit, and archived logs expire after an hour. `Node::open`
+//! simulates a restart of the daemon, in the same directory `top`. `keep_run` archives the log of
+//! one run of a container, `delete` archives all logs of a pod, and `sweep` enforces the limits.
+//!
+//! Times are in seconds, and each log line is written with its time. `namespace` takes a name, a
+//! UID and a resource version. `Node::start` creates pods at the resource version 10.
 
 use std::fs;
 use std::path::Path;
@@ -13,7 +16,7 @@ use crate::testing::{HOUR, Node, at, namespace};
 const MIB: u64 = 1 << 20;
 
 #[test]
-fn logs_outlive_their_run_their_pod_and_the_daemon_until_they_expire() {
+fn logs_survive_container_restarts_pod_deletion_and_daemon_restarts_until_they_expire() {
     let node = Node::new(MIB);
     let shop = namespace("shop", "1", 1);
     let pod = node.start("shop", "web");
@@ -55,6 +58,7 @@ fn without_retention_only_running_pods_are_found() {
     });
     node.delete(&earlier, 2);
     let node = Node::open(node.top, 0);
+    // The restarted daemon registers the pods that are still on the node.
     node.archive.track(running);
     node.delete(&deleted, 2);
     node.archive.sweep(at(3));
@@ -76,6 +80,7 @@ fn an_oversized_log_keeps_its_last_lines_and_disk_pressure_can_empty_the_archive
     let tail = node.search(&namespace("flood", "1", 1), "");
     assert!((60..250).contains(&tail.len()), "{}", tail.len());
     assert_eq!(tail.last(), Some(&lines[999].1));
+    // Disk pressure deletes half of the archive, from the largest namespaces first.
     assert!(node.archive.release_half());
     assert_eq!(node.search(&namespace("quiet", "1", 1), ""), ["needed"]);
     while node.archive.release_half() {}
@@ -85,12 +90,16 @@ fn an_oversized_log_keeps_its_last_lines_and_disk_pressure_can_empty_the_archive
 #[test]
 fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
     let node = Node::new(MIB);
+    // A pod's record is *bound* once it has the UID of its namespace. `reconcile` binds the records
+    // that belong to the `current` namespace, deletes the logs of earlier namespaces of that name,
+    // and returns the records that it cannot decide on.
     let reconcile = |current| {
         let pods = node.archive.pods_of("shop");
         node.archive.reconcile(&pods, current)
     };
     let (old, new) = (namespace("shop", "old", 1), namespace("shop", "new", 20));
     let bound = node.start("shop", "bound");
+    // A static pod has no resource version, and keeps running while its namespace is recreated.
     let static_pod = PodRecord {
         revision: None,
         ..node.start("shop", "static")
@@ -107,12 +116,14 @@ fn a_namespace_that_is_created_again_gets_none_of_the_kept_logs() {
     node.write(&static_pod, "main/1.log", &[(3, "before"), (7, "after")]);
     assert_eq!(node.search(&old, "").len(), 5);
 
+    // The new namespace gets only the lines that the static pod wrote after second 5.
     let new = caravel_log_search::wire::Namespace {
         created: at(5),
         ..new
     };
     assert_eq!(node.search(&new, ""), ["after"]);
     assert_eq!(reconcile(Some(&new)), [unbound]);
+    // `None` reports that the undecided pod no longer exists.
     node.archive.bind("unbound", None);
     assert_eq!(reconcile(Some(&new)), []);
     assert_eq!(node.kept_pods(), 1);

@@ -1,4 +1,5 @@
-//! Reads one CRI log file backwards, one block at a time. It keeps no file open in between, so a search can cover thousands of files.
+//! Reads one CRI log file backwards, one block at a time. The file is closed between blocks, so a
+//! search can cover thousands of files.
 //!
 //! Timestamps in a file are assumed to increase. If the node's clock was set back, a time range can miss lines.
 
@@ -11,7 +12,8 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{self, LogName};
 
-/// The block size in bytes, which is several times the longest line that a container's shim writes.
+/// The block size in bytes. It is several times the longest line that a shim, the process that
+/// supervises a container, writes.
 const BLOCK: u64 = 64 << 10;
 /// The tolerance on a file's modification time, which comes from a coarser clock than the timestamps of its lines.
 const SLACK: SignedDuration = SignedDuration::from_secs(1);
@@ -20,25 +22,33 @@ pub(super) struct Cursor {
     pub name: LogName,
     path: PathBuf,
     /// The path that the file gets if it is moved to the node's log archive during the search.
-    kept_path: PathBuf,
+    archive_path: PathBuf,
     inode: u64,
     size: u64,
     /// The bytes before this offset are unread.
     end: u64,
+    /// The start of the searched time range.
     since: Timestamp,
     /// No unread line in the time range is newer than this.
     bound: Timestamp,
-    /// Whether the file may end with lines that are newer than `bound`, which the first read skips.
+    /// Whether the file may end with lines that are newer than `bound`. If so, the first read seeks
+    /// back past those lines.
     must_seek: bool,
 }
 
 impl Cursor {
-    pub fn new(name: LogName, path: PathBuf, kept_path: PathBuf, metadata: &fs::Metadata) -> Self {
+    pub fn new(
+        name: LogName,
+        path: PathBuf,
+        archive_path: PathBuf,
+        metadata: &fs::Metadata,
+    ) -> Self {
         Self {
+            // `written` is the time of the container's last write to the file.
             bound: name.written.checked_add(SLACK).unwrap_or(Timestamp::MAX),
             name,
             path,
-            kept_path,
+            archive_path,
             inode: metadata.ino(),
             size: metadata.len(),
             end: metadata.len(),
@@ -47,6 +57,7 @@ impl Cursor {
         }
     }
 
+    /// Limits the search to a time range.
     pub fn restrict(&mut self, since: Timestamp, until: Timestamp) {
         self.since = since;
         self.must_seek = until < self.bound;
@@ -69,8 +80,9 @@ impl Cursor {
             let mut siblings = files::entries(self.path.parent()?);
             by_inode(&siblings.find(|entry| entry.ino() == self.inode)?.path())
         };
+        // The archived file may be a copy with another inode, so it is recognized by its size.
         by_inode(&self.path)
-            .or_else(|| open(&self.kept_path, &|metadata| metadata.len() == self.size))
+            .or_else(|| open(&self.archive_path, &|metadata| metadata.len() == self.size))
             .or_else(rotated)
     }
 
@@ -92,7 +104,8 @@ impl Cursor {
         };
         let end = self.end;
         let start = end - block.len() as u64;
-        // The bytes after the last newline are still being written, and those before the first belong to the next block.
+        // The bytes after the last newline are a line that is still being written. The bytes before
+        // the first newline are the end of a line that is read with the next block.
         let mut lines = block.rsplit(|byte| *byte == b'\n').peekable();
         let mut position = end - lines.next().map_or(0, <[u8]>::len) as u64;
         let mut oldest = None;
@@ -108,7 +121,7 @@ impl Cursor {
                 }
             }
         }
-        // Skip a block that has no complete line, which a shim never writes.
+        // Skip a block that has no complete line. A shim never writes a line that long.
         self.end = if position < end { position } else { start };
         if let Some(time) = oldest.and_then(|text| text.parse().ok()) {
             self.bound = self.bound.min(time);

@@ -1,5 +1,10 @@
-//! Compares searches of a node's logs with a plain filter of the same lines, and tests their
-//! limits. Times are in seconds, and `namespace` takes a name, a UID and a resource version.
+//! Compares searches of a node's logs with a plain filter of the same lines, and tests the
+//! searches' limits.
+//!
+//! Times are in seconds, which `at` formats. `namespace` takes a name, a UID and a resource
+//! version. The last argument of `Search::new` is the most bytes to scan. `advance` searches until
+//! its callback returns true, and returns whether work remains. `complete` runs a search to its
+//! end.
 
 use std::fs;
 
@@ -30,6 +35,7 @@ fn a_search_finds_the_newest_matches_in_its_range() {
             let pod = node.start("shop", &format!("pod-{index}"));
             node.write(&pod, "main/0.log", lines);
             if index == 0 {
+                // This pod's log is searched in the archive of deleted pods.
                 node.delete(&pod, 2000);
             }
         }
@@ -101,6 +107,7 @@ fn a_search_tolerates_rotated_archived_and_corrupt_files() {
     bytes.extend([0xff; 200_000]);
     bytes.extend(b"\n1970-01-01T00:00:02Z stdout F unfinished");
     fs::write(&log, bytes).unwrap();
+    // The search must not follow a symlink to another namespace's log.
     let other = node.start("other", "other");
     node.write(&other, "main/0.log", &[(1, "another tenant's")]);
     let link = node.directory(&damaged).join("main/1.log");
