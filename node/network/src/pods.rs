@@ -1,4 +1,5 @@
-//! The built-in pod network: attaches pods to the node's bridge, and routes to other nodes' pods.
+//! The built-in pod network: attaches pods to the node's bridge, and sets up the routes to other
+//! nodes' pods.
 
 pub(crate) mod attacher;
 #[cfg(any(test, feature = "test-hooks"))]
@@ -115,6 +116,7 @@ impl PodNetwork {
         let bridge = prepare(&self.links, &self.config, mtu).await?;
         self.bridge.store(bridge, Ordering::Relaxed);
         self.mtu.store(mtu, Ordering::Relaxed);
+        // Maps the name of each link that is up and on a bridge to (bridge index, MTU).
         let ports = self.links.ports().await?;
         for (uid, netns) in pods {
             if let Some(ip) = ipam.get(uid)
@@ -122,8 +124,8 @@ impl PodNetwork {
             {
                 let reconnected = async {
                     self.connect(netns, uid, ip).await?;
-                    // The host's end gets its MTU last, so a correct MTU there proves that the
-                    // pod's end has it.
+                    // Set the MTU of the veth's host end last, so that a correct MTU on the host
+                    // end proves that the pod's end is correct too.
                     Ok::<_, NetworkError>(self.links.bring_up(&veth_name(uid), mtu).await?)
                 };
                 match reconnected.await {
@@ -252,12 +254,13 @@ impl PodNetwork {
         links.remove(tunnel::LINK).await?;
         let (link, implementation) = links.ensure_wireguard(self.ranges(), mtu).await?;
         // Use loose reverse path filtering. If this host connects to a node port of another node,
-        // the reply may arrive on this link although the request left by another. WireGuard has
-        // already checked the reply's source.
+        // the reply may arrive on this link although the request left through another link.
+        // WireGuard has already checked the reply's source.
         let name = format!("net.ipv4.conf.{}.rp_filter", caravel_wireguard::LINK);
         caravel_host::blocking(|| sysctl::set(&name, "2"))
             .map_err(io_error(format!("set {name}=2")))?;
         let mut refused = self.set_routes(&plan.routes, Some(link)).await?;
+        // Also send the workloads' traffic to other nodes' own IPs through WireGuard.
         let cluster = self.config.cluster_cidr;
         refused.extend(
             links
@@ -294,8 +297,9 @@ pub(crate) fn io_error(doing: impl Into<String>) -> impl FnOnce(std::io::Error) 
 }
 
 /// Makes a link ignore router advertisements and redirects, so that no pod can become a router for
-/// another pod or the host, and pod traffic keeps crossing the host. If the cluster does not use
-/// IPv6, errors are ignored, because the kernel may lack these settings.
+/// another pod or the host, and pod traffic keeps crossing the host. Also enables IPv6 on the link,
+/// without duplicate address detection. If the cluster does not use IPv6 (`is_used` is false),
+/// errors are ignored, because the kernel may lack these settings.
 fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
     let names = [
         "accept_ra",
@@ -457,13 +461,14 @@ mod tests {
                 assert_eq!(reopened.links.peer_routes().await.unwrap(), plan.routes);
                 indexes.push(reopened.links.index(tunnel::LINK).await.unwrap());
             }
+            // The VXLAN link is kept while the plan is unchanged, and removed with the last route.
             assert_eq!(indexes, [indexes[0], indexes[0], None]);
 
             let pods = [(uid.to_owned(), pod.clone())];
             let monitor = crate::Monitor::links().unwrap();
             for deleted_link in ["caravel0", &veth_name(uid)] {
                 reopened.links.remove(deleted_link).await.unwrap();
-                assert!(monitor.drain());
+                assert!(monitor.drain(), "the monitor reports the deletion");
                 reopened.repair(&pods, 1450).await.unwrap();
                 let bridge = reopened.links.index("caravel0").await.unwrap();
                 let ports = reopened.links.ports().await.unwrap();

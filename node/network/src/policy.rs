@@ -1,9 +1,10 @@
 //! NetworkPolicy on one machine: from policies, namespaces and pods to nftables rules.
 //!
-//! `compile` builds one namespace's chains, `sets` maintains the sets of pods that they match, and
-//! `filter` joins both in a table for routed packets. `bridge` keeps pods from bypassing that
-//! table. `state` decides what to recompile after a change, and `Enforcer` applies the difference.
-//! The tables are separate from the Services' table, and exist only while a policy does.
+//! `compile` builds one namespace's chains, `sets` maintains the sets of pods that those chains
+//! match, and `filter` puts the chains and sets into a table for routed packets. `bridge` keeps
+//! pods from bypassing that table. `state` decides what to recompile after a change, and `Enforcer`
+//! applies the difference. The tables are separate from the Services' table, and exist only while
+//! there is at least one NetworkPolicy.
 
 mod bridge;
 mod compile;
@@ -41,6 +42,7 @@ pub struct Objects {
     pub policies: OrdMap<String, Arc<NetworkPolicy>>,
     /// The labels of each namespace.
     pub namespaces: OrdMap<String, Arc<BTreeMap<String, String>>>,
+    /// A [`Peer`] has the parts of a pod that a policy can match.
     pub pods: OrdMap<String, Arc<Peer>>,
 }
 
@@ -64,8 +66,8 @@ fn differences<'a, T: PartialEq>(
 /// The properties of this node that the rules depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
-    /// The node's pod ranges. The owner of an IP in them is taken from the field `pods`, because
-    /// the API server's view may be outdated.
+    /// The node's pod ranges. For an IP in these ranges, the field `pods` says which pod has it,
+    /// because the API server's view may be outdated.
     pub ranges: Cidrs,
     /// Whether the node has the built-in pod network. With a CNI plugin instead, `ranges` only
     /// tells the IP families, and no rules are made for the bridge.
@@ -80,7 +82,8 @@ pub struct Machine {
     /// The addresses of the Service `default/kubernetes` and of its endpoints. A rule that allows
     /// one of them also allows `api`, through which pods really reach the API servers.
     pub api_aliases: Vec<SocketAddr>,
-    /// The addresses from which the other nodes' own processes reach this node's pods.
+    /// The source addresses that host processes on other nodes use when they connect to this node's
+    /// pods.
     pub nodes: Arc<BTreeSet<IpAddr>>,
 }
 
@@ -89,8 +92,8 @@ impl Machine {
         self.pods.values().filter_map(|(_, pod)| pod.as_ref())
     }
 
-    /// Returns the local pods with known details that `other` lacks, or has with other IPs, labels
-    /// or ports.
+    /// Returns the local pods with known details that are missing in `other`, or that have
+    /// different IPs, labels or ports there.
     fn pods_differing_from<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Peer> {
         let differing = self
             .pods
@@ -100,6 +103,7 @@ impl Machine {
     }
 
     fn is_remote(&self, pod: &Peer) -> bool {
+        // Tests count these calls to measure how much work a change causes.
         #[cfg(test)]
         tests::PODS_VISITED.set(tests::PODS_VISITED.get() + 1);
         !self.is_builtin || !pod.ips().any(|ip| self.ranges.contains(ip))

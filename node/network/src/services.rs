@@ -2,11 +2,11 @@
 //! nftables rules.
 //!
 //! `compile` builds one Service's rules, `table` finds the Services to recompile, `diff` computes
-//! the script, and a `Firewall` applies it as one transaction. A Service consists of map elements
-//! and usually has no chain, so neither a change nor a new connection takes longer when there are
-//! more Services (ADR 24). `reserved` lists the addresses and ports that no Service may take.
-//! `budget` limits the size of one namespace's rules, and `turns` keeps its large changes from
-//! delaying those of other namespaces.
+//! the nft script, and a `Firewall` applies the script as one transaction. A Service's rules are
+//! elements of shared nftables maps, and it usually has no chain of its own, so neither a change
+//! nor a new connection takes longer when there are more Services (ADR 24). `reserved` lists the
+//! addresses and ports that no Service may take. `budget` limits the size of one namespace's rules,
+//! and `turns` keeps one namespace's large changes from delaying the changes of other namespaces.
 
 mod budget;
 mod catalog;
@@ -54,9 +54,9 @@ pub enum FirewallError {
 pub trait Firewall: Send {
     /// Applies the change as one transaction.
     fn apply(&mut self, change: &RuleDiff) -> Result<(), FirewallError>;
-    /// Deletes the conntrack entries of UDP flows to these destinations, unless their endpoint is
-    /// still usable. If the endpoint is only on an unreachable node, the entry is restored when
-    /// that node returns.
+    /// Deletes the conntrack entries of UDP flows to the destinations in `routes`, unless a flow's
+    /// endpoint is still usable. If the endpoint is unusable only because its node is unreachable,
+    /// the entry is restored when that node returns.
     fn forget_stale(&mut self, routes: &UdpRoutes) -> std::io::Result<()>;
     /// Whether Caravel's table exists. Another program may have flushed the ruleset.
     fn present(&mut self, family: caravel_net::Family) -> Result<bool, FirewallError>;

@@ -1,13 +1,13 @@
-//! One machine's state machine for electing the owner of one virtual IP. Pure.
+//! One machine's state machine for electing the owner of one virtual IP. It does no I/O.
 //!
 //! The *candidates* are the machines that could own the address. An *advertisement* tells the other
 //! candidates that the sender claims or owns the address. An *announcement* is a gratuitous ARP or
 //! an unsolicited neighbour advertisement, which tells all hosts where the address is. A
-//! candidate's *skew* is a fixed extra delay that differs between machines, so that few claim at
-//! once.
+//! candidate's *skew* is a fixed extra delay that differs between machines, so that few candidates
+//! claim at once.
 //!
-//! An owner keeps its address until it fails or its [`Fitness`] becomes poor, so a machine that
-//! returns causes no failover. A failover looks like this:
+//! An owner keeps its address until it fails or its [`Fitness`] becomes poor, so a former owner
+//! that comes back causes no failover. A failover looks like this:
 //!
 //! ```text
 //!    0 ms         the owner sends its last advertisement, and dies
@@ -27,34 +27,37 @@ const SKEW_MS: u64 = 300;
 /// A candidate becomes the owner if no greater claim arrives within this time.
 const OBJECTION: Duration = Duration::from_millis(150);
 /// A new owner sends this many announcements, `REPEAT` apart. A former owner that was killed keeps
-/// the address on its link for a few seconds, and the announcements must continue for longer.
+/// the address on its link for a few seconds. The announcements must continue until that address
+/// has expired.
 const ANNOUNCEMENTS: u8 = 8;
 const REPEAT: Duration = Duration::from_millis(500);
 
 /// How suitable a machine is as an owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fitness {
-    /// Owns an address only if there is no other candidate.
+    /// A poor machine owns an address only if there is no other candidate.
     Poor,
     #[default]
     Fair,
-    /// Takes an address from an owner that is poor.
+    /// A good machine takes an address over from an owner that is poor.
     Good,
 }
 
 /// The sender's claim to an address. A later variant wins, and the greater sender ID breaks a tie.
-/// `Poor` is the claim of any sender whose fitness is poor, and `Claiming` that of a candidate that
-/// is about to take over.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Claim {
     /// The owner has given the address up.
     Released,
+    /// The sender owns or claims the address, but its fitness is poor.
     Poor,
+    /// The sender is about to take over.
     Claiming,
     /// The sender owns the address.
     Held,
 }
 
+/// `until` is when the state advances to the following state. An owner has `announcements` left to
+/// send, and `next` is the time of the next one.
 #[derive(Clone, Copy, Debug)]
 enum State {
     Standby { until: Instant },
@@ -120,8 +123,8 @@ impl Election {
         now: Instant,
     ) {
         self.reclaim_after_pause(now);
-        // `soon` is when this machine would claim a vacant address. A poor one waits for all
-        // others.
+        // `soon` is when this machine would claim a vacant address. A poor machine waits longer
+        // than any skew, so that all other candidates claim first.
         let soon = match fitness {
             Fitness::Poor => now + self.skew + Duration::from_millis(SKEW_MS),
             _ => now + self.skew,
@@ -129,11 +132,11 @@ impl Election {
         let is_vacant =
             claim == Claim::Released || claim == Claim::Poor && fitness == Fitness::Good;
         let own = self.claim(fitness).map(|own| (own, self.id));
-        let wins =
+        let sender_wins =
             claim != Claim::Released && generation.then(Some((claim, sender)).cmp(&own)).is_gt();
         match &mut self.state {
             State::Standby { until } if is_vacant => *until = soon.min(*until),
-            _ if wins => {
+            _ if sender_wins => {
                 let until = soon + SILENCE;
                 self.state = State::Standby { until };
             }
@@ -187,8 +190,9 @@ impl Election {
         step
     }
 
-    /// Demotes an owner to a candidate if its process was paused. Another machine may have taken
-    /// over meanwhile, and must not lose the address in a tie between two owners.
+    /// If this process was paused while it owned the address, makes it claim the address anew.
+    /// Another machine may have taken over meanwhile. That machine must keep the address, but could
+    /// lose it if both claimed to be the owner.
     fn reclaim_after_pause(&mut self, now: Instant) {
         let paused = now.duration_since(std::mem::replace(&mut self.last_tick, now)) > SILENCE;
         if paused && self.is_owner() {

@@ -6,7 +6,7 @@ use super::*;
 #[derive(Clone, Copy, PartialEq)]
 enum Condition {
     Healthy,
-    /// The machine runs, but reports `Fitness::Poor`.
+    /// The machine runs, but reports `Fitness::Poor`, as a node that is not ready does.
     Poor,
     /// The machine runs, but neither sends nor receives.
     Unplugged,
@@ -18,7 +18,8 @@ struct Segment {
     now: Instant,
     steps: u32,
     machines: Vec<(Election, Condition)>,
-    /// The cluster generation of each machine, by its ID. A restore gives a cluster a higher one.
+    /// The cluster generation of each machine, by its ID. A restored cluster has a higher
+    /// generation than the original.
     generations: [u64; 3],
 }
 
@@ -27,6 +28,7 @@ impl Segment {
         let now = Instant::now();
         let machine = |id: u64| {
             (
+                // The second argument staggers the machines' timeouts.
                 Election::new(id, seed.wrapping_mul(id * 37 + 1) % 977, now),
                 Condition::Healthy,
             )
@@ -40,8 +42,8 @@ impl Segment {
         }
     }
 
-    /// Runs for `ms`. Returns the reachable owners at the end, and the highest number of them at
-    /// once.
+    /// Runs for `ms` milliseconds. Returns the IDs of the online machines that own the address at
+    /// the end, and the highest number of such owners at any one time.
     fn run(&mut self, ms: u32) -> (Vec<usize>, usize) {
         let fitness = |condition| {
             if condition == Condition::Poor {
@@ -60,7 +62,8 @@ impl Segment {
                 .iter_mut()
                 .filter(|machine| machine.1 != Condition::Frozen)
             {
-                // Every sixth step is an owner's regular advertisement, at the interval of 300 ms.
+                // An owner also advertises its claim to the address every 300 ms, which is every
+                // sixth step.
                 let is_due = election.tick(self.now).advertise || self.steps.is_multiple_of(6);
                 let claim = election.claim(fitness(*condition));
                 sent.extend(
@@ -77,6 +80,8 @@ impl Segment {
                 let id = election.id;
                 for (sender, claim) in sent.iter().filter(|frame| frame.0 != id) {
                     let generation = |id: u64| self.generations[id as usize];
+                    // The receiver learns the sender's ID, and how the sender's generation compares
+                    // with its own.
                     let sender = (*sender, generation(*sender).cmp(&generation(id)));
                     election.on_advertisement(sender, *claim, fitness(*condition), self.now);
                 }
@@ -108,8 +113,8 @@ fn an_address_has_one_owner_within_two_seconds_of_any_fault() {
             );
             segment.machines[first[0]].1 = Condition::Healthy;
             let (third, _) = segment.run(400);
-            // The address stays with the second owner. Only after an unplugged owner returns are
-            // there two equal claims, of which either may win.
+            // The address stays with the second owner. The exception is a first owner that was
+            // unplugged: it returns with an equal claim, so either machine may win.
             assert_eq!(third.len(), 1, "seed {seed}");
             assert!(
                 third == second || fault == Condition::Unplugged,

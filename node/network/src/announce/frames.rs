@@ -1,9 +1,9 @@
 //! Encodes and parses the Ethernet frames that a virtual IP needs: ARP (RFC 826 and 5227),
-//! neighbour discovery (RFC 4861), and Caravel's own advertisements (ADR 23). Pure.
+//! neighbour discovery (RFC 4861), and Caravel's own advertisements (ADR 23). It does no I/O.
 //!
-//! An *advertisement* is a broadcast with which machines elect the owner of each virtual IP. It has
-//! the sender's ID, its *claim* to each address, and its cluster's *generation*, a number that
-//! rises when the cluster is restored.
+//! Machines broadcast Caravel's advertisements to elect the owner of each virtual IP. Each contains
+//! the sender's ID and its *claim* to each address, such as "held" or "released". It also contains
+//! the cluster's *generation*, a number that rises when the cluster is restored.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -24,6 +24,8 @@ const ARP_HEAD: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const MAGIC: &[u8] = b"caravel1";
 /// The number of claims per frame, chosen to fit IPv6's minimum MTU.
 const CLAIMS_PER_FRAME: usize = 64;
+/// The claims, indexed by their codes. `Poor` is the claim of a sender that is poorly suited to own
+/// the address.
 const CLAIM_CODES: [Claim; 4] = [Claim::Released, Claim::Poor, Claim::Claiming, Claim::Held];
 
 /// A decoded frame from the link.
@@ -38,6 +40,7 @@ pub(super) enum ReceivedFrame {
     },
 }
 
+/// Reads `N` bytes at the offset `at`.
 fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
     bytes.get(at..)?.first_chunk().copied()
 }
@@ -45,6 +48,8 @@ fn field<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {
 pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
     let body = frame.get(14..)?;
     match u16::from_be_bytes(field(frame, 12)?) {
+        // Operation 1 is a request. The sender's MAC address is at offset 8, its IP at 14, and the
+        // target IP at 24.
         ARP if field(body, 0)? == ARP_HEAD && field(body, 6)? == [0, 1] => {
             let (from, target) = (field::<4>(body, 14)?, field::<4>(body, 24)?);
             let (is_announcement, from) = (from == target, (field(body, 8)?, from.into()));
@@ -53,7 +58,8 @@ pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
                 from,
             })
         }
-        // A hop limit of 255 proves that no router has forwarded the packet.
+        // Next header 58 is ICMPv6. A hop limit of 255 proves that no router has forwarded the
+        // packet. The source IP is at offset 8, and the target IP at 48.
         IPV6 if field(body, 6)? == [58, 255] && field(body, 40)? == [SOLICITATION, 0] => {
             Some(ReceivedFrame::Request {
                 target: field::<16>(body, 48)?.into(),
@@ -70,7 +76,8 @@ pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
                 Some((address.to_canonical(), *code))
             };
             let count = usize::from(*body.get(8)?);
-            // The generation is encoded plus one, so that zero padding decodes as none.
+            // The frame holds the generation plus one, so that the zero padding of a frame without
+            // a generation decodes as `None`.
             let generation = field(body, 9 + count * 17).map(u64::from_be_bytes);
             Some(ReceivedFrame::Claims {
                 generation: generation.and_then(|encoded| encoded.checked_sub(1)),
@@ -143,6 +150,7 @@ pub(super) fn reply_or_announcement(
     }
 }
 
+/// Builds an ARP frame. `operation` is 1 for a request, and 2 for a reply.
 fn arp(to: Mac, operation: u8, sender: (Mac, Ipv4Addr), target: (Mac, Ipv4Addr)) -> Vec<u8> {
     let (from_ip, to_ip) = (sender.1.octets(), target.1.octets());
     let body = [
@@ -164,6 +172,8 @@ fn neighbour_advertisement(
     let (source, destination) = (from.1.octets(), to.1.octets());
     // Both values include the override flag (0x20), which makes hosts replace their cached entry.
     let flags = if is_solicited { 0x60 } else { 0x20 };
+    // The fields are the type (136), code, checksum and flags, the target address, and the option
+    // that carries the target's MAC address.
     let mut icmp = [
         &[136, 0, 0, 0, flags, 0, 0, 0][..],
         &source,
@@ -171,8 +181,10 @@ fn neighbour_advertisement(
         &from.0,
     ]
     .concat();
+    // The checksum also covers a pseudo-header: both addresses, the length (32) and the protocol.
     let summed = [&source[..], &destination, &[0, 32, 0, 58], &icmp].concat();
     icmp[2..4].copy_from_slice(&crate::kernel::raw::checksum(&summed));
+    // The IPv6 header has the version, the payload length, the next header and the hop limit.
     let body = [
         &[0x60, 0, 0, 0, 0, 32, 58, 255][..],
         &source,
@@ -189,7 +201,7 @@ mod tests {
     const OWN: Mac = [2, 0, 0, 0, 0, 1];
 
     #[test]
-    fn claims_survive_the_wire_and_short_frames_do_not_panic() {
+    fn claims_round_trip_and_truncated_frames_do_not_panic() {
         let address = |n: u8| {
             [IpAddr::from([192, 0, 2, n]), IpAddr::from([n | 0x80; 16])][usize::from(n % 2)]
         };
@@ -224,6 +236,7 @@ mod tests {
             };
             let mut frame = claims(OWN, 7, Some(sent), &held).remove(0);
             assert_eq!(generation(&frame), Some(sent));
+            // Cut the generation off, and pad the frame as an earlier release would.
             frame.truncate(14 + 17 + count * 17);
             frame.resize(frame.len().max(60), 0);
             assert_eq!(generation(&frame), None);

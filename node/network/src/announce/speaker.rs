@@ -1,9 +1,12 @@
 //! Runs the election for each virtual IP on its link, and answers ARP requests and neighbour
-//! solicitations for those that this machine owns.
+//! solicitations for the IPs that this machine owns.
 //!
 //! The machines that could own an IP *advertise* their *claims* to it in Ethernet broadcasts, and
-//! the strongest claim wins. If the owner needs the IP on its link, it *leases* it: it adds the
-//! address with a lifetime of two seconds, and keeps renewing that.
+//! the strongest claim wins. With `Delivery::Local`, the owner also *leases* the IP: it adds the IP
+//! to its link with a lifetime of two seconds, and keeps renewing that lifetime.
+//!
+//! A *link* is a network interface, its *segments* are its subnets, and a `Wire` is a packet socket
+//! on it.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,19 +33,19 @@ const LEASE_SECONDS: u32 = 2;
 /// How the traffic for a virtual IP is handled on its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// The address is on no link, and nftables rules forward its traffic. None of the machine's
-    /// programs is reachable on it.
+    /// The address is not assigned to any link, and nftables rules forward its traffic. None of the
+    /// machine's programs is reachable at the address.
     Forwarded,
-    /// The owner has the address on its link.
+    /// The address is assigned to the owner's link, so the kernel answers ARP requests for it.
     Local,
 }
 
 /// The addresses to announce, and how fit this node is to hold them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcements {
-    /// The virtual IPs for which this machine is a candidate, each with an optional fallback. An IP
-    /// that is on none of the machine's segments is announced on the link that has the fallback
-    /// address.
+    /// The virtual IPs for which this machine is a candidate, each with an optional fallback
+    /// address, which is one of the machine's own. A virtual IP that is on none of the machine's
+    /// segments is announced on the link that has the fallback address.
     pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
     pub fitness: Fitness,
     /// The cluster's generation, a number that rises when the cluster is restored or reset. If it
@@ -146,9 +149,9 @@ fn link_for(all: &[Interface], address: IpAddr, fallback: Option<IpAddr>) -> Opt
         .iter()
         .flat_map(|link| link.segments.iter().map(move |segment| (link, segment)));
     let nearest = segments
-        .filter(|pair| pair.1.contains(&address))
-        .max_by_key(|pair| pair.1.prefix_len());
-    let link = (nearest.map(|pair| pair.0)).or_else(|| {
+        .filter(|(_, segment)| segment.contains(&address))
+        .max_by_key(|(_, segment)| segment.prefix_len());
+    let link = nearest.map(|(link, _)| link).or_else(|| {
         all.iter()
             .find(|link| fallback.is_some_and(|own| link.has(own)))
     })?;
@@ -258,12 +261,13 @@ impl Speaker {
                         generation,
                         claims,
                     } => {
-                        // A sender of an earlier release has no generation and ignores this
-                        // machine's, so the two count as equal.
+                        // A sender of an earlier release sends no generation and ignores this
+                        // machine's generation, so the generations count as equal.
                         let both = generation.zip(self.generation);
                         let order = both.map_or(Ordering::Equal, |(other, own)| other.cmp(&own));
                         // Ignore this machine's own frames, which arrive if it has two links on one
-                        // segment. A machine of another generation may have the same name.
+                        // segment. The ID alone does not identify them, because a machine of
+                        // another generation may have the same name and so the same ID.
                         if sender == self.id && order.is_eq() {
                             continue;
                         }
@@ -289,23 +293,26 @@ impl Speaker {
 
     async fn tick(&mut self, fitness: Fitness, owned: &watch::Sender<BTreeSet<IpAddr>>) {
         let now = Instant::now();
-        let is_due = self.next_advertisement <= now;
-        if is_due {
+        let is_advertisement_due = self.next_advertisement <= now;
+        if is_advertisement_due {
             self.next_advertisement = now + INTERVAL;
         }
         let mut claims = BTreeMap::<_, Vec<_>>::new();
         for (&address, entry) in &mut self.entries {
-            let (step, (link, mac)) = (entry.election.tick(now), entry.link);
+            // `step.advertise` asks for an immediate claim, and `step.announce` for a gratuitous
+            // ARP or an unsolicited neighbour advertisement.
+            let step = entry.election.tick(now);
+            let (link, mac) = entry.link;
             match entry.election.claim(fitness) {
                 None => entry.end_lease(&self.links, address).await,
-                Some(claim) if is_due || step.advertise => {
+                Some(claim) if is_advertisement_due || step.advertise => {
                     claims.entry(entry.link).or_default().push((address, claim))
                 }
                 Some(_) => {}
             }
             if self.delivery == Delivery::Local
                 && entry.election.is_owner()
-                && (is_due || step.announce)
+                && (is_advertisement_due || step.announce)
             {
                 entry.is_leased = true;
                 if let Err(error) = self.links.lease_address(link, address, LEASE_SECONDS).await {
@@ -324,8 +331,8 @@ impl Speaker {
         let own = self
             .entries
             .iter()
-            .filter(|pair| pair.1.election.is_owner());
-        let own: BTreeSet<IpAddr> = own.map(|pair| *pair.0).collect();
+            .filter(|(_, entry)| entry.election.is_owner());
+        let own: BTreeSet<IpAddr> = own.map(|(address, _)| *address).collect();
         owned.send_if_modified(|known| std::mem::replace(known, own.clone()) != own);
     }
 

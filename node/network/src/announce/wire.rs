@@ -1,5 +1,6 @@
-//! A packet socket for one EtherType on one link, with which a machine takes part in the election
-//! of a virtual IP's owner and answers ARP for it. The socket sees frames before any firewall does.
+//! A packet socket for one EtherType on one network interface. A machine uses such sockets to take
+//! part in electing the owner of a virtual IP, and to answer ARP requests for that IP. The socket
+//! sees frames before any firewall does.
 
 use std::io::{self, Read as _};
 use std::net::{Ipv6Addr, UdpSocket};
@@ -10,23 +11,25 @@ use tokio::io::unix::AsyncFd;
 
 use super::frames::{self, ReceivedFrame};
 
-/// The most frames that one call reads, so that a flood does not delay this machine's own frames.
+/// The most frames that one call of `receive` reads, so that a flood does not delay the frames that
+/// this machine has to send.
 const BATCH: usize = 256;
 /// The size of the largest Ethernet frame, in bytes.
-const FRAME: usize = 1514;
+const MAX_FRAME: usize = 1514;
 
 pub(super) struct Wire(AsyncFd<Socket>);
 
 impl Wire {
     #[allow(unsafe_code)]
-    pub fn open(link: u32, kind: u16) -> io::Result<Self> {
-        // Without a protocol, the socket receives nothing before it is filtered and bound.
+    pub fn open(interface_index: u32, ether_type: u16) -> io::Result<Self> {
+        // The socket is created without a protocol, so that it receives nothing until it has its
+        // filter and is bound.
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
-        socket.attach_filter(&filter(kind))?;
+        socket.attach_filter(&filter(ether_type))?;
         let address = libc::sockaddr_ll {
             sll_family: libc::AF_PACKET as u16,
-            sll_protocol: kind.to_be(),
-            sll_ifindex: link.cast_signed(),
+            sll_protocol: ether_type.to_be(),
+            sll_ifindex: interface_index.cast_signed(),
             sll_hatype: 0,
             sll_pkttype: 0,
             sll_halen: 0,
@@ -37,7 +40,7 @@ impl Wire {
         if unsafe { libc::bind(socket.as_raw_fd(), pointer, length) } != 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: a Socket is the same open descriptor for as long as it lives.
+        // SAFETY: a `Socket` keeps the same open file descriptor until it is dropped.
         Ok(Self(unsafe { AsyncFd::register(socket) }?))
     }
 
@@ -56,7 +59,7 @@ impl Wire {
 
     /// Returns the frames that have arrived, without waiting.
     pub fn receive(&self) -> Vec<ReceivedFrame> {
-        let mut buffer = [0; FRAME];
+        let mut buffer = [0; MAX_FRAME];
         let next = || {
             let length = self.0.get_ref().read(&mut buffer).ok()?;
             Some(frames::parse(&buffer[..length]))
@@ -67,20 +70,21 @@ impl Wire {
 
 /// Builds the BPF program that drops frames for other hosts or other VLANs, and all IPv6 packets
 /// except neighbour solicitations.
-fn filter(kind: u16) -> Vec<SockFilter> {
+fn filter(ether_type: u16) -> Vec<SockFilter> {
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF: u16 = 0x15;
     const RETURN: u16 = 0x06;
     let packet_type = (libc::SKF_AD_OFF + libc::SKF_AD_PKTTYPE).cast_unsigned();
     // Each check is a byte's offset, a value, and whether the byte must equal it or differ from it.
     let mut checks = vec![(packet_type, libc::PACKET_OTHERHOST, false)];
-    if kind == frames::IPV6 {
+    if ether_type == frames::IPV6 {
         // The next header must be ICMPv6 (58), and the ICMPv6 type a neighbour solicitation.
         checks.extend([(20, 58, true), (54, frames::SOLICITATION, true)]);
     }
     let check = |(offset, value, must_equal): (u32, u8, bool)| {
         [
             SockFilter::new(LOAD_BYTE, 0, 0, offset),
+            // If the check passes, jump over the next instruction, which drops the frame.
             SockFilter::new(
                 JUMP_IF,
                 must_equal.into(),
@@ -90,15 +94,21 @@ fn filter(kind: u16) -> Vec<SockFilter> {
             SockFilter::new(RETURN, 0, 0, 0),
         ]
     };
-    let accept = SockFilter::new(RETURN, 0, 0, FRAME as u32);
+    let accept = SockFilter::new(RETURN, 0, 0, MAX_FRAME as u32);
     checks.into_iter().flat_map(check).chain([accept]).collect()
 }
 
 /// Joins the solicited-node multicast group of `address`. While the returned socket is open, the
-/// link and its switch deliver the neighbour solicitations for it.
-pub(super) fn join_solicited_group(link: u32, address: Ipv6Addr) -> io::Result<UdpSocket> {
+/// interface and its switch deliver the neighbour solicitations for `address`.
+pub(super) fn join_solicited_group(
+    interface_index: u32,
+    address: Ipv6Addr,
+) -> io::Result<UdpSocket> {
     let prefix = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits();
     let socket = UdpSocket::from(Socket::new(Domain::IPV6, Type::DGRAM, None)?);
-    socket.join_multicast_v6(&(prefix | address.to_bits() & 0xff_ffff).into(), link)?;
+    socket.join_multicast_v6(
+        &(prefix | address.to_bits() & 0xff_ffff).into(),
+        interface_index,
+    )?;
     Ok(socket)
 }

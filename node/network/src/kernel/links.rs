@@ -87,8 +87,8 @@ fn is_errno(error: &rtnetlink::Error, code: i32) -> bool {
 }
 
 impl Links {
-    /// Opens a socket in the calling thread's network namespace. The connection's task ends when the
-    /// last clone is dropped.
+    /// Opens a socket in the calling thread's network namespace. The connection's task ends when
+    /// the last clone is dropped.
     ///
     /// # Errors
     /// When the socket cannot be opened.
@@ -112,8 +112,9 @@ impl Links {
             .ok_or_else(|| LinkError::NoLink(name.to_owned()))
     }
 
-    /// Creates the bridge if it is missing, without bringing it up. Its MAC address is derived from
-    /// `gateway`, so that it stays the same: pods keep it in their neighbour caches.
+    /// Creates the bridge if it is missing, without bringing it up. Returns its index. The MAC
+    /// address is derived from `gateway`, because it must not change while pods have it in their
+    /// neighbour caches.
     pub async fn ensure_bridge(&self, name: &str, gateway: IpAddr) -> Result<u32, LinkError> {
         if self.index(name).await?.is_none() {
             let [a, b, c, d] = crate::peers::tunnel::node_bytes(gateway);
@@ -127,7 +128,7 @@ impl Links {
         self.require_index(name).await
     }
 
-    /// Brings a link up with this MTU.
+    /// Brings a link up with this MTU, and returns its index.
     pub async fn bring_up(&self, name: &str, mtu: u32) -> Result<u32, LinkError> {
         let index = self.require_index(name).await?;
         let change = LinkUnspec::new_with_ifindex(index).mtu(mtu).up();
@@ -191,7 +192,8 @@ impl Links {
             .await
     }
 
-    /// Creates a veth pair: `name` here on the bridge, `eth0` in the namespace at `netns`.
+    /// Creates a veth pair. The end `name` is in this namespace, attached to the bridge. The other
+    /// end is `eth0` in the namespace at `netns`.
     pub async fn ensure_veth(
         &self,
         name: &str,
@@ -232,7 +234,7 @@ impl Links {
     }
 
     /// Configures a pod's namespace: brings up `lo` and `eth0`, and adds each address with a
-    /// default route through its gateway.
+    /// default route through its gateway. Each item of `addresses` is an address and its gateway.
     pub async fn configure_pod(
         &self,
         addresses: &[(IpAddr, IpAddr)],
@@ -268,8 +270,8 @@ impl Links {
         let links = self.all_links().await?;
         Ok(links
             .into_iter()
-            .flat_map(|l| l.attributes)
-            .filter_map(|a| match a {
+            .flat_map(|link| link.attributes)
+            .filter_map(|attribute| match attribute {
                 LinkAttribute::IfName(name) if name.starts_with(prefix) => Some(name),
                 _ => None,
             })

@@ -7,8 +7,8 @@ use std::net::IpAddr;
 
 use caravel_net::Port;
 
-/// Each table's file name, its protocol, and the hex code of the state of a listening TCP or
-/// unconnected UDP socket.
+/// Each table's file name, its protocol, and the state code that marks a listener in it. For UDP, a
+/// listener is an unconnected socket.
 const TABLES: [(&str, &str, &str); 4] = [
     ("tcp", "TCP", "0A"),
     ("tcp6", "TCP", "0A"),
@@ -87,7 +87,7 @@ mod tests {
     use std::net::{TcpListener, UdpSocket};
 
     #[test]
-    fn a_socket_counts_on_its_own_address_only() {
+    fn a_port_is_reported_only_for_the_address_that_its_socket_is_bound_to() {
         let (own, other) = (IpAddr::from([127, 0, 0, 91]), IpAddr::from([127, 0, 0, 92]));
         let (tcp, udp) = (
             TcpListener::bind((own, 0)).unwrap(),

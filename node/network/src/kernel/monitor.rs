@@ -1,4 +1,5 @@
-//! Netlink notifications that something on the machine changed. They only trigger a reconcile; their content is not trusted.
+//! Subscribes to netlink notifications about the machine's network configuration. A notification
+//! only triggers a reconcile, which reads the current state from the kernel.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -17,9 +18,9 @@ static ENDED: AtomicU64 = AtomicU64::new(0);
 /// Marks a running nftables transaction of this process.
 ///
 /// A large transaction overflows the buffer of every subscription, so the notifications are lost.
-/// If that counted as a change by another process, the daemon's reconcilers would rebuild their
-/// tables in response to each other forever. A real change by another process during such a
-/// transaction is missed here, and the reconcilers' periodic checks find it.
+/// If such an overflow counted as a change by another process, the daemon's reconcilers would
+/// rebuild their tables in response to each other forever. A real change by another process during
+/// such a transaction is therefore not reported, but the reconcilers' periodic checks find it.
 pub(crate) struct OwnTransaction(());
 
 impl OwnTransaction {
@@ -41,7 +42,7 @@ pub struct Monitor {
     is_relevant: fn(&[u8]) -> bool,
     /// The value of `ENDED` at the last call of `drain`. It is `None` unless the subscription is
     /// for nftables.
-    drained: Option<AtomicU64>,
+    ended_at_last_drain: Option<AtomicU64>,
 }
 
 impl Monitor {
@@ -83,6 +84,8 @@ impl Monitor {
     pub fn tunnel_guard() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
         Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
+            // This table, like the WireGuard one below, has the same name as the link that it
+            // guards.
             names_table(datagram, crate::peers::tunnel::LINK)
         })
     }
@@ -125,7 +128,7 @@ impl Monitor {
         Ok(Self {
             socket,
             is_relevant,
-            drained: (protocol == SockProtocol::NetlinkNetFilter)
+            ended_at_last_drain: (protocol == SockProtocol::NetlinkNetFilter)
                 .then(|| ENDED.load(SeqCst).into()),
         })
     }
@@ -144,18 +147,20 @@ impl Monitor {
         }
     }
 
-    /// Discards the queued notifications, and returns whether any of them was a change.
+    /// Discards the queued notifications, and returns whether any of them reported a relevant
+    /// change.
     pub fn drain(&self) -> bool {
         let mut buffer = [0; 16 * 1024];
         let mut changed = false;
-        let drained = (self.drained.as_ref()).map(|last| last.swap(ENDED.load(SeqCst), SeqCst));
+        let ended_before =
+            (self.ended_at_last_drain.as_ref()).map(|last| last.swap(ENDED.load(SeqCst), SeqCst));
         loop {
             match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => changed |= (self.is_relevant)(&buffer[..length]),
                 // Notifications were dropped. That counts as a change, unless this process has run
                 // a transaction since the last drain.
                 Err(Errno::ENOBUFS) => {
-                    changed |= drained.is_none_or(|ended| ended == BEGUN.load(SeqCst))
+                    changed |= ended_before.is_none_or(|ended| ended == BEGUN.load(SeqCst))
                 }
                 Err(Errno::EINTR) => {}
                 Err(_) => return changed,
@@ -167,14 +172,15 @@ impl Monitor {
 /// Whether the notification only renews the lifetime of a virtual IP, which happens several times a
 /// second. Caravel adds virtual IPs with the flag `IFA_F_DEPRECATED`, which identifies them here.
 fn renews_lease(datagram: &[u8]) -> bool {
+    // Bytes 4 and 5 are the message type, and byte 18 has the address's flags.
     let is_deprecated = |flags: &u8| u32::from(*flags) & libc::IFA_F_DEPRECATED != 0;
     datagram.get(4..6) == Some(&libc::RTM_NEWADDR.to_ne_bytes())
         && datagram.get(18).is_some_and(is_deprecated)
 }
 
-/// Whether the notification is about a table, a chain or a rule. Their message types have lower
-/// numbers than those of sets. Sets are ignored, because programs such as fail2ban change them
-/// constantly.
+/// Whether the notification is about a table, a chain or a rule. The message types for these three
+/// have lower numbers than the types for sets. Sets are ignored, because programs such as fail2ban
+/// change them constantly.
 fn changes_rules(datagram: &[u8]) -> bool {
     let kind = datagram.get(4..6).and_then(|bytes| bytes.try_into().ok());
     kind.is_some_and(|kind| i32::from(u16::from_ne_bytes(kind) & 0xff) <= libc::NFT_MSG_DELRULE)
@@ -183,7 +189,7 @@ fn changes_rules(datagram: &[u8]) -> bool {
 /// Whether the notification is about `table`. Every nftables notification carries its table's name
 /// as attribute 1.
 fn names_table(datagram: &[u8], table: &str) -> bool {
-    // The attribute's header and the name's terminator count too.
+    // The length includes the attribute's four-byte header and the name's terminating NUL.
     let length = u16::try_from(table.len() + 5).unwrap_or(0).to_ne_bytes();
     let attribute = [&length[..], &1u16.to_ne_bytes(), table.as_bytes(), b"\0"].concat();
     let mut windows = datagram.windows(attribute.len());

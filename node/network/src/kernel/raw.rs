@@ -6,12 +6,12 @@ use std::net::{IpAddr, SocketAddr};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// The send buffer is large because packets to a dead neighbour occupy it while they wait for ARP,
-/// and must not block packets to other nodes.
+/// The send buffer is large because packets to a dead neighbour stay in the buffer while they wait
+/// for ARP. A full buffer would block packets to other nodes.
 const SEND_BUFFER: usize = 4 << 20;
 const RECEIVE_BUFFER: usize = 1 << 20;
 
-/// A non-blocking socket of the family of `address`.
+/// Opens a non-blocking raw socket for the IP family of `address`.
 pub(crate) fn socket(address: IpAddr, protocol: Protocol) -> io::Result<Socket> {
     let domain = Domain::for_address(SocketAddr::new(address, 0));
     let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;

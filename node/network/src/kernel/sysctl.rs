@@ -15,8 +15,9 @@ pub(crate) fn set_ipv6(link: &str, name: &str, value: &str) -> io::Result<()> {
     write(&Path::new(IPV6).join(link).join(name), value)
 }
 
-/// Enables IPv6 forwarding. That makes links ignore router advertisements, so `accept_ra` is first
-/// raised to 2, or the machine would lose its default route.
+/// Enables IPv6 forwarding. With forwarding on, a link whose `accept_ra` is 1 ignores router
+/// advertisements, and the machine would lose its default route. So such links are first set to 2,
+/// which accepts advertisements regardless.
 pub(crate) fn forward_ipv6() -> io::Result<()> {
     let read = |path: &Path| std::fs::read_to_string(path).map(|text| text.trim().to_owned());
     if read(&Path::new(IPV6).join("all/forwarding"))? == "1" {

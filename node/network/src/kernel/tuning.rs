@@ -1,8 +1,8 @@
-//! Raises the kernel's defaults that are too low for a node, as kube-proxy and the kubelet do.
-//! `docs/reference/nodes.md` says which of their settings Caravel adopts, and why.
+//! Raises the sysctls whose defaults are too low for a node, as kube-proxy and the kubelet do.
+//! `docs/reference/nodes.md` says which of these programs' settings Caravel adopts, and why.
 //!
-//! No value is ever lowered. Settings of the whole machine are changed only from its initial
-//! namespaces, so never by a node that runs in a container or in a test cluster's namespaces.
+//! No value is ever lowered. Machine-wide settings are changed only if the node runs in the initial
+//! Linux namespaces, and so never from a container or a test cluster.
 
 use std::fs;
 use std::io;
@@ -10,8 +10,8 @@ use std::path::Path;
 
 /// Each setting of the network namespace, with its minimum.
 const NAMESPACE_MINIMUMS: [(&str, u64); 3] = [
-    // The node resets a connection to an unreachable node only if conntrack's packet counters show
-    // that nothing arrives (ADR 89).
+    // This enables conntrack's packet counters. The node resets a connection to an unreachable node
+    // only if the counters show that no packets arrive (ADR 89).
     ("net/netfilter/nf_conntrack_acct", 1),
     // Without this, a packet outside the TCP window would skip NAT, and its receiver would reset
     // the connection.
@@ -74,13 +74,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_only_rise_and_those_of_the_machine_only_from_its_initial_namespaces() {
+    fn values_are_never_lowered_and_machine_wide_ones_need_the_initial_namespaces() {
         let names = [
             "net/netfilter/nf_conntrack_tcp_timeout_close_wait",
             "net/netfilter/nf_conntrack_max",
             "vm/overcommit_memory",
         ];
-        // Columns: the kind of namespace that is not the initial one, the cores, and the values before and after.
+        // Columns: the kind of Linux namespace that is not the initial one (if any), the number of
+        // cores, and the values of `names` before and after.
         #[rustfmt::skip] // a table
         let cases = [
             ("", 1, [60, 8192, 0], [3600, 131_072, 1]),

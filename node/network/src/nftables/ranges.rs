@@ -1,4 +1,5 @@
-//! Sets of IPs or ports as sorted, disjoint ranges: nftables refuses ranges that overlap. Pure.
+//! Sets of IPs or ports as sorted, disjoint ranges: nftables refuses ranges that overlap. An IP is
+//! represented as an integer. This module does no I/O.
 
 use caravel_net::{Family, number};
 use ipnet::IpNet;
@@ -27,7 +28,7 @@ impl FromIterator<(u128, u128)> for Ranges {
 }
 
 impl Ranges {
-    /// The IPs of the family that any of the blocks allows.
+    /// Returns the IPs of `family` that any of these NetworkPolicy `ipBlock`s allows.
     pub fn of_blocks<'a>(blocks: impl Iterator<Item = &'a IPBlock>, family: Family) -> Self {
         let range = |cidr: &String| {
             let net = cidr
@@ -86,15 +87,16 @@ mod tests {
     /// Tests every pair of `ipBlock`s with one `except` each, within a window of eight IPs at the
     /// start or the end of the address space.
     #[test]
-    fn blocks_allow_what_one_of_them_contains_and_does_not_except() {
-        let ends = [
+    fn an_ip_is_allowed_if_a_block_has_it_in_its_cidr_and_not_in_its_except() {
+        // Each window has its IP family, the number of bits in an address, and its first IP.
+        let windows = [
             (Family::V4, 32, 0),
             (Family::V4, 32, u128::from(u32::MAX) - 7),
             (Family::V6, 128, u128::MAX - 7),
         ];
-        for (family, bits, base) in ends {
-            let top = IpNet::new(family.address(base), bits - 3).unwrap();
-            let nets = || (bits - 3..=bits).flat_map(|length| top.subnets(length).unwrap());
+        for (family, bits, base) in windows {
+            let window = IpNet::new(family.address(base), bits - 3).unwrap();
+            let nets = || (bits - 3..=bits).flat_map(|length| window.subnets(length).unwrap());
             let blocks: Vec<_> = nets().flat_map(|a| nets().map(move |b| (a, b))).collect();
             for (a, b) in blocks
                 .iter()

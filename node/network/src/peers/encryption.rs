@@ -1,12 +1,13 @@
-//! Plans WireGuard's peers and routes from the other nodes, and builds the *guard*: the nftables
-//! rules that drop unencrypted pod traffic. Pure.
+//! Computes this node's WireGuard peers and routes from the list of other nodes. It also builds the
+//! *guard*, the nftables rules that drop unencrypted pod traffic. It does no I/O.
 //!
-//! - WireGuard *carries* a node's internal IP if that IP is among the peer's allowed IPs.
-//! - The *holder* of an IP is the node that has proved to own it, by answering a WireGuard probe
-//!   there. An IP is carried only to its holder or, if it has none, to a node with a label that
-//!   marks its addresses as trusted.
-//! - A node's *bridge address* is the first address of its pod range. It is always reachable
-//!   through WireGuard, so it replaces an internal IP that is not carried.
+//! WireGuard always carries the traffic to a peer's pod range. It *carries* the peer's internal IP
+//! too only if the peer is that IP's *holder*: the node that has answered a WireGuard probe at the
+//! IP. If an IP has no holder, the peer must instead have a label that marks its addresses as
+//! trusted.
+//!
+//! If an internal IP is not carried, connections use the node's *bridge address* instead. That is
+//! the first address of the node's pod range, and is always reachable through WireGuard.
 
 mod holders;
 mod steering;
@@ -26,8 +27,8 @@ pub use holders::{Answers, Holders, holders};
 pub(crate) use steering::MARK;
 pub use steering::Users;
 
-/// Maps a node's name to its internal IPs that WireGuard does not carry, and each of those to the
-/// bridge address to connect to instead.
+/// For each node by name, maps every internal IP that WireGuard does not carry to the bridge
+/// address to connect to instead.
 pub type BridgeAddresses = BTreeMap<String, BTreeMap<IpAddr, IpAddr>>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -40,7 +41,7 @@ pub struct EncryptedPlan {
 }
 
 /// Computes the peers and routes. A node gets neither if it has no key, or if it has the same key
-/// as a node earlier in the list. Admission normally refuses such a duplicate.
+/// as a node earlier in the list. The API server normally refuses a duplicate key.
 pub fn plan(
     own: &PeerNode,
     nodes: &[PeerNode],
@@ -49,6 +50,7 @@ pub fn plan(
 ) -> EncryptedPlan {
     let (mut plan, mut positions) = (EncryptedPlan::default(), HashMap::new());
     let is_machine_ip = |ip: &IpAddr| is_unicast(*ip) && !cluster.contains(*ip);
+    // `owners` pairs each node with each of its valid pod ranges.
     let owners = routes::owners(own, nodes, cluster, &mut plan.routes.overlapping);
     let mut carried = BTreeSet::new();
     for &(node, cidr) in &owners {
@@ -120,11 +122,11 @@ pub fn is_unicast(ip: IpAddr) -> bool {
     !(is_special || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
 }
 
-/// Builds the table that drops pod traffic outside WireGuard. Without it, a packet for another
-/// node's pod would take the default route whenever its own route is missing.
+/// Builds the nftables table that drops pod traffic outside WireGuard. Without the table, a packet
+/// for another node's pod would take the default route whenever the route to that node is missing.
 ///
-/// The table also DNATs WireGuard's port to itself before any other rule, so that no host port can
-/// take it over.
+/// The table also DNATs WireGuard's `port` to the same port. That rule comes before all other DNAT
+/// rules, so no pod's host port can capture WireGuard's traffic.
 pub fn guard(
     cluster: Cidrs,
     bridge: &str,
@@ -146,6 +148,7 @@ add rule {table} port udp dport {port} fib daddr type local dnat to :{port}
         );
     for range in cluster.iter().map(|range| range.trunc()) {
         let family = Family::of(range.addr());
+        // These are nftables keywords, such as `ip6` and `ipv6_addr`.
         let (ip, addr) = (family.ip(), family.addr());
         script += &format!(
             "\
@@ -161,6 +164,8 @@ add rule {table} leaving {ip} saddr {range} {ip} daddr @nodes-{ip} oifname != {a
             script += &format!("add element {table} nodes-{ip} {{ {nodes} }}\n");
         }
     }
+    // Add the rules that route the connections of Services and the Ingress proxy to other nodes'
+    // IPs through WireGuard. `users` has the user IDs by which those rules recognize processes.
     script += &steering::rules(&table, cluster, &allowed_links, users);
     RuleDiff { script }
 }
@@ -225,7 +230,7 @@ mod tests {
 
     #[test]
     fn a_peer_is_allowed_only_its_own_range_and_addresses() {
-        let [honest, other] = [(); 2].map(|()| PrivateKey::generate().public());
+        let [first_key, second_key] = [(); 2].map(|()| PrivateKey::generate().public());
         let own = node(0, "192.0.2.1", None, false);
         let holders = Holders::from([("192.0.2.2".parse().unwrap(), "1".to_owned())]);
         // Each case has a second node, and the allowed IPs that it adds to those of node 1.
@@ -233,16 +238,16 @@ mod tests {
         #[rustfmt::skip] // a table
         let cases = [
             ("no key", node(2, "192.0.2.3", None, false), ""),
-            ("another's key", node(2, "192.0.2.3", Some(honest), false), ""),
-            ("an address without a holder", node(2, "198.51.100.1", Some(other), false), ", 2: 10.42.2.0/24"),
-            ("another's address", node(2, "192.0.2.2", Some(other), false), ", 2: 10.42.2.0/24"),
-            ("trusted", node(2, "10.0.0.2", Some(other), true), ", 2: 10.42.2.0/24 10.0.0.2/32"),
-            ("trusted, this node's address", node(2, "192.0.2.1", Some(other), true), ", 2: 10.42.2.0/24"),
-            ("trusted, link-local", node(2, "169.254.0.9", Some(other), true), ", 2: 10.42.2.0/24"),
-            ("another's range", node(1, "192.0.2.3", Some(other), true), ""),
+            ("another's key", node(2, "192.0.2.3", Some(first_key), false), ""),
+            ("an address without a holder", node(2, "198.51.100.1", Some(second_key), false), ", 2: 10.42.2.0/24"),
+            ("another's address", node(2, "192.0.2.2", Some(second_key), false), ", 2: 10.42.2.0/24"),
+            ("trusted", node(2, "10.0.0.2", Some(second_key), true), ", 2: 10.42.2.0/24 10.0.0.2/32"),
+            ("trusted, this node's address", node(2, "192.0.2.1", Some(second_key), true), ", 2: 10.42.2.0/24"),
+            ("trusted, link-local", node(2, "169.254.0.9", Some(second_key), true), ", 2: 10.42.2.0/24"),
+            ("another's range", node(1, "192.0.2.3", Some(second_key), true), ""),
         ];
         for (case, second, expected) in cases {
-            let nodes = [node(1, "192.0.2.2", Some(honest), false), second];
+            let nodes = [node(1, "192.0.2.2", Some(first_key), false), second];
             let plan = plan(&own, &nodes, "10.42.0.0/16".parse().unwrap(), &holders);
             let line = |peer: &Peer| {
                 let ranges = Vec::from_iter(peer.allowed_ips.iter().map(ToString::to_string));

@@ -1,4 +1,4 @@
-//! Reads a node's WireGuard key, port and role from its Node object. Pure.
+//! Reads a node's WireGuard key, port and role from its Node object.
 
 use std::net::IpAddr;
 
@@ -6,9 +6,9 @@ use caravel_net::node::{WIREGUARD_KEY, WIREGUARD_PORT, addresses};
 use caravel_wireguard::PublicKey;
 use k8s_openapi::api::core::v1::Node;
 
-/// Normally, a node's internal IP is routed through WireGuard only after the node has proved to own
-/// it, by answering a probe there. This label waives that proof. A node cannot set the label on
-/// itself.
+/// Normally, a node's internal IP is routed through WireGuard only after the node has proved that
+/// it owns the IP, by answering a probe sent to that IP. This label waives that proof. A node
+/// cannot set the label on itself.
 const TRUSTED_ADDRESS: &str = "node-restriction.kubernetes.io/trusted-address";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 

@@ -1,5 +1,5 @@
-//! Plans the routes to other nodes' pods: direct to nodes on the same segment, and through the
-//! VXLAN tunnel otherwise. Pure.
+//! Plans the routes to other nodes' pods: directly to nodes on the same network segment, and
+//! otherwise through the VXLAN tunnel. It does no I/O.
 //!
 //! Caravel's routes are marked with its protocol number. All other routes are left alone.
 
@@ -21,6 +21,7 @@ pub const PROTOCOL: u8 = 67;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerNode {
     pub name: String,
+    /// The node's pod CIDRs.
     pub ranges: Cidrs,
     /// The node's IPs, and the network segments that it is directly attached to.
     pub site: Site,
@@ -35,8 +36,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Whether the route uses a tunnel, in which case its next hop is the other node's bridge
-    /// address: the first address of its pod range.
+    /// Whether the route uses a tunnel, in which case the next hop is the other node's bridge
+    /// address. That is the first address of the other node's pod range.
     pub fn is_tunnelled(&self) -> bool {
         self.via == gateway(self.cidr)
     }
@@ -47,7 +48,7 @@ pub struct RoutePlan {
     pub routes: BTreeSet<Route>,
     /// The far ends of the routes that are tunnelled.
     pub remotes: BTreeSet<Remote>,
-    /// The ranges of nodes that have no IP family in common with this one.
+    /// The ranges of nodes that have no IP family in common with this node.
     pub unreachable: Vec<IpNet>,
     /// The ranges that were skipped because an earlier node's range contains them.
     pub overlapping: Vec<IpNet>,
@@ -55,10 +56,11 @@ pub struct RoutePlan {
 
 /// Returns the pod ranges to route, each with its node.
 ///
-/// A range must be inside the `cluster`'s range and must not overlap this node's, so that no node
-/// can redirect other traffic to itself. A range inside that of an earlier peer is added to
-/// `overlapping` instead. A range around an earlier one is harmless, because the longest prefix
-/// wins.
+/// A range must be inside the `cluster`'s range and must not overlap this node's range, so that no
+/// node can redirect other traffic to itself. A range that is inside an earlier peer's range is
+/// added to `overlapping` instead. A range that contains an earlier peer's range is harmless,
+/// because the longest prefix wins. A peer is skipped if all its IPs are inside the cluster's pod
+/// range.
 pub(crate) fn owners<'a>(
     own: &PeerNode,
     peers: &'a [PeerNode],
@@ -135,6 +137,7 @@ mod tests {
     #[test]
     fn a_range_stays_with_the_node_that_had_it_first() {
         let own = node("10.42.1.0/24", "192.0.2.1/24");
+        // Each case has the range of a later peer, and whether that range gets a route.
         for (later, is_routed) in [
             ("10.42.2.0/24", false),
             ("10.42.2.128/25", false),
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_gets_routes_only_for_another_part_of_the_cluster_range() {
+    fn a_peers_range_is_routed_only_inside_the_cluster_range_and_outside_our_own() {
         let own = node("10.42.1.0/24,fd00:0:0:1::/64", "192.0.2.1/24");
         let (near, far) = ("192.0.2.7/24", "198.51.100.7/24");
         // Columns: the peer's pod ranges, its address, and the expected next hops followed by the

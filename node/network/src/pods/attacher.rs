@@ -16,7 +16,8 @@ pub trait Attacher: Send + Sync {
     async fn attach(&self, netns: &Path, uid: &str) -> Result<Attached, NetworkError>;
     /// Disconnects the pod and releases its addresses. An unknown pod is not an error.
     async fn detach(&self, uid: &str) -> Result<(), NetworkError>;
-    /// Lists the allocated addresses by pod UID, including those of an earlier daemon.
+    /// Lists the allocated addresses by pod UID, including those allocated before the daemon
+    /// restarted.
     async fn addresses(&self) -> Vec<(String, Attached)>;
 }
 

@@ -1,4 +1,5 @@
-//! A pod network without a kernel. It allocates addresses with the real IPAM and its files, and keeps the links in memory.
+//! A fake pod network for tests, which makes no change in the kernel. It allocates addresses with
+//! the real IPAM and its files, and keeps each pod's network link in memory.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -97,6 +98,7 @@ mod tests {
         "10.42.7.0/30,fd00:0:0:7::/64".parse().unwrap()
     }
 
+    /// The checks that both the fake and the real network must pass.
     async fn suite(open: impl AsyncFn(&Path) -> Arc<dyn Attacher>, netns: &Path) {
         let state = tempfile::tempdir().unwrap();
         let network = open(state.path()).await;
@@ -110,6 +112,7 @@ mod tests {
         }
         assert_eq!(ipam::stored(state.path(), "a"), Some(expected.ip));
 
+        // Opening the network again simulates a restart of the daemon.
         let network = open(state.path()).await;
         assert_eq!(network.addresses().await, [("a".to_owned(), expected)]);
         let refused = network.attach(netns, "b").await;

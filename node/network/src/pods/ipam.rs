@@ -1,9 +1,10 @@
 //! IP address management (IPAM): allocates pod addresses from this node's range.
 //!
-//! The only state is one file per pod, named by its UID and containing its address, so a restarted
-//! daemon knows every address in use. Allocation is round-robin, so that a released address is not
-//! reused at once. The network, gateway (first) and broadcast addresses are never allocated. A
-//! pod's address in the second IP family has the same offset in its range, and is not stored.
+//! The only state is one file per pod, the pod's *record*. It is named by the pod's UID and
+//! contains the pod's address, so a restarted daemon knows every address in use. Allocation is
+//! round-robin, so that a released address is not reused at once. The network, gateway (first) and
+//! broadcast addresses are never allocated. In a dual-stack cluster, only the address from the
+//! primary range is stored. The pod's second address has the same offset in the secondary range.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -94,8 +95,8 @@ impl Ipam {
         self.reserved.contains(&ip) || self.taken.values().any(|taken| *taken == ip)
     }
 
-    /// Reserves the two highest free addresses for the self-test, if that leaves one for a pod.
-    /// Replaces an earlier reservation.
+    /// Reserves the two highest free addresses for the self-test, if at least one more address
+    /// stays free for a pod. Replaces an earlier reservation.
     pub(crate) fn reserve(&mut self) -> Option<[IpAddr; 2]> {
         self.unreserve();
         let first = gateway(self.ranges.primary());
@@ -131,7 +132,8 @@ impl Ipam {
     }
 }
 
-/// Returns the UIDs of the pods that have a record in `dir`, whatever its range.
+/// Returns the UIDs of the pods that have a record in `dir`, even if its address is outside the
+/// current range.
 pub fn holders(dir: &Path) -> std::collections::BTreeSet<String> {
     let holder = |entry: std::fs::DirEntry| {
         let text = std::fs::read_to_string(entry.path()).ok()?;
@@ -174,9 +176,11 @@ pub fn second_ip(ranges: Cidrs, ip: IpAddr) -> Option<IpAddr> {
 
 /// Returns every allocatable address in round-robin order, beginning after `last`.
 fn round_robin(ranges: Cidrs, last: IpAddr) -> impl DoubleEndedIterator<Item = IpAddr> {
+    // `number` converts an address to an integer, and `nth` returns the address at an offset in a
+    // range. The offsets 0 and 1 are the network and the gateway.
     let span = |range: IpNet| number(range.broadcast()) - number(range.network());
-    // Use at most 65,535 addresses of a range. No node runs more pods, and it keeps IPv6 addresses
-    // short.
+    // Use at most 65,535 addresses of a range. No node runs more pods than that, and the limit
+    // keeps IPv6 addresses short.
     let end = ranges.iter().map(span).fold(0xffff, u128::min);
     let count = end.saturating_sub(2);
     let start = (number(last) - number(ranges.primary().network())).saturating_sub(1);

@@ -1,5 +1,6 @@
-//! Removes the pod network from this machine, and nothing else. Caravel's links are recognized by
-//! their names, its routes by their protocol number, and its nftables rules by their table.
+//! Removes the pod network from this machine, and leaves other programs' network configuration in
+//! place. Caravel's links are recognized by their names, its routes by their protocol number, and
+//! its nftables rules by their table.
 
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
@@ -7,11 +8,11 @@ use std::process::{Command, Stdio};
 use crate::kernel::links::Links;
 use crate::pods::{NetworkError, VETH};
 
-/// Removes the pods' links, the bridge, the tunnel, the routes to other nodes' pods, the DNS
-/// address and the nftables rules. It is idempotent.
+/// Removes the pods' links, the bridge, the tunnels, the routes to other nodes' pods, the addresses
+/// of the node's DNS server and the nftables rules. It is idempotent.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// The kernel refuses a removal.
 pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError> {
     disconnect(bridge).await?;
     let links = Links::open()?;
@@ -41,8 +42,8 @@ pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError
 pub async fn disconnect(bridge: &str) -> Result<(), NetworkError> {
     let links = Links::open()?;
     for name in links.names(VETH).await? {
-        // A pod's veth name continues with 13 hex digits of its UID. Other programs' links may have
-        // the same prefix.
+        // The name of a pod's veth link is the prefix `VETH` and 13 hex digits of the pod's UID.
+        // Other programs' links may have the same prefix.
         let is_hex = name[VETH.len()..]
             .bytes()
             .all(|byte| byte.is_ascii_hexdigit());

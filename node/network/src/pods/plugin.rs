@@ -14,7 +14,7 @@ use crate::kernel::links::{LinkError, Links};
 use crate::kernel::{netns, sysctl};
 use crate::pods::{NetworkError, io_error};
 
-/// How the packets of a pod leave it.
+/// How a pod's packets leave its network namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Datapath {
     /// Through a veth whose packets the host routes.
@@ -27,28 +27,34 @@ pub enum Datapath {
 
 /// Detects the datapath from a pod's `interface` and its peer on the host.
 pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datapath, NetworkError> {
+    // `connection` returns a link's kind, its peer, and the kind of device that it is a port of.
     let inside = netns::within(namespace, move || async move {
         let links = Links::open()?;
         let index = links.index(interface).await?;
         let index = index.ok_or_else(|| LinkError::NoLink(format!("{interface} in the pod")))?;
         Ok::<_, LinkError>((index, links.connection(index).await?.unwrap_or_default()))
     });
-    let (index, own) = inside
+    let (index, pod_end) = inside
         .await
         .map_err(io_error(format!("enter namespace {}", namespace.display())))??;
-    let Some(peer) = own.peer.filter(|_| own.kind == Some(InfoKind::Veth)) else {
+    let Some(peer) = pod_end
+        .peer
+        .filter(|_| pod_end.kind == Some(InfoKind::Veth))
+    else {
         return Ok(Datapath::Bypass);
     };
-    let end = Links::open()?.connection(peer).await?;
-    let end = end.filter(|end| end.kind == Some(InfoKind::Veth) && end.peer == Some(index));
-    Ok(match end.map(|end| end.port_of) {
+    let host_end = Links::open()?.connection(peer).await?;
+    let host_end =
+        host_end.filter(|end| end.kind == Some(InfoKind::Veth) && end.peer == Some(index));
+    Ok(match host_end.map(|end| end.port_of) {
         Some(None) => Datapath::Routed,
         Some(Some(InfoPortKind::Bridge)) => Datapath::Bridged,
         _ => Datapath::Bypass,
     })
 }
 
-/// Enables bridge netfilter, so that packets between the ports of a bridge pass the IP rules.
+/// Enables bridge netfilter, so that packets between the ports of a bridge are subject to the
+/// IP netfilter rules.
 pub async fn filter_bridges(cluster: Cidrs) -> Result<(), NetworkError> {
     spawn_blocking(move || {
         load_bridge_filter();
@@ -74,8 +80,8 @@ fn load_bridge_filter() {
     }
 }
 
-/// Returns a second address for the node's DNS server. The first is a cluster IP, which a
-/// kube-proxy replacement would intercept.
+/// Returns a second address for the node's DNS server. Its usual address, `dns`, is a cluster IP,
+/// which a CNI plugin that replaces kube-proxy would intercept.
 pub fn dns_alias(dns: IpAddr) -> IpAddr {
     match dns {
         // The address that NodeLocal DNSCache uses.
@@ -84,7 +90,7 @@ pub fn dns_alias(dns: IpAddr) -> IpAddr {
     }
 }
 
-/// Enables forwarding, and adds the addresses of the DNS server. Changes only what differs.
+/// Enables IP forwarding, and adds the DNS server's addresses to the host if they are missing.
 pub async fn prepare(cluster: Cidrs, dns: &[IpAddr]) -> Result<(), NetworkError> {
     // Flannel's agent exits if br_netfilter is not loaded, even before any pod is on a bridge.
     static LOADED: Once = Once::new();

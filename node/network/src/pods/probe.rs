@@ -27,8 +27,8 @@ const NAMES: [&str; 2] = ["probe0", "probe1"];
 
 #[derive(Clone, Debug)]
 pub struct Targets {
-    /// The address of cluster DNS. It is `None` if an add-on serves DNS, because the node is not
-    /// Ready before this probe succeeds, and the add-on's pods could then never start.
+    /// The address of cluster DNS. It is `None` if an add-on serves DNS. The node is not Ready
+    /// before this probe succeeds, so waiting for the add-on would keep its pods from starting.
     pub dns: Option<IpAddr>,
     /// A name that cluster DNS resolves without forwarding.
     pub name: String,
@@ -42,7 +42,7 @@ pub struct ProbeResults {
     /// an API server, which is not the fault of the host's network.
     pub dns: bool,
     pub api: bool,
-    /// One pod reached another, which requires the host to forward.
+    /// One of the two namespaces reached the other, which requires the host to forward packets.
     pub neighbour: bool,
 }
 
@@ -56,6 +56,7 @@ impl ProbeResults {
 
 impl Targets {
     /// Probes DNS and the API load balancer from the calling thread's network namespace.
+    /// `neighbour` is not probed, and is reported as true.
     pub async fn reach(&self) -> ProbeResults {
         let (dns, api) = tokio::join!(self.resolves(), connects(self.api));
         ProbeResults {
@@ -65,11 +66,13 @@ impl Targets {
         }
     }
 
-    /// Whether DNS answers a UDP query from the calling thread's network namespace. True if it is not probed.
+    /// Whether DNS answers a UDP query from the calling thread's network namespace. Returns true
+    /// if there is no DNS address to probe.
     pub async fn resolves(&self) -> bool {
         let Some(dns) = self.dns else {
             return true;
         };
+        // A DNS query for the A record of `name`: the header, the labels, then type and class.
         let mut query = b"\xca\x7e\x01\0\0\x01\0\0\0\0\0\0".to_vec();
         for label in self.name.split_terminator('.') {
             query.push(label.len() as u8);
@@ -133,8 +136,8 @@ impl PodNetwork {
             self.disconnect(name).await?;
             self.connect(namespace, name, ip).await?;
         }
-        // Send from the listener's namespace first. The host may still have the MAC address of the
-        // last probe's namespace for this IP, and an outgoing packet makes it learn the new one.
+        // Send from the listener's namespace first. The host may still map this IP to the MAC
+        // address from the previous probe. A packet from the namespace updates that mapping.
         let first = netns::within(&namespaces[0], move || async move {
             let listener = std::net::TcpListener::bind((ips[0], 0))?;
             Ok((targets.reach().await, listener.local_addr()?, listener))

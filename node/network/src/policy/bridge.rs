@@ -5,8 +5,8 @@
 //! The NetworkPolicies themselves are enforced by the IP filter, which sees only packets that the
 //! host routes. A pod is *isolated* if a policy selects it. The rules here use these sets:
 //!
-//! - `ports` has the veth of each pod, and `isolated-ports` that of each isolated pod.
-//! - `pods` has the IP of each pod, and `isolated` that of each isolated pod.
+//! - `ports` has the veth of each pod, and `isolated-ports` has the veth of each isolated pod.
+//! - `pods` has the IP of each pod, and `isolated` has the IP of each isolated pod.
 //! - `owners` pairs each veth with its pod's IP.
 //!
 //! Sets and chains for IPv6 have the suffix `6`.
@@ -58,14 +58,16 @@ const TO_POD: &[&str] = &[
     "ip6 daddr @pods6 drop",
 ];
 
-/// Builds the table of the family `bridge`. `isolated` has the IPs of the pods that a policy
-/// selects, in either direction.
+/// Builds the nftables table of the family `bridge`. `isolated` has the IPs of the pods that an
+/// ingress or egress policy selects. The table is empty if the node uses a CNI plugin instead of
+/// the built-in pod network.
 pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
     if !machine.is_builtin {
         return Table::new("bridge");
     }
     let port = |uid: &String| format!("\"{}\"", veth_name(uid));
     let pods = machine.pods.iter();
+    // This list has a pair of (veth name, IP) for each IP of each pod.
     let all =
         Vec::from_iter(pods.flat_map(|(uid, (ips, _))| ips.iter().map(move |ip| (port(uid), *ip))));
     let selected = all.iter().filter(|(_, ip)| isolated.contains(ip));
@@ -77,27 +79,28 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
         selected.map(|pod| pod.0.clone()),
     );
     for (family, suffix) in [(Family::V4, ""), (Family::V6, "6")] {
-        let (own, addr) = (|| all.iter().filter(|pod| family.has(pod.1)), family.addr());
-        let owners = own().map(|(port, ip)| format!("{port} . {ip}"));
+        let in_family = || all.iter().filter(|pod| family.has(pod.1));
+        let address_type = family.addr();
+        let owners = in_family().map(|(port, ip)| format!("{port} . {ip}"));
         let selected = isolated.iter().filter(|ip| family.has(**ip));
         table.set(
             &format!("pods{suffix}"),
-            addr,
-            own().map(|pod| pod.1.to_string()),
+            address_type,
+            in_family().map(|pod| pod.1.to_string()),
         );
         table.set(
             &format!("owners{suffix}"),
-            &format!("ifname . {addr}"),
+            &format!("ifname . {address_type}"),
             owners,
         );
         table.set(
             &format!("isolated{suffix}"),
-            addr,
+            address_type,
             selected.map(IpAddr::to_string),
         );
     }
     // A pod may send neighbour advertisements only for its own address. nft 1.0.6 has no name for
-    // the target field, so it is matched by offset.
+    // the target field, so the field is matched by offset.
     let advert = |(port, ip): &(String, IpAddr)| {
         format!(
             "iifname {port} ip6 saddr {{ {ip}, fe80::/10 }} @th,64,128 {:#x} accept",
@@ -114,7 +117,8 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
         "from-pod6",
         ipv6.iter().map(|rule| (*rule).to_owned()).collect(),
     );
-    // The priority puts this chain before br_netfilter, which would apply the Services' DNAT first.
+    // The priority puts `from-pod` before br_netfilter, so that the chain sees packets before the
+    // Services' DNAT.
     table.base_chain("from-pod", "prerouting priority -300", FROM_POD);
     table.base_chain("to-pod", "postrouting priority -200", TO_POD);
     table

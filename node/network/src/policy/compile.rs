@@ -1,11 +1,15 @@
-//! Compiles one namespace's NetworkPolicies into nftables chains for its pods on this node. Pure.
+//! Compiles one namespace's NetworkPolicies into nftables chains for its pods on this node. This
+//! module does no I/O.
 //!
-//! A verdict map sends a pod's IP to the pod's chain, which jumps to one chain for each policy that
-//! selects the pod, and then drops. The filter runs after the Services' DNAT and before
-//! masquerading. Packets that the node itself sends, such as probes, are not filtered.
+//! A verdict map sends a pod's packets to the pod's chain. That chain jumps to one chain for each
+//! policy that selects the pod, and drops any packet that no policy accepted. The filter runs after
+//! the Services' DNAT and before masquerading. Packets that the node itself sends, such as probes,
+//! are not filtered.
 //!
 //! Each namespace has a *budget*: a limit on the estimated cost of compiling and loading its rules,
-//! so that it cannot slow the node down for the others. For example, a policy `shop/db` becomes:
+//! so that one namespace cannot slow the node down for the others. Each nftables rule costs `RULE`.
+//!
+//! For example, a policy `shop/db` becomes:
 //!
 //! ```text
 //! @ingress-pods            10.42.0.2 : goto pod/10.42.0.2/ingress
@@ -30,9 +34,10 @@ use crate::nftables::syntax::Syntax as _;
 /// One namespace's part of the table of one IP family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Compiled {
-    /// The namespace's chains. Sets are shared between namespaces, so they are stored elsewhere,
-    /// and `sets` only names those that the chains use.
+    /// The namespace's chains.
     pub table: Table,
+    /// The names of the nftables sets that the chains use. The sets themselves are stored
+    /// elsewhere, because namespaces share them.
     pub sets: BTreeSet<String>,
     /// The budget that the chains use. It excludes the sets, whose cost changes with the cluster's
     /// pods.
@@ -82,14 +87,15 @@ impl Direction {
         }
     }
 
-    /// Returns the policy's rules for this direction, or `None` if it does not isolate in it.
+    /// Returns the policy's rules for this direction, or `None` if the policy does not isolate
+    /// pods in this direction.
     fn rules(self, spec: &NetworkPolicySpec) -> Option<Vec<Rule<'_>>> {
         fn list<T>(list: &Option<Vec<T>>) -> &[T] {
             list.as_deref().unwrap_or_default()
         }
         let isolates = match list(&spec.policy_types) {
-            // Apply the API's default. A policy lacks it if it was stored as a custom resource,
-            // under a CRD for NetworkPolicy.
+            // Apply the API's default for `policyTypes`. The field can be empty if the policy was
+            // stored as a custom resource, under a CRD for NetworkPolicy.
             [] => matches!(self, Self::Ingress) || !list(&spec.egress).is_empty(),
             types => types
                 .iter()
@@ -109,7 +115,8 @@ impl Direction {
     }
 }
 
-/// Compiles the namespace's policies. Also returns the sets that they need and `existing` lacks.
+/// Compiles the namespace's policies, which are in `objects`, for this node's pods, which are in
+/// `machine`. Also returns the sets that the chains need and that `existing` does not have yet.
 pub(super) fn compile(
     namespace: &str,
     (objects, machine): (&Objects, &Machine),
@@ -153,8 +160,8 @@ pub(super) fn compile(
             let Some(rules) = direction.rules(spec) else {
                 continue;
             };
-            // A key may exceed the length limit of a chain name, so it is truncated and its hash
-            // added.
+            // A key may exceed the length limit of a chain name, so the name has the truncated key
+            // and a hash of the whole key.
             let chain = format!("{}/{key:.128}/{}", direction.name(), hash(key));
             let built = (builder.spend(selected.len() * RULE))
                 .and_then(|()| policy_chain(&mut builder, &chain, namespace, direction, &rules));
@@ -193,9 +200,12 @@ fn policy_chain(
         let mut peer_matches =
             builder.peers(namespace, peers, &direction.peer_field(builder.family))?;
         if direction == Direction::Ingress {
+            // The Ingress proxies are not pods, but a policy can select them as if they were.
             peer_matches.extend(builder.ingress_proxies(namespace, peers));
         }
         let port_matches = builder.ports(ports)?;
+        // The node's DNS server and API load balancer are allowed if the rule allows the kube-dns
+        // pods or the API servers.
         let node_service_matches = match direction {
             Direction::Egress => builder.node_services(namespace, peers, ports),
             Direction::Ingress => Vec::new(),

@@ -1,5 +1,6 @@
-//! Keeps the kernel's NetworkPolicy tables in sync with the cluster. They stay in force when the
-//! daemon exits.
+//! Keeps the nftables tables that enforce NetworkPolicies in sync with the cluster's policies, pods
+//! and namespaces (`Objects`) and with this node's properties (`Machine`). The tables stay in force
+//! when the daemon exits.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,8 @@ use crate::services::{Firewall, FirewallError, RuleDiff};
 
 pub struct Enforcer<F> {
     firewall: F,
-    /// `None` while the kernel has no tables, or their content is unknown.
+    /// The content of the kernel's tables. It is `None` while there are no tables, or their content
+    /// is unknown.
     state: Option<State>,
     /// Whether the kernel is known to have no policy tables.
     is_removed: bool,
@@ -26,9 +28,9 @@ impl<F: Firewall> Enforcer<F> {
         }
     }
 
-    /// Brings the tables closer to `objects` with one transaction, and returns whether it changed
-    /// anything. After an error the previous rules are still in force, and the next call replaces
-    /// them whole.
+    /// Updates the tables with one transaction, and returns whether any rule changed. Some changes
+    /// may be left for later calls: see [`Self::stale`]. After an error the previous rules are
+    /// still in force, and the next call replaces the tables completely.
     pub fn sync(&mut self, objects: &Objects, machine: &Machine) -> Result<bool, FirewallError> {
         let known = self.state.take();
         if objects.policies.is_empty() {
@@ -51,8 +53,8 @@ impl<F: Firewall> Enforcer<F> {
     }
 
     /// Returns the namespaces whose changed policies and new pods wait for a later `sync`, because
-    /// each call compiles only one namespace with policies. All traffic of such a new pod is denied
-    /// meanwhile.
+    /// each call compiles the policies of only one namespace. All traffic of such a new pod is
+    /// denied meanwhile.
     pub fn stale(&self) -> BTreeSet<&str> {
         self.state
             .iter()
@@ -61,8 +63,8 @@ impl<F: Firewall> Enforcer<F> {
             .collect()
     }
 
-    /// Returns the policies, as `namespace/name`, that exceed their namespace's *budget*: the limit
-    /// on the cost of its rules on this node. They allow no traffic.
+    /// Returns the policies, as `namespace/name`, that exceed their namespace's *budget*, which
+    /// limits the cost of the namespace's rules on this node. These policies allow no traffic.
     pub fn over_budget(&self) -> BTreeSet<String> {
         self.state
             .as_ref()
@@ -83,11 +85,12 @@ impl<F: Firewall> Enforcer<F> {
         Ok(true)
     }
 
-    /// Detects tables that were deleted without a notification, and schedules the namespaces over
-    /// their budget for recompilation, since they may fit by now.
+    /// Detects tables that were deleted without a notification, and also schedules the namespaces
+    /// that are over budget for recompilation, since they may fit by now.
     pub fn check(&mut self) {
         let Some(state) = &mut self.state else { return };
         state.retry_over_budget();
+        // Listing a chain changes nothing, and fails if its table is missing.
         let families = state.machine.ranges.families().map(|family| family.ip());
         let mut lists = families
             .chain(state.machine.is_builtin.then_some("bridge"))
@@ -97,7 +100,7 @@ impl<F: Firewall> Enforcer<F> {
         }
     }
 
-    /// Makes the next `sync` replace the tables, after another process has changed one.
+    /// Makes the next `sync` replace the tables, after another process has changed one of them.
     pub fn invalidate(&mut self) {
         self.state = None;
         self.is_removed = false;

@@ -1,10 +1,14 @@
-//! The NetworkPolicy table of one IP family. Pure.
+//! Builds the nftables table that enforces NetworkPolicies for one IP family. This module does no
+//! I/O.
 //!
-//! It consists of each namespace's chains, the sets that namespaces share, and the *frame*: the
-//! base chains and verdict maps that send packets to the pods' chains.
+//! The table consists of each namespace's chains, the sets that namespaces share, and the *frame*:
+//! the base chains and verdict maps that send packets to the pods' chains.
 //!
 //! The methods record what they change in a `Change`, which has the old and the new version of the
-//! affected chains and sets. The nft script is later computed from it.
+//! affected chains and sets. The nft script is later computed from the `Change`.
+//!
+//! `Machine` describes this node. Its field `pods` maps each local pod's UID to the pod's IPs and,
+//! once they are known, its details, such as its namespace and labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -37,8 +41,8 @@ impl Filter {
         }
     }
 
-    /// Returns the namespaces that now exceed their budget, the limit on the cost of their rules,
-    /// because the sets of pods that they use have grown.
+    /// Returns the namespaces whose rules now cost more than `BUDGET`, because the sets of pods
+    /// that the rules refer to have grown.
     pub fn newly_over_budget(&self, objects: &Objects) -> impl Iterator<Item = &String> {
         let newly_over_budget = self.namespaces.iter().filter(|(_, compiled)| {
             let sets = compiled.sets.iter().filter_map(|name| self.sets.get(name));
@@ -48,7 +52,7 @@ impl Filter {
     }
 
     /// Removes the chains of deleted pods at once, without waiting for their namespace to be
-    /// recompiled, because another pod may get the IP.
+    /// recompiled, because a new pod may get a deleted pod's IP.
     pub fn forget_pods(&mut self, machine: &Machine, change: &mut Change) {
         for compiled in self.namespaces.values_mut() {
             let is_deleted = |uid: &String, ip: &mut IpAddr| {
@@ -66,8 +70,8 @@ impl Filter {
 
     /// Recompiles one namespace, and updates the count of namespaces that use each set.
     pub fn compile(&mut self, namespace: &str, inputs: (&Objects, &Machine), change: &mut Change) {
-        let (compiled, built) = compile(namespace, inputs, self.family, &self.sets);
-        for (name, set) in built
+        let (compiled, new_sets) = compile(namespace, inputs, self.family, &self.sets);
+        for (name, set) in new_sets
             .into_iter()
             .filter(|(name, _)| compiled.sets.contains(name))
         {
@@ -96,6 +100,7 @@ impl Filter {
     pub fn finish(&mut self, machine: &Machine, change: &mut Change) -> BTreeSet<IpAddr> {
         for (name, _) in self.sets.extract_if(.., |_, set| set.users == 0) {
             change.new.sets.remove(&name);
+            // Listing the set only in the old version deletes it.
             change.old.set(&name, "", std::iter::empty());
         }
         let mut frame = Table::default();
@@ -109,8 +114,8 @@ impl Filter {
                 .and_then(|pod| self.namespaces.get(&pod.namespace));
             let compiled = compiled.filter(|compiled| compiled.pods.contains_key(uid));
             for direction in Direction::BOTH {
-                // Deny all traffic of a pod until its labels are known and its namespace has been
-                // recompiled since it arrived.
+                // Deny all traffic of a new pod until its labels are known and its namespace has
+                // been recompiled with that pod.
                 if compiled.is_none() {
                     direction.isolate(&mut frame, ip, Vec::new());
                 }
@@ -134,15 +139,17 @@ impl Filter {
 /// separate base chains, so that a packet between two local pods must be accepted by both.
 fn dispatch(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, family: Family) {
     for direction in Direction::BOTH {
-        let pods = isolated.iter().filter(|pod| pod.0 == direction);
+        let pods = isolated
+            .iter()
+            .filter(|(isolated_in, _)| *isolated_in == direction);
         let elements = pods.map(|(_, ip)| format!("{ip} : goto {}", direction.pod_chain(*ip)));
         let map = format!("{}-pods", direction.name());
         table.set(&map, &format!("{} : verdict", family.addr()), elements);
     }
     let (ip, established) = (family.ip(), "ct state established,related accept");
     let egress = format!("{ip} saddr vmap @egress-pods");
-    // An isolated pod still needs neighbour discovery to find its gateway. IPv4 skips this first
-    // rule.
+    // An isolated pod still needs neighbour discovery to find its gateway. The IPv4 table omits
+    // this rule, which is the first in `to_node`.
     let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     let to_node = [discovery, established, &egress];
     table.base_chain(

@@ -1,4 +1,4 @@
-//! Translates the peers and ports of one NetworkPolicy rule into nftables matches. Pure.
+//! Translates the peers and ports of one NetworkPolicy rule into nftables matches. Does no I/O.
 //!
 //! Pods are always matched through named sets, so creating or deleting a pod changes set elements
 //! but no rule.
@@ -31,8 +31,11 @@ const PROTOCOLS: [(&str, &str); 3] = [("TCP", "tcp"), ("UDP", "udp"), ("SCTP", "
 /// The namespace's budget is used up.
 pub(super) struct OverBudget;
 
+/// Compiles the policies of one namespace for one IP family.
 pub(super) struct Builder<'a> {
+    /// The cluster's policies, namespaces and pods. A `Peer` is a pod's labels, IPs and ports.
     pub objects: &'a Objects,
+    /// The properties of this node.
     pub machine: &'a Machine,
     pub family: Family,
     /// The sets that the table already has. `built` collects the new ones.
@@ -92,9 +95,9 @@ impl<'a> Builder<'a> {
         }
         let family = self.family;
         self.spend(peers.len() * ELEMENT)?;
-        let blocks = blocks(peers, family);
-        self.spend_on_ranges(&blocks)?;
-        let mut values = Vec::from_iter(blocks.expression(|ip| family.address(ip).to_string()));
+        let ip_blocks = ip_blocks(peers, family);
+        self.spend_on_ranges(&ip_blocks)?;
+        let mut values = Vec::from_iter(ip_blocks.expression(|ip| family.address(ip).to_string()));
         for selection in selections(namespace, peers) {
             values.push(format!("@{}", self.pod_set(selection)?));
         }
@@ -171,6 +174,7 @@ impl<'a> Builder<'a> {
                 }
             },
         };
+        // This node's own pods are taken from `machine` instead of from the API's objects.
         pods.retain(|pod| machine.is_remote(pod));
         pods.extend(
             machine
@@ -203,7 +207,8 @@ impl<'a> Builder<'a> {
         Ok(matches)
     }
 
-    /// Adds the set of IPs and numbers for a named port, whose number may differ from pod to pod.
+    /// Adds the set of (pod IP, port number) pairs for a named port, whose number may differ from
+    /// pod to pod.
     fn port_set(&mut self, protocol: &str, port: &str) -> Result<String, OverBudget> {
         let name = format!("port/{}", hash(&(protocol, port)));
         let members = Members::Port {
@@ -215,8 +220,8 @@ impl<'a> Builder<'a> {
 
     /// Returns the match for the other nodes' Ingress proxies, if one of `peers` selects them. The
     /// proxy is not a pod, but policies can select it as if it were one, by a fixed namespace and
-    /// label. Its packets are recognized by a node's source address and the maximum TTL, which no
-    /// forwarded packet has.
+    /// label. The proxy sends its packets from a node's address with the maximum TTL. A packet that
+    /// the other node has only forwarded has a lower TTL.
     pub fn ingress_proxies(&self, namespace: &str, peers: &[NetworkPolicyPeer]) -> Option<String> {
         let (key, value) = ingress_identity::LABEL;
         let labels = BTreeMap::from([(key.to_owned(), value.to_owned())]);
@@ -232,8 +237,9 @@ impl<'a> Builder<'a> {
         })
     }
 
-    /// Returns the matches for the node's DNS server and API load balancer, if an egress rule
-    /// allows the kube-dns pods or the API servers that they replace.
+    /// Returns the matches for the node's DNS server and API load balancer, through which pods
+    /// really resolve names and reach the API. An egress rule that allows the kube-dns pods also
+    /// allows the DNS server. A rule that allows the API servers also allows the load balancer.
     pub fn node_services(
         &self,
         namespace: &str,
@@ -261,9 +267,10 @@ impl<'a> Builder<'a> {
             }
         }
         let allows = |to: &SocketAddr| {
-            (peers.is_empty() || blocks(peers, Family::of(to.ip())).contains(number(to.ip())))
+            (peers.is_empty() || ip_blocks(peers, Family::of(to.ip())).contains(number(to.ip())))
                 && allows_port("TCP", to.port())
         };
+        // The aliases are the addresses of the Service `default/kubernetes` and of its endpoints.
         if self.machine.api_aliases.iter().any(allows) {
             matches.push(format!("{ip} daddr {} tcp dport {} ", api.ip(), api.port()));
         }
@@ -271,7 +278,7 @@ impl<'a> Builder<'a> {
     }
 }
 
-fn blocks(peers: &[NetworkPolicyPeer], family: Family) -> Ranges {
+fn ip_blocks(peers: &[NetworkPolicyPeer], family: Family) -> Ranges {
     Ranges::of_blocks(
         peers.iter().filter_map(|peer| peer.ip_block.as_ref()),
         family,
@@ -284,6 +291,7 @@ fn selections<'a>(
 ) -> impl Iterator<Item = Selection> {
     let by_label = (peers.iter())
         .filter(|peer| peer.pod_selector.is_some() || peer.namespace_selector.is_some());
+    // Without a namespace selector, `namespaces` is an `Err` with the policy's own namespace.
     by_label.map(move |peer| Selection {
         namespaces: (peer.namespace_selector.as_ref())
             .map(|label_selector| selector(Some(label_selector)))

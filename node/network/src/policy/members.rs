@@ -1,8 +1,9 @@
-//! Defines which pods a named nftables set contains, and what each part of the rules costs. Pure.
+//! Defines which pods a named nftables set of the NetworkPolicy rules contains, and what each part
+//! of those rules costs. This module does no I/O.
 //!
 //! Each namespace has a *budget*, a limit on the total cost of its rules, so that its policies
-//! cannot make the node slow for all others. A set's *candidates* are the pods that must be
-//! examined to build it.
+//! cannot make the node slow for all other namespaces. A set's *candidates* are the pods that must
+//! be examined to build the set. A `Peer` has the parts of a pod that a policy can match.
 
 use caravel_api::selector::Selector;
 use caravel_net::Family;
@@ -17,16 +18,17 @@ pub(super) const BUDGET: usize = 10_000_000;
 pub(super) const ELEMENT: usize = 50;
 /// The cost of a rule.
 pub(super) const RULE: usize = 1000;
-/// The cost of a set. The kernel searches a list of all sets for each one that is added.
+/// The cost of a set. The kernel searches a list of all sets for each set that is added.
 pub(super) const SET: usize = 5000;
 /// The cost of a range in an anonymous set. It is high because nft reads all ranges back from the
 /// kernel before every later transaction.
 pub(super) const RANGE: usize = 250;
 
-/// The pods that one peer of a NetworkPolicy rule selects. `namespaces` is the namespace selector,
-/// or without one `Err` with the name of the policy's own namespace.
+/// The pods that one peer of a NetworkPolicy rule selects.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Selection {
+    /// `Ok` holds the peer's namespace selector. If the peer has no such selector, `Err` holds the
+    /// name of the policy's own namespace.
     pub namespaces: Result<Selector, String>,
     pub pods: Selector,
 }

@@ -1,6 +1,10 @@
 //! The nftables sets of pod IPs that NetworkPolicy rules match, for one IP family. Namespaces with
 //! the same selector share a set. A pod change updates the sets' elements without recompiling any
 //! policy. Pure.
+//!
+//! A [`Peer`] has the parts of a pod that a policy can match. [`Objects`] is a snapshot of the
+//! cluster's pods, namespaces and policies. [`Machine`] describes this node and its local pods, for
+//! which it is more up to date than the API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +21,12 @@ pub(super) type Sets = BTreeMap<String, NamedSet>;
 /// A named set: its definition, and its current elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct NamedSet {
+    /// The definition: which pods belong to the set.
     members: Members,
     /// The number of pods in the namespaces that the set covers, each of which must be examined.
     candidates: usize,
-    /// Each element with the number of pods that yield it, which exceeds one while an IP is reused.
+    /// Each element, with the number of pods that have it. During the reuse of an IP, that can be
+    /// more than one pod.
     elements: BTreeMap<String, usize>,
     /// The number of namespaces whose rules refer to the set.
     pub users: usize,
@@ -43,9 +49,9 @@ impl NamedSet {
         }
     }
 
-    /// Returns the set's cost against a namespace's budget, the limit on the cost of its rules.
-    /// Each namespace that uses the set is charged in full, so that whether it fits does not depend
-    /// on other namespaces.
+    /// Returns the estimated work of building the set. Each namespace has a budget for such costs.
+    /// Every namespace that uses the set is charged in full, so that no namespace can push another
+    /// over its budget. `ELEMENT` and `SET` are the fixed costs of one element and of one set.
     pub fn cost(&self, objects: &Objects) -> usize {
         objects.namespaces.len() * self.members.namespace_cost()
             + self.candidates * self.members.candidate_cost()
@@ -65,8 +71,8 @@ impl NamedSet {
     }
 }
 
-/// A pod to remove from the sets (-1) or to add to them (1). The `Objects` are the old or the new
-/// version respectively, and have the namespace labels to match the pod against.
+/// A pod to remove from the sets (-1) or to add to them (1). The `Objects` supply the labels of
+/// the pod's namespace: the old snapshot for a removal, and the new snapshot for an addition.
 pub(super) type PodDelta<'a> = (&'a Peer, &'a Objects, isize);
 
 /// Returns the deltas between two versions of the cluster. A changed pod yields two: its old
@@ -80,19 +86,23 @@ pub(super) fn pod_deltas<'a>(
     let relabelled = BTreeSet::from_iter(relabelled.map(|(name, _, _)| name));
     let changed = Vec::from_iter(differences(&old.0.pods, &new.0.pods));
     let mut pod_deltas = Vec::new();
-    for ((objects, machine), other, sign) in [(old, new.1, -1), (new, old.1, 1)] {
+    // The first pass removes the old versions of pods, and the second adds the new versions.
+    for ((objects, machine), other_machine, sign) in [(old, new.1, -1), (new, old.1, 1)] {
         let is_relabelled = |pod: &&Peer| relabelled.contains(&pod.namespace);
-        let versions = changed
+        let changed_pods = changed
             .iter()
             .filter_map(|(_, before, after)| if sign < 0 { *before } else { *after });
-        let of_relabelled = relabelled
+        let pods_in_relabelled = relabelled
             .iter()
             .flat_map(|name| objects.pods.range(keys_in(name)));
-        let remote = (versions.map(|pod| &**pod).filter(|pod| !is_relabelled(pod)))
-            .chain(of_relabelled.map(|(_, pod)| &**pod))
-            .filter(|pod| machine.is_remote(pod));
+        // Remote pods are taken from the API objects, and local pods from the node's own records.
+        let remote = (changed_pods
+            .map(|pod| &**pod)
+            .filter(|pod| !is_relabelled(pod)))
+        .chain(pods_in_relabelled.map(|(_, pod)| &**pod))
+        .filter(|pod| machine.is_remote(pod));
         let local = (machine
-            .pods_differing_from(other)
+            .pods_differing_from(other_machine)
             .filter(|pod| !is_relabelled(pod)))
         .chain(machine.local_pods().filter(is_relabelled));
         pod_deltas.extend(remote.chain(local).map(|pod| (pod, objects, sign)));
@@ -100,7 +110,8 @@ pub(super) fn pod_deltas<'a>(
     pod_deltas
 }
 
-/// Applies the deltas to every set, and records the removed and added elements in `change`.
+/// Applies the deltas to every set, and records the removed elements in `change.old` and the added
+/// elements in `change.new`.
 pub(super) fn update(
     sets: &mut Sets,
     pod_deltas: &[PodDelta<'_>],

@@ -1,13 +1,15 @@
-//! Tracks the NetworkPolicy tables that the kernel has, and computes the next transaction. Pure.
+//! Tracks the nftables tables that enforce NetworkPolicies, and computes the next transaction. This
+//! module does no I/O.
 //!
-//! Changed set elements and deleted pods go into every transaction. Recompiling a namespace can be
-//! slow, so namespaces take turns:
+//! Every transaction updates the nftables sets of pod IPs, and removes the rules of deleted pods.
+//! Recompiling a namespace's policies can be slow, so namespaces take turns:
 //!
 //! - A namespace is *stale* if its policies or local pods have changed since it was compiled.
 //! - Its *turn* is the transaction that recompiles it. A transaction compiles at most one namespace
-//!   that has policies, and all stale ones that have none.
-//! - A new pod gets no traffic until its namespace's turn. Such a namespace may therefore jump the
-//!   queue, but not in two consecutive turns, so that the others are not starved.
+//!   that has policies, and all stale namespaces without policies.
+//! - A new pod gets no traffic until its namespace's turn. A namespace with a new pod may therefore
+//!   jump the queue. That never happens in two consecutive turns, so that the other namespaces are
+//!   not starved.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -17,14 +19,19 @@ use super::{Machine, Objects, bridge, differences, keys_in, sets};
 use crate::nftables::syntax::Syntax as _;
 
 pub(super) struct State {
+    /// The cluster's policies, pods and namespaces.
     objects: Objects,
+    /// This node's addresses and local pods.
     pub machine: Machine,
+    /// The compiled table of each IP family.
     pub filters: Vec<Filter>,
+    /// The table for the pods' bridge, which keeps pods from bypassing `filters`.
     pub bridge: Table,
     /// The stale namespaces, longest waiting first.
     pub stale: VecDeque<String>,
     /// Whether the last transaction left out the namespaces with policies, so that a new pod in a
-    /// namespace without any did not wait for them. This never happens twice in a row.
+    /// namespace without policies did not have to wait for their compilation. This never happens
+    /// twice in a row.
     skipped_last_turn: bool,
     /// Whether the last turn went to a namespace with a new pod, ahead of others that had waited
     /// longer.
@@ -54,7 +61,8 @@ impl State {
         )
     }
 
-    /// Returns the script of one transaction. `machine` has the same ranges as before.
+    /// Moves to the new `objects` and `machine`, and returns the script of one transaction.
+    /// `machine` must have the same pod CIDRs (`ranges`) as before.
     pub fn advance(&mut self, objects: &Objects, machine: &Machine) -> String {
         let old_objects = std::mem::replace(&mut self.objects, objects.clone());
         let old_machine = std::mem::replace(&mut self.machine, machine.clone());
@@ -68,7 +76,8 @@ impl State {
         }
         let local = BTreeSet::from_iter(machine.local_pods().map(|pod| pod.namespace.as_str()));
         // The rules for the node's DNS server, its API load balancer and the Ingress proxies depend
-        // on the labels of `kube-system` and on these addresses.
+        // on the labels of `kube-system` and on these addresses. Every namespace may have such
+        // rules.
         let affects_all = old_objects.namespaces.get("kube-system")
             != objects.namespaces.get("kube-system")
             || (old_machine.dns, old_machine.api, &old_machine.api_aliases)
@@ -100,7 +109,7 @@ impl State {
     }
 
     /// Returns the policies, as `namespace/name`, that exceed their namespace's *budget*: the limit
-    /// on the cost of its rules.
+    /// on the cost of the namespace's rules.
     pub fn over_budget(&self) -> BTreeSet<String> {
         let namespaces = self
             .filters
@@ -129,9 +138,10 @@ impl State {
         self.stale.extend(namespaces);
     }
 
-    /// Removes and returns the stale namespaces to compile now: all without a policy, and at most
-    /// one other.
+    /// Removes and returns the stale namespaces to compile now: all that have no policy, and at
+    /// most one that has policies.
     fn next_turn(&mut self) -> Vec<String> {
+        // The namespaces that have a new pod, for which no rules are compiled yet.
         let mut starting = BTreeSet::new();
         for (uid, (_, pod)) in &self.machine.pods {
             let Some(pod) = pod else { continue };
@@ -159,6 +169,7 @@ impl State {
         turn
     }
 
+    /// Returns an empty change for the table of each IP family.
     fn no_changes(&self) -> Vec<Change> {
         let table = |filter: &Filter| Table::new(filter.family.ip());
         self.filters
@@ -173,6 +184,7 @@ impl State {
     /// Recompiles `namespaces` in the table of each IP family, and records that in `changes`. Then
     /// appends the change of the bridge's table.
     fn compile(&mut self, namespaces: &[String], mut changes: Vec<Change>) -> Vec<Change> {
+        // The IPs of the local pods that a policy selects.
         let mut isolated = BTreeSet::new();
         for (filter, change) in self.filters.iter_mut().zip(&mut changes) {
             for namespace in namespaces {

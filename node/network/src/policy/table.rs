@@ -1,4 +1,5 @@
-//! An nftables table of named sets and chains, and the script that turns one state of it into another. Pure.
+//! An nftables table of named sets and chains, and the `nft` script that changes the table from one
+//! state to another. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +7,7 @@ use super::TABLE;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Table {
+    /// The nftables family, such as `ip`. The table's name is always [`TABLE`].
     pub family: &'static str,
     pub sets: BTreeMap<String, Set>,
     pub chains: BTreeMap<String, Chain>,
@@ -26,7 +28,7 @@ pub(super) struct Chain {
     pub rules: Vec<String>,
 }
 
-/// The parts of a table that one transaction touches, before and after it.
+/// The parts of a table that one transaction touches, as they are before and after the transaction.
 pub(super) struct Change {
     pub old: Table,
     pub new: Table,
@@ -67,8 +69,8 @@ impl Table {
         self.chains.insert(name.to_owned(), Chain { hook, rules });
     }
 
-    /// Returns the nft commands that turn `old` into this table. Without `old`, they replace
-    /// whatever the kernel has.
+    /// Returns the nft commands that turn `old` into this table. Without `old`, the commands
+    /// replace whatever the kernel has.
     pub fn script(&self, old: Option<&Table>) -> String {
         let (table, empty) = (format!("{} {TABLE}", self.family), Table::default());
         let mut lines = Vec::new();
@@ -104,6 +106,7 @@ impl Table {
         for (name, set) in &self.sets {
             let before = old.sets.get(name).map_or(&none, |set| &set.elements);
             let removed = before.difference(&set.elements);
+            // A map's element is `key : value`, and is deleted by its key alone.
             let removed: Vec<&str> = removed
                 .filter_map(|element| element.split(" : ").next())
                 .collect();
@@ -131,10 +134,12 @@ pub(super) fn removal(family: &str) -> String {
     crate::nftables::syntax::removal(&format!("{family} {TABLE}"))
 }
 
-/// Returns the entries of `these` whose names are not in `from`.
+/// Returns the entries of `entries` whose names are not in `other`.
 fn absent<'a, T>(
-    these: &'a BTreeMap<String, T>,
-    from: &'a BTreeMap<String, T>,
+    entries: &'a BTreeMap<String, T>,
+    other: &'a BTreeMap<String, T>,
 ) -> impl Iterator<Item = (&'a String, &'a T)> {
-    these.iter().filter(|(name, _)| !from.contains_key(*name))
+    entries
+        .iter()
+        .filter(|(name, _)| !other.contains_key(*name))
 }

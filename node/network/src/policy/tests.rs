@@ -1,8 +1,10 @@
-//! Tests the rules that policies compile to. `tests/e2e` sends real packets through them.
+//! Tests the nftables rules that NetworkPolicies compile to. `tests/e2e` sends real packets through
+//! these rules. The compiler's inputs are the API `Objects`, and the `Machine`: this node's own
+//! addresses and local pods.
 //!
 //! Each namespace has a *budget*, a limit on the cost of its rules. A changed namespace is *stale*
-//! until it is recompiled, and each call of `State::advance` recompiles at most one that has
-//! policies.
+//! until it is recompiled. `State::advance` returns the next nft script, and recompiles at most one
+//! stale namespace that has policies.
 
 use std::cell::Cell;
 
@@ -24,7 +26,8 @@ fn compile(objects: &Objects, machine: &Machine) -> State {
     State::new(objects, machine).0
 }
 
-/// Assembles the table of the first IP family from its parts.
+/// Assembles the table of the first IP family from its base chains (`frame`), the chains of each
+/// namespace, and the shared sets.
 fn full_table(state: &State) -> table::Table {
     let filter = &state.filters[0];
     let mut table = filter.frame.clone();
@@ -49,9 +52,9 @@ fn pod(namespace: &str, app: &str, ip: &str) -> Peer {
     serde_json::from_value(pod).unwrap()
 }
 
-/// The local pods `a/db` and `b/db`, the remote pods `a/web` and `b/web`, and one policy for all
-/// pods of `a`. `a/stale` is an outdated API object with the IP of the local `b/db`, and must be
-/// ignored.
+/// Builds the local pods `a/db` and `b/db`, the remote pods `a/web` and `b/web`, and one policy for
+/// all pods of `a`. `a/stale` is an outdated API object with the IP of the local `b/db`, and must
+/// be ignored.
 fn cluster(spec: Value) -> (Objects, Machine) {
     let mut objects = Objects::default();
     let policy = serde_json::from_value(json!({"spec": spec})).unwrap();
@@ -81,8 +84,8 @@ fn cluster(spec: Value) -> (Objects, Machine) {
 }
 
 /// Returns the rules of the chain `pod/{pod}`, with jumps followed and sets written out. It leaves
-/// out the last two, which accept the pod's own packets and drop the rest. Returns `None` if the
-/// pod is not isolated.
+/// out the last two rules, which accept the pod's own packets and drop the rest. Returns `None` if
+/// the pod is not isolated.
 fn allowed(compiled: &State, pod: &str) -> Option<Vec<String>> {
     fn expand(table: &table::Table, rule: &str) -> Vec<String> {
         let word = |word: &str| match word.strip_prefix('@') {
@@ -106,7 +109,8 @@ fn allowed(compiled: &State, pod: &str) -> Option<Vec<String>> {
 }
 
 #[test]
-fn a_policy_without_types_has_the_default_ones() {
+fn a_policy_without_policy_types_gets_the_default_types() {
+    // `expected` says whether the pod is isolated for ingress, and for egress.
     for (spec, expected) in [
         (json!({}), [true, false]),
         (json!({"egress": [{}]}), [true, true]),
@@ -128,7 +132,9 @@ fn rules_allow_their_peers_and_ports() {
     let dns =
         json!({"namespaceSelector": {}, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
     // Columns: the direction, the policy's rules, and the expected rules for the pod `a/db`. Square
-    // brackets show the elements of a named set.
+    // brackets show the elements of a named set. The built-in Ingress proxy is not a pod, and is
+    // recognized by a node's address and the TTL 254. The node's own DNS server and its load
+    // balancer for the API (port 6444) are at 10.43.0.10.
     #[rustfmt::skip] // a table
     let cases: &[(&str, Value, &[&str])] = &[
         ("ingress", json!([]), &[]),
@@ -179,7 +185,7 @@ fn deleting_a_peer_pod_changes_only_one_set_element() {
 }
 
 #[test]
-fn an_unknown_pod_is_isolated() {
+fn a_local_pod_with_unknown_labels_is_isolated() {
     let (objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"]}));
     (machine.pods).insert("c".into(), (vec!["10.42.0.9".parse().unwrap()], None));
     let compiled = compile(&objects, &machine);
@@ -194,6 +200,7 @@ fn a_policy_over_the_budget_allows_nothing_and_harms_no_other_namespace() {
     let with_set = json!({"ports": [{"port": 1}, {"port": 3}]});
     let blocks = (0..100).map(|number| json!({"ipBlock": {"cidr": format!("10.{number}.0.0/24")}}));
     let with_ranges = json!({"from": Vec::from_iter(blocks)});
+    // Each case repeats one rule often enough to exceed the budget.
     for (rule, count) in [(json!({}), 5001), (with_set, 1400), (with_ranges, 300)] {
         let (mut objects, machine) = cluster(spec(&rule, count));
         objects.policies.insert("b/p".into(), small.clone());
@@ -210,7 +217,7 @@ fn a_policy_over_the_budget_allows_nothing_and_harms_no_other_namespace() {
 }
 
 #[test]
-fn each_family_has_its_own_peers_and_blocks() {
+fn each_ip_family_has_its_own_peers_and_ip_blocks() {
     let blocks = ["fd00::/8", "10.0.0.0/8"].map(|cidr| json!({"ipBlock": {"cidr": cidr}}));
     let rules = json!([{"from": blocks}, {"from": [{"podSelector": {}}]}]);
     let (objects, mut machine) = cluster(json!({"policyTypes": ["Ingress"], "ingress": rules}));
@@ -230,7 +237,8 @@ fn each_family_has_its_own_peers_and_blocks() {
     );
 }
 
-/// Changes policies, namespaces and pods at random. `apply` gets each script, also while namespaces are stale.
+/// Changes policies, namespaces and pods at random. `apply` gets each nft script, including those
+/// that leave some namespaces stale. The result is often compared with a full compilation.
 fn apply_random_changes(steps: usize, mut apply: impl FnMut(String)) {
     let mut random = StdRng::seed_from_u64(1);
     let mut draw = |below: usize| random.random_range(0..below);
@@ -327,6 +335,7 @@ fn the_kernel_has_the_same_rules_after_changes_as_after_a_fresh_start() {
             words.sort();
             words
         };
+        // The last script replaces all tables with a full compilation.
         let mut before_last_replacement = Vec::new();
         apply_random_changes(40, |script| {
             if script.contains("delete table") {
@@ -384,19 +393,21 @@ fn no_change_visits_the_pods_of_unrelated_namespaces() {
         assert!(script.starts_with("add element") && script.ends_with(" { 10.42.2.2 }\n"));
         (to_compile, PODS_VISITED.take())
     });
+    // The full compilation and the change each visit two pods, however many pods `b` has.
     assert_eq!(visited, [(2, 2); 2]);
 }
 
-/// A new pod's namespace is compiled alone, ahead of another namespace whose policies have changed.
+/// A namespace with a new pod is compiled alone, ahead of a namespace whose policies have changed.
 #[test]
 fn a_new_pod_compiles_only_its_namespace_and_goes_before_changed_policies() {
-    for own_policies in [0, 1] {
+    // The new pods are in namespace `b`, and the policies of `a` change.
+    for policies_in_b in [0, 1] {
         let (mut objects, mut machine) =
             cluster(json!({"policyTypes": ["Ingress"], "ingress": [{}]}));
         let policy = objects.policies["a/p"].clone();
         objects
             .policies
-            .extend((0..own_policies).map(|_| ("b/p".to_owned(), policy.clone())));
+            .extend((0..policies_in_b).map(|_| ("b/p".to_owned(), policy.clone())));
         let mut state = compile(&objects, &machine);
         objects
             .policies
@@ -404,7 +415,7 @@ fn a_new_pod_compiles_only_its_namespace_and_goes_before_changed_policies() {
         add_local(&mut machine, "new", pod("b", "web", "10.42.0.4"));
         POLICIES_VISITED.take();
         state.advance(&objects, &machine);
-        assert_eq!(POLICIES_VISITED.take(), own_policies);
+        assert_eq!(POLICIES_VISITED.take(), policies_in_b);
         assert_eq!(state.stale, ["a"]);
 
         // Namespace `a` is compiled next, although `b` has another new pod. If `b` has a policy,
@@ -414,7 +425,7 @@ fn a_new_pod_compiles_only_its_namespace_and_goes_before_changed_policies() {
         assert_eq!(POLICIES_VISITED.take(), 101);
         assert_eq!(
             allowed(&state, "10.42.0.5/ingress"),
-            (own_policies > 0).then(Vec::new)
+            (policies_in_b > 0).then(Vec::new)
         );
     }
 }

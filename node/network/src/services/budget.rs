@@ -1,10 +1,12 @@
 //! Estimates what a Service's nftables rules cost a node, and decides which Services of a namespace
 //! fit into its *budget*: the limit on their total cost. A Service that does not fit is *refused*,
-//! and gets no rules. Pure.
+//! and gets no rules. This module does no I/O.
 //!
-//! The unit is one map element, about 12 microseconds of nft's time. `docs/project/pools.md` has
-//! the measurements. The cost is estimated without compiling the Service, because compiling is part
-//! of the work to be limited.
+//! One unit of cost is the time that nft takes to add one map element, about 12 microseconds.
+//! `docs/project/pools.md` has the measurements. The cost is estimated without compiling the
+//! Service to rules, because compiling is part of the work to be limited.
+//!
+//! `Inputs` holds a Service and its EndpointSlices, and `Machine` describes this node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,12 +24,13 @@ pub(super) const BUDGET: usize = 250_000;
 /// The costs of a rule and of a chain.
 const RULE: usize = 3;
 const CHAIN: usize = 3;
-/// The cost of a set. The kernel searches a list of all sets for each one that is added.
+/// The cost of a set. It is high because the kernel searches a list of all sets whenever a set is
+/// added.
 const SET: usize = 40;
 /// The cost of an address range. It is high because nft reads all ranges back from the kernel
 /// before every later transaction.
 const RANGE: usize = 8;
-/// The number of endpoints that can be read or compared in one unit of time.
+/// The number of endpoints that can be read or compared for one unit of cost.
 const ENDPOINTS_PER_UNIT: usize = 8;
 
 /// The most endpoints that a node uses for one port. If there are more, each node picks a different
@@ -41,7 +44,7 @@ pub(super) fn max_endpoints_per_port(ports: usize, addresses: usize) -> usize {
     (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
 }
 
-/// Returns the limit on the endpoints of one port, if the Service has more ready ones.
+/// Returns the limit on the endpoints per port, if the Service has more ready endpoints than that.
 pub(super) fn exceeded_limit(inputs: &Inputs, machine: &Machine, family: Family) -> Option<usize> {
     let service = inputs.service.as_deref()?;
     let addresses = frontends::addresses(service, machine, family).len();
@@ -62,18 +65,20 @@ pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize 
         return 0;
     };
     let ports = Port::of_service(service).count();
-    // `external` counts the destinations other than the cluster IP. Each destination has one list
-    // of endpoints, and an external one has a second with the traffic policy `Local`.
+    // A destination is an address and port of the Service, and has one list of endpoints.
+    // `external` counts the destinations that are not on the cluster IP. Each of those has a second
+    // list if the external traffic policy is `Local`.
     let external = ports * (addresses - 1) + reserved::node_ports(service).count();
     let lists = ports + external * (1 + usize::from(balancer::is_local(service)));
     let endpoints = inputs.endpoints(family).count();
     let is_sticky = spec.session_affinity.as_deref() == Some("ClientIP");
-    let listed =
+    let elements_per_list =
         endpoints.min(max_endpoints_per_port(ports, addresses)) * (1 + usize::from(is_sticky));
-    let elements = 2 + ports + external + lists * listed + lists * endpoints / ENDPOINTS_PER_UNIT;
+    let elements =
+        2 + ports + external + lists * elements_per_list + lists * endpoints / ENDPOINTS_PER_UNIT;
 
-    // Ports share their chains if they have the same number of endpoints. That is assumed if every
-    // slice has all ports. Otherwise, `variants` is the most different numbers that there can be.
+    // Ports that have the same number of endpoints share their chains. `variants` is an upper bound
+    // on how many different endpoint counts the ports have. It is 1 if every slice lists all ports.
     let mut slices = inputs.slices(family);
     let is_uniform = slices.all(|slice| {
         slice
@@ -86,6 +91,7 @@ pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize 
     } else {
         ports.min(endpoints + 1).max(1)
     };
+    // Both terms have the form: number of chains * (one chain + that chain's rules).
     let external_chains = if external > 0 {
         3 * (CHAIN + 3 * RULE)
     } else {
@@ -95,6 +101,7 @@ pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize 
         usize::from(is_sticky) * if external > 0 { 4 } else { 1 } * (CHAIN + 6 * RULE);
     let chains = variants * (external_chains + sticky_chains) + (variants - 1) * SET;
 
+    // A few `loadBalancerSourceRanges` get one rule each, and more of them get a set.
     let ranges = match sources::configured_ranges(service).len() {
         0 => 0,
         few @ ..=sources::MAX_RULES => CHAIN + (few + 1) * RULE,
@@ -123,7 +130,7 @@ impl Ledger {
     }
 
     /// Records the current costs of the `changed` Services. Returns every Service, changed or not,
-    /// for which [`Self::is_refused`] now has another result.
+    /// that has become refused or is no longer refused.
     pub fn update<'a>(
         &mut self,
         changed: impl Iterator<Item = (&'a Key, &'a Inputs)>,

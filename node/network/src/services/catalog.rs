@@ -1,5 +1,5 @@
 //! The input of the Services' nftables rules: each Service with its EndpointSlices, and which
-//! Services have changed since the last *sync*, when the rules were last applied.
+//! Services have changed since the last sync. A *sync* applies the rules to the kernel.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -53,7 +53,7 @@ pub struct Catalog {
     pub(super) before: BTreeMap<Key, Inputs>,
     /// The keys of `before`, in the order of their first change.
     pub(super) queue: Vec<Key>,
-    /// The ports and IPs in use. It includes changes that are not yet in the rules.
+    /// The ports and IPs that Services use, including changes that are not yet in the rules.
     pub usage: Usage,
     /// The Services of type LoadBalancer.
     balancers: BTreeSet<Key>,
@@ -61,8 +61,8 @@ pub struct Catalog {
     slices: ObjectCache<EndpointSlice>,
 }
 
-/// Objects by namespace and name. The watch cache replaces an object when it changes, so comparing
-/// pointers finds the changes.
+/// Objects by namespace and name. The watch cache allocates a new `Arc` for each version of an
+/// object, so changes can be found by comparing pointers.
 #[derive(Default)]
 struct ObjectCache<T>(HashMap<ObjectName, Arc<T>>);
 
@@ -117,6 +117,7 @@ impl Catalog {
         let Some(old) = self.services.set(name, new.as_ref()) else {
             return;
         };
+        // Subtract the old version's ports and IPs from the usage, and add the new version's.
         for (service, step) in [(&old, -1), (&new, 1)] {
             if let Some(service) = service
                 .as_deref()
@@ -175,7 +176,7 @@ impl Catalog {
     }
 
     /// Leaves the changes of these Services out of the current sync, by restoring their old inputs.
-    /// Returns their new inputs, which the caller passes to [`Self::synced`] afterwards.
+    /// Returns the postponed inputs, which the caller passes to [`Self::synced`] afterwards.
     pub(super) fn postpone(&mut self, keys: Vec<Key>) -> Vec<(Key, Inputs)> {
         let undo = |key: Key| {
             let old = self.before.remove(&key)?;
@@ -252,8 +253,8 @@ impl Inputs {
             .flat_map(|slice| slice.endpoints.iter().flatten())
     }
 
-    /// Returns the nodes that have a ready endpoint. If no endpoint is ready, returns those that
-    /// have one that is terminating but still serving.
+    /// Returns the nodes that have a ready endpoint. If no endpoint is ready, returns the nodes
+    /// with an endpoint that is terminating but still serving.
     pub fn serving_nodes(&self, family: Family) -> BTreeSet<&str> {
         let nodes = |is_usable: fn(&Endpoint) -> bool| {
             let usable = self

@@ -1,8 +1,13 @@
-//! Compiles one Service and its EndpointSlices into nftables rules for one IP family. Pure.
+//! Compiles one Service and its EndpointSlices into nftables rules for one IP family. It does no
+//! I/O.
 //!
 //! A *destination* is a protocol, address and port of the Service, or a protocol and a node port.
-//! Each becomes an element of a verdict map, which leads to a *picker*: a shared chain that DNATs
-//! to a random endpoint. A destination without endpoints is rejected instead.
+//! Each destination becomes an element of a verdict map, which sends its packets to a *picker*: a
+//! shared chain that DNATs to a random endpoint. A destination without endpoints is rejected
+//! instead.
+//!
+//! [`Machine`] describes this node, and [`Inputs`] holds the Service and its EndpointSlices. A
+//! [`Shared`] is an nftables object that several Services may need.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -39,15 +44,16 @@ struct Builder<'a> {
     protocol: String,
     endpoints: Vec<Endpoint>,
     /// The endpoints that get no new traffic because their node is unreachable. It is empty if all
-    /// endpoints are on such nodes, because those are then used anyway.
+    /// endpoints are on such nodes, because they are then all used despite being unreachable.
     avoided: Vec<Endpoint>,
     /// The endpoints' addresses, if the port is UDP.
     udp: Option<Arc<UdpEndpoints>>,
     max_endpoints: usize,
 }
 
-/// Returns the Service's rules. `owns` says whether the Service may use an address and port, which
-/// may be reserved or belong to another Service.
+/// Returns the Service's rules. `key` is the Service's `namespace/name`. `owns` says whether the
+/// Service may use an address and port; it is false if they are reserved or belong to another
+/// Service.
 pub(super) fn compile(
     key: &str,
     inputs: &Inputs,
@@ -80,6 +86,7 @@ pub(super) fn compile(
             rules.shared.insert(Shared::Virtual(ip));
         }
     }
+    // The name of the chain that enforces `loadBalancerSourceRanges`, if there is one.
     let sources = sources::add(&mut rules, key, service, family);
     let ports = spec.ports.as_deref().unwrap_or_default();
     let max_endpoints = budget::max_endpoints_per_port(ports.len(), addresses.len());
@@ -92,6 +99,7 @@ pub(super) fn compile(
         };
         let name = service_port.name.as_deref().unwrap_or_default();
         let [endpoints, avoided] = match (key, name) {
+            // The API is reached through this node's local load balancer.
             ("default/kubernetes", "https") if family.has(machine.api.ip()) => {
                 [vec![Endpoint::on_this_node(machine.api)], Vec::new()]
             }
@@ -131,7 +139,9 @@ pub(super) fn compile(
             match role {
                 Role::Cluster => builder.add_internal(to),
                 Role::External | Role::NodePort => builder.add_external(to, None),
-                // Without DNAT, connections to these ports reach the Ingress proxy directly.
+                // An unlisted balancer is on an address of this machine that its Node does not
+                // list. The Ingress proxy's ports get no DNAT rule, so that connections reach the
+                // proxy directly.
                 Role::Balancer | Role::UnlistedBalancer if ingress_proxy_ports.contains(&port) => {}
                 Role::Balancer | Role::UnlistedBalancer => {
                     builder.add_external(to, sources.as_deref())
@@ -149,8 +159,8 @@ pub(super) fn compile(
 }
 
 impl Builder<'_> {
-    /// Returns a destination's key in the maps, and records a UDP destination's endpoints. The
-    /// unspecified address stands for a node port.
+    /// Returns a destination's key in the verdict maps. For UDP, it also records the destination's
+    /// endpoints in the rule set. The unspecified address stands for a node port.
     fn key(&mut self, to: SocketAddr) -> String {
         self.rules.udp.extend(self.udp.clone().map(|all| (to, all)));
         match to.ip().is_unspecified() {
@@ -159,9 +169,9 @@ impl Builder<'_> {
         }
     }
 
-    /// Adds the endpoints of the destination `key`, and returns the verdict that picks one, or
-    /// `None` if there are none. `by_port` is true for a node port, and `local` allows only this
-    /// node's endpoints.
+    /// Adds the endpoints of the destination `key`, and returns the verdict that picks one of them,
+    /// or `None` if there are no endpoints. `by_port` is true for a node port, and `local` allows
+    /// only this node's endpoints.
     fn pick(&mut self, key: &str, by_port: bool, local: bool) -> Option<String> {
         let mut chosen = choose(
             &self.endpoints,
@@ -171,6 +181,8 @@ impl Builder<'_> {
         limit_per_node(&mut chosen, self.max_endpoints, self.node);
         let is_sticky = self.spec.session_affinity.as_deref() == Some("ClientIP");
         if is_sticky {
+            // Session affinity remembers only an endpoint's IP, so drop endpoints with a duplicate
+            // IP.
             affinity::keep_distinct(&mut chosen);
         }
         let count = Some(chosen.len()).filter(|count| *count > 0)?;
@@ -189,12 +201,15 @@ impl Builder<'_> {
             seconds: seconds.unwrap_or(10800),
             picker,
         };
+        // Clients that are pinned to an avoided endpoint get a substitute, as far as the limit on
+        // endpoints leaves room.
         let spare = if local { 0 } else { self.max_endpoints - count };
         let avoided = &self.avoided[..spare.min(self.avoided.len())];
         Some(sticky.add(self.rules, key, &chosen, avoided))
     }
 
-    /// Returns the name of a chain with these rules. A new one is named after this port.
+    /// Returns the name of a chain with the rules `body`. If the Service has no such chain yet, one
+    /// is added and named after `kind` and this port.
     fn chain(&mut self, kind: &str, body: Vec<String>) -> String {
         let named = self.chains.entry(body).or_insert_with_key(|body| {
             let name = format!("{kind}/{}", self.id);
@@ -218,19 +233,21 @@ impl Builder<'_> {
     /// the chain that enforces `loadBalancerSourceRanges`.
     fn add_external(&mut self, to: SocketAddr, sources: Option<&str>) {
         let (key, by_port) = (self.key(to), to.ip().is_unspecified());
+        // The verdict map, the map of refused destinations, and the prefix of the chain's name.
         let (map, refused, kind) = match by_port {
             true => ("nodeports", "refusedports", "port"),
             false => ("services", "refused", "ext"),
         };
         let (family, pods) = (Family::of(to.ip()), self.pods);
+        // `ip` is the family's nftables keyword, `ip` or `ip6`.
         let (ip, any_endpoint) = (family.ip(), self.pick(&key, by_port, false));
         let mut body = Vec::new();
         let for_external_clients = match any_endpoint {
             Some(any_endpoint) if self.spec.external_traffic_policy.as_deref() == Some("Local") => {
                 // The policy `Local` restricts only external clients: pods and the node itself
                 // reach every endpoint. A pod of another node that arrives through WireGuard counts
-                // as external, because an endpoint on a third node would reply to it directly, and
-                // the DNAT would not be reversed.
+                // as external, because an endpoint on a third node would reply to that pod
+                // directly, and the DNAT would not be reversed.
                 let (pods, link) = (pods.trunc(), caravel_wireguard::LINK);
                 body.push(format!(
                     "{ip} saddr {pods} iifname != {link} {any_endpoint}"

@@ -1,4 +1,7 @@
-//! Selects the endpoints of a Service port that receive traffic. Pure.
+//! Selects the endpoints of a Service port that receive traffic. It does no I/O.
+//!
+//! [`Machine`] describes this node. A node's *bridge address* is its own address on the bridge of
+//! its pods, which `Machine::gateway` returns for this node.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -67,8 +70,9 @@ pub(super) fn by_port<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Sl
     all
 }
 
-/// Returns the endpoints of one port that are ready, or terminating but still serving: those to use,
-/// and those to avoid. An endpoint on an unreachable node is avoided, unless there are no others.
+/// Returns the endpoints of one port that are ready, or terminating but still serving. The first
+/// list has the endpoints to use, and the second has those to avoid because their node is
+/// unreachable. If all endpoints are on unreachable nodes, they are all used.
 pub(crate) fn serving(
     slices: &[(&EndpointSlice, u16)],
     machine: &Machine,
@@ -79,7 +83,8 @@ pub(crate) fn serving(
     for &(slice, number) in slices {
         let all = slice.endpoints.iter().flatten();
         for endpoint in all.filter(|endpoint| is_ready(endpoint) || is_draining(endpoint)) {
-            // A single address of another family would make nft refuse the rules of all Services.
+            // Ignore an address of another IP family. Even one would make nft refuse the rules of
+            // all Services.
             let ip = family.find(
                 endpoint
                     .addresses
@@ -89,16 +94,16 @@ pub(crate) fn serving(
             let is_dns_port = machine.serves_dns
                 && family.has(machine.dns_ip)
                 && [DNS_PORT, DNS_METRICS_PORT].contains(&number);
-            // If WireGuard cannot reach a `hostNetwork` endpoint at its node's IP, the address of
-            // that node's pod bridge is used instead.
+            // If WireGuard cannot reach a `hostNetwork` endpoint at its node's IP, that node's
+            // bridge address is used instead.
             let ip = match machine.bridge_address(endpoint) {
                 // Skip the endpoint, because cluster DNS answers on this port of a bridge address.
                 Some(_) if is_dns_port => continue,
                 Some(bridge) => ip.and(Some(bridge)),
                 None => ip,
             };
-            // This node's endpoint of `kube-dns` is its bridge address, which another rule DNATs to
-            // the DNS address. A packet gets only one DNAT, so use the DNS address directly.
+            // The `kube-dns` endpoint of this node is the node's bridge address, which another rule
+            // DNATs to `dns_ip`. A packet gets only one DNAT, so use `dns_ip` directly.
             let is_own_dns = ip == machine.gateway(family) && is_dns_port;
             let ip = ip.map(|ip| if is_own_dns { machine.dns_ip } else { ip });
             let list = if machine.reaches(endpoint) {
@@ -125,8 +130,9 @@ pub(crate) fn serving(
     })
 }
 
-/// Picks the endpoints that receive traffic. The traffic policy `Local` is a hard filter. Among the
-/// rest, ready endpoints are preferred, and among those the ones that `trafficDistribution` prefers.
+/// Picks the endpoints that receive traffic. `only_local`, the traffic policy `Local`, excludes the
+/// endpoints of other nodes. Of the remaining endpoints, ready ones are preferred. Ready endpoints
+/// are then ranked by `trafficDistribution`.
 pub(crate) fn choose<'a>(
     all: &'a [Endpoint],
     only_local: bool,

@@ -1,8 +1,11 @@
-//! A Service's *frontends*: the addresses and ports for which this node has DNAT rules. Pure.
+//! A Service's *frontends*: the addresses and ports for which this node has DNAT rules. This module
+//! does no I/O. A [`Machine`] describes this node, and an address's [`Role`] says why the Service
+//! has the address.
 //!
 //! A load balancer has one of two modes. With `Mode::Pool`, its address comes from a pool, and
-//! every node translates it. With `Mode::Nodes`, each node that its status lists serves it on that
-//! node's own addresses, on the ports that the control plane has granted to it.
+//! every node has DNAT rules for that address. With `Mode::Nodes`, the Service's status lists
+//! nodes. Each of them serves the Service on the node's own addresses, on the ports that the
+//! control plane has granted to the Service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,8 +18,8 @@ use super::machine::Machine;
 use super::reserved;
 use super::rules::ruleset::Role;
 
-/// The most pairs of an address and a port per Service. The cluster IP and the load balancer's
-/// addresses have priority.
+/// The most pairs of an address and a port per Service. Beyond this limit, the cluster IP and the
+/// load balancer's addresses are kept in preference to external IPs.
 const MAX_DESTINATIONS: usize = 20_000;
 
 /// Returns the Service's addresses with their roles. There are none for a Service without a cluster
@@ -40,8 +43,8 @@ pub(super) fn addresses(
     let mut balancer_ips: Vec<IpAddr> = balancer::addresses(service).collect();
     let mut unlisted = Vec::new();
     if Mode::of(service) == Some(Mode::Nodes) {
-        // Only a node itself knows which of its ports are free, so other nodes do not translate its
-        // address.
+        // Only a node itself knows which of its ports are free, so each node makes rules only for
+        // its own addresses.
         let is_listed = machine.addresses.iter().any(|ip| balancer_ips.contains(ip));
         let granted = &balancer::granted_ports(service) | &ingress_proxy_ports(service);
         let is_free = Port::of_service(service)
@@ -70,8 +73,8 @@ pub(super) fn addresses(
 }
 
 /// Returns the ports that a Gateway's Service shares with the Ingresses (ADR 81), as listed in the
-/// message of its load balancer condition. The Service reserves them, but gets no DNAT rules for
-/// them, so connections reach the node's Ingress proxy directly.
+/// message of its load balancer condition. The Service reserves these ports, but gets no DNAT rules
+/// for them, so connections reach the node's Ingress proxy directly.
 pub(super) fn ingress_proxy_ports(service: &Service) -> BTreeSet<Port> {
     &balancer::shared_ports(service) - &balancer::granted_ports(service)
 }
@@ -103,11 +106,13 @@ fn unlisted_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
             .replace('-', "")
             .ends_with("/loadbalancerips")
     };
-    let field = service
+    let requested_ip = service
         .spec
         .as_ref()
         .and_then(|spec| spec.load_balancer_ip.as_deref());
-    if field.is_some_and(|ip| !ip.is_empty()) || annotations.any(|(key, _)| names_address(key)) {
+    if requested_ip.is_some_and(|ip| !ip.is_empty())
+        || annotations.any(|(key, _)| names_address(key))
+    {
         return Vec::new();
     }
     // Serving on loopback needs the IPv4 address of the pod bridge.
@@ -124,8 +129,8 @@ fn unlisted_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     usable.map(|(ip, _)| *ip).collect()
 }
 
-/// Whether the address is public. A load balancer bypasses the host's INPUT rules, so it is opened
-/// on a public address only if the Node lists that address.
+/// Whether the address is public. Traffic to a load balancer bypasses the host's INPUT firewall
+/// rules, so a load balancer is served on a public address only if the Node lists that address.
 fn is_public(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {

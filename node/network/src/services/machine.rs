@@ -20,40 +20,43 @@ pub struct Machine {
     /// The node's internal and external IPs. A load balancer that has no address from a pool is
     /// served on these.
     pub addresses: Vec<IpAddr>,
-    /// The ports in use on `addresses`, which no load balancer gets.
+    /// The ports in use on `addresses`. No load balancer is served on these ports.
     pub ports_in_use: BTreeSet<Port>,
     /// The machine's addresses that the Node does not list, including 127.0.0.1, each with its
-    /// ports in use. The same load balancers are served on these too.
+    /// ports in use. The load balancers that are served on `addresses` are served on these too.
     pub other_addresses: BTreeMap<IpAddr, BTreeSet<Port>>,
     /// The ports, such as SSH's, that no Service gets on any machine of the cluster, even while
     /// nothing listens on them.
     pub reserved_ports: BTreeSet<Port>,
-    /// The ports of the API servers. No external IP gets them, whatever its address, because an API
-    /// server may also be reached at addresses that this node does not know.
+    /// The ports of the API servers. No Service's external IP is served on these ports, because an
+    /// API server may also be reached at addresses that this node does not know.
     pub api_ports: BTreeSet<Port>,
     pub occupied: Occupied,
-    /// For each node whose IP is not routed through WireGuard, the address of its pod bridge, which
-    /// endpoints at that IP are reached at instead. It is empty without WireGuard.
+    /// Maps each node IP that is not routed through WireGuard to the address of that node's pod
+    /// bridge. Traffic for an endpoint at such an IP is sent to the bridge address instead. The map
+    /// is empty without WireGuard.
     pub bridge_addresses: Arc<BridgeAddresses>,
     /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: Arc<BTreeSet<String>>,
-    /// The node's pod ranges, once its bridge has the first address of each.
+    /// The node's pod ranges. `None` until the pod bridge has been given the first address of each
+    /// range.
     pub pod_ranges: Option<Cidrs>,
     /// The ranges that cluster IPs are taken from.
     pub ranges: BTreeSet<IpNet>,
     /// The ranges of all pods of the cluster. Each of their IP families gets an nftables table.
     pub cluster_cidr: Cidrs,
-    /// The cluster IP of the DNS Service. It is assigned to this machine, even if `serves_dns` is
-    /// false.
+    /// The cluster IP of the DNS Service. This address is assigned to the machine, even if
+    /// `serves_dns` is false.
     pub dns_ip: IpAddr,
     /// Whether the node runs its own DNS server. If not, the Service with `dns_ip` gets rules like
     /// any other.
     pub serves_dns: bool,
     pub dns_ports: DnsPorts,
-    /// The node's API load balancer. It is the endpoint of `default/kubernetes` in place of the API
-    /// servers, because their list may include one that has just died.
+    /// The address of the node's local load balancer for the API. It replaces the endpoints of
+    /// `default/kubernetes`, because those may include an API server that has just died.
     pub api: SocketAddr,
-    /// Whether pods' connections out of the cluster are masqueraded here. A CNI plugin decides that itself.
+    /// Whether these rules masquerade pods' connections out of the cluster. With a CNI plugin,
+    /// masquerading is left to the plugin.
     pub masquerades_pods: bool,
     /// If false, only DNS and host ports get rules.
     pub proxies_services: bool,
@@ -69,13 +72,15 @@ pub struct Occupied {
     pub ports: BTreeSet<(IpAddr, Port)>,
     /// The ports on this machine's addresses that the Ingress proxy uses.
     pub ingress_ports: BTreeSet<(IpAddr, Port)>,
-    /// Load balancers' addresses from the pool, each with a namespace that has it.
+    /// The addresses that load balancers got from the address pool, each with the namespace of a
+    /// Service that has the address.
     pub pool_addresses: BTreeSet<(IpAddr, String)>,
-    /// The node ports in use that a load balancer or an external IP also asks for.
+    /// The allocated node ports whose number is also a port of a load balancer or of an external
+    /// IP.
     pub node_ports: BTreeSet<Port>,
 }
 
-/// Where the node's DNS server listens, on the DNS address.
+/// The ports on which the node's DNS server listens at `dns_ip`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DnsPorts {
     pub dns: u16,

@@ -12,7 +12,8 @@ use crate::nftables::syntax::{Syntax as _, removal};
 pub struct ServiceProxy<F> {
     pub catalog: Catalog,
     pub(super) firewall: F,
-    /// The tables as the kernel has them. Empty while that is unknown.
+    /// The nftables table of each IP family, as the kernel has it. The list is empty while the
+    /// kernel's state is unknown.
     tables: Vec<Table>,
     /// Decides which large changes wait for a later transaction, so that small ones are not
     /// delayed.
@@ -51,6 +52,7 @@ impl<F: Firewall> ServiceProxy<F> {
         } else {
             Vec::new()
         };
+        // Hide the changes of these Services from this sync. `synced`, below, queues them again.
         let postponed = self.catalog.postpone(waiting);
         let mut problems = Vec::new();
         let (mut script, mut tables, mut udp) = (String::new(), Vec::new(), UdpRoutes::new());
@@ -69,14 +71,21 @@ impl<F: Firewall> ServiceProxy<F> {
                 );
                 Table::new(family, machine)
             });
+            // Update `table`, and get the affected rules before and after the update.
             let (old, new) = table.advance(&self.catalog, machine, host_ports);
             script += &diff(&name, &old, &new);
-            // Check UDP flows even if no rule changed: a terminating endpoint leaves the rules
-            // first, and keeps its flows until it is removed.
-            let closed = old.udp.keys().filter(|to| !new.udp.contains_key(to));
-            udp.extend(closed.map(|to| (*to, Default::default())));
+            // Collect the UDP destinations whose endpoints changed, so that their stale conntrack
+            // entries are deleted. This is needed even if no rule changed: a terminating endpoint
+            // leaves the rules first, but keeps its flows until it is removed from its
+            // EndpointSlice.
+            let closed = old
+                .udp
+                .keys()
+                .filter(|address| !new.udp.contains_key(address));
+            udp.extend(closed.map(|address| (*address, Default::default())));
             udp.extend(
-                (new.udp.into_iter()).filter(|(to, endpoints)| old.udp.get(to) != Some(endpoints)),
+                (new.udp.into_iter())
+                    .filter(|(address, endpoints)| old.udp.get(address) != Some(endpoints)),
             );
             problems.append(&mut table.problems);
             tables.push(table);
@@ -107,7 +116,7 @@ impl<F: Firewall> ServiceProxy<F> {
     }
 
     /// Returns the Services that this node does not fully serve, as `NAMESPACE/NAME`, each with the
-    /// cause. They are those of the first IP family that has any.
+    /// cause. Only the first IP family that has such Services is reported.
     pub fn declined(&self) -> Option<&BTreeMap<String, String>> {
         let mut families = self.tables.iter().map(|table| &table.declined);
         families.find(|declined| !declined.is_empty())

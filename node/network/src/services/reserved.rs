@@ -1,5 +1,6 @@
 //! The addresses and ports that no Service may take, whether as a node port, an external IP or a
-//! load balancer (ADR 42). Pure.
+//! load balancer (ADR 42). This module does no I/O. A `Machine` describes this node and the
+//! cluster's address ranges.
 
 use std::net::IpAddr;
 
@@ -10,22 +11,24 @@ use k8s_openapi::api::core::v1::Service;
 use super::machine::Machine;
 use super::rules::ruleset::Role;
 
-/// Whether an address is reserved, so that no Service gets rules for it. `role` says why the
-/// Service has the address, and must not be `Role::Cluster`.
+/// Whether an address is reserved, so that no Service gets rules for it. `role` says how the
+/// Service uses the address, for example as an external IP. It must not be `Role::Cluster`, the
+/// cluster IP.
 pub(super) fn is_reserved_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
-    // An external IP that is another machine's address gets rules only on that machine, because
-    // only it knows which of its ports are free.
+    // An external IP that is another machine's address gets rules only on that machine, because no
+    // other machine knows which of its ports are free.
     let is_other_machine = machine.occupied.machines.contains(&ip) && !machine.has_address(ip);
     machine.cluster_cidr.contains(ip)
         || machine.pod_ranges.is_some_and(|own| own.contains(ip))
+        // These are the ranges of cluster IPs.
         || machine.ranges.iter().any(|range| range.contains(&ip))
         || ip == machine.dns_ip
         || role == Role::External && is_other_machine
 }
 
-/// Describes what already uses the address and port, if `service` therefore may not. The
-/// unspecified address stands for a node port. `record` tells whether the Service or the Ingress
-/// proxy asked for a port first.
+/// Describes what already uses the address and port, or returns `None` if `service` may use them.
+/// For a node port, `ip` is the unspecified address. `record` tells whether the Service or the
+/// Ingress proxy claimed a port first.
 pub(super) fn user_of(
     (ip, port): (IpAddr, Port),
     role: Role,
@@ -35,23 +38,25 @@ pub(super) fn user_of(
     if role == Role::Cluster {
         return None;
     }
-    let is_own = machine.has_address(ip);
-    let is_machine = is_own || role == Role::NodePort || machine.occupied.machines.contains(&ip);
+    let is_this_machine = machine.has_address(ip);
+    let is_any_machine =
+        is_this_machine || role == Role::NodePort || machine.occupied.machines.contains(&ip);
     let is_other_services_node_port = || {
         machine.occupied.node_ports.contains(&port) && node_ports(service).all(|own| own != port)
     };
     let is_other_namespaces_pool_address = || {
+        // The set pairs each address from the load balancer pool with a namespace that has it.
         let from = machine.occupied.pool_addresses.range((ip, String::new())..);
         let mut namespaces = from.take_while(|(address, _)| *address == ip).peekable();
         namespaces.peek().is_some()
             && namespaces
                 .all(|(_, namespace)| Some(namespace) != service.metadata.namespace.as_ref())
     };
-    if (is_machine || role == Role::External) && machine.api_ports.contains(&port) {
+    if (is_any_machine || role == Role::External) && machine.api_ports.contains(&port) {
         Some("the API server")
-    } else if is_machine && machine.reserved_ports.contains(&port) {
+    } else if is_any_machine && machine.reserved_ports.contains(&port) {
         Some("the machine itself")
-    } else if is_own && is_other_services_node_port() {
+    } else if is_this_machine && is_other_services_node_port() {
         Some("another Service's node port")
     } else if role == Role::External && machine.occupied.ports.contains(&(ip, port)) {
         Some("a program or a host port")

@@ -1,12 +1,14 @@
 //! Maintains the Services' nftables table of one IP family by recompiling only what has changed.
-//! Pure.
+//! Does no I/O.
 //!
 //! No rules are stored. To compute a diff, a Service's old rules are compiled again from its old
-//! objects.
+//! objects. The `Catalog` has each Service's `Inputs`, which are the Service and its
+//! EndpointSlices: the current ones in `all`, and the previous ones of changed Services in
+//! `before`. `Machine` has the properties of this node that the rules depend on.
 //!
-//! A Service may lack rules for two reasons. Its *claim* to an address and port may lose to another
-//! Service's, or the port may be reserved. Or it is *refused*, because its namespace's Services
-//! exceed their *budget*, the limit on the cost of their rules.
+//! A Service lacks the rules for an address and port if its *claim* to them loses to another
+//! Service's, or if the port is reserved. It lacks all rules if it is *refused*, because its
+//! namespace's Services exceed their *budget*, the limit on the cost of their rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -26,7 +28,8 @@ use super::rules::ruleset::{Role, RuleSet, Shared};
 use super::{frontends, reserved};
 
 /// A Service's claim to an address and port. Of several claims to the same pair, the first in sort
-/// order wins: by role, then by age (a Unix time), then by key.
+/// order wins: by the address's role (such as cluster IP, node port or external IP), then by the
+/// Unix time at which the claim was made, then by the Service's key.
 type Claim = (IpAddr, Port, Role, i64, Key);
 
 /// Why a Service lacks rules on this node, as the reason and message of an Event.
@@ -49,7 +52,7 @@ pub(super) struct Table {
     is_empty: bool,
     /// The new problems, until the caller takes them.
     pub problems: Vec<Problem>,
-    /// The Services that lack rules now, each with the cause.
+    /// The Services that are refused or name a reserved port, each with a message that says which.
     pub declined: BTreeMap<Key, String>,
 }
 
@@ -88,40 +91,40 @@ impl Table {
         if was_empty || self.machine != *machine {
             keys.extend(self.affected_services(catalog, machine, was_empty));
         }
-        // `written` returns a Service's inputs from the catalog. `now` and `then` return the inputs
-        // for its new and its old rules, which are empty while it is refused. `flipped` has the
-        // Services that have just become refused, or no longer are.
-        let written = |key: &Key| catalog.all.get(key).unwrap_or(&none);
+        // `in_catalog` returns a Service's current inputs. `new_inputs` and `old_inputs` return the
+        // inputs for its new and its old rules, and those are empty while the Service is refused.
+        // `flipped` has the Services that have just become refused, or have stopped being refused.
+        let in_catalog = |key: &Key| catalog.all.get(key).unwrap_or(&none);
         let mut ledger = std::mem::take(&mut self.ledger);
         let flipped = ledger.update(
-            keys.iter().map(|key| (key, written(key))),
+            keys.iter().map(|key| (key, in_catalog(key))),
             machine,
             self.family,
         );
         keys.extend(flipped.iter().cloned());
-        let now = |key: &Key| {
+        let new_inputs = |key: &Key| {
             if ledger.is_refused(key) {
                 &none
             } else {
-                written(key)
+                in_catalog(key)
             }
         };
-        let then = |key: &Key| {
+        let old_inputs = |key: &Key| {
             let was_refused = ledger.is_refused(key) != flipped.contains(key);
             if was_empty || was_refused {
                 &none
             } else {
-                catalog.before.get(key).unwrap_or_else(|| written(key))
+                catalog.before.get(key).unwrap_or_else(|| in_catalog(key))
             }
         };
-        // Collect the old claims in `gone` and the new ones in `come`, and report problems.
-        let (mut gone, mut come) = (Vec::new(), Vec::new());
+        // Collect the old and the new claims, and report problems.
+        let (mut removed_claims, mut added_claims) = (Vec::new(), Vec::new());
         for key in &keys {
-            let (old_claims, old_conflict) = self.claims_of(key, then(key), &self.machine);
-            let (claims, conflict) = self.claims_of(key, now(key), machine);
-            gone.extend(old_claims);
-            come.extend(claims);
-            let problem = self.too_many_endpoints(then(key), now(key), machine);
+            let (old_claims, old_conflict) = self.claims_of(key, old_inputs(key), &self.machine);
+            let (claims, conflict) = self.claims_of(key, new_inputs(key), machine);
+            removed_claims.extend(old_claims);
+            added_claims.extend(claims);
+            let problem = self.too_many_endpoints(old_inputs(key), new_inputs(key), machine);
             self.problems.extend(problem);
             let (reason, message, is_new) = if ledger.is_refused(key) {
                 let message = format!(
@@ -133,7 +136,7 @@ impl Table {
                 let is_new = conflict != old_conflict;
                 ("PortInUse", conflict, is_new)
             };
-            let (Some(message), Some(service)) = (message, &written(key).service) else {
+            let (Some(message), Some(service)) = (message, &in_catalog(key).service) else {
                 self.declined.remove(key);
                 continue;
             };
@@ -149,9 +152,9 @@ impl Table {
         }
         // Also recompile the other Services that claim one of these addresses and ports, because
         // the winner may have changed.
-        let contested: BTreeSet<_> = gone
+        let contested: BTreeSet<_> = removed_claims
             .iter()
-            .chain(&come)
+            .chain(&added_claims)
             .map(|claim| (claim.0, claim.1))
             .collect();
         keys.extend(
@@ -161,13 +164,13 @@ impl Table {
                 .cloned(),
         );
 
-        let (mut old, released) = self.rules(keys.iter().map(|key| (key, then(key))));
-        for claim in &gone {
+        let (mut old, released) = self.rules(keys.iter().map(|key| (key, old_inputs(key))));
+        for claim in &removed_claims {
             self.claims.remove(claim);
         }
-        self.claims.extend(come);
+        self.claims.extend(added_claims);
         (self.machine, self.host_ports) = (machine.clone(), host_ports.to_vec());
-        let (mut new, acquired) = self.rules(keys.iter().map(|key| (key, now(key))));
+        let (mut new, acquired) = self.rules(keys.iter().map(|key| (key, new_inputs(key))));
         self.ledger = ledger;
 
         // A shared object is created for its first user, and deleted after its last.
@@ -203,7 +206,9 @@ impl Table {
     /// Returns the Services whose rules may differ because `machine` has changed.
     fn affected_services(&self, catalog: &Catalog, machine: &Machine, was_empty: bool) -> Vec<Key> {
         let old = &self.machine;
-        // These three fields affect only some Services. A change of any other field affects all.
+        // A change of these three fields affects only some Services: `occupied` those that are
+        // exposed beyond their cluster IPs, and the other two those with a rerouted endpoint. A
+        // change of any other field affects all Services.
         let with_old_selective_fields = Machine {
             occupied: old.occupied.clone(),
             bridge_addresses: old.bridge_addresses.clone(),
@@ -240,6 +245,7 @@ impl Table {
         let Some(service) = &inputs.service else {
             return (claims, conflict);
         };
+        // The record tells since when the Service has claimed each of its external IPs.
         let record = Record::of(service);
         for ((ip, port), role) in frontends::destinations(service, machine, self.family) {
             match reserved::user_of((ip, port), role, (service, &record), machine) {
@@ -291,6 +297,7 @@ impl Table {
     }
 }
 
+/// Adds the definition of a shared chain, map or element to `rules`.
 fn declare(rules: &mut RuleSet, shared: Shared, family: Family) {
     match shared {
         Shared::Picker(picker) => picker.declare(rules, family),

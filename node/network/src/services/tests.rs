@@ -1,8 +1,10 @@
-//! Tests the rules that Services compile to, on the fake firewall and on the kernel's.
+//! Tests the nftables rules that Services compile to, on a fake firewall and in the kernel. `sync`
+//! returns whether any rule changed, and `check` returns whether the tables exist.
 //!
 //! The maps `services` and `nodeports` send a protocol, address and port to a chain such as
 //! `pick/2`, which picks one of two endpoints from the map of the same name. With session affinity,
-//! `sticky` and `draw` do that instead. `refused` has the ports without endpoints.
+//! the map `draw` picks an endpoint for a new client, and `sticky` translates the IP that is
+//! remembered for a client to an endpoint. The map `refused` has the ports without endpoints.
 
 use std::sync::Arc;
 
@@ -38,11 +40,12 @@ pub(super) fn machine() -> Machine {
             node_ports: [Port::tcp(31000)].into(),
             ..Default::default()
         },
+        // The addresses that the Node does not list, each with a port that is in use.
         other_addresses: [
             ("198.51.100.1", 80),
             ("198.51.100.2", 22),
             ("127.0.0.1", 22),
-            // This address is public, so no test case expects it.
+            // This address is public, so load balancers are not served on it.
             ("198.18.0.1", 22),
         ]
         .map(|(ip, port)| (ip.parse().unwrap(), [Port::tcp(port)].into()))
@@ -72,7 +75,7 @@ pub(super) fn service(name: &str, more: Value) -> Value {
 
 /// Returns a LoadBalancer Service with the addresses `ips`, to which the control plane has granted
 /// the ports 80 and 81. `reason` is `PoolAddress` for addresses from a pool, `NodeAddresses` for
-/// those of nodes, and anything else for another controller's.
+/// the nodes' addresses, and anything else for addresses that another controller assigned.
 fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
     let mut service = service("a", more);
     service["spec"]["type"] = json!("LoadBalancer");
@@ -149,10 +152,11 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
 }
 
 #[test]
-fn an_endpoint_follows_the_bridge_address_of_its_own_node() {
+fn an_endpoint_at_a_node_ip_is_reached_at_that_nodes_bridge_address() {
     // With WireGuard, an endpoint at a node's IP may have to be reached at that node's bridge
-    // address. Columns: the node that has such a replacement, the endpoint's port, and the expected
-    // endpoint. Port 53 gets none, because cluster DNS answers there.
+    // address. The endpoint is on node `two`. Columns: the node whose IP is mapped to a bridge
+    // address, the endpoint's port, and the expected endpoint. An endpoint on port 53 is dropped,
+    // because cluster DNS answers on that port of the bridge address.
     for (node, port, expected) in [
         ("two", 8080, "10.42.2.1 . 8080"),
         ("three", 8080, "192.0.2.2 . 8080"),
@@ -176,7 +180,7 @@ fn an_endpoint_follows_the_bridge_address_of_its_own_node() {
 }
 
 #[test]
-fn without_built_in_dns_its_service_has_rules_and_the_api_port_stays_open() {
+fn without_built_in_dns_the_dns_ip_is_an_ordinary_service_and_not_a_virtual_ip() {
     let dns = service("a", json!({"clusterIP": "10.43.0.10"}));
     let mut proxy = ServiceProxy::new(FakeFirewall::default());
     sync(&mut proxy, &[dns, slice("a", &["10.42.2.2"])], &[]);
@@ -190,6 +194,8 @@ fn without_built_in_dns_its_service_has_rules_and_the_api_port_stays_open() {
         let maps = tables.filter_map(|table| table.maps.get(name));
         maps.map(|map| map.len()).sum::<usize>()
     };
+    // The API load balancer listens on the same IP. If that IP were in `virtualips`, the load
+    // balancer's port would be blocked.
     assert_eq!((elements("services"), elements("virtualips")), (1, 0));
 }
 
@@ -247,7 +253,7 @@ fn a_sticky_client_gets_a_substitute_endpoint_until_its_node_returns() {
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
     let plain = || service("a", json!({}));
-    let far = || slice("a", &["10.42.2.2"]);
+    let remote = || slice("a", &["10.42.2.2"]);
     let labelled = |mut object: Value, label: &str| {
         object["metadata"]["labels"][label] = json!("");
         object
@@ -259,42 +265,38 @@ fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
     api["metadata"]["namespace"] = json!("default");
     let mut dns = slice("a", &["10.42.1.1"]);
     dns["ports"][0]["port"] = json!(53);
-    let mut terminating = far();
+    let mut terminating = remote();
     terminating["endpoints"][0]["conditions"] = json!({"ready": false, "terminating": true});
     let node_port = json!([{"port": 80, "nodePort": 30080}]);
     let refused = "refused: tcp . 10.43.0.5 . 80 goto no-endpoint";
-    let to_far = "pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080\nservices: tcp . 10.43.0.5 . 80 goto pick/1";
+    let to_remote = "pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080\nservices: tcp . 10.43.0.5 . 80 goto pick/1";
     #[rustfmt::skip] // a table
     let cases = vec![
-        ("no endpoint is refused", vec![plain()], refused),
-        // A terminating endpoint without a `serving` condition counts as serving.
-        ("an endpoint serves unless it says otherwise", vec![plain(), terminating], to_far),
-        ("a cluster IP needs no chain", vec![plain(), far()], to_far),
-        // Terminating endpoints are used if no endpoint is ready.
-        ("only ending endpoints serve on", vec![plain(), slice("a", &["-10.42.2.2"])], to_far),
-        ("ready endpoints come first", vec![plain(), slice("a", &["10.42.2.2", "-10.42.2.3"])], to_far),
-        ("terminating endpoints share the traffic, wherever they are",
+        ("a Service without endpoints refuses connections", vec![plain()], refused),
+        ("a terminating endpoint without a `serving` condition counts as serving", vec![plain(), terminating], to_remote),
+        ("a cluster IP needs no chain of its own", vec![plain(), remote()], to_remote),
+        ("terminating endpoints are used if no endpoint is ready", vec![plain(), slice("a", &["-10.42.2.2"])], to_remote),
+        ("ready endpoints come first", vec![plain(), slice("a", &["10.42.2.2", "-10.42.2.3"])], to_remote),
+        ("PreferSameNode does not apply to terminating endpoints",
             vec![service("a", json!({"trafficDistribution": "PreferSameNode"})), slice("a", &["-10.42.1.2", "-10.42.2.2"])], "\
 hairpins: 10.42.1.2 . 10.42.1.2
 pick/2: tcp . 10.43.0.5 . 80 . 0 10.42.1.2 . 8080
 pick/2: tcp . 10.43.0.5 . 80 . 1 10.42.2.2 . 8080
 services: tcp . 10.43.0.5 . 80 goto pick/2"),
-        ("headless has no rules", vec![service("a", json!({"clusterIP": "None"})), far()], ""),
+        ("headless has no rules", vec![service("a", json!({"clusterIP": "None"})), remote()], ""),
         ("an external name has no rules", vec![service("a", json!({"type": "ExternalName"}))], ""),
-        ("DNS is answered here", vec![service("a", json!({"clusterIP": "10.43.0.10"}))], ""),
-        ("this node's endpoint of kube-dns is the DNS address", vec![plain(), dns], "\
+        ("the DNS IP gets no rules, because this node answers DNS itself", vec![service("a", json!({"clusterIP": "10.43.0.10"}))], ""),
+        ("an endpoint at port 53 of this node's bridge is replaced by the DNS IP", vec![plain(), dns], "\
 pick/1: tcp . 10.43.0.5 . 80 . 0 10.43.0.10 . 53
 services: tcp . 10.43.0.5 . 80 goto pick/1"),
-        // A Service that is labelled for another proxy gets no rules.
-        ("another proxy's", vec![labelled(plain(), "service.kubernetes.io/service-proxy-name"), far()], ""),
-        ("a headless slice", vec![plain(), labelled(far(), "service.kubernetes.io/headless")], refused),
-        // `default/kubernetes` leads to the node's API load balancer.
-        ("the API is reached by this machine's own way", vec![api], "\
+        ("a Service that is labelled for another proxy gets no rules", vec![labelled(plain(), "service.kubernetes.io/service-proxy-name"), remote()], ""),
+        ("a slice that is labelled as headless is ignored", vec![plain(), labelled(remote(), "service.kubernetes.io/headless")], refused),
+        ("default/kubernetes routes to the node's API load balancer", vec![api], "\
 pick/1: tcp . 10.43.0.5 . 443 . 0 10.43.0.10 . 6444
 services: tcp . 10.43.0.5 . 443 goto pick/1"),
         // A local endpoint is added to `hairpins`, so that its connections to itself are
         // masqueraded.
-        ("a node port, and the way back of a pod's call to itself",
+        ("a node port with a local endpoint",
             vec![service("a", json!({"ports": node_port, "trafficDistribution": "PreferSameNode"})), slice("a", &["10.42.1.2", "10.42.2.2"])], "\
 hairpins: 10.42.1.2 . 10.42.1.2
 nodeports: tcp . 30080 goto port/ns/a/tcp/80
@@ -302,8 +304,8 @@ pick-port/1: tcp . 30080 . 0 10.42.1.2 . 8080
 pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.1.2 . 8080
 services: tcp . 10.43.0.5 . 80 goto pick/1
 port/ns/a/tcp/80: jump to-masquerade; goto pick-port/1"),
-        ("the policy Local leads only pods and the node to a remote endpoint",
-            vec![service("a", json!({"ports": node_port, "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local"})), far()], "\
+        ("with the traffic policy Local, only pods and the node itself reach a remote endpoint",
+            vec![service("a", json!({"ports": node_port, "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local"})), remote()], "\
 nodeports: tcp . 30080 goto port/ns/a/tcp/80
 pick-port/1: tcp . 30080 . 0 10.42.2.2 . 8080
 refused: tcp . 10.43.0.5 . 80 goto no-endpoint
@@ -320,7 +322,7 @@ services: tcp . fd43::5 . 80 goto pick/2"),
 draw/1: tcp . fd43::5 . 80 . 0 fd42::2
 services: tcp . fd43::5 . 80 goto sticky/1/ns/10800s
 sticky: tcp . fd43::5 . 80 . fd42::2 fd42::2 . 8080"),
-        ("also at a node port with the policy Local",
+        ("session affinity at a node port with the traffic policy Local",
             vec![service("a", json!({"ports": node_port, "sessionAffinity": "ClientIP", "externalTrafficPolicy": "Local"})), slice("a", &["10.42.1.2"])], "\
 draw-port-local/1: tcp . 30080 . 0 10.42.1.2
 draw-port/1: tcp . 30080 . 0 10.42.1.2
@@ -338,7 +340,7 @@ fib saddr type local goto sticky-port/1/ns/10800s; goto sticky-port-local/1/ns/1
 refused: tcp . 10.43.0.5 . 80 goto no-endpoint
 sources/ns/a: ip saddr { 10.0.0.0-10.255.255.255, 192.0.2.7 } return; drop"),
         ("source ranges guard a pool's address",
-            vec![balancer("PoolAddress", &["192.0.2.9"], json!({"loadBalancerSourceRanges": [" 198.51.100.7/24", "fd00::/8"]})), far()], "\
+            vec![balancer("PoolAddress", &["192.0.2.9"], json!({"loadBalancerSourceRanges": [" 198.51.100.7/24", "fd00::/8"]})), remote()], "\
 pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080
 pick/1: tcp . 192.0.2.9 . 80 . 0 10.42.2.2 . 8080
 services: tcp . 10.43.0.5 . 80 goto pick/1
@@ -346,7 +348,7 @@ services: tcp . 192.0.2.9 . 80 goto fw/ns/a/tcp/80
 ext/ns/a/tcp/80: jump to-masquerade; goto pick/1
 fw/ns/a/tcp/80: jump sources/ns/a; goto ext/ns/a/tcp/80
 sources/ns/a: ip saddr 198.51.100.0/24 return; drop"),
-        ("every address of the machine where the port is free", vec![balancer("NodeAddresses", &["192.0.2.1", "192.0.2.2"], json!({}))], "\
+        ("a load balancer is served on each of the machine's addresses where its port is free", vec![balancer("NodeAddresses", &["192.0.2.1", "192.0.2.2"], json!({}))], "\
 refused: tcp . 10.43.0.5 . 80 goto no-endpoint
 refused: tcp . 127.0.0.1 . 80 goto no-endpoint
 refused: tcp . 192.0.2.1 . 80 goto no-endpoint
@@ -355,21 +357,19 @@ services: tcp . 127.0.0.1 . 80 goto ext/ns/a/tcp/80
 services: tcp . 192.0.2.1 . 80 goto ext/ns/a/tcp/80
 services: tcp . 198.51.100.2 . 80 goto ext/ns/a/tcp/80
 ext/ns/a/tcp/80: "),
-        ("only the address that it asks for", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"loadBalancerIP": "192.0.2.1"}))], "\
+        ("with loadBalancerIP, it is served only on that address", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"loadBalancerIP": "192.0.2.1"}))], "\
 refused: tcp . 10.43.0.5 . 80 goto no-endpoint
 refused: tcp . 192.0.2.1 . 80 goto no-endpoint
 services: tcp . 192.0.2.1 . 80 goto ext/ns/a/tcp/80
 ext/ns/a/tcp/80: "),
-        ("a node that is not listed", vec![balancer("NodeAddresses", &["192.0.2.2"], json!({}))], refused),
-        ("a port that was not granted", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 22}]}))],
+        ("a node that the load balancer's status does not list does not serve it", vec![balancer("NodeAddresses", &["192.0.2.2"], json!({}))], refused),
+        ("a port that was not granted is not served", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 22}]}))],
             "refused: tcp . 10.43.0.5 . 22 goto no-endpoint"),
-        // The unspecified address is ignored.
-        ("an address that is every address", vec![balancer("Other", &["0.0.0.0"], json!({}))], refused),
-        // A program on the machine already uses port 81.
-        ("a port of the machine", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 81}]}))],
+        ("the unspecified address is ignored", vec![balancer("Other", &["0.0.0.0"], json!({}))], refused),
+        ("a port that a program on the machine uses is not served", vec![balancer("NodeAddresses", &["192.0.2.1"], json!({"ports": [{"port": 81}]}))],
             "refused: tcp . 10.43.0.5 . 81 goto no-endpoint"),
         ("an external IP does not take a cluster IP",
-            vec![plain(), far(), service("0", json!({"clusterIP": "10.43.0.6", "externalIPs": ["10.43.0.5", "10.43.0.10", "10.42.1.254"]}))], "\
+            vec![plain(), remote(), service("0", json!({"clusterIP": "10.43.0.6", "externalIPs": ["10.43.0.5", "10.43.0.10", "10.42.1.254"]}))], "\
 pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080
 refused: tcp . 10.43.0.6 . 80 goto no-endpoint
 services: tcp . 10.43.0.5 . 80 goto pick/1"),
@@ -424,34 +424,41 @@ fn the_kernel_accepts_each_case_after_the_one_before() {
     in_namespace.join().unwrap();
 }
 
-/// Services that compete for addresses and share pickers change one at a time, and so does the machine.
+/// Each step makes one random change to a Service, a slice or the machine. The Services compete for
+/// addresses, and share the chains that pick endpoints.
 #[test]
-fn changes_lead_to_the_same_tables_as_a_fresh_start() {
+fn incremental_changes_give_the_same_tables_as_a_fresh_start() {
     let mut seed = 1u64;
-    let mut draw = |below: usize| {
+    let mut random_below = |below: usize| {
         seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         (seed >> 33) as usize % below
     };
     let (mut services, mut slices) = (vec![None; 4], vec![None; 4]);
     let (mut proxy, mut machine) = (ServiceProxy::new(FakeFirewall::default()), machine());
     for step in 0..1000 {
-        let n = draw(4);
+        let n = random_below(4);
         let name = format!("s{n}");
-        match draw(7) {
+        match random_below(7) {
             6 => {
-                machine.occupied.ports =
-                    [([192, 0, 2, 1].into(), Port::tcp(80 + draw(2) as u16))].into();
-                machine.occupied.machines = Arc::new([[192, 0, 2, draw(4) as u8].into()].into());
+                machine.occupied.ports = [(
+                    [192, 0, 2, 1].into(),
+                    Port::tcp(80 + random_below(2) as u16),
+                )]
+                .into();
+                machine.occupied.machines =
+                    Arc::new([[192, 0, 2, random_below(4) as u8].into()].into());
             }
             0 => services[n] = None,
-            1 => machine.ports_in_use = [Port::tcp(80 + draw(2) as u16)].into(),
+            1 => machine.ports_in_use = [Port::tcp(80 + random_below(2) as u16)].into(),
             2 | 3 => {
-                let (policy, affinity) =
-                    (["Local", "Cluster"][draw(2)], ["None", "ClientIP"][draw(2)]);
-                let spec = json!({"clusterIP": format!("10.43.1.{}", draw(6)), "externalIPs": [format!("192.0.2.{}", draw(4))],
-                    "externalTrafficPolicy": policy, "sessionAffinity": affinity, "ports": [{"port": 80, "nodePort": 30000 + draw(4)}]});
+                let (policy, affinity) = (
+                    ["Local", "Cluster"][random_below(2)],
+                    ["None", "ClientIP"][random_below(2)],
+                );
+                let spec = json!({"clusterIP": format!("10.43.1.{}", random_below(6)), "externalIPs": [format!("192.0.2.{}", random_below(4))],
+                    "externalTrafficPolicy": policy, "sessionAffinity": affinity, "ports": [{"port": 80, "nodePort": 30000 + random_below(4)}]});
                 let mut object = balancer(
-                    ["PoolAddress", "NodeAddresses"][draw(2)],
+                    ["PoolAddress", "NodeAddresses"][random_below(2)],
                     &["192.0.2.1"],
                     spec,
                 );
@@ -459,19 +466,22 @@ fn changes_lead_to_the_same_tables_as_a_fresh_start() {
                 services[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
             }
             _ => {
-                let owner = format!("s{}", [n, n, draw(4)][draw(3)]);
-                let mut object = slice(&owner, &["10.42.2.2", "10.42.1.2", "10.42.1.3"][draw(4)..]);
+                let owner = format!("s{}", [n, n, random_below(4)][random_below(3)]);
+                let mut object = slice(
+                    &owner,
+                    &["10.42.2.2", "10.42.1.2", "10.42.1.3"][random_below(4)..],
+                );
                 object["metadata"]["name"] = json!(name);
                 slices[n] = Some(Arc::new(serde_json::from_value(object).unwrap()));
             }
         }
         let (mut fresh, ports) = (
             ServiceProxy::new(FakeFirewall::default()),
-            &host_ports()[..draw(3)],
+            &host_ports()[..random_below(3)],
         );
-        // Usually the catalog gets only the changed objects, as from a watch. Sometimes it gets
-        // all, as from a list.
-        let is_list = draw(10) == 0;
+        // Usually the proxy's cache of objects, `catalog`, gets only the changed objects, as from a
+        // watch. Sometimes it gets all objects, as from a list.
+        let is_list = random_below(10) == 0;
         if !is_list {
             let name = ObjectName::new("ns", name);
             proxy.catalog.set_service(name.clone(), services[n].clone());
@@ -532,6 +542,7 @@ fn a_changed_slice_compiles_one_service_however_many_there_are() {
         proxy
             .catalog
             .set_slice(ObjectName::new("ns", "e"), Some(Arc::new(new)));
+        // `before` has the Services that changed. `advance` returns the rules that it recompiled.
         assert_eq!(Vec::from_iter(proxy.catalog.before.keys()), ["ns/s1"]);
         assert!(!proxy.catalog.has_changed_balancers());
         table.advance(&proxy.catalog, &machine(), &[])
@@ -543,6 +554,7 @@ fn a_changed_slice_compiles_one_service_however_many_there_are() {
 fn ports_that_a_gateway_shares_with_the_ingress_proxy_get_no_dnat() {
     let ports = json!({"ports": [{"port": 80}, {"port": 443}, {"port": 8443}]});
     let mut gateway = balancer("NodeAddresses", &["192.0.2.1"], ports);
+    // This message marks ports 80 and 443 as shared, and grants port 8443.
     let stored = include_str!("../../../../tests/upgrade/gateway/shared-condition.txt");
     gateway["status"]["conditions"][0]["message"] = stored.trim().into();
     let rival = service(

@@ -1,10 +1,11 @@
-//! Schedules changed Services into nftables transactions, so that one namespace's costly changes do
-//! not delay the others. Pure.
+//! Decides which changed Services go into the next nftables transaction, so that one namespace's
+//! costly changes do not delay other namespaces. It does no I/O.
 //!
 //! A namespace is *small* if its pending changes cost at most `TURN_LIMIT`, and otherwise *large*.
-//! Every transaction has the changes of all small namespaces. The large ones take *turns* in
-//! round-robin order: a transaction has the changes of at most one, up to that limit. If small
-//! changes are pending after a turn, the next transaction has only those, so that it is quick.
+//! Every transaction has the changes of all small namespaces. The large namespaces take *turns* in
+//! round-robin order: a transaction has changes of at most one large namespace, up to `TURN_LIMIT`.
+//! If a small namespace has pending changes after a turn, the next transaction includes no turn, so
+//! that it is quick.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +13,8 @@ use super::budget::cost;
 use super::catalog::{Catalog, Key, namespace};
 use super::machine::Machine;
 
-/// The cost limit of one turn, in map elements. The Service that exceeds it is still included.
+/// The cost limit of one turn, in elements of nftables maps. The Service that crosses the limit is
+/// still included in the turn.
 const TURN_LIMIT: usize = 10_000;
 
 #[derive(Default)]
@@ -25,6 +27,7 @@ pub(super) struct Turns {
 
 impl Turns {
     /// Returns the changed Services that must wait for a later transaction, in queue order.
+    /// `catalog.queue` lists the changed Services, and `machine` has this node's network settings.
     pub fn postponed(&mut self, catalog: &Catalog, machine: &Machine) -> Vec<Key> {
         let mut spent = BTreeMap::<&str, usize>::new();
         let mut fits = Vec::new();
@@ -32,7 +35,9 @@ impl Turns {
             let spent = spent.entry(namespace(key)).or_default();
             fits.push(*spent <= TURN_LIMIT);
             if *spent <= TURN_LIMIT {
-                for inputs in catalog
+                // A change costs the elements of the Service's old version (`before`) and of its
+                // current version (`all`).
+                for service in catalog
                     .before
                     .get(key)
                     .into_iter()
@@ -40,7 +45,7 @@ impl Turns {
                 {
                     let families = machine.cluster_cidr.families();
                     *spent += families
-                        .map(|family| cost(inputs, machine, family))
+                        .map(|family| cost(service, machine, family))
                         .sum::<usize>();
                 }
             }

@@ -1,5 +1,5 @@
 //! Counts the ports and external IPs that Services use. The counts are updated as Services change,
-//! so that reading them scans no Service.
+//! so that reading a count does not require a scan of all Services.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,13 +13,14 @@ use super::reserved;
 /// Maps each port or address to the number of its uses.
 #[derive(Default)]
 pub struct Usage {
-    /// The ports of load balancers that are served on the nodes' addresses.
+    /// The ports of the LoadBalancer Services that are served on the nodes' own addresses.
     pub balanced_ports: BTreeMap<Port, usize>,
     pub external_ips: BTreeMap<IpAddr, usize>,
     /// The ports of Services with external IPs.
     pub external_ports: BTreeMap<Port, usize>,
     pub node_ports: BTreeMap<Port, usize>,
-    /// The addresses of load balancers from a pool, each with the Service's namespace.
+    /// The addresses that LoadBalancer Services got from an address pool, each with the Service's
+    /// namespace.
     pub pool_addresses: BTreeMap<(IpAddr, String), usize>,
 }
 
@@ -27,6 +28,8 @@ impl Usage {
     /// Updates the counts for one Service. `step` is 1 for a Service that is added, and -1 for one
     /// that is removed.
     pub(super) fn count(&mut self, service: &Service, step: isize) {
+        // The built-in load balancer sets its condition on each LoadBalancer Service that it
+        // handles.
         let is_on_nodes = balancer::is_balanced(service)
             && balancer::condition(service).is_some()
             && Mode::of(service) != Some(Mode::Pool);

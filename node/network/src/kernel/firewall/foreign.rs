@@ -1,5 +1,6 @@
 //! Finds the other programs' nftables chains that may drop pods' packets, and builds the commands
-//! that an administrator can run to make them accept those packets.
+//! that an administrator can run to make those chains accept the packets. [`Needs`] describes the
+//! traffic that must be allowed: the pod CIDRs, the pods' bridge, and the address of cluster DNS.
 
 use std::process::Command;
 
@@ -38,7 +39,8 @@ pub fn remedy(needs: &Needs, hooks: &[Hook]) -> String {
     let mut chains = chains();
     chains.retain(|chain| hooks.contains(&chain.hook) && chain.can_drop());
     if chains.is_empty() {
-        // `nft` does not list the legacy tables of iptables, so assume that those drop the packets.
+        // `nft` does not list the legacy tables of iptables, so assume that a legacy table drops
+        // the packets.
         chains.extend(hooks.iter().map(|&hook| Chain {
             table: "ip filter".to_owned(),
             name: format!("{hook:?}").to_uppercase(),
@@ -106,9 +108,9 @@ impl Chain {
         rules.contains("drop") || rules.contains("reject")
     }
 
-    /// Whether the chain probably blocks pods: it drops by default, and its table does not mention
-    /// the pods. The chains of iptables are exempt, because the node adds its own accept rules to
-    /// them.
+    /// Whether the chain probably blocks pods: it drops by default, and its table mentions neither
+    /// the pods' bridge nor their CIDR. The chains of iptables are exempt, because the node adds
+    /// its own accept rules to them.
     fn is_suspect(&self, needs: &Needs) -> bool {
         let start = format!("chain {} {{", self.name);
         let lines = self.rules.lines().skip_while(|line| line.trim() != start);
@@ -130,9 +132,11 @@ impl Chain {
         let mut commands = Vec::new();
         for pods in needs.pods.iter().map(|pods| pods.trunc()) {
             let family = Family::of(pods.addr());
+            // This is the keyword `ip` or `ip6`.
             let ip = family.ip();
             if self.belongs_to_firewalld() {
-                // The zone covers packets from pods, and the policy those from other nodes to pods.
+                // The zone accepts packets from pods. The policy accepts packets from other nodes
+                // to pods.
                 let name = family.name().to_lowercase();
                 let rule = format!("rule family={name} destination address={pods} accept");
                 let options = [
@@ -146,25 +150,26 @@ impl Chain {
                     .extend(options.map(|options| format!("firewall-cmd --permanent {options}")));
                 continue;
             }
+            // Skip a table that is only for the other IP family.
             if table.starts_with(&format!("{} ", family.other().ip())) {
                 continue;
             }
-            let to = |word: &str| format!(" {word} {dns}");
+            let to_dns = |word: &str| format!(" {word} {dns}");
             let has_ufw = self.rules.contains("jump ufw");
             match self.hook {
                 Hook::Input if !family.has(dns) => {}
                 Hook::Input if has_ufw => {
-                    commands.push(format!("ufw prepend allow from {pods}{}", to("to")))
+                    commands.push(format!("ufw prepend allow from {pods}{}", to_dns("to")))
                 }
                 Hook::Input if self.belongs_to_iptables() => {
                     commands.push(format!(
                         "{ip}tables -I INPUT -s {pods}{} -j ACCEPT",
-                        to("-d")
+                        to_dns("-d")
                     ));
                 }
                 Hook::Input => commands.push(format!(
                     "nft insert rule {table} {name} {ip} saddr {pods} {ip}{} accept",
-                    to("daddr")
+                    to_dns("daddr")
                 )),
                 Hook::Forward if has_ufw => {
                     commands.extend(

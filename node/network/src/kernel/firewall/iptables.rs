@@ -1,6 +1,6 @@
-//! Lets pod traffic through iptables, with a chain of accept rules that INPUT jumps to, and another
-//! for FORWARD. The chains are added even if nothing drops packets yet, because Docker or ufw may
-//! start later.
+//! Lets pod traffic through iptables, by adding two chains of accept rules. INPUT jumps to one
+//! chain, and FORWARD to the other. The chains are added even if nothing drops packets yet, because
+//! Docker or ufw may start later.
 //!
 //! Each jump comes as late as possible, so that the administrator's own rules still apply, but
 //! before the first rule that drops everything.
@@ -27,8 +27,8 @@ pub struct IptablesError {
     source: io::Error,
 }
 
-/// Adds the accept rules, and returns the resulting listing, which a caller can compare to notice
-/// changes. Does nothing on a machine without iptables.
+/// Adds the accept rules, and returns the resulting output of `iptables -S`. A caller can compare
+/// successive results to notice changes. Does nothing on a machine without iptables.
 pub fn allow(needs: &Needs) -> Result<String, IptablesError> {
     let mut found = String::new();
     let mut failure = None;
@@ -50,8 +50,8 @@ pub(crate) fn remove() {
     }
 }
 
-/// Returns the iptables programs to run. The legacy tables filter in addition to nftables, once any
-/// program has loaded them.
+/// Returns the iptables programs to run. Once any program has loaded the legacy `filter` table,
+/// packets must pass both that table and the nftables rules, so `iptables-legacy` is needed too.
 fn programs(family: Family) -> Vec<&'static str> {
     let (default, legacy, tables) = match family {
         Family::V4 => ("iptables", "iptables-legacy", "ip_tables_names"),
@@ -121,9 +121,10 @@ fn accept_rules(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
     .map(|(protocol, port)| {
         format!("-s {pods} -d {dns} -p {protocol} -m {protocol} --dport {port}")
     });
-    // The nodes check each other's liveness by probing their bridge addresses (ADR 89). An incoming
-    // TCP probe is answered before it reaches this chain, so only the resets that answer this
-    // node's probes need a rule.
+    // The nodes check each other's liveness by sending ICMP and TCP probes to each other's bridge
+    // addresses (ADR 89). ICMP needs one rule. An incoming TCP probe needs none, because Caravel's
+    // own nftables table answers it with a reset before it reaches this chain. The second rule
+    // accepts the resets that other nodes send back.
     let icmp = match Family::of(pods.addr()) {
         Family::V4 => "icmp",
         Family::V6 => "ipv6-icmp",
@@ -137,7 +138,7 @@ fn accept_rules(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
         format!("-s {pods}"),
         format!("-d {pods}"),
         // These two rules are for Service connections whose client and endpoint are both outside
-        // the pod range. The first packet has the masquerade mark, and later ones are known to
+        // the pod range. The first packet has the masquerade mark, and later packets are known to
         // conntrack.
         "-m mark --mark 0x4000/0x4000".to_owned(),
         "-m conntrack --ctstate DNAT -m conntrack --ctstate RELATED,ESTABLISHED".to_owned(),
@@ -158,6 +159,7 @@ fn is_ours(rule: &str) -> bool {
     rule.starts_with("-j CARAVEL-") || rule.ends_with(LEGACY_SUFFIX)
 }
 
+/// Returns the commands that delete Caravel's rules from the built-in chain `hook`.
 fn deletions(listing: &str, hook: &str) -> Vec<String> {
     let ours = rules(listing, hook)
         .into_iter()
@@ -197,6 +199,7 @@ fn plan(listing: &str, accept_rules: &[Vec<String>; 2]) -> Vec<String> {
     commands
 }
 
+/// Returns the commands that remove all of Caravel's rules and chains.
 fn removal(listing: &str) -> Vec<String> {
     let mut commands = Vec::new();
     for hook in HOOKS {
@@ -213,7 +216,8 @@ fn removal(listing: &str) -> Vec<String> {
 
 /// Whether this rule of a built-in chain decides the fate of all remaining packets.
 fn ends_chain(listing: &str, rule: &str) -> bool {
-    // ufw's `after-logging` chains log every packet as blocked, so the jump must come before them.
+    // ufw's `after-logging` chains log every packet as blocked, so Caravel's jump must come before
+    // them.
     let ends = |target: &str| target == "RETURN" || target.contains("-after-logging-");
     unconditional_target(rule)
         .is_some_and(|target| ends(target) || drops(listing, target, MAX_DEPTH))
@@ -232,9 +236,9 @@ fn drops(listing: &str, target: &str, depth: usize) -> bool {
             (Some("ACCEPT"), _) => return false,
             (Some(next), _) if depth > 0 && drops(listing, next, depth - 1) => return true,
             (_, None | Some("ACCEPT" | "LOG" | "NFLOG")) => {}
-            // The chain has a rule that drops or diverts only some packets. Caravel's jump must
-            // come after the chain, or pods would bypass that rule. Packets that the chain returns
-            // still reach the jump.
+            // This rule drops or diverts only some packets. Caravel's jump must come after the jump
+            // to `target`, or pods would bypass this rule. Packets that return from `target` still
+            // reach Caravel's jump.
             _ => return false,
         }
     }
@@ -313,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn probes_are_accepted_in_the_first_family() {
+    fn probes_are_accepted_only_in_the_primary_ip_family() {
         let needs = needs();
         let probes = |pods: IpNet| {
             let [mut input, _] = accept_rules(&needs, pods);

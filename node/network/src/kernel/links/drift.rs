@@ -1,5 +1,5 @@
-//! Reads the current links and addresses, so that drift can be repaired, and removes stale
-//! addresses.
+//! Reads the kernel's current links and addresses, so that callers can repair deviations from the
+//! desired configuration. It also removes stale addresses. [`Links`] is a netlink socket.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,8 +11,8 @@ use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
 use super::{ErrorContext, LinkError, Links, ignore_errno};
 
 impl Links {
-    /// Returns the links that are up and attached to a bridge, by name, each with the bridge's
-    /// index and its own MTU.
+    /// Returns the links that are up and attached to a bridge, by name. Each value is the index of
+    /// the bridge and the MTU of the link.
     pub(crate) async fn ports(&self) -> Result<BTreeMap<String, (u32, u32)>, LinkError> {
         let links = self.all_links().await?;
         let up = links
@@ -41,7 +41,7 @@ impl Links {
         Ok(address.is_loopback() || is_assigned)
     }
 
-    /// Removes the addresses of a link that `unwanted` selects.
+    /// Removes each of a link's addresses for which `unwanted` returns true.
     pub(crate) async fn remove_addresses(
         &self,
         link: u32,

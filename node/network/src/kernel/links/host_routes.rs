@@ -1,5 +1,8 @@
 //! Detects overlaps between the cluster's ranges and the host's routes, and adds routes for the
 //! Service ranges on a host that has no default route.
+//!
+//! `Links` is the netlink connection. An `Observed` route has a destination (`to`) and an optional
+//! gateway (`via`), and `is_ours` if Caravel added it.
 
 use std::net::IpAddr;
 
@@ -14,7 +17,8 @@ use crate::peers::routes::PROTOCOL;
 /// A high metric, so that an administrator's route for the same range wins.
 const METRIC: u32 = 60_000;
 
-/// A range of the cluster that overlaps a network of the host, and so hides machines in it.
+/// A range of the cluster that overlaps a network of the host, and so can make that network's
+/// machines unreachable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overlap {
     pub cluster: IpNet,
@@ -52,9 +56,9 @@ impl Links {
         Ok(overlaps(ranges, &self.routes().await?, interfaces, bridge))
     }
 
-    /// Routes each Service range to the bridge if its IP family has no default route. The kernel
-    /// refuses a connection without a route before any DNAT rule sees it. `sources` are the node's
-    /// addresses, which become the routes' preferred source.
+    /// Routes each Service range to the bridge if its IP family has no default route. Without a
+    /// route, the kernel would refuse a connection to a Service before any DNAT rule saw it.
+    /// `sources` are the node's addresses, which become the routes' preferred source.
     pub async fn route_services(
         &self,
         ranges: &[IpNet],
@@ -76,6 +80,7 @@ impl Links {
         let ours = routes.filter(|route| route.is_ours && route.via.is_none());
         let present: Vec<IpNet> = ours.map(|route| route.to).collect();
         let message = |range: IpNet| {
+            // `to` builds a route to `range`, and `PROTOCOL` marks the route as Caravel's.
             let mut message = to(range);
             message.header.protocol = RouteProtocol::Other(PROTOCOL);
             message
@@ -135,6 +140,7 @@ fn overlaps(
         let Some(link) = link.filter(is_foreign) else {
             continue;
         };
+        // A very short prefix, such as a VPN's 0.0.0.0/1, is a catch-all and not a real network.
         let is_attached = route.via.is_none() && route.to.prefix_len() >= 8;
         for range in ranges {
             if range.contains(&route.to) || is_attached && route.to.contains(range) {

@@ -1,5 +1,5 @@
-//! Reads how a link is connected: its kind, its veth peer, and the kind of link, such as a bridge,
-//! that it is a port of.
+//! Reads how a network interface (a *link*) is connected: its kind, its veth peer, and what it is
+//! attached to. [`Links`] is a netlink socket.
 
 use rtnetlink::packet_route::link::{InfoKind, InfoPortKind, LinkAttribute, LinkInfo};
 
@@ -10,11 +10,12 @@ pub(crate) struct Connection {
     pub kind: Option<InfoKind>,
     /// The index of a veth's other end, in that end's namespace.
     pub peer: Option<u32>,
+    /// The kind of the link that this link is attached to, such as a bridge.
     pub port_of: Option<InfoPortKind>,
 }
 
 impl Links {
-    /// `None` if there is no such link.
+    /// Returns how the link with this index is connected, or `None` if there is no such link.
     pub(crate) async fn connection(&self, index: u32) -> Result<Option<Connection>, LinkError> {
         let link = query::link(self.handle.link().dump().match_ifindex(index)).await;
         let link = link.doing(|| format!("look up link {index}"))?;

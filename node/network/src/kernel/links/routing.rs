@@ -1,4 +1,5 @@
-//! Reads and writes the kernel's routes through netlink, in both IP families.
+//! Reads and writes the kernel's routes through netlink, in both IP families. [`Links`] wraps the
+//! netlink handle, and a *link* is a network interface, given by its index.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,7 +20,7 @@ pub(super) struct Observed {
     pub to: IpNet,
     pub via: Option<IpAddr>,
     pub link: Option<u32>,
-    /// Whether the route has Caravel's protocol number.
+    /// Whether Caravel added the route, which shows in its routing protocol number, `PROTOCOL`.
     pub is_ours: bool,
 }
 
@@ -78,7 +79,8 @@ impl Links {
         ignore_errno(removed, libc::ESRCH).doing(|| format!("remove route {}", route.cidr))
     }
 
-    /// Adds a pod's two routes: one to the gateway on the link, and the default route through it.
+    /// Adds a pod's two routes: an on-link route to the gateway, and the default route through that
+    /// gateway.
     pub(super) async fn add_gateway_routes(
         &self,
         link: u32,
@@ -158,7 +160,7 @@ fn read(route: &RouteMessage) -> Option<Observed> {
             RouteAttribute::Destination(address) => to = ip(address),
             RouteAttribute::Gateway(address) => via = ip(address),
             RouteAttribute::Oif(index) => link = Some(*index),
-            // An IPv4 route through an IPv6 gateway.
+            // Ignore an IPv4 route through an IPv6 gateway.
             RouteAttribute::Via(_) => return None,
             _ => {}
         }

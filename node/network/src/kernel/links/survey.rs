@@ -1,4 +1,5 @@
 //! Lists the machine's network interfaces, with their addresses and directly attached networks.
+//! `Links` is the netlink connection through which they are read.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -21,8 +22,8 @@ pub struct Interface {
     pub is_running: bool,
     /// The permanent addresses of global scope.
     pub addresses: Vec<IpAddr>,
-    /// The addresses that may soon disappear: IPv6 privacy addresses, and deprecated ones such as a
-    /// virtual IP.
+    /// The addresses that may soon disappear: IPv6 privacy addresses, and addresses that are
+    /// flagged as deprecated, as a virtual IP may be.
     pub transient: Vec<IpAddr>,
     /// The networks that the link reaches without a gateway. Empty if `mac` is `None`.
     pub segments: Vec<IpNet>,
@@ -43,32 +44,33 @@ impl Interface {
 
 impl Links {
     pub async fn interfaces(&self) -> Result<Vec<Interface>, LinkError> {
-        let mut all = BTreeMap::new();
+        let mut by_index = BTreeMap::new();
         for link in self.all_links().await? {
             let (index, flags) = (link.header.index, link.header.flags);
             let has_neighbours = link.header.link_layer_type == LinkLayerType::Ether
                 && !flags.contains(LinkFlags::NoArp);
-            let mut found = Interface {
+            let mut interface = Interface {
                 index,
                 is_running: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
                 ..Interface::default()
             };
             for attribute in link.attributes {
                 match attribute {
-                    LinkAttribute::IfName(name) => found.name = name,
-                    LinkAttribute::Mtu(mtu) => found.mtu = mtu,
+                    LinkAttribute::IfName(name) => interface.name = name,
+                    LinkAttribute::Mtu(mtu) => interface.mtu = mtu,
                     LinkAttribute::Address(mac) if has_neighbours => {
-                        found.mac = mac.try_into().ok()
+                        interface.mac = mac.try_into().ok()
                     }
                     _ => {}
                 }
             }
-            all.insert(index, found);
+            by_index.insert(index, interface);
         }
         for message in self.all_addresses().await? {
-            let (Some(link), Some(address)) =
-                (all.get_mut(&message.header.index), address_of(&message))
-            else {
+            let (Some(link), Some(address)) = (
+                by_index.get_mut(&message.header.index),
+                address_of(&message),
+            ) else {
                 continue;
             };
             let has = |flag| message.header.flags.contains(flag);
@@ -88,11 +90,11 @@ impl Links {
         {
             let is_link_local =
                 matches!(route.to.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
-            let link = route.link.and_then(|index| all.get_mut(&index));
+            let link = route.link.and_then(|index| by_index.get_mut(&index));
             if let Some(link) = link.filter(|link| link.mac.is_some() && !is_link_local) {
                 link.segments.push(route.to);
             }
         }
-        Ok(all.into_values().collect())
+        Ok(by_index.into_values().collect())
     }
 }

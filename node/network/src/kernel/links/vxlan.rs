@@ -1,5 +1,8 @@
 //! Maintains the VXLAN link, and its neighbour and forwarding database (FDB) entries for the other
 //! nodes.
+//!
+//! `Links` manages this node's network links through netlink. `.doing(...)` adds the name of the
+//! failed operation to an error.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,13 +19,14 @@ use super::{ErrorContext, LinkError, Links, ignore_errno, query};
 use crate::peers::tunnel::{LINK, Remote, Tunnel, VNI, mac};
 use crate::pods::ipam::gateway;
 
-/// An entry of the link: whether it is in the FDB (true) or the neighbour table (false), its MAC
-/// address, and its IP.
+/// An FDB entry (true) or a neighbour entry (false) of the link, with the entry's MAC and IP
+/// address.
 type Entry = (bool, Vec<u8>, IpAddr);
 
 impl Links {
-    /// Creates the VXLAN link and returns its index. A link with other settings is replaced,
-    /// because the kernel cannot change them.
+    /// Creates the VXLAN link and returns its index. An existing link with other settings is
+    /// replaced, because the kernel cannot change a link's settings. `ranges` are this node's pod
+    /// CIDRs.
     pub(crate) async fn ensure_tunnel(
         &self,
         tunnel: &Tunnel,
@@ -31,6 +35,7 @@ impl Links {
     ) -> Result<u32, LinkError> {
         let link = LinkVxlan::new(LINK, VNI).port(tunnel.port).learning(false);
         let link = match tunnel.address {
+            // Behind NAT, the tunnel's address is not on this node, and so cannot be the source.
             IpAddr::V4(_) if !tunnel.is_local => link,
             IpAddr::V4(address) => link.local(address),
             IpAddr::V6(address) => link.local6(address),
@@ -53,15 +58,17 @@ impl Links {
                 },
                 other => other,
             })?;
-        // Give the link the first address of each pod range. The node then uses it as the source of
-        // what it sends or masquerades through the tunnel, so that replies take the tunnel too.
+        // Give the link the first address of each pod range. That address becomes the source of the
+        // packets that the node sends or masquerades through the tunnel, so replies take the tunnel
+        // too.
         for range in ranges.iter() {
             self.add_address(index, gateway(range).into()).await?;
         }
         Ok(index)
     }
 
-    /// Makes the link's entries exactly those of `remotes`. Returns the errors of those that the kernel refused.
+    /// Adds and removes entries until the link has exactly the entries for `remotes`, the other
+    /// nodes' tunnel endpoints. Returns an error for each change that the kernel refused.
     pub(crate) async fn set_remotes(
         &self,
         link: u32,
@@ -82,6 +89,7 @@ impl Links {
                 .into_iter()
                 .filter(|neighbour| neighbour.header.ifindex == link)
             {
+                // A wanted entry is taken off the `missing` list. Any other entry is deleted.
                 if entry(&found).is_some_and(|existing| !missing.remove(&existing)) {
                     let removed = ignore_errno(neighbours.del(found).execute().await, libc::ENOENT);
                     refused.extend(removed.doing(|| format!("remove an entry of {LINK}")).err());
@@ -130,7 +138,8 @@ fn immutable_settings(link: &LinkMessage) -> BTreeSet<String> {
     settings
 }
 
-/// Parses an entry. Returns `None` for the kernel's own, such as those of multicast groups.
+/// Parses an entry. Returns `None` for an entry that the kernel created itself, such as that of a
+/// multicast group.
 fn entry(message: &NeighbourMessage) -> Option<Entry> {
     let (mut mac, mut address) = (None, None);
     for attribute in &message.attributes {

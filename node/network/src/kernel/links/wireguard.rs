@@ -1,8 +1,10 @@
-//! Maintains the WireGuard link, and the policy routing table through which workloads reach other
-//! nodes' IPs over it.
+//! Maintains the WireGuard link, and the policy routing table that sends workloads' packets for
+//! other nodes' IPs over that link.
 //!
 //! Those routes cannot be in the main table, because WireGuard's own encrypted packets go to the
 //! same addresses, and would be routed back into the link.
+//!
+//! `Links` wraps a netlink socket. `doing` adds a description of the failed operation to an error.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,7 +16,7 @@ use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessa
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use super::routing::{address_family, to};
+use super::routing::address_family;
 use super::{ErrorContext, LinkError, Links, ignore_errno, query};
 use crate::peers::encryption::MARK;
 use crate::peers::routes::PROTOCOL;
@@ -25,7 +27,8 @@ const TABLE: u8 = 167;
 
 impl Links {
     /// Creates the link: a kernel WireGuard link if possible, and otherwise a TUN device. Returns
-    /// its index and kind. An existing link keeps its kind.
+    /// the link's index and implementation. An existing link is not replaced. `ranges` are this
+    /// node's pod ranges.
     pub(crate) async fn ensure_wireguard(
         &self,
         ranges: Cidrs,
@@ -48,9 +51,9 @@ impl Links {
         let wanted = Vec::from_iter(ranges.iter().map(gateway));
         self.remove_addresses(index, |assigned| !wanted.contains(&assigned.addr()))
             .await?;
-        // Give the link the first address of each pod range. The node must use it as the source of
-        // what it sends or masquerades, because every peer accepts this node's pod ranges, but not
-        // always its IP.
+        // Give the link the first address of each pod range. Packets that the node sends or
+        // masquerades must have that address as their source, because every peer accepts this
+        // node's pod ranges, but not always the node's own IP.
         for address in wanted {
             self.add_address(index, address.into()).await?;
         }
@@ -64,9 +67,9 @@ impl Links {
         Ok((index, implementation))
     }
 
-    /// Routes packets for exactly these `addresses` through the link, if they come from a pod range
-    /// of `cluster` or have the packet mark [`MARK`], which nftables sets on connections that are
-    /// made for workloads.
+    /// Routes the node IPs in `addresses` through the link, and removes the routes to other node
+    /// IPs. The routes apply to packets that come from a pod range of `cluster`, or that have
+    /// [`MARK`]. nftables sets that mark on connections that are made for workloads.
     pub(crate) async fn route_node_ips(
         &self,
         link: u32,
@@ -90,7 +93,7 @@ impl Links {
             }
         }
         for address in missing {
-            let mut route = to(address.into());
+            let mut route = super::routing::to(address.into());
             route.header.table = TABLE;
             route.header.protocol = RouteProtocol::Other(PROTOCOL);
             route.attributes.push(RouteAttribute::Oif(link));

@@ -1,7 +1,8 @@
-//! Decides which node an internal IP belongs to: its *holder*. Pure.
+//! Decides which node an internal IP belongs to: its *holder*. It does no I/O.
 //!
-//! A node reports its own addresses, so a false report could divert the pods' traffic for any
-//! machine. A node therefore holds an IP only after it has answered a WireGuard probe at that IP.
+//! A node reports its own addresses, so a false report could divert the traffic that pods send to
+//! any machine. A node therefore holds an IP only after the node has answered a WireGuard probe at
+//! that IP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -10,15 +11,17 @@ use crate::peers::routes::PeerNode;
 
 /// The name of the node that holds each IP.
 pub type Holders = BTreeMap<IpAddr, String>;
-/// Maps each node's name to the UDP endpoints at which it was the last to answer a probe.
+/// Maps each node's name to the UDP endpoints at which the most recent answer to a probe came from
+/// that node.
 pub type Answers = BTreeMap<String, BTreeSet<SocketAddr>>;
 
-/// Computes the new holders. A holder keeps an IP for as long as it reports it, even without a key
-/// or a working path, so that traffic never falls back to clear text.
+/// Computes the new holders. A holder keeps an IP for as long as it reports that IP, unless another
+/// node that reports the IP answers there. The holder keeps it even without a WireGuard key or a
+/// working path, so that traffic never falls back to clear text.
 ///
-/// A node could answer at another node's IP by creating a node port there that forwards to itself.
-/// So if several nodes report one IP, only answers on WireGuard's `port` count, because no node
-/// forwards that port.
+/// A malicious node could answer at another node's IP, through a NodePort that forwards from there
+/// to the malicious node. So if several nodes report one IP, only answers on WireGuard's `port`
+/// count, because no node forwards that port.
 pub fn holders(before: &Holders, nodes: &[PeerNode], answers: &Answers, port: u16) -> Holders {
     let mut claims = BTreeMap::<IpAddr, Vec<&String>>::new();
     for node in nodes {
@@ -27,9 +30,12 @@ pub fn holders(before: &Holders, nodes: &[PeerNode], answers: &Answers, port: u1
         }
     }
     let holder = |(ip, names): (IpAddr, Vec<&String>)| {
-        let counts = |at: &SocketAddr| at.ip() == ip && (names.len() == 1 || at.port() == port);
-        let has_answered =
-            |name: &&String| answers.get(*name).is_some_and(|all| all.iter().any(counts));
+        let is_proof = |at: &SocketAddr| at.ip() == ip && (names.len() == 1 || at.port() == port);
+        let has_answered = |name: &&String| {
+            answers
+                .get(*name)
+                .is_some_and(|all| all.iter().any(is_proof))
+        };
         let earlier = before.get(&ip).filter(|name| names.contains(name));
         let name = names.iter().copied().find(has_answered).or(earlier)?;
         Some((ip, name.clone()))

@@ -1,6 +1,6 @@
-//! Builds the nftables rules that route a connection to another node's IP through WireGuard if it
-//! is made for a workload (ADR 80). That is the case if a Service's DNAT chose that IP, or if the
-//! Ingress proxy opened the connection. Pure.
+//! Builds the nftables rules that route a connection to another node's IP through WireGuard if the
+//! connection is made for a workload (ADR 80). There are two such cases: a Service's DNAT chose the
+//! node's IP, or the Ingress proxy opened the connection. Pure.
 //!
 //! No other traffic of the machine may match. A node needs the API servers to repair a broken
 //! WireGuard setup, so its own connections must not depend on WireGuard.
@@ -23,11 +23,13 @@ pub struct Users {
 }
 
 /// Returns rules to add to `table`, the table that drops unencrypted pod traffic. `allowed_links`
-/// is the nftables set of links on which clear text is allowed.
+/// is the nftables set of links on which clear text is allowed. The table already has the chain
+/// `leaving`, and the sets `nodes-ip` and `nodes-ip6` with the nodes' IPs. The mark `0x4000` is set
+/// by the Service rules, on packets that are to be masqueraded.
 ///
 /// The first packet of a connection is marked after the Services' DNAT. It is then masqueraded to
-/// the address of this node's pod bridge, so that the reply takes WireGuard too. Later packets are
-/// recognized by that address, so a connection keeps the path on which it began.
+/// the address of this node's pod bridge, so that the reply passes through WireGuard too. Later
+/// packets are recognized by that address, so a connection keeps the path on which it began.
 pub(super) fn rules(table: &str, cluster: Cidrs, allowed_links: &str, users: Users) -> String {
     let mark = format!("meta mark set meta mark or {MARK:#x}");
     let is_marked = format!("meta mark & {MARK:#x} != 0");

@@ -1,7 +1,7 @@
-//! One node's failure detector: which peers to probe, and which are unreachable. Pure.
+//! One node's failure detector: which peers to probe, and which are unreachable. It does no I/O.
 //!
 //! The detector counts unanswered probes and reads no clock, so a process that was paused does not
-//! take the pause for silence of its peers.
+//! conclude from the pause that its peers were silent.
 //!
 //! - A *round* is one call of `Detector::round`, which returns the messages to send.
 //! - The *neighbours* are the few peers that this node probes all the time.
@@ -11,7 +11,7 @@
 //! ```text
 //! 1 probe is unanswered     the peer is suspect, and is probed by TCP too
 //! 4 probes are unanswered   the neighbours get a hint
-//! 6 probes are unanswered   the peer is unreachable, until it answers or its pods show it alive
+//! 6 probes are unanswered   the peer is unreachable, until it answers or its pods send traffic
 //! ```
 
 use std::collections::BTreeMap;
@@ -26,22 +26,22 @@ const NEIGHBOURS: usize = 8;
 const INTERVAL: u64 = 2;
 /// A peer is unreachable after this many consecutive unanswered probes.
 const UNREACHABLE_AFTER: u32 = 6;
-/// A hint is sent after each of these numbers of unanswered probes. The second and the third, about
-/// 5 and 15 s later, are for nodes that missed the first.
+/// A hint is sent after each of these numbers of unanswered probes. The second and third hint,
+/// about 5 and 15 s later, are for nodes that missed the first hint.
 const HINT_AFTER: [u32; 3] = [4, 15, 35];
 /// A hint counts as this many unanswered probes.
 const HINT_WEIGHT: u32 = 2;
 /// Further hints about the same peer are ignored for this many rounds, so that a hint does not
 /// circulate forever.
 const HINT_PAUSE: u64 = 8;
-/// The most hints that a node forwards at once before its own probes have confirmed them, as when a
-/// rack fails. This budget grows back by one each round.
+/// The most hints that a node forwards in a burst without having confirmed them by its own probes.
+/// A failed rack causes such a burst. This budget grows back by one hint each round.
 const HINT_BURST: usize = 64;
-/// The rate limit for one peer's hints, per round, once it has sent `HINT_BURST` of them. An honest
-/// peer stays below it.
+/// The number of hints per round that are accepted from one peer, after a first burst of
+/// `HINT_BURST`. An honest peer stays below this rate.
 const HINTS_PER_SENDER: u64 = 2;
 /// The maximum number of probes in one round, by the state of the peers.
-const BUDGETS: [(State, usize); 4] = [
+const PROBE_BUDGETS: [(State, usize); 4] = [
     (State::Reachable, NEIGHBOURS),
     (State::Suspect, NEIGHBOURS + HINT_BURST),
     (State::Unreachable, 8),
@@ -78,9 +78,9 @@ struct Peer {
     unanswered: u32,
     /// The first round in which a hint about this peer is accepted or sent again.
     next_hint: u64,
-    /// The rate limit's counter of hints from this peer. It may exceed `round * HINTS_PER_SENDER`
-    /// by at most `HINT_BURST`. Each hint first raises it to that product, so unused allowance does
-    /// not add up.
+    /// Counts the hints from this peer, for the rate limit. The peer's allowance is
+    /// `round * HINTS_PER_SENDER`, and the counter may exceed the allowance by `HINT_BURST`. A
+    /// counter that lags behind is raised to the allowance, so the peer cannot save up hints.
     hint_counter: u64,
 }
 
@@ -125,7 +125,7 @@ impl Detector {
         }
     }
 
-    /// Marks a peer as unreachable because it was so before a restart.
+    /// Marks a peer as unreachable, because it was unreachable before this process restarted.
     pub fn restore_unreachable(&mut self, address: IpAddr) {
         if let Some(peer) = self
             .peers
@@ -151,8 +151,8 @@ impl Detector {
     }
 
     /// Stops treating a peer as unreachable, because other traffic shows that it is alive. A
-    /// firewall evidently drops its probes, so it cannot become unreachable again before it has
-    /// answered one.
+    /// firewall evidently drops the probes, so the peer cannot become unreachable again until it
+    /// has answered a probe.
     pub fn contradicted(&mut self, address: IpAddr) {
         let peer = self.peers.get_mut(&address);
         if let Some(peer) = peer.filter(|peer| peer.state == State::Unreachable) {
@@ -174,9 +174,9 @@ impl Detector {
         }
     }
 
-    /// Handles a hint: starts to probe `suspect`, and returns the hints to forward. Once false
-    /// hints have used up the budget, a hint is forwarded only when this node's own probes confirm
-    /// it.
+    /// Handles a hint: starts to probe `suspect`, and returns the hints to forward. While
+    /// `hint_budget` is used up, for example by false hints, nothing is forwarded. The neighbours
+    /// then get a hint only if this node's own probes of `suspect` go unanswered.
     pub fn hinted(&mut self, from: IpAddr, suspect: IpAddr) -> Vec<Message> {
         let Some(sender) = self.peers.get_mut(&from) else {
             return Vec::new();
@@ -210,7 +210,7 @@ impl Detector {
         self.round += 1;
         self.hint_budget = HINT_BURST.min(self.hint_budget + 1);
         let mut messages = Vec::new();
-        let mut budgets = BUDGETS;
+        let mut budgets = PROBE_BUDGETS;
         let mut queue = Vec::from_iter(self.due.iter().map(|(address, due)| (*due, *address)));
         // The neighbours come first, and then the longest overdue peers. Among equals, the
         // addresses above this node's come first, so that nodes which start together do not all
@@ -233,6 +233,7 @@ impl Detector {
             let pause = match peer.state {
                 State::Reachable | State::Suspect => 1,
                 State::Unreachable => INTERVAL,
+                // Back off exponentially, to at most 128 rounds.
                 State::Unknown => 1 << (peer.unanswered / 4).min(7),
             };
             let needs_hint = peer.state != State::Unknown && HINT_AFTER.contains(&peer.unanswered);
@@ -247,8 +248,8 @@ impl Detector {
         messages
     }
 
-    /// Returns hints about `suspect` for the neighbours. Returns none if it has just done so, or if
-    /// the cluster is so small that all nodes probe each other.
+    /// Returns hints about `suspect` for the neighbours. Returns none if such hints were sent in
+    /// the last `HINT_PAUSE` rounds, or if the cluster is so small that all nodes probe each other.
     fn hints_about(&mut self, suspect: IpAddr) -> Vec<Message> {
         let is_needed = self.peers.len() > NEIGHBOURS;
         let peer = self.peers.get_mut(&suspect);

@@ -15,7 +15,8 @@ use super::detector::Message;
 use crate::kernel::raw;
 
 const HINT: [u8; 4] = *b"cvh1";
-/// The most packets that one call reads. It exceeds the number of probes in a round.
+/// The most packets that one call reads. It exceeds the number of probes that the detector sends at
+/// once.
 const BATCH: usize = 200;
 
 /// The ICMP sockets. Answers to probes have their own socket, so that a flood of hints cannot
@@ -52,7 +53,8 @@ impl Icmp {
         })
     }
 
-    /// Sends the messages. One that cannot be sent counts as lost, as a pod's packet would be.
+    /// Sends the messages. A send error is treated like packet loss, because a pod's packet to the
+    /// same peer would be lost too.
     pub fn send(&self, messages: Vec<Message>) {
         for message in messages {
             let mut packet = vec![self.request_type, 0, 0, 0];
@@ -67,7 +69,7 @@ impl Icmp {
                     to
                 }
             };
-            // For IPv6, the kernel computes the checksum itself.
+            // This checksum matters only for IPv4. For IPv6, the kernel overwrites it.
             let checksum = raw::checksum(&packet);
             packet[2..4].copy_from_slice(&checksum);
             let _ = self.answers.send_to(&packet, (to, 0));
@@ -99,7 +101,7 @@ impl Icmp {
     }
 }
 
-/// The sender of each waiting packet, and the address that it carries.
+/// Reads the waiting packets. Returns the sender of each, and the address in its payload, if any.
 fn receive(socket: &UdpSocket) -> Vec<(IpAddr, Option<IpAddr>)> {
     let mut buffer = [0; 64];
     let next = || {
@@ -126,7 +128,8 @@ fn header_length(address: IpAddr) -> u32 {
     if address.is_ipv4() { 20 } else { 0 }
 }
 
-/// Builds the BPF program that accepts only packets with this ICMP type and tag.
+/// Builds the BPF program that accepts only packets with this ICMP type and tag. `offset` is where
+/// the ICMP header begins.
 fn filter(offset: u32, icmp_type: u8, tag: [u8; 4]) -> [SockFilter; 6] {
     const LOAD_WORD: u16 = 0x20;
     const LOAD_BYTE: u16 = 0x30;

@@ -2,7 +2,7 @@
 //!
 //! Each node's detector *probes* a few neighbours by ICMP, and also by TCP once a probe is lost.
 //! When a peer stops answering, the detector sends its neighbours a *hint*, so that they probe that
-//! peer too.
+//! peer too. Times are in milliseconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -27,13 +27,15 @@ struct Cluster {
     events: BTreeMap<u64, Vec<(usize, Event)>>,
     now: u64,
     random: StdRng,
+    /// The probability that a message is lost.
     loss: f64,
     dead: BTreeSet<usize>,
-    /// Nodes whose kernel answers probes but whose detector does not run, as with a frozen daemon
-    /// or an earlier release.
+    /// Nodes whose kernel answers probes but whose detector does not run, because the daemon is
+    /// frozen or is from a release without a detector.
     frozen: BTreeSet<usize>,
     /// Whether all nodes drop ICMP, which carries the hints too.
     blocks_icmp: bool,
+    /// The number of messages that were sent during the current `run`.
     sent: usize,
     ever_unreachable: BTreeSet<usize>,
 }
@@ -85,7 +87,7 @@ impl Cluster {
             .push((node, event));
     }
 
-    /// Advances the time, and returns the average number of messages that a node has sent.
+    /// Advances the time, and returns the average number of messages per node in that period.
     fn run(&mut self, milliseconds: u64) -> usize {
         let end = self.now + milliseconds;
         while let Some(entry) = self.events.first_entry().filter(|entry| *entry.key() < end) {
@@ -207,6 +209,7 @@ fn with_pings_blocked_only_dead_nodes_become_unreachable() {
 fn a_peer_restored_as_unreachable_recovers_although_pings_are_blocked() {
     let mut cluster = Cluster::new(2);
     cluster.blocks_icmp = true;
+    // Node 0 has restarted, and remembers that node 1 was unreachable.
     cluster.nodes[0].restore_unreachable(address(1));
     cluster.run(600);
     cluster.assert_exactly_the_dead_are_unreachable();
@@ -223,7 +226,7 @@ fn a_death_is_noticed_although_pings_were_blocked_from_the_start() {
 }
 
 #[test]
-fn a_peer_known_to_be_alive_cannot_become_unreachable_until_it_has_answered() {
+fn a_peer_with_other_traffic_counts_as_firewalled_until_it_answers_a_probe() {
     let mut detector = Detector::new(address(0));
     detector.set_peers((0..2).map(address));
     // Runs some rounds without answers, and returns the numbers of unreachable peers and of peers
@@ -234,11 +237,12 @@ fn a_peer_known_to_be_alive_cannot_become_unreachable_until_it_has_answered() {
     };
     assert_eq!(counts_after_silence(&mut detector), (0, 1));
     for _ in 0..2 {
-        // `contradicted` reports that other traffic shows the peer alive. It affects only an
-        // unreachable peer, so the first call does nothing.
         detector.answered(address(1));
+        // `contradicted` tells the detector that other traffic shows the peer to be alive. This
+        // call has no effect, because the peer has just answered and is not unreachable.
         detector.contradicted(address(1));
         assert_eq!(counts_after_silence(&mut detector), (1, 0));
+        // Now the peer is unreachable, so the same call makes it count as firewalled instead.
         detector.contradicted(address(1));
         assert_eq!(counts_after_silence(&mut detector), (0, 1));
     }
@@ -260,11 +264,13 @@ fn a_peer_is_unreachable_only_if_it_has_answered_before() {
 #[test]
 fn false_hints_cause_bounded_probing_and_hide_no_death() {
     let mut cluster = Cluster::settled(100);
+    // A hint from an address outside the cluster is ignored.
     assert_eq!(cluster.nodes[1].hinted(address(100), address(2)), []);
     for second in 0..12 {
         if second == 5 {
             cluster.dead.insert(99);
         }
+        // Node 0 sends each of the 100 nodes a hint about each node.
         for pair in 0..10_000 {
             cluster.schedule(
                 0,
@@ -272,8 +278,7 @@ fn false_hints_cause_bounded_probing_and_hide_no_death() {
                 Event::Hint(0, address((pair + second * 8) % 100)),
             );
         }
-        // Node 0 floods all nodes with false hints. The other nodes send a burst of messages in the
-        // first second, and few after it.
+        // The nodes react with a burst of messages in the first second, and send few after that.
         assert!(cluster.run(1000) <= if second == 0 { 750 } else { 120 });
     }
     cluster.assert_exactly_the_dead_are_unreachable();

@@ -1,4 +1,5 @@
-//! Probes by TCP the peers that miss an ICMP probe, because a healthy machine may ignore pings.
+//! Sends TCP probes to the peer nodes that did not answer an ICMP probe, because a healthy machine
+//! may ignore pings.
 //!
 //! The probe is a SYN, and its answer is a reset. The peer's nftables table `caravel` sends the
 //! reset before the host's firewall can drop the SYN.
@@ -64,10 +65,11 @@ impl Tcp {
     }
 }
 
-/// Returns true once if the connection was refused by a reset.
+/// Returns true if the connection was refused by a reset. It consumes the socket's error, so later
+/// calls return false.
 ///
 /// An ICMP error from a firewall on the path also refuses the connection, but says nothing about
-/// the peer. Unlike a reset, it appears in the socket's error queue.
+/// the peer. Unlike a reset, an ICMP error appears in the socket's error queue.
 fn take_reset(socket: &Socket) -> bool {
     let error = socket.take_error().ok().flatten();
     let mut buffer = [MaybeUninit::uninit()];

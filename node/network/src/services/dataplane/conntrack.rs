@@ -1,5 +1,6 @@
-//! Reads and deletes conntrack entries through ctnetlink: the flows of a deleted pod's IP, and
-//! selected TCP flows. The module `udp` keeps UDP flows on valid endpoints. The constants are from
+//! Reads and deletes conntrack entries through ctnetlink: the flows of a deleted pod's IP, and the
+//! TCP flows that a caller selects. To *forget* a flow is to delete its entry. The module `udp`
+//! keeps UDP flows on valid endpoints. The constants are from
 //! linux/netfilter/nfnetlink_conntrack.h.
 
 pub(crate) mod udp;
@@ -32,7 +33,8 @@ const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
 /// The nested attributes that lead to the state of a TCP flow.
 const TCP_STATE: [u16; 3] = [4, 1, 1];
-/// The attribute types of an IPv4 address and its port. An IPv6 address's type is greater by two.
+/// Each pair has the attribute type of an IPv4 address and that of the port. The attribute type of
+/// an IPv6 address is that of the IPv4 address plus two.
 const SOURCE: (u16, u16) = (1, 2);
 const DESTINATION: (u16, u16) = (2, 3);
 
@@ -87,13 +89,14 @@ fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
     })
 }
 
-/// Removes every flow to or from `ip`. Established flows bypass NetworkPolicies, so a new pod must
-/// not inherit those of the IP's previous owner.
+/// Deletes every flow to or from `ip`. Established flows bypass NetworkPolicies, so a new pod must
+/// not inherit the flows of the IP's previous owner.
 ///
 /// # Errors
 /// When the kernel does not list its flows.
 pub fn forget_address(ip: IpAddr) -> io::Result<()> {
     forget(|flow| {
+        // A flow to `ip` has `ip` as the source of its reply direction.
         let mut tuples = [TUPLE_ORIGINAL, TUPLE_REPLY].into_iter();
         tuples.any(|which| {
             attribute(flow, which).and_then(|tuple| address(tuple, SOURCE.0)) == Some(ip)
@@ -134,8 +137,8 @@ impl Netlink {
         Ok(Self(socket))
     }
 
-    /// Calls `visit` with the address family and the attributes of each flow, if it is in the
-    /// default conntrack zone or in Caravel's own.
+    /// Calls `visit` with the address family and the attributes of each flow that is in the default
+    /// conntrack zone, or in the zone `udp::PARKED`, which Caravel uses itself.
     fn dump(&self, mut visit: impl FnMut(u8, &[u8])) -> io::Result<()> {
         let fd = self.0.as_raw_fd();
         let request = message(GET, libc::NLM_F_DUMP, libc::AF_UNSPEC as u8, &[]);
@@ -144,6 +147,7 @@ impl Netlink {
         loop {
             let length = recv(fd, &mut buffer, MsgFlags::empty())?;
             let mut rest = &buffer[..length];
+            // A netlink header starts with four bytes of length and two bytes of message type.
             while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
                 match i32::from(u16::from_ne_bytes([e, f])) {
                     libc::NLMSG_DONE => return Ok(()),
@@ -157,14 +161,16 @@ impl Netlink {
                     .get(HEADERS..length)
                     .ok_or(io::ErrorKind::InvalidData)?;
                 if attribute(flow, ZONE).is_none_or(|zone| zone == udp::PARKED) {
-                    visit(rest[HEADERS - 4], flow);
+                    let family = rest[HEADERS - 4];
+                    visit(family, flow);
                 }
                 rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
             }
         }
     }
 
-    /// Deletes a flow, unless it has expired. `key` must have a tuple, or the kernel deletes all flows.
+    /// Deletes a flow, and succeeds if the flow has already expired. `key` must contain a tuple, or
+    /// the kernel deletes all flows.
     fn delete(&self, family: u8, key: &[u8]) -> io::Result<()> {
         match self.request(DELETE, 0, family, key) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -232,6 +238,8 @@ fn address(tuple: &[u8], which: u16) -> Option<IpAddr> {
     }
 }
 
+/// Returns the value of the attribute of type `wanted`. Each attribute in `list` starts with two
+/// bytes of length and two bytes of type.
 fn attribute(mut list: &[u8], wanted: u16) -> Option<&[u8]> {
     loop {
         let &[a, b, c, d] = list.first_chunk()?;

@@ -1,4 +1,4 @@
-//! Computes the nft script that turns one rule set into another. Pure.
+//! Computes the nft script that turns one rule set into another. It does no I/O.
 //!
 //! The script is one transaction: it adds new sets and chains, changes rules and map elements, and
 //! then deletes the chains and sets that are no longer used.
@@ -57,6 +57,8 @@ pub(crate) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
                 .map(|rule| format!("add rule {table} {name} {rule}")),
         );
     }
+    // Delete the elements that only `old` has, and then add those that only `new` has. An element
+    // whose value has changed is both deleted and added.
     let none = BTreeMap::new();
     for (verb, these, others) in [("delete", old, new), ("add", new, old)] {
         for (set, elements) in &these.elements {

@@ -8,7 +8,7 @@ use caravel_net::Family;
 use crate::nftables::syntax::Syntax as _;
 use crate::services::{Firewall, FirewallError, RuleDiff};
 
-/// The nftables tables by IP family, after the scripts that were applied so far.
+/// The nftables tables by IP family, as the scripts applied so far have left them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FakeFirewall {
     pub(crate) tables: BTreeMap<String, Table>,
@@ -25,7 +25,7 @@ impl Firewall for FakeFirewall {
     fn apply(&mut self, change: &RuleDiff) -> Result<(), FirewallError> {
         let mut tables = self.tables.clone();
         for line in change.script.lines() {
-            step(&mut tables, line)
+            apply_command(&mut tables, line)
                 .map_err(|why| FirewallError::Refused(format!("{why}: {line}")))?;
         }
         (tables.values().try_for_each(check)).map_err(FirewallError::Refused)?;
@@ -33,6 +33,7 @@ impl Firewall for FakeFirewall {
         Ok(())
     }
 
+    /// Does nothing, because the fake has no conntrack entries to delete.
     fn forget_stale(&mut self, _: &crate::services::UdpRoutes) -> std::io::Result<()> {
         Ok(())
     }
@@ -42,7 +43,9 @@ impl Firewall for FakeFirewall {
     }
 }
 
-fn step(tables: &mut BTreeMap<String, Table>, line: &str) -> Result<(), String> {
+/// Applies one line of an nft script, such as `add chain ip caravel NAME`. The table is always
+/// named `caravel`.
+fn apply_command(tables: &mut BTreeMap<String, Table>, line: &str) -> Result<(), String> {
     let (verb, rest) = line.split_once(' ').ok_or("no verb")?;
     let (object_type, rest) = rest.split_once(' ').ok_or("no object")?;
     let (family, rest) = rest.split_once(" caravel").ok_or("another table")?;

@@ -29,15 +29,18 @@ impl Firewall for Nft {
         if change.is_empty() {
             return Ok(());
         }
-        // Tell this process's netlink monitors that the coming notifications are its own.
+        // Tell this process's netlink monitors that this process itself causes the coming
+        // notifications.
         let _own_transaction = crate::kernel::monitor::OwnTransaction::begin();
         nft(&["-f", "-"], &change.script).map(drop)
     }
 
+    /// Deletes the conntrack entries of UDP flows whose endpoints are no longer usable.
     fn forget_stale(&mut self, routes: &crate::services::UdpRoutes) -> std::io::Result<()> {
         super::conntrack::udp::reconcile(routes)
     }
 
+    /// Whether Caravel's table exists for this IP family.
     fn present(&mut self, family: Family) -> Result<bool, FirewallError> {
         // List only the tables: to list anything in a table, nft would read every element of its
         // maps.
@@ -103,12 +106,12 @@ fn run(
     Err(error)
 }
 
-/// Returns a stdin that already holds all of `input`, so that writing cannot block, and a killed
-/// daemon cannot leave nft with half a script.
+/// Returns a stdin that already holds all of `input`, so that no write can block. It also means
+/// that nft never reads half a script if the daemon is killed.
 ///
-/// A pipe is preferred. SELinux lets nft inherit one, but replaces a memfd with `/dev/null`, and
-/// nft then succeeds without applying anything. A memfd is used only if the pipe cannot be made
-/// large enough, which can happen for a script above 1 MiB.
+/// A pipe is preferred. SELinux lets nft inherit a pipe, but it replaces an inherited memfd with
+/// `/dev/null`, and nft then succeeds without applying anything. A memfd is used only if the pipe
+/// cannot be made large enough, which can happen for a script above 1 MiB.
 fn prefilled_stdin(input: &str) -> std::io::Result<Stdio> {
     let (reader, mut writer) = std::io::pipe()?;
     let size = i32::try_from(input.len().max(1));
@@ -122,7 +125,8 @@ fn prefilled_stdin(input: &str) -> std::io::Result<Stdio> {
     Ok(memory.into())
 }
 
-/// Returns the start of nft's error output, which would otherwise repeat the whole script.
+/// Returns only the start of nft's error output, because the full output can quote the whole
+/// script.
 fn first_lines(stderr: &[u8]) -> String {
     String::from_utf8_lossy(stderr)
         .lines()

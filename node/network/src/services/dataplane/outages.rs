@@ -1,12 +1,13 @@
-//! Schedules what happens to the TCP connections with the pods of an unreachable node. Pure.
+//! Schedules the actions on the TCP connections to and from the pods of an unreachable node. Pure.
 //!
 //! An *outage* begins when a node stops answering this node's probes. A *sample* reads the packet
 //! counters of all connections from conntrack, and a connection is *silent* if the samples show no
 //! packets from the unreachable node. [`Action`] describes the steps:
 //!
-//! - From the start, connections are sampled, and those still in their handshake are redirected.
+//! - From the start, connections are sampled, and the connections that are still in their handshake
+//!   are redirected to another endpoint.
 //! - After 8 s, silent connections are reset.
-//! - If the node returns, the remaining connections are verified after 5 s and after 30 s.
+//! - If the node returns, the remaining connections are tested after 5 s and after 30 s.
 
 #[cfg(test)]
 mod flow_tests;
@@ -19,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
-/// The delay before a reset. Together with the time to detect an outage, it lets connections
+/// The delay before a reset. With the time that it takes to detect an outage added, connections
 /// survive an interruption of about 10 s.
 const RESET_AFTER: Duration = Duration::from_secs(8);
 /// How long redirects continue. By then the node's pods have been removed from their Services.
@@ -35,14 +36,14 @@ pub(crate) enum Action {
     /// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new
     /// endpoint.
     Redirect,
-    /// Samples the packet counters of the connections. `Reset` and `ResetAll` need its result, so
-    /// it is always planned with them.
+    /// Samples the packet counters of the connections. `Reset` and `ResetAll` need the counters, so
+    /// they are always planned together with a `Sample`.
     Sample,
     /// Resets the silent connections whose client has another endpoint to connect to.
     Reset,
-    /// Resets all connections that get no packets, because the Node was deleted.
+    /// Resets every connection that gets no packets. It is planned when the Node was deleted.
     ResetAll,
-    /// Makes each client send a segment, to which a pod that has lost the connection replies with a
+    /// Makes each client send a TCP segment. A pod that has lost the connection replies with a
     /// reset.
     Verify,
 }
@@ -69,7 +70,8 @@ pub(crate) type Ranges = BTreeMap<String, Vec<IpNet>>;
 #[derive(Default)]
 pub(crate) struct Outages {
     nodes: BTreeMap<String, Outage>,
-    /// Whether the Service rules have changed since the last redirect, so that another one is due.
+    /// Whether the Service rules have changed since the last redirect, so that another redirect is
+    /// due.
     is_redirect_pending: bool,
     last_sample: Option<Instant>,
 }
@@ -148,8 +150,8 @@ impl Outages {
         plan
     }
 
-    /// Returns the interval at which to call `plan`, unless nothing is left to do. It grows with
-    /// the age of the latest outage.
+    /// Returns the interval at which to call `plan`, or `None` if nothing is left to do. The
+    /// interval grows with the age of the latest outage.
     pub fn period(&self, now: Instant) -> Option<Duration> {
         let period = |outage: &Outage| match (now - outage.since).as_secs() {
             _ if self.is_redirect_pending => MIN_PERIOD,

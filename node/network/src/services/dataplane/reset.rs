@@ -1,5 +1,6 @@
-//! Redirects and resets the TCP connections with pods on unreachable nodes, so that their peers do
-//! not hang (ADR 89). The end of a connection that is not on such a node is its *survivor*.
+//! Redirects or resets the TCP connections to and from pods on unreachable nodes, so that the other
+//! ends do not hang (ADR 89). A connection's *lost end* is on the unreachable node, and its other
+//! end is the *survivor*.
 //!
 //! A valid reset needs a sequence number that only the survivor knows, so it takes three steps:
 //!
@@ -42,14 +43,16 @@ pub struct Cluster<'a> {
 pub struct Released {
     /// The nodes that count as unreachable, but whose pods still exchange packets with this node.
     pub alive: BTreeSet<String>,
-    /// Whether the table `caravel` was changed.
+    /// Whether the nftables table `caravel` was changed.
     pub has_changed_table: bool,
 }
 
 /// The connections with the pods of unreachable nodes.
 #[derive(Default)]
 pub struct Connections {
+    /// Tracks the unreachable nodes, and decides which action is due for each.
     outages: Outages,
+    /// The connections' packet counters from earlier samples.
     traffic: Traffic,
     first_sample: Option<Instant>,
 }
@@ -60,8 +63,9 @@ impl Connections {
         self.outages.period(Instant::now())
     }
 
-    /// Redirects, resets or verifies the connections for which that is due. `has_new_rules` says
-    /// whether the Service rules have just changed. They must already avoid the unreachable nodes.
+    /// Performs the actions that are due: it redirects, resets or verifies connections. The Service
+    /// rules must already avoid the unreachable nodes. `has_new_rules` says whether those rules
+    /// have just changed.
     pub fn release(&mut self, cluster: &Cluster<'_>, has_new_rules: bool) -> Released {
         let unreachable = &cluster.machine.unreachable_nodes;
         let plan = self.outages.plan(
@@ -81,7 +85,8 @@ impl Connections {
                     released.has_changed_table = !connections.is_empty();
                     reset(&connections)
                 }),
-                // `Action::Sample` has already done these, since they need its result.
+                // The resets need the sample, so the arm for `Action::Sample` has already performed
+                // them.
                 Action::Reset | Action::ResetAll => Ok(()),
                 Action::Verify => verify(&lost()),
             };
@@ -99,6 +104,8 @@ impl Connections {
             time: self.first_sample.get_or_insert_with(Instant::now).elapsed(),
             ..Sample::default()
         };
+        // `forget_tcp` visits every conntrack entry, and deletes those for which the closure
+        // returns true.
         conntrack::forget_tcp(|flow| {
             self.traffic.visit(flow, lost, &mut sample);
             false
@@ -118,6 +125,8 @@ fn to_reset(
         plan.get(&action)
             .is_some_and(|nodes| nodes.contains_key(node))
     };
+    // `Reset` applies to the connections whose lost end has long been silent. `ResetAll` is for a
+    // deleted Node, and applies to all connections without packets since the previous sample.
     let mut due = Vec::new();
     for (action, flows) in [
         (Action::Reset, &sample.silent),
@@ -128,14 +137,16 @@ fn to_reset(
     if due.is_empty() {
         return Vec::new();
     }
+    // `Reset` spares a connection to a Service's last endpoint, because its client has nowhere else
+    // to connect.
     let servers = due.iter().map(|(flow, _)| flow.reply.source.ip()).collect();
-    let last = LastEndpoints::new(
+    let last_endpoints = LastEndpoints::new(
         &servers,
         &(cluster.slices)(),
         cluster.catalog,
         cluster.machine,
     );
-    due.retain(|(flow, end)| is_due(Action::ResetAll, &end.node) || !last.contains(flow));
+    due.retain(|(flow, end)| is_due(Action::ResetAll, &end.node) || !last_endpoints.contains(flow));
     let tuples = due
         .iter()
         .map(|(flow, end)| (flow.original, end.survivor(flow)));
@@ -163,8 +174,8 @@ fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
     challenge(&survivors)
 }
 
-/// Makes each survivor send an ACK after its peer's node has returned. A pod that no longer knows
-/// the connection replies with a reset.
+/// Checks the connections with a node that is reachable again, by making each survivor send an ACK.
+/// A pod that no longer knows the connection replies with a reset.
 fn verify(lost: &LostPods) -> io::Result<()> {
     let mut survivors = Vec::new();
     conntrack::forget_tcp(|flow| {
@@ -192,6 +203,7 @@ fn rejection(survivors: &[Tuple]) -> RuleDiff {
     RuleDiff { script }
 }
 
+/// Sends each survivor a forged SYN-ACK from its peer, which makes it send a challenge ACK.
 fn challenge(survivors: &[Tuple]) -> io::Result<()> {
     for family in Family::BOTH {
         let mut tuples = survivors
@@ -201,7 +213,7 @@ fn challenge(survivors: &[Tuple]) -> io::Result<()> {
         if tuples.peek().is_some() {
             let socket = raw::socket(family.unspecified(), libc::IPPROTO_RAW.into())?;
             for tuple in tuples {
-                // If this fails, the connection is reset when this end next sends.
+                // If this fails, the connection is reset when the survivor next sends.
                 let _ = socket.send_to(
                     &syn_ack(tuple.destination, tuple.source),
                     &SocketAddr::new(tuple.source.ip(), 0).into(),
@@ -212,7 +224,8 @@ fn challenge(survivors: &[Tuple]) -> io::Result<()> {
     Ok(())
 }
 
-/// Builds a SYN-ACK with its IP header. Conntrack creates no flow for it, so it is not translated.
+/// Builds a SYN-ACK with its IP header. Conntrack creates no flow for such a packet, so NAT does
+/// not change it.
 fn syn_ack(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     const TCP: u8 = 6;
     const LENGTH: u8 = 20;
@@ -221,7 +234,7 @@ fn syn_ack(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     let mut segment = [0; LENGTH as usize];
     segment[..2].copy_from_slice(&from.port().to_be_bytes());
     segment[2..4].copy_from_slice(&to.port().to_be_bytes());
-    // The header's length, and the flags.
+    // The header's length of five words, and the flags SYN and ACK.
     segment[12..14].copy_from_slice(&[0x50, 0x12]);
     let checksum = raw::checksum(&[&addresses[..], &[0, TCP, 0, LENGTH], &segment].concat());
     segment[16..18].copy_from_slice(&checksum);

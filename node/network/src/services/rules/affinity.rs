@@ -10,14 +10,18 @@
 //! @sticky               tcp . 10.43.0.5 . 80 . 10.42.2.2   : 10.42.2.2 . 8080
 //! ```
 //!
-//! While an endpoint's node is unreachable, its element of `sticky` leads to another endpoint. Its
-//! clients still remember its IP, so they return to it afterwards.
+//! While an endpoint's node is unreachable, the endpoint's element of `sticky` points to a
+//! substitute. The affinity map still has the original IP for its clients, so they return to the
+//! original endpoint afterwards.
 //!
 //! nft cannot use the result of one lookup in the key of another, so the first lookup writes the IP
 //! into the packet's destination address, and the second reads it from there. Conntrack still knows
 //! the original address, and the DNAT overwrites the field.
 //!
-//! A `Picker` identifies the chains that all destinations with the same number of endpoints share.
+//! Chains are shared. A [`Picker`] identifies the `draw` chain of all destinations with the same
+//! number of endpoints. Its flag `by_port` is set for node ports, whose keys have no address. A
+//! [`Sticky`] identifies the chain that does the two lookups, for one namespace, timeout and
+//! picker.
 
 use std::collections::BTreeSet;
 
@@ -31,7 +35,8 @@ use crate::services::endpoints::Endpoint;
 /// clients are served without affinity.
 const MAX_CLIENTS: usize = 1 << 18;
 
-/// Declares the `sticky` maps, which always exist.
+/// Declares the `sticky` maps, which always exist. The suffix `-port` is for node ports, and
+/// `-local` for the traffic policy `Local`.
 pub(crate) fn permanent_maps(family: Family) -> String {
     let (ip, addr) = (family.ip(), family.addr());
     let mut maps = String::new();
@@ -167,6 +172,7 @@ impl Sticky {
             );
         }
         let verdict = format!("goto {}", self.name());
+        // Record the shared chains and maps that this destination needs.
         rules.shared.extend([
             Shared::Draw(self.picker),
             Shared::Affinity(self.namespace.clone()),
@@ -177,7 +183,7 @@ impl Sticky {
 }
 
 /// Removes endpoints with a duplicate IP. The affinity map stores only an IP for each client, so it
-/// could not tell them apart.
+/// could not tell such endpoints apart.
 pub(crate) fn keep_distinct(endpoints: &mut Vec<&Endpoint>) {
     let mut seen = BTreeSet::new();
     endpoints.retain(|endpoint| seen.insert(endpoint.address.ip()));

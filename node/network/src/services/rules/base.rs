@@ -10,16 +10,20 @@ use crate::services::machine::Machine;
 /// Returns the nft commands that create the permanent maps and chains.
 ///
 /// - As with kube-proxy, traffic is masqueraded if it leaves the pod range, reaches a Service from
-///   outside that range, or returns to the sending pod through a Service. The masquerade mark is
-///   then cleared, or the tunnel's outer packet would inherit it.
+///   outside that range, or returns to the sending pod through a Service. The packet mark `0x4000`
+///   requests masquerading. It is cleared afterwards, because a tunnel's outer packet would
+///   otherwise inherit the mark.
 /// - The cluster DNS address is assigned to every node, but no host port or node port applies to
-///   it, so that none can take over the node's DNS server or API load balancer.
+///   that address. Otherwise such a port could take over the node's DNS server or API load
+///   balancer.
 /// - The chain `input` answers the other nodes' TCP liveness probes with a reset, before the host's
 ///   firewall can drop them (ADR 89).
 pub(crate) fn base(machine: &Machine, family: Family) -> String {
     let Some(cluster) = machine.cluster_cidr.of(family).map(|range| range.trunc()) else {
         return String::new();
     };
+    // `ip` is the nftables keyword of the family, `addr` is its address type, and `t` names the
+    // table.
     let (ip, addr, dns) = (family.ip(), family.addr(), machine.dns_ip);
     let t = format!("{ip} caravel");
     let (loopback, multicast) = match family {
@@ -34,11 +38,11 @@ pub(crate) fn base(machine: &Machine, family: Family) -> String {
     // then the client's retransmission gets through.
     let drop =
         |range| format!("add rule {t} refuse {ip} daddr {range} fib daddr type != local drop\n");
-    let ranges = machine
+    let service_ranges = machine
         .ranges
         .iter()
         .filter(|range| machine.proxies_services && family.has(range.addr()));
-    let unallocated: String = ranges.map(drop).collect();
+    let unallocated: String = service_ranges.map(drop).collect();
     let egress = if machine.masquerades_pods {
         format!(
             "add rule {t} postrouting {ip} saddr {cluster} {ip} daddr != {cluster} {ip} daddr != {multicast} fib saddr type != local masquerade fully-random\n"
@@ -47,9 +51,9 @@ pub(crate) fn base(machine: &Machine, family: Family) -> String {
         String::new()
     };
     // The set `lost` has the addresses on unreachable nodes whose connections are being reset. This
-    // matches a packet of such a connection, which the chain `refuse` rejects with a TCP reset. It
-    // must skip DNAT: with bridge netfilter, the reset would not be translated back, and the client
-    // would ignore it.
+    // expression matches a packet of such a connection, and the chain `refuse` rejects the packet
+    // with a TCP reset. The packet must skip DNAT: with bridge netfilter, the reset would not be
+    // translated back, and the client would ignore the reset.
     let lost = format!("tcp flags & (syn | rst) == 0 {ip} daddr @lost");
     let dns_rules = super::dns::rules(machine, family);
     let loopback_rules = super::loopback::rules(machine, family);
@@ -102,7 +106,7 @@ add rule {t} localout ct state new jump refuse
     );
     // Host ports on loopback need `route_localnet` on the bridge. That setting disables the
     // kernel's check for loopback addresses in packets from other links, so the chain `martians`
-    // drops those.
+    // drops such packets.
     if family == Family::V4 {
         base += &format!(
             "\

@@ -1,4 +1,6 @@
-//! The nftables rules for the pods' host ports. Pure.
+//! Builds the nftables rules for the pods' host ports, without I/O. Each host port gets a chain
+//! that DNATs to the pod. Two maps select the chain: `hostports` by protocol, address and port, and
+//! `anyhostports` by protocol and port alone.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -14,6 +16,7 @@ pub struct HostPort {
     pub host_ip: Option<IpAddr>,
     /// The port on the host.
     pub port: Port,
+    /// The pod's IP and the container's port.
     pub pod: SocketAddr,
 }
 
@@ -25,6 +28,8 @@ pub(crate) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> 
         }
         let (protocol, number) = (port.protocol.to_lowercase(), port.number);
         let chain = format!("host/{protocol}/{number}/{}", label(*pod));
+        // Record the pod as the port's only valid endpoint, so that conntrack entries for any other
+        // endpoint can be deleted.
         if protocol == "udp" {
             let to = SocketAddr::new(host_ip.unwrap_or(family.unspecified()), number);
             let endpoints = UdpEndpoints {
@@ -33,6 +38,7 @@ pub(crate) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> 
             };
             rules.udp.insert(to, endpoints.into());
         }
+        // Masquerade the pod's connections to its own host port.
         rules.shared.insert(Shared::Hairpin(pod.ip()));
         rules
             .chains
@@ -44,10 +50,10 @@ pub(crate) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> 
                 format!("goto {chain}"),
             );
         }
-        // The map `hostports` is for ports on one address. A port without a `hostIP` gets an entry
-        // for 127.0.0.1 here too, because the map `anyhostports` does not apply to loopback. On
-        // loopback, only IPv4 can be routed to a pod, and the port of the node's API load balancer
-        // must stay free.
+        // A port without a `hostIP` also gets an entry for 127.0.0.1 in `hostports`, because
+        // `anyhostports` does not apply to loopback. A loopback entry has two limits. Only IPv4 can
+        // be routed from loopback to a pod. And the entry must not take `machine.api`, the port of
+        // the node's load balancer for the API servers.
         let ip = host_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
         if !ip.is_loopback() || family == Family::V4 && number != machine.api.port() {
             rules.element(

@@ -1,21 +1,25 @@
-//! The nftables rules that serve node ports and load balancers on 127.0.0.1. Pure.
+//! The nftables rules that serve node ports and load balancers on 127.0.0.1. This module does no
+//! I/O.
 //!
 //! The kernel does not route a packet with a loopback address off the machine, unless
-//! `route_localnet` is set on every link. That setting is unsafe: whenever the rules are flushed,
-//! it lets neighbours reach the machine's loopback services (CVE-2020-8558).
+//! `route_localnet` is set on every link. That setting is unsafe: whenever the firewall rules are
+//! flushed, it lets other machines on the network reach this machine's loopback services
+//! (CVE-2020-8558).
 //!
 //! Instead, these rules replace 127.0.0.1 with the address of the pod bridge while a packet is
-//! routed, and restore it in replies. Conntrack has already recorded the connection with 127.0.0.1,
-//! and the endpoint sees neither address, because the connection is masqueraded.
+//! routed, and restore 127.0.0.1 in replies. Conntrack is not affected, because it has already
+//! recorded the connection with 127.0.0.1. The Service's endpoint sees neither of the two
+//! addresses, because the connection is masqueraded.
 
 use caravel_net::Family;
 
 use crate::services::machine::Machine;
 
-/// Returns the rules for the table `ip caravel`, whose chain `dispatch` must have the first of them
-/// right after its lookup of host ports. The port on which the node reaches the API servers is
-/// excluded.
+/// Returns the rules for the table `ip caravel`. The first rule is appended to the chain
+/// `dispatch`, and the caller must place it right after that chain's lookup of host ports. That
+/// rule skips the local port on which the node reaches the API servers.
 pub(crate) fn rules(machine: &Machine, family: Family) -> String {
+    // The pods' gateway is the address of the pod bridge.
     let Some(bridge) = machine.gateway(family).filter(|_| family == Family::V4) else {
         return String::new();
     };

@@ -1,8 +1,9 @@
-//! Load balancing: the chain and map that pick a random endpoint for a new connection. Pure.
+//! Generates the nftables chain and map that pick a random endpoint for a new connection. This
+//! module does no I/O.
 //!
 //! A *destination* is a protocol, address and port of a Service. All destinations with the same
-//! number of endpoints share one *picker*. Its chain draws a random index, and looks up the
-//! destination and that index in its map.
+//! number of endpoints (`count`) share one *picker*, which is a chain and a map. The chain draws a
+//! random index, and looks up the destination and that index in the map.
 //!
 //! ```text
 //! @services   tcp . 10.43.0.5 . 80       : goto pick/2
@@ -20,15 +21,16 @@ use crate::nftables::syntax::Syntax as _;
 use crate::services::endpoints::Endpoint;
 
 impl Picker {
-    /// Returns the suffix of the picker's names: `-port` for node ports, and `-local` if it has
-    /// only this node's endpoints.
+    /// Returns the suffix of the picker's name. It contains `-port` if the picker serves node
+    /// ports, and `-local` if the picker has only this node's endpoints.
     pub fn suffix(self) -> String {
         let port = if self.by_port { "-port" } else { "" };
         let local = if self.local { "-local" } else { "" };
         format!("{port}{local}")
     }
 
-    /// Returns the name of the picker's chain and map, such as `pick-port/2`.
+    /// Returns the name of a chain and its map, such as `pick-port/2` for the `purpose` `pick`.
+    /// Session affinity uses other purposes.
     pub fn name_for(self, purpose: &str) -> String {
         format!("{purpose}{}/{}", self.suffix(), self.count)
     }
@@ -57,6 +59,7 @@ impl Picker {
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
     pub fn add(self, rules: &mut RuleSet, key: &str, endpoints: &[&Endpoint]) -> String {
         let name = self.name_for("pick");
+        // Record that the rules need this picker, which other destinations may share.
         rules.shared.insert(Shared::Picker(self));
         let elements = rules.elements.entry(name.clone()).or_default();
         for (index, Endpoint { address, .. }) in endpoints.iter().enumerate() {
@@ -67,6 +70,7 @@ impl Picker {
     }
 }
 
+/// Returns a rule that DNATs to one fixed address.
 pub(crate) fn translate(protocol: &str, to: SocketAddr) -> String {
     format!("meta l4proto {protocol} dnat to {to}")
 }

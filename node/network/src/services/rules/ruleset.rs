@@ -6,31 +6,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-/// The endpoints of each UDP destination. A node port has the unspecified address.
+/// The endpoints of each UDP destination. The key of a node port has the unspecified IP address.
 pub type UdpRoutes = BTreeMap<SocketAddr, Arc<UdpEndpoints>>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct UdpEndpoints {
     pub(crate) usable: BTreeSet<SocketAddr>,
-    /// The endpoints that get no new traffic because their node is unreachable. It is empty if all
-    /// endpoints are on such nodes, because those are then used anyway.
+    /// The endpoints that get no new traffic because their node is unreachable. If all endpoints
+    /// are on unreachable nodes, they are used anyway, and this set is empty.
     pub(crate) avoided: BTreeSet<SocketAddr>,
 }
 
-/// Why a Service has an address and port. If several Services claim the same, the earlier variant
-/// wins.
+/// The way in which a Service uses a destination. If several Services claim the same destination,
+/// the Service whose role is listed first here gets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Role {
+    /// The cluster IP.
     Cluster,
     NodePort,
+    /// A load balancer's address.
     Balancer,
+    /// One of `spec.externalIPs`.
     External,
-    /// A load balancer on an address of the machine that the Node does not list.
+    /// A load balancer on one of this machine's addresses that is not listed in its Node object.
     UnlistedBalancer,
 }
 
 /// Identifies the chain and the map that pick a random endpoint. All destinations with `count`
-/// endpoints share them.
+/// endpoints share that chain and map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Picker {
     /// Whether the picker is for node ports, whose map keys have no address.
@@ -40,7 +43,8 @@ pub(crate) struct Picker {
     pub count: usize,
 }
 
-/// The chain for a namespace's destinations that have session affinity, the same time-out and the same number of endpoints.
+/// Identifies a chain for session affinity. A namespace's destinations share one such chain if they
+/// have the same affinity timeout and the same number of endpoints.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Sticky {
     pub namespace: String,
@@ -48,12 +52,12 @@ pub(crate) struct Sticky {
     pub picker: Picker,
 }
 
-/// An object that many Services may need. The table has it once, and counts its users.
+/// An nftables object that many Services may need. It exists once, and is reference-counted.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Shared {
     Picker(Picker),
     Sticky(Sticky),
-    /// The chain and map from which a new client of a `Sticky` draws its endpoint.
+    /// The chain and map that pick the endpoint for a new client of a `Sticky` chain.
     Draw(Picker),
     /// The map in which a namespace's Services remember their clients.
     Affinity(String),
@@ -63,17 +67,18 @@ pub(crate) enum Shared {
     /// A local pod that is an endpoint. Its connections to itself through a Service are
     /// masqueraded.
     Hairpin(IpAddr),
-    /// A cluster IP or an address from a pool. Connections to its unused ports are refused.
+    /// A cluster IP, or an address from a load balancer pool. Connections to its unused ports are
+    /// refused.
     Virtual(IpAddr),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RuleSet {
-    /// Regular chains: their rules in order.
+    /// The rules of each regular (not base) chain, by the chain's name.
     pub chains: BTreeMap<String, Vec<String>>,
     /// The declarations of sets and maps, except those that the table always has.
     pub sets: BTreeMap<String, String>,
-    /// By set or map: each key with its value, which is empty in a set.
+    /// The keys and values of each set or map, by its name. A set's values are empty.
     pub elements: BTreeMap<String, BTreeMap<String, String>>,
     pub shared: BTreeSet<Shared>,
     /// The valid endpoints of UDP flows.
@@ -86,7 +91,7 @@ impl RuleSet {
         elements.insert(key, value.into());
     }
 
-    /// Adds the contents of `other`, whose names must differ from those here. `other.shared` is
+    /// Adds the contents of `other`, whose chains and sets must have new names. `other.shared` is
     /// dropped, because the caller counts the users of shared objects itself.
     pub fn merge(&mut self, other: Self) {
         self.chains.extend(other.chains);

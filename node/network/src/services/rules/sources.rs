@@ -10,11 +10,13 @@ use crate::nftables::ranges::Ranges;
 use crate::nftables::syntax::Syntax as _;
 
 const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-/// Up to this many ranges get a rule each, and more become one set. A set costs more than a few
-/// rules, but the kernel validates each rule once for each port.
+/// If a Service has at most this many source ranges, each range gets its own rule. Otherwise, all
+/// ranges go into one set. A set costs more than a few rules, but many rules are slow, because the
+/// kernel validates each rule once for each port of the Service.
 pub(crate) const MAX_RULES: usize = 8;
 
-/// Returns the source ranges from the Service's spec, or else from the legacy annotation.
+/// Returns the source ranges from the Service's spec, or else, for a LoadBalancer Service, from the
+/// legacy annotation.
 pub(crate) fn configured_ranges(service: &Service) -> Vec<&str> {
     let spec = service.spec.iter();
     let field = spec.flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
@@ -30,7 +32,9 @@ pub(crate) fn configured_ranges(service: &Service) -> Vec<&str> {
     ranges
 }
 
-/// Adds the chain that drops all sources but those that the Service names, if it names any, and returns its name.
+/// Adds a chain that drops the packets from outside the Service's source ranges, and returns the
+/// chain's name. `key` identifies the Service in that name. Returns `None` if the Service has no
+/// source ranges.
 pub(crate) fn add(
     rules: &mut RuleSet,
     key: &str,

@@ -3,6 +3,10 @@
 //!
 //! A namespace's *budget* limits the estimated cost of its rules to 250,000 units. A change that
 //! costs over 10,000 units is large, and only one namespace's large change is applied per `sync`.
+//!
+//! The test node, `machine()`, has the address 192.0.2.1, and another node has 192.0.2.2. Port
+//! 10250 is reserved, 6443 is the API's, 443 is in use on 192.0.2.1, and 31000 is a node port.
+//! `text` returns the rules for some objects as text.
 
 use std::net::{IpAddr, TcpListener, TcpStream};
 use std::process::Command;
@@ -35,7 +39,8 @@ fn served(proxy: &ServiceProxy<FakeFirewall>) -> String {
 }
 
 /// Returns a Service with the cluster IP 10.43.0.`host` and this many source ranges. Each range
-/// costs about eight units, but is cheap to compile. A higher `host` makes an older Service.
+/// costs about eight units, but is cheap to compile. The higher `host` is, the older the Service
+/// is.
 fn costly(host: u8, ranges: usize) -> Value {
     let mut service = service(
         "a",
@@ -59,6 +64,7 @@ fn above_the_endpoint_limit_each_node_uses_a_different_subset() {
             .map(|problem| problem.reason),
     );
     assert_eq!(reasons, ["TooManyEndpoints"]);
+    // Each node uses 1,000 of the 1,500 endpoints, and together the nodes use all of them.
     let mut used = std::collections::BTreeSet::new();
     for node in 0..16 {
         let node = format!("node-{node}");
@@ -78,8 +84,8 @@ fn above_the_endpoint_limit_each_node_uses_a_different_subset() {
 fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
     #[rustfmt::skip] // a table
     let cases = [
-        // Columns: the address, the port, whether an external IP gets them, whether a load balancer
-        // gets them, and whether this node reports a conflict.
+        // Columns: the address, the port, whether they are served as an external IP, whether they
+        // are served as a load balancer's address, and whether this node reports a conflict.
         ("203.0.113.1", 10250, true, true, false),
         ("192.0.2.1", 8080, true, true, false),
         ("192.0.2.1", 10250, false, false, true),
@@ -115,6 +121,8 @@ fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
     assert!(!text(&[node_port], &[]).contains("10250"));
 }
 
+/// If Services or the Ingress proxy compete for an external IP and port, the first to have claimed
+/// them keeps them.
 #[test]
 fn an_external_ip_stays_with_whoever_had_it_first() {
     let mut machine = machine();
@@ -124,8 +132,9 @@ fn an_external_ip_stays_with_whoever_had_it_first() {
     let own = own.to_string();
     // Columns: the external IP, the annotation of the older Service in namespace a, whether
     // namespace b asks for the IP too, and the last byte of the endpoint that gets the traffic. In
-    // the annotation, `ingress=0` says that the Ingress proxy had the port first, and `TCP/80=...`
-    // that the port was added at that later time.
+    // the annotation, `ingress=0` says that the Ingress proxy had the port first. `TCP/80=...` says
+    // that the Service added the port at that Unix time, after namespace b's Service was created.
+    // The address 203.0.113.9 is a load balancer address of namespace b.
     for (ip, record, has_rival, expected) in [
         (own.as_str(), "", false, Some(1)),
         (own.as_str(), "ingress=0", false, None),
@@ -198,6 +207,7 @@ fn a_namespace_over_its_budget_loses_only_its_newest_services() {
             .map(|problem| (problem.service.metadata.name.as_deref(), problem.reason)),
     );
     assert_eq!(problems, [(Some("new"), "ServiceTooLarge")]);
+    // Delete `a/old`, which makes room for `a/new`, and then create it again.
     for (old, expected) in [(None, "1 2 3"), (Some(costly(4, 20_000)), "1 2 4")] {
         let declined = old.is_some().then(|| "a/new".to_owned());
         set(&mut proxy, "a/old", old);
@@ -210,14 +220,15 @@ fn a_namespace_over_its_budget_loses_only_its_newest_services() {
     }
 }
 
+/// A small change is applied in the next sync, even while large changes are still queued.
 #[test]
 fn a_small_change_waits_for_no_backlog_of_services() {
     let mut proxy = proxy(&[]);
     for (key, host) in [("a/z", 1), ("a/y", 2), ("b/x", 3)] {
         set(&mut proxy, key, Some(costly(host, 2000)));
     }
-    // Each row is one `sync`: the host number of a small Service that is added before it, and the
-    // Services that have rules after it.
+    // Each row is one `sync`: the last byte of the cluster IP of a small Service that is added
+    // before the sync, and the last bytes of the cluster IPs that have rules afterwards.
     for (small, expected) in [
         (None, "1"),
         (Some(9), "1 9"),

@@ -1,12 +1,13 @@
-//! Keeps UDP flows on valid endpoints. Upstream: pkg/proxy/conntrack.
+//! Updates conntrack so that UDP flows to Services reach only valid endpoints. Upstream:
+//! pkg/proxy/conntrack.
 //!
 //! UDP flows are never closed, so a client that keeps its source port would be sent to a dead pod
 //! forever. The flows of a former endpoint are therefore deleted.
 //!
 //! The flows of an *avoided* endpoint, one on an unreachable node, are *parked*: they move to a
 //! conntrack zone that no packet uses, and the client's next packet picks another endpoint. If the
-//! node returns, they move back. The kernel holds this state, so it survives a restart of the
-//! daemon.
+//! node becomes reachable again, the parked flows are *restored* to the default zone. The kernel
+//! holds this state, so it survives a restart of the daemon.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -20,15 +21,17 @@ use super::{
 use crate::kernel::raw::octets;
 use crate::services::rules::ruleset::UdpRoutes;
 
-/// The conntrack zone of parked flows, a 16-bit number.
+/// The conntrack zone of parked flows, a 16-bit number that is written here as two bytes.
 pub(super) const PARKED: &[u8] = b"cv";
 const PARKED_SECONDS: u32 = 24 * 3600;
 /// The kernel's default timeout of a UDP stream.
 const RESTORED_SECONDS: u32 = 120;
-/// The most attempts to restore a flow. The client's current flow is deleted first, and its next
-/// packet can recreate that before the restored one is inserted.
+/// The most attempts to restore a flow. Restoring first deletes the client's current flow. The
+/// client's next packet can recreate the deleted flow before the parked flow is inserted, and the
+/// attempt then fails.
 const ATTEMPTS: usize = 5;
 
+// The message type, attribute types and status bits of ctnetlink.
 const NEW: u16 = 0x100;
 const TIMEOUT: u16 = 7;
 const NAT_SOURCE: u16 = 6;
@@ -36,9 +39,9 @@ const NAT_DESTINATION: u16 = 13;
 const STATUS_SEEN_REPLY: u32 = 2;
 const STATUS_CONFIRMED: u32 = 8;
 
-/// What to do with a flow. Changes are applied in this order. Restoring comes last, because the
-/// current flow that it replaces may have to be deleted or parked too, which would otherwise remove
-/// the restored one.
+/// What to do with a flow. Changes are applied in this order. `Restore` comes last, because a
+/// restored flow has the same key as the client's current flow. Deleting or parking the current
+/// flow later would remove the restored flow instead.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Change {
     Delete,
@@ -54,7 +57,8 @@ struct Flow {
     is_parked: bool,
 }
 
-/// Deletes, parks and restores the flows to these destinations. After an error, it continues with the other flows.
+/// Deletes, parks and restores the flows to the destinations in `routes`. After an error, it
+/// continues with the other flows.
 pub(in crate::services) fn reconcile(routes: &UdpRoutes) -> io::Result<()> {
     let netlink = Netlink::open()?;
     let mut changes = Vec::new();
@@ -65,6 +69,8 @@ pub(in crate::services) fn reconcile(routes: &UdpRoutes) -> io::Result<()> {
     changes.sort_by_key(|(change, _)| *change);
     let mut result = Ok(());
     for (change, flow) in changes {
+        // To park or restore a flow, copy it to the other zone. The original is deleted in every
+        // case.
         let copied = match change {
             Change::Delete => Ok(()),
             Change::Park => flow.park(&netlink),
@@ -91,6 +97,7 @@ impl Flow {
         let to = self.original.destination;
         let node_port = SocketAddr::new(Family::of(to.ip()).unspecified(), to.port());
         let endpoints = routes.get(&to).or_else(|| routes.get(&node_port))?;
+        // The source of the replies is the endpoint that the flow reaches.
         if endpoints.usable.contains(&self.reply.source) {
             self.is_parked.then_some(Change::Restore)
         } else if endpoints.avoided.contains(&self.reply.source) {
@@ -108,8 +115,8 @@ impl Flow {
         key
     }
 
-    /// Copies the flow to the parking zone. If the client already has a parked flow, that one is
-    /// kept, so that the client returns to its first endpoint.
+    /// Copies the flow to the parking zone. If the client already has a parked flow, the older
+    /// parked flow is kept, so that the client returns to its first endpoint.
     fn park(&self, netlink: &Netlink) -> io::Result<()> {
         let attributes = [self.key(true), encode_tuple(TUPLE_REPLY, self.reply)].concat();
         match self.create(netlink, &attributes, PARKED_SECONDS) {
@@ -155,6 +162,7 @@ fn encode_tuple(direction: u16, tuple: Tuple) -> Vec<u8> {
     let mut ips = Vec::new();
     let mut protocol = encode(PROTOCOL_NUMBER, &[libc::IPPROTO_UDP as u8]);
     for ((ip, port), address) in [(SOURCE, tuple.source), (DESTINATION, tuple.destination)] {
+        // `ip` and `port` are attribute types. The type for IPv6 is that for IPv4 plus two.
         let ip = if address.is_ipv4() { ip } else { ip + 2 };
         ips.extend(encode(ip, &octets(address.ip())));
         protocol.extend(encode(port, &address.port().to_be_bytes()));
@@ -202,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flow_returns_to_its_endpoint_unless_one_of_its_ends_was_removed() {
+    fn a_parked_flow_is_restored_unless_its_endpoint_or_its_client_was_removed() {
         if caravel_support::skip::without_root() {
             return;
         }
@@ -213,7 +221,7 @@ mod tests {
                 let at = |port| SocketAddr::new(ip.parse().unwrap(), port);
                 let [client, first, second] =
                     [1, 2, 3].map(|port| UdpSocket::bind(at(port)).unwrap());
-                // Makes port 53 lead to the endpoint on port `usable`, and reconciles the flows.
+                // Routes port 53 to the endpoint on port `usable`, and reconciles the flows.
                 let route_to = |usable: u16, avoided: &[u16]| {
                     run(&format!(
                         "nft 'flush ruleset; table {family} t {{ \
@@ -247,16 +255,20 @@ mod tests {
                     Netlink::open().unwrap().dump(visit).unwrap();
                     count
                 };
+                // The endpoint `first` is on port 2, and `second` on port 3. The flow to `first` is
+                // parked, and then restored with the same source address.
                 route_to(2, &[]);
                 let seen = exchange(&first);
                 route_to(3, &[2]);
                 exchange(&second);
                 route_to(2, &[]);
                 assert_eq!((exchange(&first), parked()), (seen, 0));
+                // A parked flow is deleted when its endpoint is removed.
                 route_to(3, &[2]);
                 exchange(&second);
                 route_to(3, &[]);
                 assert_eq!(parked(), 0);
+                // A parked flow is also deleted when the client's address is released.
                 route_to(2, &[3]);
                 assert_eq!(parked(), 1);
                 forget_address(at(1).ip()).unwrap();

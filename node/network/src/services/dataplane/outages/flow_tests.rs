@@ -1,11 +1,14 @@
 //! Tests which TCP connections with an unreachable node are reset, and which show that the node is
 //! alive after all.
 //!
-//! - A connection's *lost* end is on the unreachable node, here `two`. The other end is its
-//!   *survivor*.
-//! - A *sample* is one reading of conntrack's packet counters.
+//! - A connection's *lost* end is on the unreachable node, which is named `two`. The other end is
+//!   the *survivor*.
+//! - A *flow* is conntrack's entry for a connection. Its `packets` are the numbers that the client
+//!   and the server have sent.
+//! - A *sample* is one pass over all flows: `Traffic::visit` for each, and then `Traffic::finish`.
 //! - A connection is *idle* if its lost end has sent nothing since the previous sample. It is
-//!   *silent*, and may be reset, if no pod of that node has been heard from for a long time.
+//!   *silent*, and may be reset, if no pod on the unreachable node has sent a packet for 130 s.
+//!   Packets from before the first sample do not count.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -39,6 +42,7 @@ fn flow(client: &str, dialed: &str, server: &str) -> TcpFlow {
     }
 }
 
+/// The pods on `two`: its pod CIDR, and one hostNetwork endpoint of the Service at 10.43.0.5.
 fn lost() -> LostPods {
     let host_network = LostEnd {
         node: "two".into(),
@@ -81,9 +85,9 @@ fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive()
         ..pod
     };
     // Columns: the case, the flow, its samples, the number of silent flows at the end, and whether
-    // the node is alive. That number includes `idle`, a second flow that never gets a packet. Each
-    // character is one sample: the server's packets so far, `?` without counters, or `-` while the
-    // flow does not exist.
+    // the node is alive. The silent flows may include `idle`, a second flow that never gets a
+    // packet. Each character of the samples is one sample: the server's packets so far, `?` without
+    // counters, or `-` while the flow does not exist.
     #[rustfmt::skip] // a table
     let cases = [
         ("silence", pod, "1111111", 2, false),
@@ -111,6 +115,7 @@ fn any_packet_prevents_resets_and_only_a_two_way_exchange_shows_the_node_alive()
         let found = (sample.silent.len(), !sample.alive.is_empty());
         assert_eq!(found, (silent, is_alive), "{case}");
 
+        // Once no node is unreachable any more, the earlier samples are forgotten.
         traffic.retain(&BTreeSet::new());
         sample = Sample::default();
         traffic.visit(&pod, &lost(), &mut sample);
@@ -129,7 +134,8 @@ fn a_single_packet_prevents_resets_only_for_a_while() {
         ..flow("10.42.1.9", "10.43.0.6", "10.42.2.9")
     };
     let mut traffic = Traffic::default();
-    // Columns: the second, the server's packets so far, and the numbers of silent and of idle flows.
+    // Columns: the time in seconds, the server's packets so far, and the numbers of silent and of
+    // idle flows.
     for (second, received, expected) in [
         (0, 1, (0, 0)),
         (1, 2, (0, 1)),
@@ -162,6 +168,7 @@ fn a_reused_port_says_nothing_about_the_lost_node() {
         is_assured: false,
         ..old
     };
+    // After the first sample, a new connection reuses the client port of `old`.
     for (new, received_per_sample) in [(elsewhere, 2), (unanswered, 0)] {
         let mut traffic = Traffic::default();
         let mut sample = Sample::default();
@@ -190,6 +197,7 @@ fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
     let mut catalog = Catalog::default();
     let service = service("a", json!({"clusterIPs": ["10.43.0.5"]}));
     catalog.replace_services(vec![Arc::new(from_value(service).unwrap())]);
+    // `near` is a pod on this node, and `far` is a pod on the unreachable node.
     let [near, far] = ["10.42.1.2", "10.42.2.2"];
     let through_a = flow(near, "10.43.0.5", far);
     let direct = flow(near, far, far);

@@ -1,6 +1,8 @@
-//! Finds the connections with an unreachable node that should not be reset, because their client
-//! has no other endpoint to connect to. A reset would not help such a client, and would break a
-//! connection that may still recover. Pure.
+//! Finds the connections that should not be reset when a node becomes unreachable.
+//!
+//! Connections to or from an unreachable node are normally reset, so that their clients connect to
+//! another endpoint. If a client has no other endpoint, a reset would not help, and would break a
+//! connection that may still recover. This module does no I/O.
 //!
 //! A *server* here is the IP of the endpoint that a connection reached.
 
@@ -19,13 +21,15 @@ use crate::services::{Catalog, Inputs, Machine};
 pub(in crate::services) struct LastEndpoints {
     /// The servers that are the only usable endpoint of at least one Service.
     last: BTreeSet<IpAddr>,
-    /// Pairs of a cluster IP and a server, where the Service with that cluster IP has another
-    /// endpoint.
+    /// Pairs of a cluster IP and a server, where the Service with that cluster IP has a usable
+    /// endpoint other than the server.
     replaceable: BTreeSet<(IpAddr, IpAddr)>,
 }
 
 impl LastEndpoints {
-    /// Examines the Services that list one of `servers`. `slices` include those of headless Services.
+    /// Examines the Services that list one of `servers`. `slices` includes the EndpointSlices of
+    /// headless Services. `catalog` provides the Services' cluster IPs, and `machine` describes
+    /// this node and knows which nodes are unreachable.
     pub fn new(
         servers: &BTreeSet<IpAddr>,
         slices: &[Arc<EndpointSlice>],
@@ -47,6 +51,9 @@ impl LastEndpoints {
         let is_local = |endpoint: &Endpoint| endpoint.node_name.as_ref() == Some(&machine.node);
         let mut found = Self::default();
         for ((namespace, name, _), endpoints) in services {
+            // Of the usable (ready or draining) endpoints, `reachable` has those that this node can
+            // reach, and `remote` has those on other nodes. `listed` has the Service's endpoints
+            // that are among `servers`, each with whether it is on this node.
             let mut reachable = BTreeSet::new();
             let mut remote = BTreeSet::new();
             let mut listed = Vec::new();
@@ -59,8 +66,8 @@ impl LastEndpoints {
                 listed.extend(servers.contains(&ip).then(|| (ip, is_local(endpoint))));
             }
             for (server, is_here) in listed {
-                // If the server is on this node, the client is on the unreachable one. From there
-                // this node is unreachable too, so the client needs an endpoint elsewhere.
+                // If the server is on this node, the client is on the unreachable node. The client
+                // cannot reach this node either, so it needs an endpoint on another node.
                 let others = if is_here { &remote } else { &reachable };
                 if others.iter().all(|other| *other == server) {
                     found.last.insert(server);
@@ -75,8 +82,8 @@ impl LastEndpoints {
     }
 
     /// Whether the connection's server is its client's last endpoint. If the client did not connect
-    /// to a cluster IP, its Service is unknown, and it is enough that the server is the last
-    /// endpoint of any Service.
+    /// to a cluster IP, the connection's Service is unknown. The result is then true if the server
+    /// is the last endpoint of any Service.
     pub fn contains(&self, flow: &TcpFlow) -> bool {
         let server = flow.reply.source.ip();
         let dialed = flow.original.destination.ip();

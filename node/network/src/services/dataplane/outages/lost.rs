@@ -1,5 +1,5 @@
-//! Finds a connection's *lost* end: the client or the server, if it is a pod on an unreachable
-//! node. The other end is the *survivor*. Pure.
+//! Finds the *lost* end of a TCP connection, which is the end (client or server) that is a pod on
+//! an unreachable node. The other end is the *survivor*. Pure.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,13 +17,13 @@ pub(in crate::services) struct LostEnd {
     pub node: Arc<str>,
     pub is_server: bool,
     /// Whether packets from this end show that the node's pods can be reached. On the built-in
-    /// network, those of a `hostNetwork` pod do not, because they take another path than pod
-    /// traffic.
+    /// network, the packets of a `hostNetwork` pod do not show that, because they take a different
+    /// path from pod traffic.
     pub shows_pod_network_works: bool,
 }
 
 impl LostEnd {
-    /// Returns the tuple with which the surviving end sends.
+    /// Returns the addresses and ports in the packets that the survivor sends.
     pub fn survivor(&self, flow: &TcpFlow) -> Tuple {
         if self.is_server {
             flow.original
@@ -42,31 +42,35 @@ impl LostEnd {
 pub(in crate::services) struct LostPods {
     /// Each pod range with the name of its node.
     pub(super) ranges: Vec<(IpNet, Arc<str>)>,
-    /// The lost endpoints, by a cluster IP of their Service and their own IP. The endpoint's IP
-    /// alone proves nothing, because a tenant can list any address under any node.
+    /// The lost endpoints, keyed by the pair (cluster IP of the Service, IP of the endpoint). The
+    /// endpoint's IP alone proves nothing, because a tenant can list any address under any node.
     pub(super) endpoints: BTreeMap<(IpAddr, IpAddr), LostEnd>,
 }
 
 impl LostPods {
+    /// `nodes` has the pod ranges of each unreachable node, `catalog` has every Service with its
+    /// endpoints, and `machine` describes this node.
     pub fn new(nodes: &Ranges, catalog: &Catalog, machine: &Machine) -> Self {
         let mut endpoints = BTreeMap::new();
-        for inputs in catalog.all.values() {
-            for cluster_ip in inputs.cluster_ips() {
-                let listed = inputs.endpoints(Family::of(cluster_ip));
+        for service in catalog.all.values() {
+            for cluster_ip in service.cluster_ips() {
+                let listed = service.endpoints(Family::of(cluster_ip));
                 endpoints.extend(listed.filter_map(|endpoint| {
                     let (node, ranges) = nodes.get_key_value(endpoint.node_name.as_ref()?)?;
                     let end = LostEnd {
                         node: node.as_str().into(),
                         is_server: true,
-                        // A node has no ranges here on a CNI plugin's network. Otherwise, `end`
-                        // finds its pods by their range, and this entry matters only for a
-                        // `hostNetwork` pod.
+                        // With a CNI plugin, `ranges` is empty, and the endpoint counts as an
+                        // ordinary pod. On the built-in network, `Self::end` finds ordinary pods by
+                        // their range, so this entry matters only for a `hostNetwork` pod.
                         shows_pod_network_works: ranges.is_empty(),
                     };
                     Some(((cluster_ip, endpoint.addresses.first()?.parse().ok()?), end))
                 }));
             }
         }
+        // Use only ranges that are inside the cluster CIDR and do not contain this node's bridge
+        // address.
         let is_remote = |range: &&IpNet| {
             let own = machine.gateway(Family::of(range.addr()));
             machine.cluster_cidr.iter().any(|all| all.contains(*range))
@@ -80,6 +84,7 @@ impl LostPods {
         Self { ranges, endpoints }
     }
 
+    /// Returns the lost end of a connection, if it has one.
     pub fn end(&self, flow: &TcpFlow) -> Option<LostEnd> {
         let in_range = |ip: IpAddr, is_server| {
             let (_, node) = self.ranges.iter().find(|(range, _)| range.contains(&ip))?;

@@ -1,13 +1,14 @@
-//! Follows the packet counters of the TCP connections with unreachable nodes. Pure.
+//! Tracks the packet counters of TCP connections to and from pods on unreachable nodes, to find the
+//! connections that may be reset. Pure.
 //!
-//! A *sample* is one pass over the conntrack table. The first of an outage is its *baseline*, and
-//! later ones show which connections are silent, and which nodes are alive after all. A
-//! connection's *lost* end is the one on the unreachable node.
+//! A *sample* is one pass over the conntrack table. The first sample of a node's outage is the
+//! node's *baseline*. Later samples show which connections are silent, and which nodes are alive
+//! after all. A connection's *lost* end is the one on the unreachable node.
 //!
-//! Any packet from a node keeps its connections from being reset for a while. It does not show that
-//! the node can be reached: if only the direction towards it is cut, its retransmissions still
-//! arrive. A node counts as *alive* only after a new handshake, or if one connection has packets in
-//! more consecutive samples than retransmissions could explain.
+//! Any packet from a node keeps the node's connections from being reset for a while. But a packet
+//! does not show that the node can be reached: if only the direction towards the node is cut, the
+//! node's retransmissions still arrive. A node counts as *alive* only after a new handshake, or if
+//! one connection has packets in more consecutive samples than retransmissions could explain.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use super::lost::{LostEnd, LostPods};
 use crate::services::dataplane::conntrack::{TcpFlow, TcpState, Tuple};
 
-/// The number of consecutive samples with packets that shows a node to be alive. Samples are a
+/// A node is alive if one connection has packets in this many consecutive samples. Samples are a
 /// second apart, and TCP retransmits after 0.2, 0.6, 1.4, 3 and 6.2 s, so retransmissions appear in
 /// at most four in a row.
 const ALIVE_STREAK: u8 = 5;
@@ -26,7 +27,8 @@ const RESET_HOLD_OFF: Duration = Duration::from_secs(130);
 
 struct TrackedFlow {
     end: LostEnd,
-    /// The packets from the lost end, at the last sample.
+    /// The number of packets from the lost end at the last sample, or `None` if the kernel does not
+    /// count them.
     packets: Option<u64>,
     /// The number of consecutive samples in which packets have arrived.
     streak: u8,
@@ -38,7 +40,7 @@ struct TrackedFlow {
 pub(in crate::services) struct Traffic {
     /// The nodes that have a baseline.
     nodes: BTreeSet<String>,
-    /// The connections of the baselines, by their original tuple and their server.
+    /// The connections of the baselines, by their original tuple and their server's IP.
     flows: HashMap<(Tuple, IpAddr), TrackedFlow>,
     /// The nodes from which any packet has arrived since their baseline, with the time of that sample.
     last_heard: BTreeMap<Arc<str>, Duration>,
@@ -50,8 +52,9 @@ pub(in crate::services) struct Sample {
     pub time: Duration,
     /// The nodes with which packets pass in both directions.
     pub alive: BTreeSet<String>,
-    /// The open connections that may be reset: neither their lost end nor another pod on its node
-    /// has sent a packet since the baseline, or within [`RESET_HOLD_OFF`].
+    /// The open connections that may be reset: neither their lost end nor another pod on the same
+    /// node has sent a packet in the last [`RESET_HOLD_OFF`]. Packets from before the baseline do
+    /// not count.
     pub silent: Vec<(TcpFlow, LostEnd)>,
     /// The open connections on which no packet has been counted since the previous sample.
     pub idle: Vec<(TcpFlow, LostEnd)>,
@@ -74,6 +77,8 @@ impl Traffic {
                 tracked.streak = tracked.streak.saturating_add(1);
                 tracked.last_heard = Some(sample.time);
             }
+            // The flag is false for a `hostNetwork` pod whose packets take another path than pod
+            // traffic.
             if tracked.end.shows_pod_network_works && tracked.streak > 0 {
                 self.last_heard
                     .insert(tracked.end.node.clone(), sample.time);
@@ -90,6 +95,8 @@ impl Traffic {
             }
         } else if let Some(end) = lost.end(flow) {
             if self.nodes.contains(&*end.node) {
+                // This connection is newer than the baseline. If conntrack marks it as assured, it
+                // has completed a handshake.
                 if flow.is_assured && end.shows_pod_network_works {
                     sample.alive.insert(end.node.to_string());
                     self.last_heard.insert(end.node, sample.time);
