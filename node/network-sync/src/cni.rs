@@ -1,5 +1,8 @@
-//! Runs CNI plugins for this node (ADR 67): checks that they are ready and that their pods' packets
-//! pass the host's netfilter rules, and retries the CNI DEL calls that failed.
+//! CNI plugins on this node (ADR 67). A plugin either replaces the built-in pod network
+//! (`has_plugin_network`), or is chained after it.
+//!
+//! The submodules check that the plugins are ready (`status`), check that the pods' packets pass
+//! the host's netfilter rules (`datapath`), and retry failed CNI DEL calls (`deletions`).
 
 pub(crate) mod datapath;
 pub(crate) mod deletions;
@@ -21,19 +24,18 @@ use crate::shared::facts::Facts;
 /// The CNI capability with which a plugin implements host ports.
 pub const PORT_MAPPINGS: &str = "portMappings";
 
-/// The handle through which the code that starts a pod uses CNI plugins. Its datapath checks are in
-/// `datapath.rs`.
+/// The handle through which the code that starts a pod uses CNI plugins.
 #[derive(Clone)]
 pub struct Cni {
     pub(crate) settings: Arc<Settings>,
     pub(crate) attachments: Arc<Attachments>,
     pub(crate) events: Events,
-    /// The observations that the network components share.
+    /// The state that the node's network components share, such as the pod CIDRs.
     pub(crate) facts: Arc<Facts>,
 }
 
 impl Cni {
-    /// The pods that plugins have connected.
+    /// The records of the pods that plugins have attached to the network.
     pub fn attachments(&self) -> &Attachments {
         &self.attachments
     }
@@ -43,7 +45,8 @@ impl Cni {
         *self.facts.pod_ranges.borrow()
     }
 
-    /// The pod's primary address according to the node's own records, in any network mode.
+    /// The pod's primary address according to the node's own records, with either a plugin's
+    /// network or the built-in network.
     pub fn stored_address(&self, uid: &str) -> Option<IpAddr> {
         if self.settings.has_plugin_network() {
             let addresses = self.attachments.addresses(uid)?;
@@ -52,7 +55,9 @@ impl Cni {
         blocking(|| ipam::stored(&self.settings.address_dir(), uid))
     }
 
-    /// Reads the network configuration, which installers may change at any time.
+    /// Reads the network configuration, which a plugin's installer may change at any time. A
+    /// plugin's own network is in the first file by name. A chain is in the first file that uses
+    /// the built-in network.
     pub fn load(&self) -> Result<Network, ConfigError> {
         let directory = &self.settings.cni.plugins.conf_dir;
         blocking(|| {
@@ -65,7 +70,8 @@ impl Cni {
     }
 }
 
-/// Orders a pod's addresses, so that the one in the cluster's primary family comes first.
+/// Returns a pod's primary and secondary address. The address in the cluster's primary IP family
+/// is the primary one.
 pub fn attached(addresses: &[IpAddr], cluster: Cidrs) -> Option<Attached> {
     let mut ordered = addresses.to_vec();
     ordered.sort_by_key(|ip| ip.is_ipv4() != cluster.primary().addr().is_ipv4());

@@ -1,9 +1,10 @@
-//! Creates the node's network components, and gives each its inputs. Creating a component or a
-//! handle never touches the kernel.
+//! Creates the node's network components, and gives each its inputs. Creating them never touches
+//! the kernel.
 //!
 //! A *component* is a named loop that the daemon supervises and restarts. The health of an
 //! *auxiliary* one does not affect the node's readiness. A *finite* one may return, and a
-//! *graceful* one gets time to finish at shutdown.
+//! *graceful* one gets time to finish at shutdown. One that *may block* is not reported as stalled
+//! during a long poll.
 //!
 //! A method returns `None` for a component that the settings disable.
 
@@ -52,7 +53,8 @@ use crate::shared::warnings::{NodeEvents, Warnings};
 use crate::standalone::saved::Saver;
 use crate::standalone::{Standalone, StandaloneNetwork};
 
-/// The handles that the network takes from the rest of the node. The daemon runs the reflectors.
+/// The shared state that the network takes from the rest of the node. A `Reflector` is a watch
+/// cache of API objects, which the daemon runs.
 pub struct Inputs {
     pub settings: Arc<Settings>,
     /// The state of the helper processes that outlive the daemon, such as the DNS server.
@@ -65,6 +67,7 @@ pub struct Inputs {
     pub heartbeat: Arc<Mutex<Heartbeat>>,
     pub pods: Pods,
     pub runtime: Arc<dyn Runtime>,
+    /// The pods that CNI plugins have attached to a network.
     pub attachments: Arc<Attachments>,
     pub services: Reflector<Service>,
     pub slices: Reflector<EndpointSlice>,
@@ -77,6 +80,7 @@ pub struct Network {
     inputs: Inputs,
     /// The observations that the components publish for each other.
     facts: Arc<Facts>,
+    /// The built-in pod network.
     bridge: Bridge,
     /// Observes the links that have the node's IPs.
     uplink: UplinkObserver,
@@ -89,10 +93,10 @@ pub struct Network {
     links_changed: Arc<Notify>,
 }
 
-/// The steps before registration, and the handles for pods.
+/// The steps before the Node is registered, and the handles with which the agent sets up pods.
 impl Network {
-    /// Subscribes to the reflectors, and becomes the only consumer of their lists of changed
-    /// objects.
+    /// Subscribes to the reflectors. Each reflector keeps a list of changed objects, which from now
+    /// on only this `Network` may consume.
     pub fn new(inputs: Inputs) -> Self {
         let rules_changed = Arc::new(Notify::new());
         inputs.services.notify(&rules_changed);
@@ -177,6 +181,7 @@ impl Network {
         Some(Component::restarting("cni-status", inputs, StatusCheck::run).auxiliary())
     }
 
+    /// Retries the CNI DELs that have failed.
     pub fn cni_deletions(&self) -> Option<Component> {
         if !self.uses_plugins() && self.inputs.attachments.is_empty() {
             return None;
@@ -188,6 +193,7 @@ impl Network {
         Some(Component::restarting("cni-deletions", inputs, Deletions::run).auxiliary())
     }
 
+    /// Checks that the packets of pods on a CNI plugin's network pass through netfilter.
     pub fn cni_datapath(&self) -> Option<Component> {
         let cni = self.cni();
         if !cni.settings.has_plugin_network() || !cni.needs_netfilter() {
@@ -218,6 +224,7 @@ impl Network {
 
 /// The components that start after the Node is registered.
 impl Network {
+    /// Receives the NetworkPolicies, and the pods that they may select, from the API server.
     pub fn policy_feed(&self) -> Component {
         let inputs = Feed {
             is_enabled: self.inputs.settings.cni.network_policy,
@@ -229,8 +236,8 @@ impl Network {
             .auxiliary()
     }
 
-    /// This component is auxiliary, because tenants write its input. While it fails, the previous
-    /// rules stay in force and new pods wait.
+    /// This component is auxiliary, because a tenant's NetworkPolicy must not make the node
+    /// NotReady. While the component fails, the previous rules stay in force and new pods wait.
     pub fn policy_rules(&self, stop: CancellationToken) -> Component {
         let inputs = PolicyRules {
             settings: self.inputs.settings.clone(),
@@ -254,12 +261,14 @@ impl Network {
             settings: self.inputs.settings.clone(),
             network: self.bridge.subscribe(),
             services: self.inputs.services.store(),
+            // The ports to which the Service rules send DNS queries.
             translated_to: self.inputs.residents.translated_to.clone(),
             health: self.inputs.health.clone(),
         };
         Component::restarting("network-readiness", inputs, Readiness::run)
     }
 
+    /// Reports the helper processes, such as the DNS server, that keep exiting.
     pub fn resident_check(&self) -> Component {
         let inputs = ResidentCheck {
             failures: self.inputs.residents.failures.clone(),
@@ -339,6 +348,7 @@ impl Network {
         Component::restarting("wireguard-paths", inputs, PathCheck::run).auxiliary()
     }
 
+    /// Saves what static pods need to get a network when the node starts without an API server.
     pub fn saved_network(&self) -> Component {
         let inputs = Saver {
             data_dir: self.inputs.settings.data_dir.clone(),
@@ -365,7 +375,8 @@ impl Network {
             .auxiliary()
     }
 
-    /// Replaces the [`crate::fake::REPLACED`] components. It must start before the Node is registered.
+    /// Stands in for the components in [`crate::fake::REPLACED`] in tests, without a kernel.
+    /// It must start before the Node is registered.
     #[cfg(any(test, feature = "test-hooks"))]
     pub fn fake(&self, open: crate::fake::Open) -> Component {
         let changed = Arc::new(Notify::new());

@@ -1,5 +1,6 @@
-//! A fake for the network components that configure the kernel, for simulations. It publishes the
-//! same pod network, health and policy revision as they would on a machine where nothing fails.
+//! Replaces, in simulations, the node's network components that configure the kernel. Like the real
+//! components on a machine where nothing fails, the fake opens the pod network, reports the network
+//! as healthy, and reports each revision of the NetworkPolicies as enforced.
 
 use std::sync::Arc;
 
@@ -17,8 +18,8 @@ use crate::settings::Settings;
 use crate::shared::bridge::Bridge;
 use crate::standalone::Standalone;
 
-/// The names of the components that the fake replaces. They configure the kernel with
-/// `pod-network: builtin`.
+/// The names of the components that the fake replaces. They configure the kernel if the node has
+/// the setting `pod-network: builtin`.
 pub const REPLACED: [&str; 7] = [
     "standalone-network",
     "network-links",
@@ -29,7 +30,7 @@ pub const REPLACED: [&str; 7] = [
     "load-balancer-announcements",
 ];
 
-/// Opens a fake pod network, when the node gets its pod CIDRs and when they change.
+/// Opens a fake pod network. It is called when the node gets its pod CIDRs, and when they change.
 pub type Open = Arc<dyn Fn(NetworkConfig) -> Result<Arc<dyn Attacher>, NetworkError> + Send + Sync>;
 
 pub fn no_interfaces() -> BoxFuture<'static, Result<Vec<Interface>, LinkError>> {
@@ -41,7 +42,9 @@ pub(crate) struct FakeKernel {
     pub settings: Arc<Settings>,
     pub nodes: Store<Node>,
     pub changed: Arc<Notify>,
+    /// Provides the saved network settings of a node that starts without an API server.
     pub standalone: Standalone,
+    /// Hands the opened pod network to the code that starts pods.
     pub bridge: Bridge,
     pub policies: Policies,
     pub health: watch::Sender<Health>,
@@ -53,6 +56,7 @@ impl FakeKernel {
         let mut requested = self.standalone.requested.subscribe();
         let opened = self.bridge.for_pods();
         loop {
+            // The pod CIDRs of this node's Node object.
             let assigned = own_ranges(&self.settings, &self.nodes);
             let current = opened.borrow().as_ref().map(|network| network.ranges());
             // A node that starts without an API server uses the pod CIDRs that it saved earlier.
@@ -67,6 +71,7 @@ impl FakeKernel {
                 self.bridge.publish_to_pods((self.open)(config)?);
             }
             if assigned.is_some() {
+                // `None` means that there is no problem to report.
                 health::report(&self.health, Part::Network, None);
                 health::report(&self.health, Part::Reachability, None);
             }

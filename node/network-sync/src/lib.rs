@@ -1,17 +1,21 @@
 //! The node's network components, which reconcile the kernel with the cluster's objects through `caravel-network`.
 //!
 //! A *component* is a named loop that the daemon supervises. The kernel's state outlives the
-//! components: one that restarts leaves that state in place until it can replace it completely.
+//! components. A component that restarts leaves that state in place until it has enough data to
+//! replace all of it.
 //!
 //! The daemon creates one [`Network`], and starts it in this order:
 //!
-//! 1. [`Network::prepare_cni`], and then the three `cni_*` components and [`Network::standalone_network`].
-//! 2. [`Network::observe_uplink`], and then the registration of the Node. Static pods use [`Standalone`] if that takes long.
-//! 3. [`require_probe`], and then the reflectors and all other components.
+//! 1. It calls [`Network::prepare_cni`], and then starts the three `cni_*` components and
+//!    [`Network::standalone_network`].
+//! 2. It calls [`Network::observe_uplink`], and then registers the Node. If registration is slow,
+//!    static pods get their network from [`Standalone`], which needs no API server.
+//! 3. It calls [`require_probe`], which delays readiness until the network's first probe succeeds.
+//!    It then starts the reflectors and all other components.
 //!
 //! The tasks that run pods use [`OpenedNetwork`], [`Cni`], [`Policies`] and
-//! [`Network::rules_changed`]. A simulation passes `fake::no_interfaces` in step 2, and replaces
-//! the `fake::REPLACED` components with `Network::fake`.
+//! [`Network::rules_changed`]. A simulation passes `fake::no_interfaces` in step 2, and runs
+//! `Network::fake` instead of the components that `fake::REPLACED` lists.
 
 mod cni;
 mod components;

@@ -2,12 +2,12 @@
 //! VXLAN or WireGuard link, and sysctls. It runs when a Node changes, on netlink events, and
 //! periodically.
 //!
-//! A failure on this machine makes the node NotReady. A route that fails because of what another
-//! node reports is only a warning.
+//! A failure on this machine makes the node NotReady. If a route cannot be created because of
+//! another node's addresses or ranges, there is only a warning.
 //!
-//! The *uplink* is the links that have the node's IPs. A *guard* is an nftables table that protects
-//! a tunnel: for VXLAN it filters the tunnel's port, and for WireGuard it drops unencrypted pod
-//! traffic.
+//! The *uplink* is the set of network interfaces that have the node's IPs. A *guard* is an nftables
+//! table that protects a tunnel: for VXLAN it filters the tunnel's port, and for WireGuard it drops
+//! unencrypted pod traffic.
 
 pub(crate) mod desired;
 pub(crate) mod encryption;
@@ -53,8 +53,8 @@ use uplink::{Uplink, UplinkObserver, host_interfaces};
 const SETTLE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(30);
-/// A failure makes the node NotReady only after this time, so that a restart of the machine's
-/// network service does not.
+/// A failure makes the node NotReady only after this time, so that the node stays Ready during a
+/// restart of the machine's network service.
 const TOLERATED: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
@@ -71,10 +71,12 @@ pub(crate) struct LinkSync {
     pub uplink: UplinkObserver,
     /// Whether the node's IP has ever been on a local link. If not, the node may be behind NAT.
     pub had_address: Arc<AtomicBool>,
-    /// Receives the pod network once the node has a range, and again when the range changes.
+    /// This loop publishes the pod network here once the node has a pod range, and again when the
+    /// range changes.
     pub bridge: Bridge,
     /// The observations that the network components publish for each other.
     pub facts: Arc<Facts>,
+    /// Notified to make the Service rules sync again.
     pub rules_changed: Arc<Notify>,
     pub annotations: Annotations,
     pub node_events: NodeEvents,
@@ -124,7 +126,8 @@ impl LinkSync {
     }
 
     fn desired(&self) -> Option<DesiredLinks> {
-        // No pod starts before the node knows whether to encrypt.
+        // No pod may start before the node knows whether to encrypt pod traffic. That setting is an
+        // annotation of a ServiceCIDR.
         if !*self.service_cidrs_synced.borrow() {
             return None;
         }
@@ -165,9 +168,9 @@ impl Reconciler<'_> {
         let network_problem = self.repair(wanted).await.err().map(|error| {
             format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
         });
-        // The Service rules wait until it is known which node IPs must be replaced by bridge
-        // addresses for WireGuard. If that step has failed, publish an empty list, so that they are
-        // not blocked.
+        // With WireGuard, some nodes are reached at their bridge address instead of their IP. The
+        // Service rules wait for the list of those addresses. If `repair` has not published the
+        // list, publish an empty one, so that the rules are not blocked.
         let bridge_addresses = &self.inputs.facts.bridge_addresses;
         if bridge_addresses.borrow().is_none() {
             bridge_addresses.send_replace(Some(Arc::default()));
@@ -184,6 +187,7 @@ impl Reconciler<'_> {
         } else {
             self.inputs.bridge.get().is_some()
         };
+        // A recent failure is tolerated only if the pod network is already up.
         if !is_recent || !is_up {
             let was_lost = self.inputs.has_problem(Part::Address);
             if address_problem.is_some() && !was_lost {
@@ -199,6 +203,8 @@ impl Reconciler<'_> {
     async fn repair(&mut self, wanted: &DesiredLinks) -> Result<(), NetworkError> {
         let settings = &self.inputs.settings;
         let ranges = wanted.ranges;
+        // A *site* is a node's IPs and the network segments that it is attached to. A site without
+        // segments stands for a node without VXLAN.
         let mut site = self.uplink.site.clone();
         site.segments.take_if(|_| settings.tunnels == Some(false));
         let own = PeerNode {
@@ -207,14 +213,15 @@ impl Reconciler<'_> {
             site,
             wireguard: None,
         };
-        let mode = wanted.encryption.as_deref();
+        let encryption_mode = wanted.encryption.as_deref();
         publish(&self.inputs.facts.pod_ranges, Some(ranges));
         if settings.has_plugin_network() {
             return Box::pin(self.repair_under_plugin(wanted, &own)).await;
         }
+        // If WireGuard is on, this is the node's key and the plan for its peers.
         let encrypted = self
             .encryption
-            .plan(self.inputs, mode, &own, &wanted.peers)
+            .plan(self.inputs, encryption_mode, &own, &wanted.peers)
             .await?;
         let plan = match &encrypted {
             Some((_, encrypted)) => encrypted.routes.clone(),
@@ -223,6 +230,7 @@ impl Reconciler<'_> {
         let next_hops = Arc::new(plan.routes.iter().map(|route| route.via).collect());
         publish(&self.inputs.facts.next_hops, next_hops);
         let own_tunnel = self.uplink.tunnel.as_ref();
+        // `remotes` are the far ends of the routes that use VXLAN.
         let is_tunnelled = !plan.remotes.is_empty();
         let mtu = match encrypted {
             Some(_) => self.uplink.encrypted_pod_mtu(settings.mtu),
@@ -247,6 +255,7 @@ impl Reconciler<'_> {
         network.repair(&pods, mtu).await?;
         let rules = tunnel::guard(own_tunnel, &plan.remotes, &settings.bridge);
         let guard_error = self.guard.apply(rules, is_tunnelled).await.err();
+        // Both branches return the changes that the kernel refused.
         let refused = match &encrypted {
             Some((key, plan)) => {
                 self.encryption
@@ -298,12 +307,15 @@ impl Reconciler<'_> {
             _ => Encryption::was_on(&inputs.settings),
         };
         if !is_encrypted {
+            // Planning with the mode `none` switches WireGuard off.
             self.encryption.plan(inputs, Some("none"), own, &[]).await?;
         }
         publish(
             &inputs.facts.next_hops,
             Arc::new(wanted.source_addresses.clone()),
         );
+        // DNS can be served only if the plugin has given this host the first address (the gateway)
+        // of each pod range.
         let has_gateways = plugin_host::has_gateways(wanted.ranges, &self.uplink);
         if publish(
             &inputs.facts.gateway_ranges,
@@ -330,14 +342,15 @@ impl Reconciler<'_> {
             .await;
     }
 
+    /// Returns a message if the node's IP should be on a local interface, but is not.
     fn address_problem(&self, wanted: &DesiredLinks) -> Option<String> {
         let address = self.inputs.settings.node_ip;
         let links = &self.uplink.interfaces;
         let is_local =
             address.is_loopback() || links.is_empty() || links.iter().any(|link| link.has(address));
         let had_address = self.inputs.had_address.fetch_or(is_local, Relaxed);
-        // If a peer is on a local segment, there is no NAT between them, so the node's IP must be
-        // local.
+        // If a peer is on a local network segment, there is no NAT between that peer and this node,
+        // so the node's IP must be local.
         let mut peers = wanted.peers.iter().flat_map(|peer| &peer.site.addresses);
         let is_needed =
             had_address || peers.any(|peer| links.iter().any(|link| link.is_neighbour_of(*peer)));

@@ -3,7 +3,7 @@
 //!
 //! The failure detector works in *rounds* of 250 ms, in each of which it pings a few peers. A
 //! *hint* is a message from a peer that a third node has stopped answering, and makes this node
-//! probe it too.
+//! probe the third node too.
 
 mod report;
 
@@ -58,6 +58,7 @@ pub(crate) struct PeerProbes {
     pub settings: Arc<Settings>,
     pub nodes: Store<Node>,
     pub nodes_changed: Arc<Notify>,
+    /// The observations that the node's network components share with each other.
     pub facts: Arc<Facts>,
     pub rules_changed: Arc<Notify>,
     pub node_events: NodeEvents,
@@ -120,16 +121,16 @@ impl PeerProbes {
             for from in answers.into_iter().chain(tcp.answers()) {
                 detector.answered(from);
             }
-            // The Service proxy reports unreachable nodes whose pods still exchange packets with
-            // this one. They no longer count as unreachable.
+            // The Service proxy reports the unreachable nodes whose pods still exchange packets
+            // with this node. Those nodes no longer count as unreachable.
             for node in std::mem::take(&mut *self.facts.alive_nodes.lock()) {
                 if let Some(address) = addresses.get(&node) {
                     tracing::info!(%node, "a node misses its probes, but its pods respond");
                     detector.contradicted(*address);
                 }
             }
-            // Skip the round if answers may have been dropped in a flood, or healthy peers would be
-            // suspected.
+            // Skip the round if answers may have been dropped in a flood of packets. Otherwise
+            // healthy peers would be suspected.
             if is_complete {
                 let messages = detector.round();
                 tcp.send(&messages);
@@ -153,9 +154,10 @@ impl PeerProbes {
                     }
                 }
             }
+            // Warn about Ready nodes that have not answered for a long time.
             let silent = || self.silent_ready_nodes(&detector, &addresses);
-            if let Some(lasting) = report.update(silent, Instant::now()) {
-                warnings.set(&self.node_events, report::REASON, lasting);
+            if let Some(problems) = report.update(silent, Instant::now()) {
+                warnings.set(&self.node_events, report::REASON, problems);
             }
             let next_round = Instant::now() + ROUND;
             while Instant::now() < next_round
@@ -175,6 +177,8 @@ impl PeerProbes {
         detector: &Detector,
         addresses: &Addresses,
     ) -> BTreeMap<String, Silence> {
+        // Services avoid an unreachable node. A blocked node does not answer either, but is still
+        // used, because a firewall seems to drop the probes.
         let avoided = detector.unreachable().map(|ip| (ip, Silence::Avoided));
         let blocked = detector.blocked().map(|ip| (ip, Silence::Blocked));
         let silent = BTreeMap::from_iter(avoided.chain(blocked));
@@ -195,7 +199,8 @@ impl PeerProbes {
     }
 
     /// Returns the address of each node's pod bridge, so that probes take the path of pod traffic.
-    /// A CNI plugin's network may have none, so internal IPs are used there.
+    /// A CNI plugin's network may have no bridge, so the nodes' internal IPs are used with a
+    /// plugin.
     fn addresses(&self) -> Addresses {
         if self.settings.disable_peer_probes {
             return Addresses::new();
@@ -218,6 +223,7 @@ impl PeerProbes {
         blocking(|| self.nodes.state().into_iter().filter_map(named).collect())
     }
 
+    /// Passes the unreachable nodes' names to the Service rules, and saves them in `FILE`.
     fn publish(&self, names: BTreeSet<String>) -> Result<(), ProbeError> {
         let old = self.facts.unreachable_nodes.borrow().clone();
         for node in names.difference(&old) {
@@ -263,7 +269,7 @@ fn save(directory: &Path, names: &BTreeSet<String>) -> io::Result<()> {
         .create(directory)?;
     let mut new = Replacement::new(directory.join(FILE), 0o644)?;
     new.write_all(&serde_json::to_vec(names)?)?;
-    // The proxy must be able to read it under any umask.
+    // The proxy must be able to read the file, whatever this process's umask is.
     new.file().set_permissions(Permissions::from_mode(0o644))?;
     new.commit_unflushed()
 }

@@ -38,7 +38,8 @@ pub enum CoverError {
     Conntrack { ip: IpAddr, source: io::Error },
 }
 
-/// The policies that the node has received, and those that are in force. Both outlive a restart of their component.
+/// The policies that the node has received, and those that are in force. Both survive a restart of
+/// the tasks that receive and load them.
 #[derive(Clone)]
 pub struct Policies {
     connectivity: Connectivity,
@@ -51,8 +52,8 @@ pub struct Policies {
 pub(crate) struct Received {
     /// `None` until the first stream has delivered a complete snapshot.
     pub objects: Option<Arc<Objects>>,
-    /// Every policy up to this revision is in `objects`. It is `u64::MAX`, so that no pod waits, if
-    /// NetworkPolicy is disabled on this node or unknown to the API server's release.
+    /// Every policy up to this revision is in `objects`. If NetworkPolicy is disabled on this node,
+    /// or the API server is too old to send policies, this is `u64::MAX`, so that no pod waits.
     pub revision: u64,
 }
 
@@ -91,8 +92,9 @@ impl Policies {
         self.changed.notify_one();
     }
 
-    /// Waits until every policy that is older than the pod applies to it, and removes old conntrack
-    /// entries of its IPs. Call it after the pod has its IP and before any container starts.
+    /// Waits until every policy that is older than the pod is enforced for the pod, and removes old
+    /// conntrack entries of the pod's IPs. Call this after the pod has its IP and before any
+    /// container starts.
     pub async fn cover(&self, pod: &Pod, attached: Attached) -> Result<(), CoverError> {
         if self.connectivity.is_standalone() {
             // A standalone node, which runs without an API server, starts only pods in namespaces

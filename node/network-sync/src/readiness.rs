@@ -1,10 +1,10 @@
 //! Keeps the host's firewall open for pods, and makes the node NotReady while a pod could not reach
 //! DNS, the API or other pods.
 //!
-//! The full probe, from temporary network namespaces that are attached to the bridge like pods,
-//! runs at startup, after a firewall change, and repeatedly while it fails. In between, the host
-//! only queries its DNS server. No check needs an API server, so an outage or a partition does not
-//! affect the result.
+//! The full *probe* connects from temporary network namespaces that are attached to the bridge like
+//! pods. It runs at startup, after a firewall change, and repeatedly while it fails. Between
+//! probes, the host only queries its DNS server. No check needs an API server, so an outage or a
+//! partition does not affect the result.
 
 pub(crate) mod residents;
 mod verdict;
@@ -40,23 +40,24 @@ const PROBE_PERIOD: Duration = Duration::from_secs(1800);
 /// The delay after a notification, because a firewall makes many changes when it starts.
 const SETTLE: Duration = Duration::from_secs(1);
 /// The back-off after a failed probe. Its first delay is short, because at startup the DNS server
-/// may be about to listen.
+/// may not be listening yet.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
-/// Keeps a Node that is not Ready yet in that state until its first probe succeeds. A Node that is
+/// If the Node is not Ready yet, keeps it NotReady until its first probe succeeds. A Node that is
 /// already Ready has only restarted its daemon, and stays Ready.
 pub fn require_probe(health: &watch::Sender<Health>, registered: &Node) {
     if !caravel_net::node::is_ready(registered) {
         health.send_modify(|health| {
             health.problems.insert(
                 Part::Reachability,
+                // The constant continues the sentence with "have not been reached ... yet".
                 format!("cluster DNS and the API {UNCHECKED}"),
             );
         });
     }
 }
 
-/// Counts consecutive failures.
+/// Counts consecutive failures. It holds the time of the first failure, and their number.
 #[derive(Default)]
 struct Streak(Option<(Instant, u32)>);
 
@@ -77,12 +78,14 @@ struct Failures {
     /// They are counted separately, so that timeouts on an overloaded machine are not blamed on the
     /// firewall.
     blocked: Streak,
+    /// The warning that is shown instead of NotReady if `allow-blocked-pods` is set.
     notice: Option<Warning>,
 }
 
 #[derive(Clone)]
 pub(crate) struct Readiness {
     pub settings: Arc<Settings>,
+    /// The built-in pod network, which is `None` until its bridge is set up.
     pub network: KernelNetwork,
     pub services: Store<Service>,
     /// The ports to which the Service rules send DNS queries. It is `None` until those rules are
@@ -104,8 +107,8 @@ impl Readiness {
             if netlink.drain() || has_changed {
                 probed_at = None;
             }
-            // Probes need the Service rules, and so an API server. Keep the firewall open while
-            // waiting.
+            // Probes need the nftables rules for Services, whose first version needs an API server.
+            // While waiting for those rules, keep reapplying the firewall rules.
             tokio::select! {
                 biased;
                 () = self.until_configured() => {}
@@ -116,6 +119,7 @@ impl Readiness {
                 }
             }
 
+            // The supervisor reports this loop as stalled if the guard is held for too long.
             let stall_guard = busy();
             let targets = self.targets();
             let is_fresh = probed_at.is_some_and(|at| at.elapsed() < PROBE_PERIOD);
@@ -140,7 +144,8 @@ impl Readiness {
         }
     }
 
-    /// Adds the node's rules to iptables. Returns whether its output, a listing or an error, differs from `last_output`.
+    /// Adds the node's rules to iptables. Returns whether the outcome differs from `last_output`.
+    /// The outcome is a listing of the iptables rules, or an error message.
     async fn open_firewall(&self, last_output: &mut Option<String>) -> bool {
         let _stall_guard = busy();
         let needs = self.settings.firewall_needs();
@@ -162,7 +167,8 @@ impl Readiness {
     async fn until_configured(&mut self) {
         let mut translated_to = self.translated_to.subscribe();
         drop(translated_to.wait_for(Option::is_some).await);
-        // On a plugin's network only the host is probed.
+        // With a CNI plugin there is no bridge to wait for, and the probe connects only from the
+        // host.
         if !self.settings.has_plugin_network() {
             drop(self.network.wait_for(Option::is_some).await);
         }
@@ -192,6 +198,7 @@ impl Readiness {
             };
             match direct.reach().await {
                 ProbeResults::ALL => Ok(()),
+                // Even the host itself gets no response from some target.
                 reached => Err(Fault::Silent(reached)),
             }
         };
@@ -201,8 +208,8 @@ impl Readiness {
         };
         match network.probe(targets).await {
             Ok(None | Some(ProbeResults::ALL)) => Ok(()),
-            // The host is probed again, because the DNS server or the load balancer may have exited
-            // meanwhile, which is not the firewall's fault.
+            // Repeat the probe from the host, because the DNS server or the load balancer may have
+            // exited meanwhile, which is not the firewall's fault.
             Ok(Some(reached)) => from_host().await.and(Err(Fault::Blocked(reached))),
             Err(error) => Err(Fault::NoProbe(error)),
         }
@@ -210,6 +217,7 @@ impl Readiness {
 
     async fn report(&self, fault: &Fault, notice: &mut Option<Warning>) {
         let needs = self.settings.firewall_needs();
+        // Find the commands that would open the netfilter hooks at which pods are blocked.
         let hooks = fault.hooks();
         let commands = spawn_blocking(move || firewall::remedy(&needs, &hooks)).await;
         let mut problem = Some(fault.message(&commands));

@@ -30,16 +30,19 @@ pub struct CniConfig {
     pub dns: bool,
 }
 
-/// The network's settings. Each field has the name and the meaning of a field of the agent's
-/// `NodeConfig`.
+/// The network's settings, which are copied from the node agent's `NodeConfig`.
 #[derive(Clone, Debug)]
 pub struct Settings {
+    /// The node's name.
     pub name: String,
     pub node_ip: IpAddr,
+    /// The node's address in the other IP family, in a dual-stack cluster.
     pub second_ip: Option<IpAddr>,
+    /// The address of the node's HTTPS server (the kubelet API).
     pub listen: SocketAddr,
     pub data_dir: PathBuf,
     pub run_dir: PathBuf,
+    /// The path of the `caravel` executable.
     pub program: PathBuf,
     pub cluster_domain: String,
     pub cluster_cidr: Cidrs,
@@ -51,9 +54,10 @@ pub struct Settings {
     pub mtu: u32,
     pub vxlan_port: u16,
     pub wireguard_port: u16,
-    /// `Some(true)` uses VXLAN to all nodes and `Some(false)` to none. `None` decides for each
-    /// peer.
+    /// `Some(true)` tunnels traffic to all other nodes through VXLAN, and `Some(false)` never does.
+    /// With `None`, the node decides separately for each other node.
     pub tunnels: Option<bool>,
+    /// Whether the node stays Ready if a host firewall blocks pod traffic.
     pub allow_blocked_pods: bool,
     pub disable_peer_probes: bool,
 }
@@ -69,6 +73,8 @@ impl Settings {
         if self.cni.services || !self.cni.dns {
             self.cluster_dns
         } else {
+            // A plugin that implements Services would intercept the cluster IP, so pods reach the
+            // node's DNS server at a second address.
             caravel_network::plugin::dns_alias(self.cluster_dns)
         }
     }
@@ -90,7 +96,8 @@ impl Settings {
         self.wireguard_dir().join(WIREGUARD_KEY_FILE)
     }
 
-    /// The configuration of `caravel wireguard`, which runs while this file exists.
+    /// The configuration file of the process `caravel wireguard`. That process runs while the file
+    /// exists.
     pub fn wireguard_config_file(&self) -> PathBuf {
         self.run_dir.join("wireguard.json")
     }
@@ -100,7 +107,7 @@ impl Settings {
     }
 
     /// The file that tells the Ingress proxy which node IPs are not routed through WireGuard, and
-    /// which address to use instead. It exists while WireGuard is on.
+    /// which address to use instead. The file exists while WireGuard is on.
     pub fn bridge_addresses_file(&self) -> PathBuf {
         self.run_dir.join("bridge-addresses.json")
     }

@@ -1,7 +1,8 @@
-//! Sets up the pod network of a *standalone* node: one that starts without an API server, and uses
-//! what it saved while it had one (ADR 53).
+//! Sets up the pod network of a *standalone* node: a node that starts without an API server, and
+//! uses the network settings that it saved while it was connected (ADR 53).
 //!
-//! It never replaces the routes or rules of the previous daemon, whose pods may still be running.
+//! This code never replaces the routes or rules from the daemon's previous run, whose pods may
+//! still be running.
 
 pub(crate) mod saved;
 
@@ -26,7 +27,8 @@ use crate::shared::bridge::Bridge;
 use saved::{InvalidCidrs, SavedNetwork};
 
 const RETRY: Duration = Duration::from_secs(10);
-/// The delay before a sync, because a pod publishes its address just after it requests new rules.
+/// The delay between a pod's request for new rules and the sync. The pod publishes its address only
+/// just after the request.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
@@ -47,9 +49,9 @@ pub struct Standalone {
     connectivity: Connectivity,
     pub(crate) requested: watch::Sender<Option<SavedNetwork>>,
     /// `StandaloneNetwork` holds this lock while it may change the kernel. The value says whether
-    /// it manages the Service rules, which it does only if the kernel had none when it first
-    /// started. The value is kept here because after a restart of that loop, its own rules would
-    /// look like the previous daemon's.
+    /// `StandaloneNetwork` manages the Service rules, which is so only if the kernel had no such
+    /// rules at first. The value must outlive a restart of `StandaloneNetwork::run`, which would
+    /// otherwise mistake its own rules for those of the daemon's previous run.
     owns_rules: Arc<Mutex<Option<bool>>>,
 }
 
@@ -78,6 +80,7 @@ pub(crate) struct StandaloneNetwork {
     pub standalone: Standalone,
     pub bridge: Bridge,
     pub uplink: UplinkObserver,
+    /// The Service rules that need no API server, such as masquerading and host ports.
     pub local: LocalRules,
     pub rules_changed: Arc<Notify>,
 }
@@ -91,6 +94,7 @@ impl StandaloneNetwork {
         };
         let mut lock = self.standalone.owns_rules.lock().await;
         let mut proxy = ServiceProxy::new(Nft);
+        // `check` returns whether Caravel's nftables tables already exist.
         let owns_rules = *lock.get_or_insert_with(|| {
             matches!(
                 blocking(|| proxy.check(self.settings.cluster_cidr)),
@@ -105,6 +109,8 @@ impl StandaloneNetwork {
             if let Err(error) = self.reconcile(&saved, encryption.as_mut(), proxy).await {
                 tracing::warn!("cannot set up the network of static pods: {error}");
             }
+            // The guard is the nftables table that blocks unencrypted pod traffic. It must be
+            // reapplied if another process changes it.
             let guard_changed = encryption
                 .as_mut()
                 .map(|encryption| encryption.guard.changed());
@@ -139,13 +145,16 @@ impl StandaloneNetwork {
         Ok(())
     }
 
-    /// Returns the MTU for pods. An existing bridge keeps its own.
+    /// Returns the MTU for pods. An existing bridge keeps its current MTU.
     fn mtu(&self) -> u32 {
         let uplink = self.uplink.last();
         let mut links = uplink.interfaces.iter();
         match links.find(|link| link.name == self.settings.bridge) {
             Some(bridge) => bridge.mtu,
-            None => uplink.pod_mtu(self.settings.mtu, false),
+            None => {
+                let is_tunnelled = false;
+                uplink.pod_mtu(self.settings.mtu, is_tunnelled)
+            }
         }
     }
 }

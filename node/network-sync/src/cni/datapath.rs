@@ -1,6 +1,9 @@
-//! Checks the *datapath* of pods on a CNI plugin's network: whether their packets pass the host's
-//! netfilter hooks. The built-in Services and NetworkPolicy apply only to packets that do, and a
-//! policy must never be silently ignored.
+//! Checks the *datapath* of pods on a CNI plugin's network: whether their packets pass through the
+//! host's netfilter hooks. The built-in Services and NetworkPolicy apply only to packets that do,
+//! and a policy must never be silently ignored.
+//!
+//! [`Cni`] runs the node's CNI plugins. `settings.cni.services` and `settings.cni.network_policy`
+//! say whether the built-in Services and NetworkPolicy are enabled.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -21,7 +24,7 @@ use super::Cni;
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Duration = Duration::from_secs(30);
-/// The common end of the error messages below.
+/// The common ending of the error messages below. "Past" means that packets bypass the rules.
 const UNENFORCEABLE: &str = "past the node's packet rules, so the built-in NetworkPolicy cannot be enforced. Set `disable-network-policy: true` on the node to leave policies to the plugin";
 
 #[derive(Debug, thiserror::Error)]
@@ -39,8 +42,9 @@ pub enum DatapathError {
 }
 
 impl Cni {
-    /// Rejects a Cilium network while the built-in NetworkPolicy is enabled. Cilium's links look
-    /// routed, but eBPF redirects their packets past netfilter.
+    /// Rejects a Cilium network while the built-in NetworkPolicy is enabled. Cilium's pod
+    /// interfaces look like ordinary routed ones, but eBPF redirects their packets around
+    /// netfilter.
     pub fn admit(&self, network: &Network) -> Result<(), DatapathError> {
         let is_cilium = network.has_plugin("cilium-cni") || network.delegates_to("cilium");
         if self.settings.has_plugin_network() && self.settings.cni.network_policy && is_cilium {
@@ -85,8 +89,8 @@ impl Cni {
     }
 }
 
-/// Warns of running pods that bypass NetworkPolicy, and keeps `br_netfilter` enabled. Such pods
-/// exist if they were connected before the built-in NetworkPolicy was enabled.
+/// Warns of running pods that bypass NetworkPolicy. Such pods exist if they were connected before
+/// the built-in NetworkPolicy was enabled. It also keeps `br_netfilter` enabled.
 #[derive(Clone)]
 pub(crate) struct DatapathCheck {
     pub cni: Cni,
@@ -99,6 +103,7 @@ impl DatapathCheck {
         let mut bypassing = self.inspect_running_pods().await;
         let mut warnings = Warnings::default();
         loop {
+            // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = busy();
             bypassing.retain(|uid| self.cni.attachments.addresses(uid).is_some());
             let mut problems = Vec::new();
@@ -125,6 +130,7 @@ impl DatapathCheck {
     async fn inspect_running_pods(&self) -> Vec<String> {
         let _stall_guard = busy();
         let cni = &self.cni;
+        // If the configured network is Cilium's, every pod on it bypasses the rules.
         let is_refused = cni.load().is_ok_and(|network| cni.admit(&network).is_err());
         let mut bypassing = Vec::new();
         for sandbox in self.runtime.sandboxes().await.unwrap_or_default() {

@@ -10,9 +10,10 @@ use caravel_supervisor::busy_for;
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
-/// The time after which one pass counts as stalled. It is long because a pass may wait for a
-/// plugin's timeout once for each deleted pod.
+/// The time after which the supervisor considers one pass of retries to be stuck. The time is long
+/// because a pass may wait for a plugin's timeout once for each deleted pod.
 const STALL_LIMIT: Duration = Duration::from_secs(3600);
+/// The most failures that are reported as warnings at one time.
 const MAX_REPORTED: usize = 4;
 
 #[derive(Clone)]

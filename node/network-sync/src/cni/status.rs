@@ -1,4 +1,8 @@
 //! Keeps the node NotReady while its CNI plugins are not ready, and runs their garbage collection.
+//!
+//! Pods use either Caravel's built-in network or a third-party plugin's network
+//! (`has_plugin_network`). `cni.attachments` records the pods that are connected through CNI, and
+//! calls the plugins.
 
 use std::io;
 use std::path::PathBuf;
@@ -29,6 +33,7 @@ enum StatusError {
     Config(#[from] ConfigError),
     #[error(transparent)]
     Plugin(#[from] CniError),
+    /// The directory of network namespaces could not be made a shared mount.
     #[error("share {directory}: {source}")]
     Share {
         directory: PathBuf,
@@ -41,8 +46,8 @@ enum StatusError {
 #[derive(Clone)]
 pub(crate) struct StatusCheck {
     pub cni: Cni,
-    /// The active warnings. `prepare` and `run` share them, so that an invalid file is reported
-    /// only once.
+    /// The active warnings about invalid CNI configuration files. `prepare` and `run` share them,
+    /// so that an invalid file is reported only once.
     pub config_warnings: Arc<Mutex<Warnings>>,
     pub node_events: NodeEvents,
     pub health: watch::Sender<Health>,
@@ -59,7 +64,8 @@ impl StatusCheck {
                 .await
                 .unwrap_or(Err(StatusError::Timeout))
         } else {
-            // The node has pods, so only its daemon has restarted. Skip the plugins' STATUS call.
+            // The node has pods, so this is only a restart of the node's daemon. Skip the plugins'
+            // STATUS call.
             self.check_config()
         };
         self.report(result.as_ref().err());
@@ -69,6 +75,7 @@ impl StatusCheck {
         let mut has_failed = false;
         let mut gc_at = Instant::now();
         loop {
+            // The supervisor reports this loop as stalled if the guard lives too long.
             let stall_guard = busy();
             let result = self.check().await;
             // Ignore a single failure, which may be caused by a file that is being written.
@@ -76,6 +83,8 @@ impl StatusCheck {
                 self.report(result.as_ref().err());
             }
             has_failed = result.is_err();
+            // `collect_garbage` returns `None` while a CNI ADD or DEL is running, and is then
+            // retried.
             if let Ok(network) = &result
                 && gc_at <= Instant::now()
                 && let Some(collected) = self.cni.attachments.collect_garbage(network).await
@@ -95,7 +104,8 @@ impl StatusCheck {
         let plugins = &settings.cni.plugins;
         let records = settings.data_dir.join(caravel_cni::DIRECTORY);
         if settings.has_plugin_network() {
-            // Remove the built-in configuration, or a plugin's installer would chain onto it.
+            // Remove the built-in configuration, or a third-party installer would append its plugin
+            // to that configuration.
             builtin::uninstall(plugins);
         } else if let Err(error) = builtin::install_plugin(plugins, &settings.program, &records) {
             tracing::warn!(%error, "other plugins cannot delegate to the built-in network");

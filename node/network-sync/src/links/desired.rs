@@ -18,11 +18,14 @@ use crate::settings::Settings;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct DesiredLinks {
+    /// This node's pod CIDRs.
     pub ranges: Cidrs,
+    /// The other nodes that have pod CIDRs.
     pub peers: Vec<PeerNode>,
     /// The cluster's pod encryption mode, or `None` if it is not set.
     pub encryption: Option<String>,
-    /// The source addresses of the other nodes' own packets, on a CNI plugin's network.
+    /// The addresses from which processes on the other nodes, such as their Ingress proxies, reach
+    /// this node's pods. The set is empty unless a CNI plugin provides the pod network.
     pub source_addresses: BTreeSet<IpAddr>,
 }
 
@@ -72,9 +75,9 @@ fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
         .iter()
         .filter(|node| node.metadata.name.as_deref() != Some(own))
         .collect();
-    // Order the nodes by when they got their pod range, so that the first keeps it in a conflict.
-    // Admission records that order as a *rank* if a new range overlaps others. Nodes of equal rank
-    // are ordered by age.
+    // If the pod ranges of two nodes overlap, the node that had its range first wins. When the API
+    // server admits an overlapping range, it records that order on the Node as a *rank*. Nodes of
+    // equal rank are ordered by age.
     others.sort_by_key(|node| {
         (
             pod_range_rank(node),
@@ -86,7 +89,9 @@ fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
         pod_ranges(node).map(|ranges| PeerNode {
             name: node.metadata.name.clone().unwrap_or_default(),
             ranges,
+            // The facts that decide how to reach the node, such as its addresses.
             site: Site::of(node),
+            // The node's WireGuard key and port, if it has published them.
             wireguard: Member::of(node),
         })
     };
@@ -98,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_recorded_rank_counts_before_a_nodes_age() {
+    fn peers_are_ordered_by_rank_and_then_by_age() {
         let stored = include_str!("../../../../tests/upgrade/pod-cidr-rank/nodes.json");
         let nodes: Vec<Node> = serde_json::from_str(stored).unwrap();
         let nodes = Vec::from_iter(nodes.into_iter().map(Arc::new));

@@ -1,13 +1,16 @@
-//! Switches WireGuard on and off, and reconciles its key, link and peers, and its *guard*: the
-//! nftables table that drops unencrypted pod traffic (ADR 66).
+//! Switches WireGuard on and off, and reconciles its key, link and peers (ADR 66). It also
+//! maintains the *guard*, an nftables table that drops unencrypted pod traffic.
 //!
 //! WireGuard is on while the node has a key. Only an explicit `none` in the cluster's setting
 //! removes the key, so no outage causes a fallback to clear text.
 //!
 //! The *holder* of a node IP is the node that has proved to own it, by answering a WireGuard ping
 //! at that address. Pods' traffic to such an IP is routed through WireGuard to its holder, and the
-//! guard drops it on any other link. The holders are saved, so that the guard covers their IPs
-//! after a reboot, before any ping is answered.
+//! guard drops that traffic on any other link. The holders are saved, so that the guard covers
+//! their IPs after a reboot, before any ping is answered.
+//!
+//! `inputs.facts` holds the values that the node's network components share. `publish` sets one of
+//! them, and returns whether it has changed.
 
 mod files;
 pub(crate) mod paths;
@@ -57,8 +60,8 @@ impl Encryption {
         blocking(|| settings.wireguard_dir().exists())
     }
 
-    /// Switches WireGuard on or off according to `mode`. If it is on, returns this node's key and
-    /// the plan for its peers.
+    /// Switches WireGuard on or off according to `mode`, the cluster's setting. If WireGuard is on,
+    /// returns this node's key and the plan for its peers.
     pub async fn plan(
         &mut self,
         inputs: &LinkSync,
@@ -70,7 +73,7 @@ impl Encryption {
         let was_on = self.key.is_some() || Self::was_on(settings);
         let is_on = self.parse_mode(&inputs.node_events, mode).unwrap_or(was_on);
         if is_on && self.key.is_none() {
-            // Block clear text before any other step, because those can fail.
+            // Block clear text before any other step, because the other steps can fail.
             self.block_clear_text(settings).await?;
         }
         if is_on {
@@ -102,8 +105,8 @@ impl Encryption {
                 encryption::plan(own, peers, settings.cluster_cidr, &self.holders),
             )
         });
-        // Tell the Service rules which node IPs are not routed through WireGuard. They use the
-        // address of that node's pod bridge instead.
+        // Tell the Service rules which node IPs are not routed through WireGuard. For each such
+        // IP, the rules use the address of that node's pod bridge instead.
         let bridges = planned
             .as_ref()
             .map(|(_, plan)| plan.bridge_addresses.clone());
@@ -154,8 +157,8 @@ impl Encryption {
         self.holders = holders;
     }
 
-    /// Removes all WireGuard state. Its directory is removed last: while that exists, WireGuard
-    /// counts as on, so a failed removal is retried.
+    /// Removes all WireGuard state. The key's directory is removed last. WireGuard counts as on
+    /// while that directory exists, so the removal is retried if an earlier step fails.
     async fn switch_off(&mut self, settings: &Settings) -> Result<(), NetworkError> {
         let ignore_missing = |result: io::Result<()>| match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -201,16 +204,18 @@ impl Encryption {
             &node_ips,
             users,
         );
+        // The flag would be false for rules that only delete the table.
+        let has_table = true;
         let applied = self
             .guard
-            .apply(rules, true)
+            .apply(rules, has_table)
             .await
             .map_err(io::Error::other);
         applied.map_err(io_error("block clear text between nodes".into()))
     }
 
-    /// Applies the guard and the routes, and writes the configuration for `caravel wireguard`.
-    /// Returns the errors of the routes that the kernel refused.
+    /// Applies the guard and the routes, and writes the configuration for the process
+    /// `caravel wireguard`. Returns the errors of the routes that the kernel refused.
     pub async fn apply(
         &mut self,
         settings: &Settings,

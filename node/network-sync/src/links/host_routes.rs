@@ -1,4 +1,6 @@
-//! Keeps Services reachable without a default route, and reports host routes that overlap the cluster's CIDRs.
+//! Adds routes for the Service CIDRs on a machine that has no default route. Without a route, the
+//! kernel would refuse a connection to a Service before DNAT sees it. This module also warns about
+//! host routes that overlap the cluster's CIDRs.
 
 use caravel_network::links::{Interface, LinkError, Links, Overlap};
 use ipnet::IpNet;
@@ -15,7 +17,8 @@ pub(super) struct HostRoutes {
 }
 
 impl HostRoutes {
-    /// Failures are only logged, because pods do not depend on these routes.
+    /// Updates the routes and the warnings. Failures are only logged, because pods do not depend on
+    /// these routes.
     pub async fn reconcile(
         &mut self,
         settings: &Settings,
@@ -43,11 +46,11 @@ async fn reconcile(
 ) -> Result<Vec<Overlap>, LinkError> {
     let links = Links::open()?;
     let mut ranges: Vec<IpNet> = facts.service_ranges.borrow().iter().copied().collect();
-    // Until the Service ranges are known, keep the previous daemon's routes.
+    // Until the Service ranges are known, keep the routes from before the daemon's restart.
     if !ranges.is_empty() {
         let is_local = |ip: &_| interfaces.iter().any(|link| link.has(*ip));
         let sources: Vec<_> = settings.node_ips().filter(is_local).collect();
-        // A plugin's network may have no bridge.
+        // With a CNI plugin there may be no bridge, so route to the link that has the node's IP.
         let uplink = interfaces.iter().find(|link| link.has(settings.node_ip));
         let link = if settings.has_plugin_network() {
             uplink.map(|link| &link.name)
@@ -69,8 +72,9 @@ async fn reconcile(
     let mut overlaps = links
         .overlaps(&ranges, interfaces, &settings.bridge)
         .await?;
-    // With `overlay: never` the administrator routes the pod ranges, so routes through a gateway
-    // into that range are expected.
+    // With `overlay: never` (`tunnels` is `Some(false)`), the administrator routes the pod CIDRs,
+    // so routes through a gateway into the cluster CIDR are expected. A directly attached network
+    // (a link's segment) is still reported.
     let is_intended = |overlap: &Overlap| {
         settings.tunnels == Some(false)
             && settings.cluster_cidr.contains(overlap.host.addr())

@@ -24,11 +24,11 @@ const CALICO_TUNNELS: [&str; 4] = [
 const FLANNEL: &str = "flannel.alpha.coreos.com/backend-type";
 
 /// Removes the remains of the built-in network, which would conflict with the plugin's ranges and
-/// routes. Pods that were attached to it are then started again.
+/// routes. Pods that were attached to the built-in network are then restarted.
 pub(super) async fn remove_builtin(settings: &Settings) -> Result<(), NetworkError> {
     let ipam_dir = settings.address_dir();
-    // Do nothing unless the built-in network was in use: the plugin's bridge may have the same
-    // name.
+    // The IPAM directory exists only if the built-in network was in use. Otherwise leave the bridge
+    // alone, because it may be the plugin's bridge with the same name.
     if !caravel_host::blocking(|| ipam_dir.exists()) {
         return Ok(());
     }
@@ -38,6 +38,8 @@ pub(super) async fn remove_builtin(settings: &Settings) -> Result<(), NetworkErr
         .map_err(|source| NetworkError::Io { doing, source })
 }
 
+/// Enables IP forwarding, and adds the DNS addresses to the host. Fails if the cluster requires pod
+/// encryption.
 pub(super) async fn reconcile(settings: &Settings, is_encrypted: bool) -> Result<(), NetworkError> {
     plugin::prepare(
         settings.cluster_cidr,
@@ -53,9 +55,9 @@ pub(super) async fn reconcile(settings: &Settings, is_encrypted: bool) -> Result
     Ok(())
 }
 
-/// Whether the host has the first address of each of its pod ranges. DNS and node ports on loopback
-/// are served through that address, which is possible only if the plugin has put it on its bridge.
-/// It may also give it to a pod, or not use it.
+/// Whether the host has the first address of each of its pod ranges. DNS, and node ports on
+/// loopback, are served through that address, which works only if the plugin has put the address on
+/// its bridge. A plugin may instead give the address to a pod, or leave it unused.
 pub(super) fn has_gateways(ranges: Cidrs, uplink: &Uplink) -> bool {
     let is_local = |range| {
         uplink

@@ -1,6 +1,6 @@
-//! Observes the *uplink*: the links that have the node's IPs, with their MTU and their *segments*,
-//! the networks that they reach without a router. Other nodes need the segments to choose between a
-//! direct route and the VXLAN tunnel.
+//! Observes the *uplink*: the links that have the node's IPs, with their MTU and their segments. A
+//! *segment* is a network that a link reaches without a router. Other nodes need the segments to
+//! choose between a direct route and the VXLAN tunnel.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 use crate::settings::Settings;
 use crate::shared::facts::{Facts, publish};
 
-/// The most addresses besides the node's IPs on which Services are served. Each one multiplies the
-/// rules of every load balancer.
+/// The most addresses besides the node's IPs on which Services are served. Each address adds rules
+/// for every LoadBalancer Service.
 const MAX_OTHER_ADDRESSES: usize = 32;
 
 #[derive(Clone, Debug)]
@@ -43,7 +43,9 @@ pub fn host_interfaces() -> BoxFuture<'static, Result<Vec<Interface>, LinkError>
 pub(crate) struct UplinkObserver {
     pub settings: Arc<Settings>,
     pub annotations: Annotations,
+    /// The observations that the network components share with each other.
     pub facts: Arc<Facts>,
+    /// Notified when the Service rules must be updated.
     pub rules_changed: Arc<Notify>,
     pub last: Arc<Mutex<Option<Arc<Uplink>>>>,
 }
@@ -70,6 +72,7 @@ impl UplinkObserver {
             uplink.mtu = last.mtu;
         }
         self.annotate(&uplink.site);
+        // `publish` stores the value, and returns whether it changed.
         if publish(
             &self.facts.other_addresses,
             uplink.other_addresses(&self.settings),
@@ -79,7 +82,7 @@ impl UplinkObserver {
         self.last.lock().insert(Arc::new(uplink)).clone()
     }
 
-    /// Returns the last observation, or an uplink without interfaces before the first.
+    /// Returns the last observation, or an uplink without interfaces if there has been none yet.
     pub fn last(&self) -> Arc<Uplink> {
         let last = self.last.lock().clone();
         last.unwrap_or_else(|| Arc::new(Uplink::of(&self.settings, Vec::new())))
@@ -89,12 +92,15 @@ impl UplinkObserver {
         let segments = Vec::from_iter(site.segments.iter().flatten().map(ToString::to_string));
         self.annotations
             .set(node::SEGMENTS, Some(segments.join(",")));
+        // `tunnels` forces VXLAN on or off. `None` leaves the choice to each pair of nodes.
         let overlay = self
             .settings
             .tunnels
             .map(|always| if always { "always" } else { "never" });
         self.annotations
             .set(node::OVERLAY, overlay.map(String::from));
+        // Unless a CNI plugin replaces the built-in network, publish whether this node serves
+        // cluster DNS.
         if !self.settings.has_plugin_network() {
             let family = Family::of(self.settings.cluster_dns).name();
             let served = self.settings.cni.dns.then(|| family.to_owned());
@@ -104,9 +110,9 @@ impl UplinkObserver {
 }
 
 impl Uplink {
-    /// Returns 127.0.0.1 and the machine's permanent addresses, except the node's IPs and those of
-    /// the cluster's own network. The node serves node ports, host ports, load balancers and
-    /// Ingresses on these as well as on its own IPs.
+    /// Returns 127.0.0.1 and the machine's permanent addresses, except the node's IPs, the DNS
+    /// addresses and addresses in the pod CIDR. The node serves node ports, host ports, load
+    /// balancers and Ingresses on the returned addresses as well as on its own IPs.
     fn other_addresses(&self, settings: &Settings) -> Vec<IpAddr> {
         let all = self
             .interfaces
@@ -129,16 +135,17 @@ impl Uplink {
                 .iter()
                 .filter(|link| settings.node_ips().any(|ip| link.has(ip)))
         };
-        let is_used = |segment: &&ipnet::IpNet| {
+        let is_of_node_family = |segment: &&ipnet::IpNet| {
             settings
                 .node_ips()
                 .any(|ip| ip.is_ipv4() == segment.addr().is_ipv4())
         };
         let mut segments: Vec<_> = own()
             .flat_map(|link| &link.segments)
-            .filter(is_used)
+            .filter(is_of_node_family)
             .copied()
             .collect();
+        // Segments that contain a node IP come first, so that they survive the truncation.
         segments.sort_by_key(|segment| {
             (
                 !settings.node_ips().any(|ip| segment.contains(&ip)),
@@ -171,7 +178,7 @@ impl Uplink {
         }
     }
 
-    /// Returns the largest MTU up to `max` that fits the link.
+    /// Returns the largest pod MTU, up to `max`, that fits the uplink.
     pub fn pod_mtu(&self, max: u32, is_tunnelled: bool) -> u32 {
         let overhead = self
             .tunnel

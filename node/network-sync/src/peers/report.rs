@@ -1,4 +1,5 @@
-//! Decides what to report about the peers that are Ready, and yet do not answer this node's probes. Pure.
+//! Decides what to report about the other nodes (*peers*) that are Ready, and yet do not answer
+//! this node's probes. This module does no I/O.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,6 +7,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 pub(super) const REASON: &str = "PeerProbesFailing";
+/// The minimum time between two updates of the report.
 const PERIOD: Duration = Duration::from_secs(2);
 /// The delay before a peer is reported. By then a dead node has become NotReady, and a new node has
 /// had time to answer, so neither is reported.
@@ -18,8 +20,8 @@ const REMEDY: &str = "check the pod network with `caravel doctor --network`, and
 pub(super) enum Silence {
     /// The peer has stopped answering, so this node's Services avoid its pods.
     Avoided,
-    /// A firewall seems to block the probes. Services still use the peer's pods, and if it dies,
-    /// the probes will not notice.
+    /// A firewall seems to block the probes. Services still use the peer's pods. If the peer dies,
+    /// the probes cannot notice, so traffic goes to its pods until its Node is NotReady.
     Blocked,
 }
 
@@ -30,7 +32,8 @@ pub(super) struct Report {
 }
 
 impl Report {
-    /// Returns the messages with their remedies, or `None` if no update is due.
+    /// Returns the messages with their remedies, or `None` if no update is due. `silent` returns
+    /// the Ready peers that currently do not answer.
     pub fn update(
         &mut self,
         silent: impl FnOnce() -> BTreeMap<String, Silence>,
@@ -40,10 +43,10 @@ impl Report {
             return None;
         }
         self.last_update = Some(now);
-        let mut lasting = silent();
+        let mut silent_peers = silent();
         self.silent_since
-            .retain(|node, _| lasting.contains_key(node));
-        lasting.retain(|node, _| {
+            .retain(|node, _| silent_peers.contains_key(node));
+        silent_peers.retain(|node, _| {
             now >= *self.silent_since.entry(node.clone()).or_insert(now) + REPORT_AFTER
         });
         let effects = [
@@ -55,7 +58,7 @@ impl Report {
         ];
         let mut messages = Vec::new();
         for (kind, effect) in effects {
-            let nodes = lasting.iter().filter(|(_, silence)| **silence == kind);
+            let nodes = silent_peers.iter().filter(|(_, silence)| **silence == kind);
             let mut names = Vec::from_iter(nodes.map(|(name, _)| name.as_str()));
             if names.len() > MAX_NAMES {
                 names.truncate(MAX_NAMES);
@@ -79,7 +82,8 @@ mod tests {
 
     #[test]
     fn a_ready_peer_is_reported_after_a_minute_of_silence() {
-        // Columns: the second, the peer's state, and the end of the expected message.
+        // Columns: the time in seconds, the state of the peer `two`, and the end of the expected
+        // message.
         #[rustfmt::skip] // a table
         let steps = [
             (0, Some(Avoided), ""),

@@ -1,6 +1,9 @@
 //! Receives the API server's stream of NetworkPolicies, and of the namespaces and pods that they
 //! may select. Updates arrive in batches that each end with `Update::Synced`, and the first batch
 //! is a full snapshot. The last state is kept while no server responds.
+//!
+//! The state is stored in `Policies::received` with its revision. A new pod waits until the node's
+//! rules cover a recent enough revision, so the revision `u64::MAX` means that no pod waits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +40,7 @@ enum StreamError {
 }
 
 impl StreamError {
-    fn is_refused(&self) -> bool {
+    fn is_forbidden_or_not_found(&self) -> bool {
         matches!(self, Self::Api(error) if matches!(code(error), Some(403 | 404)))
     }
 }
@@ -54,7 +57,7 @@ impl Feed {
     /// Returns only if policies are disabled.
     pub async fn run(self) {
         if !self.is_enabled {
-            // An empty set removes the rules of an earlier configuration.
+            // An empty snapshot removes any rules that remain from when policies were enabled.
             return self.apply(Vec::new(), true, u64::MAX);
         }
         loop {
@@ -62,9 +65,9 @@ impl Feed {
                 tokio::time::sleep(RESUME).await;
                 continue;
             };
-            // Call `lacks_policies` first, whatever the error is: if this server is down, that
-            // request makes the client fail over to another.
-            if lacks_policies(&self.api).await && error.is_refused() {
+            // Call `lacks_policies` first, whatever the error is. If this server is down, the
+            // failure of that request makes the client fail over to another server.
+            if lacks_policies(&self.api).await && error.is_forbidden_or_not_found() {
                 // The server's release has no NetworkPolicy. If no server has sent any policies
                 // either, let pods start without them.
                 if self.policies.received.lock().objects.is_none() {
@@ -94,6 +97,7 @@ impl Feed {
         let mut is_first = true;
         let mut bytes = 0;
         while let Some(line) = tokio::time::timeout(HEARTBEAT * 3, lines.next()).await? {
+            // The supervisor reports a stall if this guard is held for too long.
             let _stall_guard = caravel_supervisor::busy();
             let line = line?;
             bytes += line.len();
@@ -145,8 +149,8 @@ impl Feed {
     }
 }
 
-/// Decodes a policy. An invalid one becomes a deny-all policy for its namespace, so that it does
-/// not block the other namespaces.
+/// Decodes a policy. An invalid policy becomes a deny-all policy for its namespace, instead of an
+/// error that would stop the updates for all namespaces.
 fn decode(key: &str, json: &str) -> NetworkPolicy {
     caravel_codec::from_slice(json.as_bytes()).unwrap_or_else(|error| {
         tracing::warn!(policy = key, %error, "invalid NetworkPolicy: denying all traffic of its namespace");

@@ -1,11 +1,12 @@
-//! Reconciles the NetworkPolicy rules, and publishes which pods they *cover*: those whose IP and
-//! policies are in the kernel's rules. A new pod starts only once it is covered.
+//! Reconciles the nftables rules that enforce NetworkPolicies on this node, and publishes which
+//! pods are covered. A pod is *covered* when its IP and its policies are in the kernel's rules. A
+//! new pod starts only once it is covered.
 //!
 //! The kernel's previous rules stay in force until the policies and all pods of the node are known.
 //!
-//! Each sync recompiles at most one namespace with policies, and those that still wait are *stale*.
-//! A policy that exceeds its namespace's *budget*, the limit on the cost of its rules, allows no
-//! traffic.
+//! Each sync compiles the policies of at most one namespace. A namespace whose changes wait for a
+//! later sync is *stale*. Each namespace has a *budget*, which limits the cost of its rules. A
+//! policy that does not fit into the budget allows no traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -35,8 +36,8 @@ use crate::shared::bridge::KernelNetwork;
 use crate::shared::netlink::Subscription;
 use crate::shared::warnings::{Declined, NodeEvents, Warnings};
 
-/// The pause after another process has changed the tables. It limits the rate at which that process
-/// can make the node rebuild them.
+/// The pause after another process has changed the nftables tables. The pause limits how often that
+/// process can make the node rebuild the tables.
 const SETTLE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_secs(60);
@@ -44,18 +45,22 @@ const PERIOD: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub(crate) struct PolicyRules {
     pub settings: Arc<Settings>,
+    /// The policies that the node has received, and the place where this loop publishes which of
+    /// them are in force.
     pub policies: Policies,
     pub pods: Pods,
+    /// The pod addresses that a CNI plugin has assigned, if one is used.
     pub attachments: Arc<Attachments>,
+    /// The built-in pod network, once it is set up.
     pub network: KernelNetwork,
-    /// The source addresses of the other nodes' own packets, such as those of their Ingress
-    /// proxies.
+    /// The addresses of the other nodes, as this node's pods see them. Host processes on those
+    /// nodes, such as the Ingress proxies, connect from these addresses.
     pub next_hops: watch::Receiver<Arc<BTreeSet<IpAddr>>>,
     pub services: Store<Service>,
     pub slices: Store<EndpointSlice>,
     pub events: Events,
-    /// Stops the loop between reconciles, so that a late transaction cannot overwrite the next
-    /// daemon's.
+    /// Stops the loop between reconciles, and never during one. An nftables transaction that was
+    /// still running could otherwise overwrite the rules that the restarted daemon has written.
     pub stop: CancellationToken,
 }
 
@@ -64,13 +69,15 @@ impl PolicyRules {
         let netlink = Subscription::new(Monitor::policies());
         let mut enforcer = Enforcer::new(Nft);
         let mut warnings = Warnings::default();
-        let mut declined = Declined::default();
+        let mut budget_warning = Declined::default();
         let mut timer = tokio::time::interval(PERIOD);
         let mut applied: Option<(Arc<Objects>, Machine)> = None;
         let mut reported = BTreeSet::new();
         loop {
+            // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = busy();
             let Received { objects, revision } = self.policies.received.lock().clone();
+            // `drain` returns true if another process has changed the tables.
             if netlink.drain() {
                 enforcer.invalidate();
                 applied = None;
@@ -88,6 +95,7 @@ impl PolicyRules {
                 if let Some(objects) = objects.filter(|objects| !is_applied(objects)) {
                     let result;
                     (enforcer, result) = sync(enforcer, objects.clone(), machine.clone()).await;
+                    // `Ok(true)` means that the sync has changed the tables.
                     if matches!(result, Ok(true)) {
                         // Discard the notifications of the node's own changes.
                         netlink.drain();
@@ -100,7 +108,7 @@ impl PolicyRules {
                             format!("NetworkPolicy {key} exceeds its namespace's budget, and allows nothing")
                         });
                         let remedy = "simplify the NetworkPolicies of that namespace";
-                        declined.set(first, over_budget.len(), remedy);
+                        budget_warning.set(first, over_budget.len(), remedy);
                         reported = over_budget;
                     }
                     let is_complete = error.is_none() && enforcer.stale().is_empty();
@@ -180,8 +188,8 @@ impl PolicyRules {
         Some(machine)
     }
 
-    /// Returns the addresses by which a policy may allow the API: the cluster IP of
-    /// `default/kubernetes`, and its endpoints.
+    /// Returns the cluster IP and the endpoints of the Service `default/kubernetes`. A policy that
+    /// allows one of these addresses allows traffic to the API servers.
     fn api_aliases(&self) -> Vec<SocketAddr> {
         let service = self
             .services
@@ -235,6 +243,8 @@ async fn sync(
     .await
 }
 
+/// Detects tables that were deleted without a notification, and lets the next sync retry the
+/// namespaces that are over budget.
 async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
     let _stall_guard = busy();
     spawn_blocking(move || {
@@ -244,8 +254,8 @@ async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
     .await
 }
 
-/// Returns each pod's IP and the revision up to which policies apply to it. The pods of a stale
-/// namespace keep their previous entry, if they have one.
+/// Maps each pod's UID to its IP and to the revision of the policies that are in force for the pod.
+/// A pod of a stale namespace keeps its entry from `before`, or is left out if it has none.
 fn covered(
     machine: &Machine,
     stale: &BTreeSet<&str>,

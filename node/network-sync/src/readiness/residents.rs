@@ -1,5 +1,6 @@
-//! Makes the node NotReady while a *resident*, one of the processes that outlive the daemon, keeps
-//! exiting. Pods work without the Ingress proxy, so its failure is only a warning.
+//! Makes the node NotReady while a resident keeps exiting. A *resident* is a process that outlives
+//! the node daemon, such as the DNS server. The Ingress proxy is a resident too, but pods work
+//! without it, so its failure only causes a warning.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +12,7 @@ use crate::shared::warnings::{NodeEvents, Warnings};
 
 #[derive(Clone)]
 pub(crate) struct ResidentCheck {
+    /// The error of each resident that keeps exiting, by its `caravel` subcommand.
     pub failures: watch::Sender<BTreeMap<&'static str, String>>,
     pub health: watch::Sender<Health>,
     pub node_events: NodeEvents,

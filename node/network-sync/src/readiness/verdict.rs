@@ -1,8 +1,9 @@
 //! Decides whether a failed self-test of the pod network makes the node NotReady. The test probes
-//! cluster DNS and the API load balancer, from the host and from a stand-in for a pod. Pure.
+//! cluster DNS and the API load balancer, from the host and from a network namespace that imitates
+//! a pod. This module does no I/O.
 //!
-//! A fault counts only if it repeats. A fault that mere overload could cause must also last much
-//! longer than a firewall block, which overload cannot explain.
+//! A fault counts only if it repeats. A block by a firewall counts after a short time. The other
+//! faults could be caused by mere overload, so they must last much longer.
 
 use std::time::Duration;
 
@@ -42,7 +43,8 @@ impl Fault {
             .collect()
     }
 
-    /// Describes the fault. `commands` are those that would open the firewall at [`Self::hooks`].
+    /// Describes the fault. `commands` are the shell commands that would open the firewall at
+    /// [`Self::hooks`].
     pub fn message(&self, commands: &str) -> String {
         match self {
             Self::Silent(reached) => format!(
@@ -60,6 +62,8 @@ impl Fault {
     }
 }
 
+/// Lists the targets that the probe did not reach. `neighbour` says whether one pod reached
+/// another.
 fn missing(reached: ProbeResults, api_name: &str) -> String {
     let all = [
         (reached.dns, "cluster DNS"),
@@ -85,7 +89,8 @@ mod tests {
         for (fault, failures, seconds, expected) in [
             (Fault::Blocked(reached), 3, 10, true),
             (Fault::Blocked(reached), 20, 9, false),
-            // A daemon that was paused has seen one failure, however long ago.
+            // A long duration is not enough, because the daemon may have been paused between two
+            // failures.
             (Fault::Blocked(reached), 2, 600, false),
             (Fault::Silent(reached), 50, 59, false),
             (Fault::Silent(reached), 9, 600, false),

@@ -30,15 +30,17 @@ use crate::settings::Settings;
 use crate::shared::api_servers::api_endpoints;
 
 const PERIOD: Duration = Duration::from_millis(500);
-/// The timeout of the check whether the node is cut off. It is long enough for the kernel to
-/// retransmit one lost SYN.
+/// The timeout of the probes that show whether the node is cut off. It is long enough for the
+/// kernel to retransmit one lost SYN.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
-/// The check connects to at most this many other nodes, and to as many API servers.
+/// At most this many other nodes are probed, and at most this many API servers.
 const MAX_PROBED: usize = 3;
 
-/// Returns the pool addresses that this node can serve. Normally an address is announced on the
-/// link whose network contains it. If no node has such a link, the address is paired with the
-/// node's IP, and is announced on the link that has that IP.
+/// Returns the pool addresses that this node can serve, each with an optional fallback.
+///
+/// Normally an address is announced on the link whose subnet contains it, and has no fallback. If
+/// no node has such a link, the fallback is this node's IP, and the address is announced on the
+/// link that has this IP.
 pub(super) fn candidates(
     catalog: &Catalog,
     nodes: &Store<Node>,
@@ -49,6 +51,8 @@ pub(super) fn candidates(
         .balancers()
         .filter(|(service, _)| Mode::of(service) == Some(Mode::Pool))
     {
+        // With `externalTrafficPolicy: Local`, only a node that has an endpoint can serve the
+        // Service.
         let serves = |address: &IpAddr| {
             let family = Family::of(*address);
             settings.cluster_cidr.of(family).is_some()
@@ -70,6 +74,7 @@ pub(super) fn candidates(
     {
         return BTreeMap::new();
     }
+    // A node's segments are the subnets of its links.
     let segments: BTreeSet<_> = nodes
         .iter()
         .filter_map(|node| node::segments(node))
@@ -111,30 +116,32 @@ impl Announcer {
 
     async fn update_fitness(&self, owned: &watch::Sender<BTreeSet<IpAddr>>) -> Infallible {
         let mut is_isolated = false;
-        let mut logged = BTreeSet::new();
+        let mut announced = BTreeSet::new();
         let mut changes = self.announcements.subscribe();
         loop {
-            if logged.is_empty() {
+            if announced.is_empty() {
                 let _ = changes
                     .wait_for(|wanted| !wanted.addresses.is_empty())
                     .await;
             }
+            // While this guard lives, the supervisor times the iteration, to detect a stalled loop.
             let stall_guard = busy();
             let current = owned.borrow().clone();
-            for address in current.difference(&logged) {
+            for address in current.difference(&announced) {
                 tracing::info!(%address, "announcing a load balancer address");
             }
-            for address in logged.difference(&current) {
+            for address in announced.difference(&current) {
                 tracing::info!(%address, "no longer announcing a load balancer address");
             }
-            logged = current;
-            if is_isolated || !logged.is_empty() {
+            announced = current;
+            if is_isolated || !announced.is_empty() {
                 let targets = probe_targets(&self.node, &self.nodes, &self.slices);
                 is_isolated = !reaches_any(targets).await;
             }
             let fitness = if is_isolated || !self.health.borrow().is_ready() {
                 Fitness::Poor
             } else {
+                // Otherwise the fitness depends on whether the node's Lease renewals succeed.
                 self.heartbeat.lock().fitness(Instant::now())
             };
             self.announcements.send_if_modified(|wanted| {
@@ -146,7 +153,7 @@ impl Announcer {
     }
 }
 
-/// Selects a few other nodes and API servers, which show whether this node is cut off.
+/// Selects a few other nodes and API servers to probe. `own` is this node's name.
 fn probe_targets(own: &str, nodes: &Store<Node>, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
     let kubelet = |node: &Arc<Node>| {
         let port = node
@@ -162,15 +169,15 @@ fn probe_targets(own: &str, nodes: &Store<Node>, slices: &Store<EndpointSlice>) 
             port.try_into().ok()?,
         ))
     };
-    let (here, others): (Vec<_>, Vec<_>) =
+    let (this_node, others): (Vec<_>, Vec<_>) =
         (nodes.state().into_iter()).partition(|node| node.metadata.name.as_deref() == Some(own));
-    let here: Vec<IpAddr> = here
+    let own_ips: Vec<IpAddr> = this_node
         .iter()
         .flat_map(|node| node::addresses(node, "InternalIP"))
         .collect();
     let servers = api_endpoints(slices)
         .into_iter()
-        .filter(|server| !here.contains(&server.ip()));
+        .filter(|server| !own_ips.contains(&server.ip()));
     let ready = others
         .iter()
         .filter(|node| node::is_ready(node))
@@ -181,8 +188,8 @@ fn probe_targets(own: &str, nodes: &Store<Node>, slices: &Store<EndpointSlice>) 
         .collect()
 }
 
-/// Whether any of the machines responds to a TCP connection, even by refusing it. The others are
-/// tried only if the first has not responded within 100 ms.
+/// Whether any of the machines responds to a TCP connection, even by refusing it. The first machine
+/// is tried at once, and the rest only if it has not responded within 100 ms.
 async fn reaches_any(machines: Vec<SocketAddr>) -> bool {
     if machines.is_empty() {
         return true;

@@ -1,4 +1,5 @@
-//! Finds the ports that the machine's own programs use, among those that load balancers, external IPs and Ingresses request.
+//! Finds which of the ports that load balancers, external IPs and Ingresses request are already
+//! used by programs on this machine.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,8 +13,9 @@ use caravel_network::listeners::{self, Listeners};
 use caravel_network::services::{HostPort, Machine, Usage};
 use caravel_privileges::SharedFile;
 
-/// The most files to read from the directory in which the Ingress proxy records its sockets'
-/// inodes. Each proxy process writes two, and leaves them behind when it is killed.
+/// The most files to read from the directory `LISTENERS`, in which the Ingress proxy records each
+/// of its listening sockets as a file named after the socket's inode. Each proxy process writes two
+/// files, and leaves them behind if it is killed.
 const MAX_LISTENERS: usize = 4096;
 /// The polling period. If a program starts to listen on a port that a Service has taken, the
 /// Service's rule is removed within this time.
@@ -23,8 +25,8 @@ pub(super) const PERIOD: Duration = Duration::from_secs(2);
 pub(super) struct BusyPorts {
     /// Whether anything requests ports on this machine, so that they must be polled.
     is_watching: bool,
-    /// The listening sockets without the Ingress proxy's, because the control plane, not the node,
-    /// decides whether the proxy or a load balancer gets a port.
+    /// The listening sockets, except the Ingress proxy's. Those are left out because the control
+    /// plane, not the node, decides whether the proxy or a load balancer gets a port.
     listening: Listeners,
     /// All listening sockets. They are read only while an external IP is an address of this
     /// machine.
@@ -37,7 +39,8 @@ impl BusyPorts {
         self.is_watching
     }
 
-    /// Fills in the ports in use in `machine`. Blocks while it reads `/proc`.
+    /// Writes the ports in use to `machine`. `usage` lists the ports and addresses that Services
+    /// request. Blocks while it reads `/proc`.
     pub fn find(
         &mut self,
         usage: &Usage,
@@ -45,9 +48,9 @@ impl BusyPorts {
         host_ports: &[HostPort],
         run_dir: &Path,
     ) {
-        let proxy = SharedFile::open(&run_dir.join(LISTENERS))
+        let proxy_files = SharedFile::open(&run_dir.join(LISTENERS))
             .and_then(|directory| std::fs::read_dir(directory.path()));
-        let has_proxy = proxy.is_ok();
+        let has_proxy = proxy_files.is_ok();
         let external = Vec::from_iter(
             machine
                 .own_addresses()
@@ -58,15 +61,21 @@ impl BusyPorts {
         let is_stale = has_external_ip != self.all_listening.is_some()
             || self.read_at.is_none_or(|at| at.elapsed() >= PERIOD / 2);
         if is_stale && self.is_watching {
-            let files = proxy.into_iter().flatten().take(MAX_LISTENERS).flatten();
-            let inodes = files
+            let files = proxy_files
+                .into_iter()
+                .flatten()
+                .take(MAX_LISTENERS)
+                .flatten();
+            let proxy_inodes = files
                 .filter_map(|file| file.file_name().to_str()?.parse().ok())
                 .collect();
-            self.listening = listeners::read(&inodes);
+            // `read` skips the sockets with the given inodes.
+            self.listening = listeners::read(&proxy_inodes);
             self.all_listening = has_external_ip.then(|| listeners::read(&BTreeSet::new()));
             self.read_at = Some(Instant::now());
         }
-        let open = |listening: &Listeners, addresses: &[IpAddr]| {
+        // Returns the ports on `addresses` that a socket listens on or a pod has as a host port.
+        let taken_ports = |listening: &Listeners, addresses: &[IpAddr]| {
             let mut ports = listening.ports(addresses);
             let is_on_addresses =
                 |port: &&HostPort| port.host_ip.is_none_or(|ip| addresses.contains(&ip));
@@ -78,13 +87,13 @@ impl BusyPorts {
             );
             ports
         };
-        // List only ports that something requests, because each change of `machine` recompiles
-        // Services.
+        // List only the ports that something requests, because each change of `machine` rebuilds
+        // the Services' rules.
         let is_load_balancer_port = |port: &Port| usage.balanced_ports.contains_key(port);
         let is_external_ip_port =
             |port: &Port| has_external_ip && usage.external_ports.contains_key(port);
         let in_use = |addresses: &[IpAddr]| {
-            let mut ports = open(&self.listening, addresses);
+            let mut ports = taken_ports(&self.listening, addresses);
             ports.retain(|port| {
                 is_load_balancer_port(port) || has_proxy && INGRESS_PORTS.contains(port)
             });
@@ -96,8 +105,8 @@ impl BusyPorts {
         }
         if let Some(listening) = &self.all_listening {
             for ip in external {
-                let without_proxy = open(&self.listening, &[ip]);
-                for port in open(listening, &[ip])
+                let without_proxy = taken_ports(&self.listening, &[ip]);
+                for port in taken_ports(listening, &[ip])
                     .into_iter()
                     .filter(is_external_ip_port)
                 {
@@ -121,7 +130,7 @@ impl BusyPorts {
     }
 }
 
-/// Formats the ports in use for the Node's annotation, from which the control plane learns of them.
+/// Formats the ports in use for the Node's annotation, which tells the control plane about them.
 pub(super) fn annotation(ports: &BTreeSet<Port>) -> Option<String> {
     let each = ports.iter().take(node::MAX_PORTS).map(Port::to_string);
     (!ports.is_empty()).then(|| Vec::from_iter(each).join(","))

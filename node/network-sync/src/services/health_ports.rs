@@ -18,14 +18,16 @@ use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-/// The most connections to all ports together. When it is reached, the source address with the most
-/// connections loses one.
+/// The limit on the connections to all ports together. At the limit, a connection of the source
+/// address that has the most is closed.
 const MAX_CONNECTIONS: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct HealthPorts {
+    /// For each open port, the sender of the state that it reports, and its listener task.
     open: BTreeMap<u16, (watch::Sender<HealthCheck>, AbortHandle)>,
     listeners: JoinSet<()>,
+    /// Divides `MAX_CONNECTIONS` among the source addresses.
     connections: Pool<IpAddr>,
 }
 
@@ -80,7 +82,8 @@ async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool
             continue;
         };
         // An address that has too many connections loses its oldest one, rather than having the new
-        // one refused. All pods of another node may appear as that one address.
+        // one refused. The reason is that one address may stand for many clients, such as all pods
+        // of another node.
         let evicted = CancellationToken::new();
         if let Ok(permit) = pool.take_replacing(source.ip(), 1, evicted.clone()) {
             let responding = respond(stream, source.ip(), check.borrow().clone());
@@ -93,6 +96,7 @@ async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool
 }
 
 async fn respond(stream: TcpStream, client: IpAddr, check: HealthCheck) {
+    // Count this node's ready endpoints in the client's IP family.
     let ready = check.ready_for(client);
     let status = if ready > 0 {
         StatusCode::OK
@@ -121,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    /// At the connection limit, an idle connection is closed for a new one.
+    /// At the connection limit, an idle connection is closed so that a new one can be served.
     #[tokio::test]
     async fn silent_connections_to_a_health_check_port_make_way() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

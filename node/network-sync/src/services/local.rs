@@ -19,16 +19,20 @@ use crate::settings::Settings;
 use crate::shared::bridge::KernelNetwork;
 use crate::shared::facts::Facts;
 
-/// The default ports of SSH and Raft. No Service may take them. Any other port is protected only
-/// while a program listens on it.
+/// The default ports of SSH and Raft. No Service may use them. `LocalRules::machine` also reserves
+/// the node's own configured ports. Any other port is protected from Services only while a program
+/// listens on it.
 const RESERVED_PORTS: [Port; 2] = [Port::tcp(22), Port::tcp(2380)];
 
 #[derive(Clone)]
 pub(crate) struct LocalRules {
     pub settings: Arc<Settings>,
     pub pods: Pods,
+    /// The records of the CNI plugins' calls for each pod.
     pub attachments: Arc<Attachments>,
+    /// The built-in pod network, once it is set up.
     pub network: KernelNetwork,
+    /// The values that the node's network components publish to each other.
     pub facts: Arc<Facts>,
     pub dns_ports: watch::Receiver<DnsPorts>,
 }
@@ -37,7 +41,9 @@ impl LocalRules {
     /// Applies these rules alone, for a node that has started without an API server.
     pub fn sync(&self, proxy: &mut ServiceProxy<Nft>) -> Result<(), FirewallError> {
         let (host_ports, _) = self.host_ports();
-        if proxy.sync(&self.machine(None), &host_ports)? {
+        let rules_changed = proxy.sync(&self.machine(None), &host_ports)?;
+        if rules_changed {
+            // Conntrack's sysctls exist only once a rule has loaded its module.
             caravel_network::tuning::raise_defaults();
         }
         route_loopback(
@@ -47,8 +53,8 @@ impl LocalRules {
         Ok(())
     }
 
-    /// Returns the node's properties that the rules depend on. The fields that need other objects
-    /// than the Node `own` are left empty, for the caller to fill in.
+    /// Returns the node's properties that the rules depend on. `own` is this node's Node object.
+    /// Fields that depend on other objects are left empty, for the caller to fill in.
     pub(super) fn machine(&self, own: Option<&Node>) -> Machine {
         let external = own
             .iter()
@@ -93,19 +99,21 @@ impl LocalRules {
         }
     }
 
-    /// Returns the host ports of non-terminal pods with an address: those that need rules, and those that a CNI plugin maps.
+    /// Returns the host ports of non-terminal pods with an address, as two lists: the ports that
+    /// need rules, and the ports that a CNI plugin maps.
     pub(super) fn host_ports(&self) -> (Vec<HostPort>, Vec<HostPort>) {
-        let mut own = BTreeSet::new();
+        let mut need_rules = BTreeSet::new();
         let mut mapped = BTreeSet::new();
         for view in self.pods.list() {
             let spec = view.pod.spec.as_ref();
             if is_terminal(&view.pod) || spec.and_then(|spec| spec.host_network) == Some(true) {
                 continue;
             }
+            // A plugin maps the pod's ports if the `portMappings` argument was passed to it.
             let ports = if self.attachments.was_given(&view.uid, PORT_MAPPINGS) {
                 &mut mapped
             } else {
-                &mut own
+                &mut need_rules
             };
             ports.extend(
                 view.ip
@@ -114,7 +122,7 @@ impl LocalRules {
                     .flat_map(|ip| pod_host_ports(&view.pod, *ip)),
             );
         }
-        (Vec::from_iter(own), Vec::from_iter(mapped))
+        (Vec::from_iter(need_rules), Vec::from_iter(mapped))
     }
 }
 
@@ -137,8 +145,8 @@ fn pod_host_ports(pod: &Pod, pod_ip: IpAddr) -> Vec<HostPort> {
 }
 
 /// Sets `route_localnet` on the bridge, which lets packets from and to the loopback range cross it.
-/// It must be enabled only while a host port needs it, and only while the nftables rules are in
-/// place that keep pods from reaching the host's loopback services.
+/// It must be enabled only while a host port needs it, and only while nftables rules keep pods from
+/// reaching the host's loopback services.
 pub(super) fn route_loopback(bridge: &str, enabled: bool) {
     let name = format!("net.ipv4.conf.{bridge}.route_localnet");
     if let Err(error) = caravel_network::sysctl::set(&name, if enabled { "1" } else { "0" })

@@ -1,5 +1,9 @@
 //! Reconciles the nftables rules for Services and host ports. It runs when the cluster changes,
 //! when another process changes the rules, and periodically.
+//!
+//! The [`ServiceProxy`] builds and applies the rules from two inputs. Its [`Catalog`] holds the
+//! Services and their EndpointSlices. A [`Machine`] holds the properties of this node and of the
+//! cluster's configuration.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -38,8 +42,8 @@ use crate::shared::warnings::Declined;
 
 /// Changes within this time are applied together.
 const DEBOUNCE: Duration = Duration::from_millis(5);
-/// The pause after another process has changed the table. It limits the rate at which that process
-/// can make the node rebuild it.
+/// The pause after another process has changed the table. The pause limits how often that process
+/// can make the node rebuild the table.
 const SETTLE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(60);
@@ -50,6 +54,7 @@ const STALL_LIMIT: Duration = Duration::from_secs(900);
 #[derive(Clone)]
 pub(crate) struct ServiceRules {
     pub settings: Arc<Settings>,
+    /// The inputs that need no API server, such as this node's addresses and its pods' host ports.
     pub local: LocalRules,
     pub services: Store<Service>,
     pub services_synced: watch::Receiver<bool>,
@@ -75,9 +80,11 @@ pub(crate) struct ServiceRules {
 /// replaces the kernel's table in one transaction.
 struct State {
     proxy: ServiceProxy<Nft>,
+    /// The listeners for the Services' `healthCheckNodePort`.
     health_ports: HealthPorts,
+    /// Finds the requested ports that other programs on this node already use.
     busy_ports: BusyPorts,
-    machines: Machines,
+    cluster_addresses: ClusterAddresses,
     /// The TCP connections with pods on unreachable nodes.
     connections: Connections,
     /// The warning about Services that the node does not fully serve.
@@ -115,8 +122,8 @@ impl ServiceRules {
     }
 
     fn initial_state(&self) -> State {
-        // Start from full lists. An earlier run has consumed the changes, and an incomplete catalog
-        // would delete the other Services' rules.
+        // Mark every object as changed. If this component has restarted, its earlier run consumed
+        // the changes, and the Services that are missing from the catalog would lose their rules.
         for changes in [
             &self.service_changes,
             &self.slice_changes,
@@ -128,7 +135,7 @@ impl ServiceRules {
             proxy: ServiceProxy::new(Nft),
             health_ports: HealthPorts::default(),
             busy_ports: BusyPorts::default(),
-            machines: Machines::default(),
+            cluster_addresses: ClusterAddresses::default(),
             connections: Connections::default(),
             declined: Declined::default(),
             are_announcements_current: false,
@@ -140,10 +147,12 @@ impl ServiceRules {
     fn reconcile(&self, state: &mut State, netlink: &Subscription, mut machine: Machine) {
         let _stall_guard = busy_for(STALL_LIMIT);
         let proxy = &mut state.proxy;
+        // If another process has changed the table, make the next sync replace the whole table.
         if netlink.drain() {
             proxy.invalidate();
         }
-        let (host_ports, mapped) = self.local.host_ports();
+        // `host_ports` need rules. A CNI plugin maps the `plugin_ports` itself.
+        let (host_ports, plugin_ports) = self.local.host_ports();
         let has_host_ports =
             !self.settings.has_plugin_network() && host_ports.iter().any(|port| port.pod.is_ipv4());
         let (result, has_table) = blocking(|| {
@@ -151,13 +160,16 @@ impl ServiceRules {
             let nodes_changed = !self.node_changes.take().is_empty();
             state.are_announcements_current &=
                 !nodes_changed && !proxy.catalog.has_changed_balancers();
-            state.machines.update(self, nodes_changed, &mut machine);
+            state
+                .cluster_addresses
+                .update(self, nodes_changed, &mut machine);
             state.busy_ports.find(
                 &proxy.catalog.usage,
                 &mut machine,
-                &[host_ports.as_slice(), &mapped].concat(),
+                &[host_ports.as_slice(), &plugin_ports].concat(),
                 &self.settings.run_dir,
             );
+            // `result` is `Ok(true)` if any rule has changed.
             let result = proxy.sync(&machine, &host_ports);
             let has_table = result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
             (result, has_table)
@@ -198,13 +210,15 @@ impl ServiceRules {
                 std::mem::replace(&mut current.addresses, new.clone()) != new
             });
         }
-        let has_reset = result
+        let has_changed_table = result
             .as_ref()
             .is_ok_and(|has_new_rules| self.release_connections(state, &machine, *has_new_rules));
-        if has_reset || matches!(result, Ok(true)) {
+        if has_changed_table || matches!(result, Ok(true)) {
             // Discard the notifications of the node's own changes.
             netlink.drain();
         }
+        // Host ports need `route_localnet`, which is safe only while the table keeps pods away from
+        // the node's loopback addresses.
         blocking(|| route_loopback(&self.settings.bridge, has_host_ports && has_table));
         state.failures = if result.is_ok() {
             0
@@ -227,8 +241,8 @@ impl ServiceRules {
     }
 
     /// Redirects or resets connections to the pods of unreachable nodes, once the rules avoid those
-    /// pods, and tells the peer probes which of those nodes are alive. Returns whether the table has
-    /// changed.
+    /// pods. Also tells the failure detector which of those nodes evidently are alive. Returns
+    /// whether the nftables table has changed.
     fn release_connections(
         &self,
         state: &mut State,
@@ -258,8 +272,8 @@ impl ServiceRules {
         self.nodes.wait_until_ready().now_or_never()?.ok()?;
         let known = *self.services_synced.borrow() && self.local.pods.are_known();
         let own = self.nodes.get(&ObjectRef::new(&self.settings.name));
-        // With WireGuard, some endpoints are reached at their node's bridge address, so wait for
-        // those.
+        // With WireGuard, some endpoints are reached at their node's bridge address, so wait until
+        // the bridge addresses are known.
         let bridge_addresses = self.facts.bridge_addresses.borrow().clone();
         let has_bridge_addresses =
             bridge_addresses.is_some() || !Encryption::was_on(&self.settings);
@@ -300,12 +314,13 @@ impl ServiceRules {
 
 /// The addresses of all Nodes and API servers.
 #[derive(Default)]
-struct Machines {
+struct ClusterAddresses {
     servers: Vec<SocketAddr>,
     addresses: Arc<BTreeSet<IpAddr>>,
 }
 
-impl Machines {
+impl ClusterAddresses {
+    /// Refreshes the addresses, and copies them and the API servers' ports into `machine`.
     fn update(&mut self, rules: &ServiceRules, nodes_changed: bool, machine: &mut Machine) {
         let servers = api_endpoints(&rules.slices);
         // Ignore an empty list. A restarting API server removes itself from the endpoints for a
@@ -331,6 +346,7 @@ impl Machines {
     }
 }
 
+/// Checks that the table still exists. If it does not, the next reconcile recreates it.
 fn check(proxy: &mut ServiceProxy<Nft>, pods: Cidrs) {
     let _stall_guard = busy_for(STALL_LIMIT);
     if let Err(error) = blocking(|| proxy.check(pods)) {

@@ -14,14 +14,16 @@ use tokio::sync::watch;
 
 #[derive(Default)]
 pub(crate) struct Facts {
-    /// The machine's addresses besides those of the Node: see `Uplink::other_addresses`.
+    /// The machine's addresses that the Node does not list, including 127.0.0.1. Node ports, host
+    /// ports, load balancers and Ingresses are served on these addresses too.
     pub other_addresses: watch::Sender<Vec<IpAddr>>,
-    /// The next hops to the other nodes' pods. They are also the source addresses of those nodes'
-    /// own packets to local pods.
+    /// The next hops of the routes to the other nodes' pods. When another node itself, rather than
+    /// one of its pods, sends a packet to a local pod, the source is one of these addresses.
     pub next_hops: watch::Sender<Arc<BTreeSet<IpAddr>>>,
     /// The node's `podCIDRs`.
     pub pod_ranges: watch::Sender<Option<Cidrs>>,
-    /// The `podCIDRs` on a CNI plugin's network, while this machine has the first address of each.
+    /// The node's `podCIDRs`, but only if a CNI plugin provides the pod network and this machine
+    /// has the first address of each range.
     pub gateway_ranges: watch::Sender<Option<Cidrs>>,
     /// Whether a CNI plugin has put a pod on a Linux bridge.
     pub has_plugin_bridge: AtomicBool,
@@ -30,19 +32,19 @@ pub(crate) struct Facts {
     /// Whether pod traffic between nodes uses WireGuard.
     pub encrypts: watch::Sender<bool>,
     /// For each node whose IP is not routed through WireGuard, the address of its pod bridge, which
-    /// is used instead. It is `None` until the links have been reconciled once.
+    /// is used instead of that IP. The value is `None` until the links have been reconciled once.
     pub bridge_addresses: watch::Sender<Option<Arc<BridgeAddresses>>>,
     /// The addresses at which the other nodes have responded to WireGuard's pings.
     pub wireguard_answers: watch::Sender<Arc<Answers>>,
     /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: watch::Sender<Arc<BTreeSet<String>>>,
-    /// The unreachable nodes whose pods still exchange packets with this node. The Service rules
-    /// add them, and the component that probes the nodes removes them, and stops treating them as
-    /// unreachable.
+    /// The unreachable nodes whose pods still exchange packets with this node. The component for
+    /// the Service rules adds nodes to this set. The component that probes the nodes empties the
+    /// set, and stops treating those nodes as unreachable.
     pub alive_nodes: Mutex<BTreeSet<String>>,
 }
 
-/// Sets the value, and returns whether it changed. Subscribers are woken only then.
+/// Sets the value, and returns whether it changed. Subscribers are woken only by a change.
 pub(crate) fn publish<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
     sender.send_if_modified(|old| {
         let is_changed = *old != new;

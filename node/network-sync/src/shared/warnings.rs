@@ -48,8 +48,8 @@ impl Warnings {
 }
 
 /// A warning for `caravel doctor` that the node does not serve some Services or NetworkPolicies. It
-/// creates no Event, because each of those objects gets its own. Unlike those Events, it does not
-/// expire.
+/// creates no Event for the Node, because each of those objects gets its own Event. Unlike an
+/// Event, the warning does not expire.
 #[derive(Default)]
 pub(crate) struct Declined(Option<(String, Warning)>);
 

@@ -48,8 +48,8 @@ impl SavedNetwork {
 
     fn save(&self, data_dir: &Path) -> std::io::Result<()> {
         let path = data_dir.join(FILE);
-        // If the write fails, remove the file: an outdated one could let a pod start without its
-        // policies.
+        // If the write fails, remove the file. An outdated file could let a pod start without its
+        // NetworkPolicies.
         record::replace(&path, &serde_json::to_vec(self)?)
             .inspect_err(|_| drop(std::fs::remove_file(&path)))
     }
@@ -66,9 +66,11 @@ impl Saver {
     pub async fn run(self) {
         let data_dir = &self.data_dir;
         let mut saved = blocking(|| SavedNetwork::load(data_dir));
-        // This is notified after each change of the pod CIDR or the policies, and every minute.
+        // This channel is notified after each change of the pod CIDR or the policies, and every
+        // minute.
         let mut changes = self.policies.in_force.subscribe();
         loop {
+            // The supervisor reports a stall if this guard is held for too long.
             let stall_guard = busy();
             blocking(|| {
                 let current = self.observe();
@@ -86,6 +88,7 @@ impl Saver {
         }
     }
 
+    /// Returns the current state, or `None` until both the pod CIDRs and the policies are known.
     fn observe(&self) -> Option<SavedNetwork> {
         let pod_cidrs = self.network.borrow().as_ref()?.ranges().to_string();
         let objects = self.policies.received.lock().objects.clone()?;

@@ -1,5 +1,5 @@
 //! Stores the node's private WireGuard key, and the *holder* of each node IP: the node that has
-//! proved to own it, by answering a WireGuard ping there (ADR 66).
+//! proved that it owns the IP, by answering a WireGuard ping at that IP (ADR 66).
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -11,13 +11,14 @@ use caravel_wireguard::{PrivateKey, PublicKey};
 
 use crate::settings::WIREGUARD_KEY_FILE as KEY;
 
-/// The file of the holders, which records the node IPs to which traffic must be encrypted. Without
-/// it, if WireGuard's port were blocked after a reboot, pods' packets to those IPs would be sent in
-/// clear text.
+/// The file that stores the holders, and thereby the node IPs to which traffic must be encrypted.
+/// Without this file, if WireGuard's port were blocked after a reboot, pods' packets to those IPs
+/// would be sent in clear text.
 const HOLDERS: &str = "addresses.json";
 
 /// Returns the node's public key. A new key is generated if the stored one is missing, damaged, or
-/// used by another node, as on a cloned disk. The other nodes learn it from the Node object.
+/// used by another node, as on a cloned disk. The other nodes learn the public key from the Node
+/// object.
 pub(super) fn load_or_create_key(
     directory: &Path,
     is_taken: impl Fn(PublicKey) -> bool,
@@ -37,7 +38,8 @@ pub(super) fn load_or_create_key(
         .mode(0o700)
         .create(directory)?;
     caravel_host::files::replace(file, format!("{}\n", key.to_base64()), 0o600)?;
-    // Flush the parent too: the directory may be new, and its existence keeps encryption on.
+    // Flush the parent too: `directory` may be new, and it must survive a power failure, because
+    // the node keeps encryption on while that directory exists.
     if let Some(parent) = directory.parent() {
         std::fs::File::open(parent)?.sync_all()?;
     }

@@ -1,6 +1,6 @@
-//! Reads the status file of the `caravel wireguard` process. It publishes the addresses at which
-//! peers have answered pings, and warns of peers to which there is no path, neither direct nor
-//! through a relay.
+//! Reads the status file of the `caravel wireguard` process, and warns of peers to which there is
+//! no path, neither direct nor through a relay. This module also publishes the addresses at which
+//! peers have answered pings, in the `Facts` that the node's network components share.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -37,8 +37,10 @@ impl PathCheck {
     pub async fn run(self) {
         let mut encrypts = self.facts.encrypts.subscribe();
         let mut warnings = Warnings::default();
+        // The peers without a path, each with the time at which it was first seen without one.
         let mut unreachable = BTreeMap::new();
         loop {
+            // While this guard is held, the supervisor can detect that the loop is stuck.
             let stall_guard = busy();
             let names = blocking(|| {
                 let status = self.status()?;
@@ -80,6 +82,7 @@ impl PathCheck {
     }
 }
 
+/// The names of the Ready nodes to which WireGuard has no path.
 fn without_path(status: &Status, nodes: &Store<Node>) -> BTreeSet<String> {
     let names = status
         .peers
@@ -94,6 +97,7 @@ fn without_path(status: &Status, nodes: &Store<Node>) -> BTreeSet<String> {
     names.filter(is_up).cloned().collect()
 }
 
+/// Returns the warning's message and remedy, if any peer has had no path for `TOLERATED`.
 fn warning(unreachable: &BTreeMap<String, Instant>) -> Option<(String, String)> {
     let lasting = unreachable
         .iter()
