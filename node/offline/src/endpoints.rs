@@ -1,7 +1,8 @@
 //! Updates the EndpointSlices in a node's offline cache from the state of the node's pods. While no
 //! API server is reachable, this takes the place of the EndpointSlice controller. It does no I/O.
 //!
-//! A pod is identified by its UID, never by its address, which another pod may have by now.
+//! A pod is identified by its UID, never by its address, because another pod may have the address
+//! by now. A `Snapshot` is the cache's content, with one `Section` for each kind of object.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +41,7 @@ pub(crate) struct Endpoints {
     slices: Vec<EndpointSlice>,
     /// The namespaces and names of the Services with `publishNotReadyAddresses`.
     always_ready: BTreeSet<(String, String)>,
-    /// Maps the UIDs of mirror pods, which endpoints refer to, to those of their static pods.
+    /// Maps the UIDs of mirror pods, which endpoints refer to, to the UIDs of their static pods.
     static_uids: BTreeMap<String, String>,
 }
 
@@ -76,13 +77,14 @@ impl Endpoints {
     }
 
     /// Updates an endpoint from its pod. Returns `None` if it must be removed, because the pod does
-    /// not run here with an address of the slice's family.
+    /// not run on this node, or has no address of the slice's IP family.
     fn update(
         &self,
         endpoint: &mut Endpoint,
         slice: &EndpointSlice,
         pods: &LocalPods,
     ) -> Option<()> {
+        // An endpoint that refers to no pod is kept unchanged.
         let Some(target) = target_pod(endpoint) else {
             return Some(());
         };
@@ -112,7 +114,7 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     #[test]
-    fn an_endpoint_follows_its_pod_and_not_its_address() {
+    fn an_endpoint_is_matched_to_its_pod_by_uid_and_not_by_address() {
         let mirror = json!({"metadata": {"uid": "mirror", "annotations": {"kubernetes.io/config.mirror": "static"}}});
         let eager = json!({"metadata": {"namespace": "a", "name": "eager"}, "spec": {"publishNotReadyAddresses": true}});
         // Columns: the Service's name, the pod UID in its cached endpoint at 10.42.0.2, the node's

@@ -15,8 +15,8 @@ use crate::snapshot::Snapshot;
 
 /// The cache's file name in the node's data directory.
 pub const FILE: &str = "offline-cache";
-/// The key is stored outside the data directory, so that a copy of that directory cannot be
-/// decrypted.
+/// The path of the encryption key. The key is stored outside the data directory, so that the cache
+/// in a copy of that directory cannot be decrypted.
 pub const KEY_FILE: &str = "/etc/caravel/offline-cache.key";
 
 /// The file's first line, which is also the cipher's associated data.
@@ -84,8 +84,8 @@ impl CacheFile {
         Ok(Some(content.sections))
     }
 
-    /// Writes the cache. On failure it removes the old file, because an outdated cache could start
-    /// a pod without its NetworkPolicy.
+    /// Writes the cache. If that fails, the old file is removed, because an outdated cache could
+    /// start a pod without its NetworkPolicy.
     pub(crate) fn save(&self, owner: &Owner, sections: &Snapshot) -> io::Result<()> {
         let result = self.try_save(owner, sections);
         if result.is_err() {
@@ -112,7 +112,7 @@ impl CacheFile {
 
     /// Deletes the cache and its key. Without the key, the cache cannot be recovered from the freed
     /// disk blocks. If there is no cache, the key is kept, because the cache of another data
-    /// directory on this machine may use it.
+    /// directory on this machine may use the same key.
     pub fn delete(&self) -> io::Result<()> {
         if self.path.exists()
             || files::is_unfinished(&self.path)
@@ -222,6 +222,7 @@ mod tests {
         };
         let own = owner("node-1", "fbb778a098874e4462bf50f0fda3d9cd", 0);
         let snapshot = file.load(Some(&own)).unwrap().unwrap();
+        // The cache must have a section for exactly the API paths that this release would cache.
         let wanted = crate::source::wanted(&snapshot, &own.node);
         let paths =
             std::collections::BTreeSet::from_iter(wanted.iter().map(|source| source.path()));

@@ -1,10 +1,11 @@
-//! Reads the objects of a node's offline cache from the API server, as endless streams of changes.
-//! A failure is retried, and never mistaken for a missing object.
+//! Fills a node's offline cache, the copy of API objects that the node uses while it cannot reach
+//! the API server. The objects are read as endless streams of changes. A failed read is retried,
+//! and is never mistaken for a missing object.
 //!
 //! There is one stream for each *source*: a list, a single object, a token or a feed. The objects
 //! of one source form its *section* of the cache. A *feed* is a streaming endpoint of Caravel's API
-//! server that sends one JSON update per line. There is one for NetworkPolicies, and one for
-//! Ingress certificates.
+//! server that sends one JSON update per line. NetworkPolicies and Ingress certificates each have
+//! a feed.
 
 use std::future::ready;
 use std::time::Duration;
@@ -37,6 +38,7 @@ use crate::source::{PodRef, Source};
 use crate::trim::{self, Trim};
 
 const RETRY: Duration = Duration::from_secs(5);
+/// The timeout for one read, and for opening a feed.
 const DEADLINE: Duration = Duration::from_secs(65);
 /// The polling period for kinds that a node may not watch. It is long because the fields that the
 /// node needs are immutable.
@@ -58,6 +60,8 @@ pub(crate) struct Clients {
 }
 
 impl Clients {
+    /// Returns the changes of `source`. The functions in `trim` remove the fields that the cache
+    /// does not need.
     pub fn follow(&self, source: &Source) -> Changes {
         let own = self.own.clone();
         let paged = Config::default().page_size(PAGE_SIZE);
@@ -163,6 +167,7 @@ fn key(metadata: &ObjectMeta) -> String {
 }
 
 fn encode<K: Metadata<Ty = ObjectMeta> + Codec>(mut object: K) -> Json {
+    // Remove the metadata that changes with every write.
     trim::version(object.metadata_mut());
     Json::of_object(&object)
 }
@@ -235,8 +240,8 @@ fn token(client: Client, pod: &PodRef, account: &str, audience: &str, seconds: i
     })
 }
 
-/// The effect of one line of a feed on its section. The string is the key under which the line is
-/// stored verbatim.
+/// The effect of one line of a feed on the feed's section. A section stores lines verbatim, and
+/// the string is the line's key in the section.
 enum Line {
     Set(String),
     Remove(String),
@@ -272,6 +277,7 @@ fn certificate_line(line: &str) -> serde_json::Result<Line> {
 
 type Parse = fn(&str) -> serde_json::Result<Line>;
 
+/// Follows a feed, and reopens it one second after it fails or is closed.
 fn feed(client: Client, path: String, parse: Parse) -> Changes {
     let attempts = stream::repeat_with(move || {
         let changes = stream::once(open_feed(client.clone(), path.clone(), parse)).try_flatten();
@@ -327,6 +333,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_volume_is_read_again_while_its_path_may_change() {
+        // `expected` is the number of reads. A move can change the path while it is `Switching`.
         for (phase, expected) in [(Phase::Switching, 2), (Phase::Succeeded, 1)] {
             let mut volume = PersistentVolume::default();
             Operation {

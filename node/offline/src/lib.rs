@@ -1,8 +1,8 @@
 //! A node's offline cache: an encrypted copy of the API objects that its pods need, and a read-only API server for that copy (ADR 55).
 //!
-//! While an API server is reachable, [`Recorder`] keeps the [`CacheFile`] current. Without one, the
-//! agent, the DNS server and the Ingress proxy are clients of a [`LocalServer`]. Nothing here is
-//! ever written back to the cluster.
+//! While an API server is reachable, [`Recorder`] keeps the [`CacheFile`] current. While no API
+//! server is reachable, the node agent, the DNS server and the Ingress proxy read from a
+//! [`LocalServer`] instead. Nothing in the cache is ever written back to the cluster.
 //!
 //! A *source* is something to cache: a list, a single object, a token, or a streaming endpoint such
 //! as the one for NetworkPolicies. Its objects form one *section* of the [`Snapshot`], keyed by the

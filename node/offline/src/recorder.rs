@@ -1,5 +1,6 @@
-//! Keeps a node's offline cache file current while an API server is reachable. It writes only after
-//! a change, and at a limited rate.
+//! Keeps a node's offline cache up to date while an API server is reachable. The cache is a file of
+//! API objects, from which the node can start its pods without a server. The file is written only
+//! after a change, and at a limited rate.
 //!
 //! A *source* is something to cache, such as the list of Services or one Secret. The [`Snapshot`]
 //! in memory has one *section* of objects for each source. The *essential* sources are those
@@ -39,7 +40,8 @@ const MAX_WARNINGS: usize = 20;
 pub struct Recorder {
     pub file: CacheFile,
     pub node: String,
-    /// Returns the cluster that the node belongs to, which a restore or a reset changes. May block.
+    /// Returns the cluster that the node belongs to, which changes when the cluster is restored or
+    /// reset. The call may block.
     pub cluster: Arc<dyn Fn() -> Option<Cluster> + Send + Sync>,
     pub client: Config,
     pub ingress_client: Config,
@@ -78,6 +80,7 @@ impl Recorder {
         let mut streams = StreamMap::<Source, Changes>::new();
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The warning about the last write, if that write failed.
         let mut failure = None;
         while !shutdown.is_cancelled() {
             tokio::select! {
@@ -93,10 +96,12 @@ impl Recorder {
                     return false;
                 }
                 state.follow_references(clients, &mut streams);
+                // Write nothing until all essential sources have arrived.
                 if !state.unread.is_empty() {
                     return true;
                 }
                 let now = Instant::now();
+                // Schedule a write that is not urgent, to retry or to replace a deleted file.
                 if failure.is_some() || !self.file.exists() {
                     state.schedule.changed(now, false);
                 }
@@ -157,7 +162,7 @@ impl Recording {
     }
 
     /// Returns the part of the snapshot that fits into the file. The rest stays in memory, so that
-    /// a namespace is included again when it shrinks.
+    /// an omitted namespace is included again once its objects fit.
     fn content(&mut self) -> Snapshot {
         let (content, left_out) = shares::fit(&self.snapshot, CAPACITY);
         self.left_out.clear();
@@ -191,8 +196,8 @@ impl Recording {
         self.has_new_references = true;
     }
 
-    /// Starts and stops streams to match the wanted sources, and drops the sections that no pod
-    /// refers to any more.
+    /// Starts and stops watch streams to match the sources that the node's pods need,
+    /// and drops the sections that no pod refers to any more.
     fn follow_references(&mut self, clients: &Clients, streams: &mut StreamMap<Source, Changes>) {
         if !std::mem::take(&mut self.has_new_references) {
             return;
@@ -201,6 +206,7 @@ impl Recording {
         let paths = BTreeSet::from_iter(wanted.iter().map(Source::path));
         self.snapshot.0.retain(|path, _| paths.contains(path));
         self.over_budget.retain(|path, _| paths.contains(path));
+        // After this loop, `wanted` has only the sources that have no stream yet.
         for source in Vec::from_iter(streams.keys().cloned()) {
             if !wanted.remove(&source) {
                 streams.remove(&source);
@@ -227,7 +233,7 @@ impl Schedule {
         self.is_urgent |= is_urgent;
     }
 
-    /// Whether a write is due. If so, the changes count as written.
+    /// Whether a write is due. If so, the pending changes are marked as written.
     fn take_due(&mut self, now: Instant, is_exiting: bool) -> bool {
         let Some(changed_at) = self.changed_at else {
             return false;

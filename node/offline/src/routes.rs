@@ -1,11 +1,12 @@
 //! Decides how a node's local, read-only API server responds to a request. That server serves the
 //! offline cache while no real API server is reachable. This module does no I/O.
 //!
-//! The cache consists of *sections*. Each holds the objects of one API path, which is that of a
-//! list or of a single object.
+//! The cache consists of *sections*. Each section holds the objects of one API path: either a list
+//! or a single object. A `Source` names something that is cached, and its `path()` is the name of
+//! its section.
 //!
-//! An object that the cache does not know gives an error, never a 404. Otherwise a pod would start
-//! without an optional Secret that does exist.
+//! A request for an object that is in no cached section fails with 504, and not with 404. Otherwise
+//! a pod would start without an optional Secret that does exist.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::source::{Source, requested_token};
 
 const MAX_WATCH_SECONDS: u64 = 600;
 
-/// A client of the local server. Each may read no more than it could from the real API server.
+/// A client of the local server. No client may read more than it could from the real API server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consumer {
     Agent,
@@ -51,8 +52,9 @@ pub(crate) enum Reply {
         of_slices: bool,
         duration: Duration,
     },
-    /// A streaming response with one JSON update per line, as for NetworkPolicies. The fields are
-    /// the updates, and the `Synced` line that follows them and is then repeated as a heartbeat.
+    /// A streaming response with one JSON update per line, as for NetworkPolicies. The first field
+    /// has the updates. The second is the `Synced` line, which follows the updates and is then
+    /// repeated as a heartbeat.
     Feed(Vec<Json>, String),
     Failure(StatusCode, &'static str),
 }
@@ -65,7 +67,8 @@ const UNAVAILABLE: Reply = Reply::Failure(
 const FORBIDDEN: Reply = Reply::Failure(StatusCode::FORBIDDEN, "not allowed for this client");
 const NOT_FOUND: Reply = Reply::Failure(StatusCode::NOT_FOUND, "not found");
 
-/// Returns the reply to a request. `slices` replaces the snapshot's EndpointSlices.
+/// Returns the reply to a request. `slices` has the EndpointSlices with the pods' current state,
+/// and is served instead of those in `snapshot`.
 pub(crate) fn route(
     (snapshot, slices): (&Snapshot, &Section),
     consumer: Consumer,
@@ -79,6 +82,7 @@ pub(crate) fn route(
     let is_list = is_collection(path);
     // Find the section, and the key of the object if the request is for a single one.
     let (name, key) = if method == Method::POST {
+        // The only POST that is served is a TokenRequest whose token is cached.
         let request = caravel_codec::from_slice::<TokenRequest>(body).ok();
         match request.and_then(|request| requested_token(path, &request.spec?)) {
             Some(section) => (section, None),
@@ -137,8 +141,9 @@ fn line(update: &impl serde::Serialize) -> String {
     serde_json::to_string(update).expect("a marker has no content that could fail")
 }
 
-/// Returns an object's section and key. The object is in its list's section if that is cached, and
-/// otherwise has its own.
+/// Returns the section and the key of the object at `path`. If the object's whole list is cached,
+/// the object is in that list's section. Otherwise the object has a section of its own, and needs
+/// no key.
 fn locate(snapshot: &Snapshot, path: &str) -> (String, Option<String>) {
     match path.rsplit_once('/') {
         Some((list, name)) if snapshot.0.contains_key(list) => (list.into(), Some(name.into())),
@@ -169,11 +174,11 @@ mod tests {
             "/api/v1/namespaces/a/secrets/absent": {},
             "/api/v1/namespaces/kube-system/configmaps/kube-dns": {},
             "/api/v1/namespaces/a/serviceaccounts/default/token?pod=u&seconds=600&audience=": {"default": 4},
-            "/apis/discovery.k8s.io/v1/endpointslices": {"a/uncorrected": 5},
+            "/apis/discovery.k8s.io/v1/endpointslices": {"a/cached": 5},
             "/caravel/v1/ingress-certificates": {"a/tls": 6},
         }));
         let snapshot: Snapshot = snapshot.unwrap();
-        let slices: Section = from_value(json!({"a/corrected": 7})).unwrap();
+        let slices: Section = from_value(json!({"a/current": 7})).unwrap();
         let body = br#"{"spec": {"audiences": [], "expirationSeconds": 600, "boundObjectRef": {"uid": "u"}}}"#;
         // Columns: the client, its request, and the expected JSON or status code. Each cached
         // object is just a number.

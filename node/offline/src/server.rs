@@ -1,5 +1,6 @@
-//! Serves a snapshot of a node's offline cache as a read-only API server on a loopback port. Its
-//! clients, the *consumers*, are the node's agent, DNS server and Ingress proxy.
+//! Serves a snapshot of a node's offline cache as a read-only API server on a loopback port. The
+//! offline cache holds the API objects that the node needs to run without a control plane. The
+//! server's clients, the *consumers*, are the node's agent, DNS server and Ingress proxy.
 //!
 //! The server generates its own certificate and a token for each client at every start, so that
 //! neither a wrong clock nor the expiry of the node's certificates matters.
@@ -43,7 +44,8 @@ const MAX_CONNECTIONS: usize = 256;
 /// The same stream limit as the API server's, which the clients' connection pools rely on.
 const MAX_STREAMS: u32 = 250;
 const MAX_BODY: usize = 64 << 10;
-/// Any local process can connect. One that sends no valid token in this time is disconnected.
+/// Any local process can connect. A client that sends no valid token within this time is
+/// disconnected.
 const AUTHENTICATE_WITHIN: Duration = Duration::from_secs(10);
 
 type Body = StreamBody<BoxStream<'static, Result<Frame<Bytes>, Infallible>>>;
@@ -61,8 +63,8 @@ struct State {
     /// The cached EndpointSlices, updated with the current addresses and readiness of the node's
     /// pods.
     slices: watch::Sender<Arc<Section>>,
-    /// Whether `slices` has been computed. Requests for it wait until then, so that a restarted
-    /// daemon does not drop the endpoints of running pods.
+    /// Whether `slices` has been computed. Requests for EndpointSlices wait until then, so that a
+    /// restarted daemon does not drop the endpoints of running pods.
     has_slices: watch::Sender<bool>,
     tokens: [(Consumer, String); 3],
 }
@@ -123,7 +125,7 @@ impl LocalServer {
     }
 
     /// Serves requests, and returns only on an error. `pods` lists the node's pods with their
-    /// current status, once they are known.
+    /// current status, and returns `None` until they are known.
     pub async fn run(
         self,
         pods: impl Fn() -> Option<Vec<Arc<Pod>>>,
@@ -141,6 +143,7 @@ impl LocalServer {
                     let Some(pods) = pods() else { continue };
                     let current = local_pods(&pods);
                     if last.as_ref() != Some(&current) {
+                        // `correct` updates the cached slices with the pods' current state.
                         self.state.slices.send_replace(blocking(|| endpoints.correct(&current)).into());
                         self.state.has_slices.send_replace(true);
                         last = Some(current);
@@ -214,6 +217,7 @@ impl State {
                 of_slices,
                 duration,
             } => {
+                // Only EndpointSlices change, so any other watch has no events.
                 let events = if of_slices {
                     slice_events(self.slices.subscribe())
                 } else {
@@ -221,6 +225,8 @@ impl State {
                 };
                 events.take_until(sleep(duration)).boxed()
             }
+            // A stream of JSON lines, as for NetworkPolicies. After the cached lines, the line
+            // `synced` is repeated at intervals of `HEARTBEAT`.
             Reply::Feed(lines, synced) => {
                 let lines = stream::iter(lines).map(|json| json.text().to_owned());
                 let heartbeats = stream::unfold(Duration::ZERO, move |pause| {
@@ -237,8 +243,8 @@ impl State {
     }
 }
 
-/// Returns the watch events for the slices. It starts with all of them, because any may have
-/// changed since the client's list.
+/// Returns the watch events for the slices. The stream starts with an event for every slice,
+/// because any slice may have changed since the client's list.
 fn slice_events(slices: watch::Receiver<Arc<Section>>) -> BoxStream<'static, String> {
     let mut sent = Arc::<Section>::default();
     let events = WatchStream::new(slices).map(move |current| {

@@ -1,8 +1,11 @@
 //! Divides the capacity of a node's offline cache file among namespaces. If the objects do not fit,
-//! the largest namespaces are left out. It does no I/O.
+//! the largest namespaces are left out. This module does no I/O.
 //!
-//! A namespace is left out completely. With only a part of it, a pod could start without its
-//! NetworkPolicy, or an Ingress path could be served without its access rules.
+//! A `Snapshot` is the content of the file. It maps each API path to a *section*, which has the
+//! JSON of that path's objects by key.
+//!
+//! A namespace is left out completely. If only some of its objects were cached, a pod could start
+//! without its NetworkPolicy, or an Ingress path could be served without its access rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -128,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_fits() {
+    fn the_kept_objects_fit_into_the_capacity() {
         let snapshot = snapshot_with(&["a", "b", "c", "d", "e"]);
         for capacity in (6500..CAPACITY).step_by(7) {
             let written = serde_json::to_vec(&fit(&snapshot, capacity).0).unwrap();

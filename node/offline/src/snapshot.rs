@@ -1,5 +1,6 @@
 //! The content of a node's offline cache: JSON objects, grouped into *sections* by the API path
-//! that they were read from. It does no I/O.
+//! that they were read from. The node uses the cache while it cannot reach the API server. This
+//! module does no I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +41,7 @@ impl PartialEq for Json {
 }
 
 /// The objects from one API path, keyed by `NAME` or `NAMESPACE/NAME`. The section of a single
-/// object is empty if the API server said that it does not exist.
+/// object is empty if the API server reported that the object does not exist.
 pub(crate) type Section = BTreeMap<String, Json>;
 
 pub(crate) enum Change {
@@ -49,13 +50,15 @@ pub(crate) enum Change {
     Set(String, Option<Json>),
 }
 
+/// The effect of a [`Change`] on its section.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     Unchanged,
     Changed,
     /// At least one object was removed.
     Shrunk,
-    /// The section exceeds a size limit, and was removed so that no outdated version remains.
+    /// The section exceeds a size limit, and was removed so that no outdated version of its objects
+    /// remains.
     OverBudget,
 }
 
@@ -138,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_difference_is_a_change() {
+    fn a_change_that_stores_the_same_content_has_no_effect() {
         let mut snapshot = Snapshot::default();
         for (change, expected) in [
             (Change::Replace(Section::new()), Effect::Changed),

@@ -1,5 +1,6 @@
 //! Decides what a node's offline cache holds: a few lists, and whatever the node's pods refer to.
-//! It does no I/O.
+//! The node runs its pods from that cache while no API server is reachable. This module does no
+//! I/O.
 //!
 //! A [`Source`] is something to cache: a list, a single object or a token. Its objects form one
 //! *section* of the cached [`Snapshot`].
@@ -26,6 +27,7 @@ pub(crate) enum Source {
     Services,
     EndpointSlices,
     Nodes,
+    /// The node's NetworkPolicies.
     Policies,
     ServiceCidrs,
     Ingresses,
@@ -35,12 +37,12 @@ pub(crate) enum Source {
     /// A ConfigMap, by namespace and name.
     ConfigMap(String, String),
     Secret(String, String),
-    /// A PersistentVolumeClaim, by the pod that uses it and its name. Claims are not watched, and
-    /// one may have been deleted and created again. Including the pod makes this a new source for
-    /// each new pod, so that the claim is read again.
+    /// A PersistentVolumeClaim, identified by the pod that uses it and by the claim's name. Claims
+    /// are not watched, so the cache would miss that a claim was deleted and created again.
+    /// Including the pod makes this a new source for each new pod, so that the claim is read again.
     Claim(PodRef, String),
-    /// A PersistentVolume, by the pod that uses it and its name. It is also read again for each new
-    /// pod, because a restore or a move changes its path.
+    /// A PersistentVolume, identified by the pod that uses it and by the volume's name. It is also
+    /// read again for each new pod, because restoring or moving a volume changes its directory.
     Volume(PodRef, String),
     RuntimeClass(String),
     Token {

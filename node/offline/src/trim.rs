@@ -1,5 +1,6 @@
-//! Reduces objects to what a node's offline cache needs, so that heartbeats and other nodes' pods
-//! do not cause the cache file to be rewritten. It does no I/O.
+//! Reduces objects to what a node's offline cache needs. That cache is a file from which the node
+//! runs its pods while no API server is reachable. Heartbeats and other nodes' pods must not cause
+//! the file to be rewritten. This module does no I/O.
 //!
 //! Most functions are a [`Trim`], named after the kind that they reduce.
 
@@ -19,7 +20,8 @@ const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 /// Reduces an object, given this node's name. Returning `None` leaves the object out of the cache.
 pub(crate) type Trim<K> = fn(K, &str) -> Option<K>;
 
-/// Removes the metadata that changes with every write.
+/// Neutralizes the metadata that changes with every write: sets a constant `resourceVersion`, and
+/// removes `managedFields`.
 pub(crate) fn version(metadata: &mut ObjectMeta) {
     metadata.resource_version = Some(RESOURCE_VERSION.into());
     metadata.managed_fields = None;
@@ -40,8 +42,8 @@ pub(crate) fn static_uid(mirror: &Pod) -> Option<&String> {
 /// Leaves out terminated and deleted pods. A mirror pod is always kept, because its status may be
 /// the only record that its static pod has finished.
 pub(crate) fn pod(pod: Pod, _: &str) -> Option<Pod> {
-    let is_over = is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some();
-    (!is_over || static_uid(&pod).is_some()).then_some(pod)
+    let is_finished = is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some();
+    (!is_finished || static_uid(&pod).is_some()).then_some(pod)
 }
 
 pub(crate) fn node(mut node: Node, this_node: &str) -> Option<Node> {
@@ -72,8 +74,8 @@ pub(crate) fn target_pod(endpoint: &Endpoint) -> Option<&ObjectReference> {
     target.filter(|target| target.kind.as_deref() == Some("Pod"))
 }
 
-/// Leaves out the endpoints of other nodes' pods. By the time the cache is used, their addresses
-/// may belong to other pods.
+/// Leaves out the endpoints of other nodes' pods, because their addresses may belong to different
+/// pods by the time the cache is used.
 pub(crate) fn slice(mut slice: EndpointSlice, this_node: &str) -> Option<EndpointSlice> {
     (slice.metadata.annotations, slice.metadata.generation) = (None, None);
     let endpoints = slice.endpoints.as_mut()?;
@@ -99,6 +101,7 @@ pub(crate) fn ingress_class(mut class: IngressClass, this_node: &str) -> Option<
     last_applied(class, this_node)
 }
 
+/// Removes the status, and leaves out Ingresses that the built-in proxy does not serve.
 pub(crate) fn ingress(mut ingress: Ingress, this_node: &str) -> Option<Ingress> {
     ingress.status = None;
     last_applied(ingress, this_node).filter(caravel_ingress_rules::is_ours)
