@@ -15,12 +15,15 @@ use tokio::net::UnixStream;
 use tonic::transport::server::Connected;
 
 const PREFACE_BYTES: usize = 24;
+/// A frame's header has the length (bytes 0 to 2), the type (3), the flags (4) and the stream ID.
 const FRAME_HEADER_BYTES: usize = 9;
 /// HTTP/2's default frame size, which the server does not raise. It also limits one request's
 /// headers.
 const MAX_FRAME: usize = 16_384;
+// Frame types.
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
+// Frame flags.
 const END_STREAM: u8 = 0x1;
 const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
@@ -81,6 +84,7 @@ impl Rewriter {
                 fragment = &rest[..rest.len().checked_sub(usize::from(*padding))?];
             }
             if flags & PRIORITY != 0 {
+                // Skip the stream dependency and the weight.
                 fragment = fragment.get(5..)?;
             }
         }

@@ -22,7 +22,8 @@ pub struct ClaimError {
 pub async fn of_pod(api: &Api, pod: &Pod) -> Result<BTreeMap<String, Claimed>, ClaimError> {
     let namespace = pod.metadata.namespace();
     let mut found = BTreeMap::new();
-    for name in needs(pod).claims {
+    let claim_names = needs(pod).claims;
+    for name in claim_names {
         let claims = api.namespaced::<PersistentVolumeClaim>(namespace);
         let claim = none_if_not_found(
             "persistentvolumeclaim",

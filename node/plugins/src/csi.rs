@@ -3,9 +3,10 @@
 //!
 //! The node keeps a *record*, the file `csi.json`, with one `Use` for each pod and volume. Each
 //! step is recorded before the driver is called, and removed from the record only after the driver
-//! has undone it (ADR 25). A crash therefore never leaves a mount that the node does not know.
-//! Operations on one volume are serialized. These are the fields of a `Use` in the order in which
-//! they are set, each with the step that follows:
+//! has undone it (ADR 25). A crash therefore never leaves a mount that is missing from the
+//! record. Operations on one volume are serialized.
+//!
+//! The fields of a `Use` are set in this order, each before the step beside it:
 //!
 //! ```text
 //! set attached    list the volume in volumesInUse, and wait for the attachment
@@ -74,6 +75,7 @@ type Uses = BTreeMap<String, BTreeMap<PathBuf, Use>>;
 #[serde(default)]
 struct Use {
     driver: String,
+    /// The CSI volume handle.
     handle: String,
     /// The volume's names in the pod's spec.
     names: Vec<String>,
@@ -104,6 +106,7 @@ impl Use {
 }
 
 impl Csi {
+    /// Loads the record from the data directory.
     pub fn open(
         settings: &Settings,
         api: Api,
@@ -144,6 +147,7 @@ impl Csi {
         self.uses.lock().get(uid).cloned().unwrap_or_default()
     }
 
+    /// Adds or updates a `Use`, and saves the record to disk.
     async fn record(&self, uid: &str, target: &Path, used: &Use) -> Result<(), CsiError> {
         (self.uses.lock().entry(uid.to_owned()).or_default())
             .insert(target.to_owned(), used.clone());
@@ -155,6 +159,7 @@ fn open_record(data_dir: &Path) -> Result<Record<Uses>, RecordError> {
     Record::open(data_dir.join("csi.json"))
 }
 
+/// Checks that the record can be read.
 pub(crate) fn check_record(data_dir: &Path) -> Result<(), RecordError> {
     open_record(data_dir).map(drop)
 }

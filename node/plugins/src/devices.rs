@@ -39,6 +39,7 @@ pub struct Devices {
     settings: Arc<Settings>,
     events: Events,
     pods: Pods,
+    /// Dynamic Resource Allocation.
     dra: Dra,
     resources: Arc<Mutex<BTreeMap<String, Resource>>>,
     /// The `[capacity, allocatable]` of each resource.
@@ -70,8 +71,8 @@ struct Device {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
-    /// The resources that plugins have registered. A container that requests one cannot start until
-    /// it has its devices.
+    /// The resources that plugins have registered. A container that requests such a resource cannot
+    /// start until devices have been allocated to it.
     resources: BTreeSet<String>,
     allocations: Vec<Allocation>,
 }
@@ -119,7 +120,7 @@ impl Devices {
         self.counts.subscribe()
     }
 
-    /// Frees the pod's devices. Its containers must have exited.
+    /// Frees the pod's devices. The pod's containers must have exited.
     pub async fn release(&self, uid: &str) {
         self.state
             .lock()
@@ -130,7 +131,8 @@ impl Devices {
         }
     }
 
-    /// Whether a device plugin has registered this resource, even before the daemon restarted.
+    /// Whether a device plugin has registered this resource. A registration from before the
+    /// daemon's restart counts too.
     pub fn manages(&self, resource: &str) -> bool {
         let is_counted = self.counts.borrow().contains_key(resource);
         is_counted || self.state.lock().resources.contains(resource)

@@ -3,7 +3,7 @@
 //!
 //! The node keeps a *record* of the claims in the file `claims.json`. A claim is added before its
 //! drivers are called, and removed after they have unprepared it, so that a crash never leaves a
-//! prepared claim that the node does not know (ADR 25). Operations on one claim are serialized.
+//! prepared claim that is missing from the record (ADR 25). Operations on one claim are serialized.
 
 mod client;
 pub(crate) mod driver;
@@ -34,8 +34,8 @@ pub struct Dra {
     settings: Arc<Settings>,
     api: Api,
     events: Events,
-    /// The registered drivers. If several have the same name, as during a rolling update, the last
-    /// one that is listening is used.
+    /// The registered drivers. Several may have the same name, as during a rolling update. Of those
+    /// that are listening, the last is used.
     drivers: watch::Sender<Vec<Arc<Driver>>>,
     claims: Arc<Record<Claims>>,
     /// One lock for each claim.
@@ -56,7 +56,8 @@ struct Claim {
     drivers: BTreeMap<String, Vec<Device>>,
     /// The allocated devices that are prepared, as `driver/pool/device`.
     allocation: BTreeSet<String>,
-    /// The ID of the boot in which all drivers prepared the claim.
+    /// The machine's boot ID at the time when all drivers had prepared the claim. It is `None`
+    /// until then.
     prepared_in: Option<String>,
 }
 
@@ -68,6 +69,7 @@ struct Device {
     pool: String,
     name: String,
     share_id: Option<String>,
+    /// The device's Container Device Interface (CDI) names.
     cdi: Vec<String>,
 }
 
@@ -127,7 +129,8 @@ fn container_claims(
 }
 
 impl Device {
-    /// Whether the device serves one of `requests`. An empty name stands for the whole claim.
+    /// Whether the device serves one of `requests`. An empty string in `requests` stands for the
+    /// whole claim.
     fn serves(&self, requests: &[String]) -> bool {
         let is_for = |wanted: &String| wanted.is_empty() || self.requests.contains(wanted);
         self.requests.is_empty() || requests.iter().any(is_for)
@@ -162,6 +165,8 @@ mod tests {
     fn a_container_gets_its_devices_from_a_record_written_by_an_earlier_release() {
         let fixtures = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/upgrade/plugins");
         let record = open_record(Path::new(fixtures)).unwrap();
+        // In the fixture, `gpu-0` serves the request `first`, `gpu-1` serves `second`, and `link`
+        // serves every request. Only the pod `pod-uid` uses the claim.
         for (uid, request, expected) in [
             ("pod-uid", None, Ok("gpu-0 gpu-1 link")),
             ("pod-uid", Some("first"), Ok("gpu-0 link")),

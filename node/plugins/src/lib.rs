@@ -1,9 +1,10 @@
-//! The node's side of CSI drivers, device plugins and DRA drivers: registers them, calls them, and records what they have set up.
+//! Registers and calls the node's CSI drivers, device plugins and DRA drivers, and records the
+//! volumes and devices that they have set up.
 //!
 //! [`Csi`], [`Devices`] and [`Dra`] are cloneable handles. Each keeps a *record*, a JSON file in
-//! the data directory that lists what is set up, and opening a handle only reads that file. The
-//! crate's background tasks do not count towards the node's readiness, because a failing plugin
-//! must not make the node NotReady.
+//! the data directory that lists what is set up. Opening a handle reads that file and does nothing
+//! else. The crate's background tasks do not count towards the node's readiness, because a failing
+//! plugin must not make the node NotReady.
 
 mod api_error;
 mod authority;

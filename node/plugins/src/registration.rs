@@ -37,8 +37,9 @@ pub(crate) enum RegistrationError {
     Api(#[from] ApiError),
 }
 
-/// Validates the name of a CSI or DRA driver, which becomes part of paths.
+/// Validates the name of a CSI or DRA driver, which becomes part of file paths.
 pub(crate) fn check_driver_name(kind: &'static str, name: &str) -> Result<(), RegistrationError> {
+    // `dns_subdomain` returns the list of a name's problems.
     if name.len() <= 63 && caravel_api::names::dns_subdomain(&name.to_ascii_lowercase()).is_empty()
     {
         return Ok(());

@@ -1,5 +1,8 @@
 //! Tests that a device plugin registers again after the supervised task (the *component*) that
-//! watched it has panicked and was restarted.
+//! watched the plugin has panicked and been restarted.
+//!
+//! A plugin can be found in two ways. The *watcher* discovers its socket in `plugins_registry`, or
+//! the plugin itself calls the *registrar*, which listens on `device-plugins/kubelet.sock`.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -159,6 +162,8 @@ async fn open(directory: &Path) -> PluginWatcher {
     }
 }
 
+/// Runs `component` and `plugin`, and makes the component panic. Checks that the plugin's device
+/// stops being allocatable, and then becomes allocatable again.
 async fn assert_recovers(
     component: Component,
     devices: &Devices,
@@ -202,6 +207,7 @@ async fn a_restarted_registrar_makes_its_plugins_register_again() {
     let root = tempfile::tempdir().unwrap();
     let devices = open(root.path()).await.devices;
     let directory = root.path().join("device-plugins");
+    // Like a real plugin, register again whenever the restarted registrar removes the socket.
     let plugin = async {
         loop {
             let registered = async {

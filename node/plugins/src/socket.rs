@@ -77,12 +77,14 @@ pub(crate) struct ServeError {
     source: io::Error,
 }
 
-/// Replaces the socket at `path` and serves it.
+/// Serves `routes` on a new socket at `path`, which replaces any existing one.
 pub(crate) async fn serve(path: PathBuf, routes: Routes) -> Result<(), ServeError> {
     let served = async {
         tokio::fs::create_dir_all(path.parent().unwrap_or(&path)).await?;
         let _ = tokio::fs::remove_file(&path).await;
         let incoming = UnixListenerStream::new(UnixListener::bind(&path)?);
+        // Go clients send the socket's path as `:authority`, which `h2` rejects, so that header is
+        // rewritten.
         let incoming = incoming.map(|accepted| accepted.map(AuthorityRewriter::new));
         let server = Server::builder().add_routes(routes);
         server

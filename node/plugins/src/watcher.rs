@@ -1,4 +1,5 @@
-//! Registers the plugins that put a socket into `plugins_registry`, for as long as that socket exists.
+//! Registers the CSI, DRA and device plugins that put a socket into the kubelet's directory
+//! `plugins_registry`. A plugin stays registered for as long as its socket exists.
 //!
 //! It follows upstream's `pkg/kubelet/pluginmanager`.
 
@@ -31,7 +32,7 @@ const MAX_ENTRIES: usize = 256;
 const MAX_DEPTH: usize = 3;
 
 /// A socket's path, inode number, and modification time in seconds and nanoseconds. The path alone
-/// is not enough, since a restarted plugin creates a new socket there.
+/// is not enough, since a restarted plugin creates a new socket at the same path.
 type Socket = (PathBuf, u64, i64, i64);
 
 #[derive(Clone)]
@@ -44,8 +45,9 @@ pub struct PluginWatcher {
 }
 
 impl PluginWatcher {
-    /// Returns the supervised task that watches the directory. The plugins are deregistered when it
-    /// stops, and found again when it restarts.
+    /// Returns the supervised task that watches the directory. The plugins are deregistered when
+    /// the task stops, and found again when it restarts. The task is *auxiliary*: its health does
+    /// not affect the node's readiness.
     pub fn component(self) -> Component {
         Component::restarting("plugin-watcher", Arc::new(self), Self::run).auxiliary()
     }
@@ -55,7 +57,8 @@ impl PluginWatcher {
         let mut running = JoinSet::new();
         let mut known = BTreeMap::<Socket, AbortHandle>::new();
         loop {
-            let round = busy();
+            // The supervisor reports this task as stalled if the guard is held for too long.
+            let stall_guard = busy();
             let mut found = Vec::new();
             caravel_host::blocking(|| scan(&directory, MAX_DEPTH, &mut found));
             for (_, task) in known.extract_if(.., |socket, _| !found.contains(socket)) {
@@ -67,7 +70,7 @@ impl PluginWatcher {
                     restart_on_panic((self.clone(), socket.0.clone()), register_with_retries);
                 known.entry(socket).or_insert_with(|| running.spawn(task));
             }
-            drop(round);
+            drop(stall_guard);
             tokio::time::sleep(SCAN_PERIOD).await;
         }
     }
@@ -97,8 +100,8 @@ async fn register_with_retries((watcher, socket): (Arc<PluginWatcher>, PathBuf))
     let mut backoff = Backoff::new(SCAN_PERIOD, MAX_BACKOFF);
     loop {
         match register(&watcher, &socket).await {
-            Ok(registered) => {
-                registered.await;
+            Ok(deregistered) => {
+                deregistered.await;
                 backoff.reset();
             }
             Err(error) => {
@@ -147,6 +150,7 @@ fn hold<'a>(registered: impl Send + 'a) -> BoxFuture<'a, ()> {
     forever.map(move |()| drop(registered)).boxed()
 }
 
+/// Hands the plugin to the manager for its type, and returns the future that keeps it registered.
 async fn accept<'a>(
     watcher: &'a PluginWatcher,
     socket: &Path,

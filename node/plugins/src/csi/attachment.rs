@@ -1,7 +1,9 @@
-//! The node's part of attaching a volume. The node lists the volume in `volumesInUse` first, and
-//! mounts it only if the same version of the Node also lists it in `volumesAttached`. The
-//! attach/detach controller removes a volume from `volumesAttached` before it detaches it, so a
-//! mount cannot race with a detach.
+//! The node's part of attaching a volume. The node first adds the volume to `volumesInUse` in its
+//! Node's status. It mounts the volume only if one version of the Node lists the volume in both
+//! `volumesInUse` and `volumesAttached`. The attach/detach controller removes a volume from
+//! `volumesAttached` before detaching it, so a mount cannot race with a detach.
+//!
+//! `Csi` is the node's manager of CSI volumes, and a `Use` is one pod's use of one volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -52,10 +54,11 @@ pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
 /// Builds the patch that sets `volumesInUse` to `in_use`.
 ///
 /// An earlier patch that removed a volume may have timed out, and may still reach the server after
-/// this one. Its `resourceVersion` precondition must fail then, or it would free a volume that is
-/// in use again. But a patch that changes nothing leaves the `resourceVersion` as it is. So if the
-/// list is unchanged and has a volume of the built-in driver `caravel.io/shared-fs`, the patch also
-/// changes the annotation [`CONFIRMED`].
+/// this one. That late patch must fail its `resourceVersion` precondition, or it would free a
+/// volume that is in use again. So the new patch has to change the `resourceVersion`, but a patch
+/// that changes nothing leaves the version as it is. Therefore, if the list is unchanged and has a
+/// volume of the built-in driver `caravel.io/shared-fs`, the patch also changes the annotation
+/// [`CONFIRMED`].
 fn in_use_patch(node: &Node, in_use: &BTreeSet<String>) -> Value {
     let version = &node.metadata.resource_version;
     let mut patch =
@@ -74,6 +77,7 @@ fn listed_in_use(node: &Node) -> BTreeSet<String> {
     lists.flatten().cloned().collect()
 }
 
+/// Rewrites the Node's `volumesInUse` if it differs from the volumes that the pods use.
 pub(super) async fn repair_in_use(csi: &Csi, node: &Node) {
     if listed_in_use(node) != csi.in_use()
         && let Err(error) = report_in_use(csi).await
@@ -82,7 +86,8 @@ pub(super) async fn repair_in_use(csi: &Csi, node: &Node) {
     }
 }
 
-/// Waits until the volume is attached. Fails on a timeout, on shutdown, or if the pod is deleted.
+/// Waits until the volume is attached. Fails on a timeout, on shutdown, or if the pod with this UID
+/// is being deleted.
 pub(super) async fn wait(csi: &Csi, uid: &str, used: &Use) -> Result<(), CsiError> {
     let name = used.unique_name();
     let deadline = Instant::now() + TIMEOUT;
@@ -121,6 +126,7 @@ pub(super) async fn publish_context(
     csi: &Csi,
     used: &Use,
 ) -> Result<BTreeMap<String, String>, CsiError> {
+    // `attached` is false for a volume that needs no attaching, and so has no VolumeAttachment.
     if !used.attached {
         return Ok(BTreeMap::new());
     }

@@ -27,11 +27,14 @@ impl Driver {
 
     pub async fn features(&self) -> Result<Vec<Feature>, RpcError> {
         let mut client = self.client();
-        let found = call(TIMEOUT, Empty {}, |request| {
+        let capabilities = call(TIMEOUT, Empty {}, |request| {
             client.node_get_capabilities(request)
         })
         .await?;
-        let all = found.all.iter().filter_map(|capability| capability.rpc);
-        Ok(all.map(|rpc| rpc.feature()).collect())
+        let rpcs = capabilities
+            .all
+            .iter()
+            .filter_map(|capability| capability.rpc);
+        Ok(rpcs.map(|rpc| rpc.feature()).collect())
     }
 }

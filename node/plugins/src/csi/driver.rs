@@ -1,4 +1,5 @@
-//! Registers CSI drivers, and finds them by name.
+//! Registers CSI drivers, and finds them by name. `Csi` holds the node's CSI state, including the
+//! list of registered drivers.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -53,11 +54,13 @@ pub(crate) async fn register<'a>(
     });
     csi.drivers.send_modify(|all| all.push(driver.clone()));
     let registered = Registered(csi, driver);
+    // Publish the driver in the API. On an error, dropping `registered` deregisters it.
     node_info::add(csi, &registered.1).await?;
     tracing::info!(driver = name, "CSI driver registered");
     Ok(registered)
 }
 
+/// Returns the latest registration of the driver `name`, and waits briefly if there is none.
 pub(super) async fn find(csi: &Csi, name: &str) -> Result<Arc<Driver>, CsiError> {
     let named = |all: &Vec<Arc<Driver>>| all.iter().rfind(|driver| driver.name == name).cloned();
     let mut drivers = csi.drivers.subscribe();

@@ -1,4 +1,5 @@
-//! The errors of CSI volumes. Their messages appear in pods' events, and follow the kubelet's.
+//! The errors of CSI volumes. Their messages appear in pods' events, and follow the kubelet's
+//! wording. A *share* is a volume on a shared file system, such as NFS.
 
 use std::io;
 use std::path::PathBuf;
@@ -65,6 +66,7 @@ pub enum CsiError {
     Predecessor,
     #[error("apply fsGroup: {0}")]
     FsGroup(#[source] io::Error),
+    /// The fields are `pod` or `node`, and the limit.
     #[error("a {0} can mount at most {1} shared volumes")]
     TooManyShares(&'static str, usize),
     #[error(transparent)]
@@ -98,6 +100,7 @@ impl CsiError {
         }
     }
 
+    /// Wraps the error with the operation and the volume that failed.
     pub(super) fn during(self, operation: &'static str, volume: &str) -> Self {
         Self::Operation {
             operation,

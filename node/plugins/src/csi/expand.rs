@@ -1,5 +1,9 @@
 //! Expands a CSI volume on the node (`NodeExpandVolume`), after the driver's external resizer has
 //! expanded it in the storage backend. It follows upstream's `operationexecutor/node_expander.go`.
+//!
+//! `csi.uses` is this node's saved record of which pod uses which volume, and at which size.
+//! `Claimed` is a claim together with its PersistentVolume. A resize's *stage* is its value in the
+//! claim's `status.allocatedResourceStatuses`.
 
 use std::collections::BTreeMap;
 
@@ -24,9 +28,14 @@ use super::{Csi, Use, request};
 use crate::socket::call;
 
 const STORAGE: &str = "storage";
-const ERROR: &str = "NodeResizeError";
-const PENDING: &str = "FileSystemResizePending";
-const RESIZE_CONDITIONS: [&str; 4] = ["Resizing", PENDING, ERROR, "ControllerResizeError"];
+const ERROR_CONDITION: &str = "NodeResizeError";
+const PENDING_CONDITION: &str = "FileSystemResizePending";
+const RESIZE_CONDITIONS: [&str; 4] = [
+    "Resizing",
+    PENDING_CONDITION,
+    ERROR_CONDITION,
+    "ControllerResizeError",
+];
 
 /// Returns the size to expand to, if the claim is waiting for the node to expand the volume.
 fn pending_size(claimed: &Claimed) -> Option<&QuantityText> {
@@ -43,7 +52,7 @@ fn pending_size(claimed: &Claimed) -> Option<&QuantityText> {
             .conditions
             .iter()
             .flatten()
-            .any(|condition| condition.type_ == PENDING),
+            .any(|condition| condition.type_ == PENDING_CONDITION),
     };
     is_due.then_some(size)
 }
@@ -121,13 +130,15 @@ pub(super) async fn expand_if_pending(
         };
         let stage = match failure.code() {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
-            // The user has since requested another size, and the resizer acts on it only once this
-            // resize is marked infeasible.
+            // The user has since requested another size, and the external resizer starts on that
+            // size only once this resize is marked infeasible.
             _ if requested_bytes(&claim).is_some_and(|wanted| wanted != bytes(size)) => {
                 "NodeResizeInfeasible"
             }
             _ => "NodeResizeInProgress",
         };
+        // Record only a definite failure in the claim. `FailedPrecondition` means that the driver
+        // cannot expand the volume while it is mounted.
         if failure.is_final() && failure.code() != Code::FailedPrecondition {
             let message = format!("failed to expand pvc with {failure}");
             patch_resize_status(csi, &claim, Some(stage), None, Some(message)).await?;
@@ -171,7 +182,8 @@ fn missed_size(volume: &Volume, applied: Option<i64>) -> Option<i64> {
 }
 
 /// Catches up with an expansion on another node. Every node that mounts the volume must expand it,
-/// although the first one already marks the claim as resized. The caller holds the volume's lock.
+/// although the first node to do so already marks the claim as resized. The caller holds the
+/// volume's lock.
 pub(super) async fn expand_after_other_node(
     csi: &Csi,
     pod: &Pod,
@@ -247,9 +259,9 @@ async fn patch_resize_status(
         capacity.is_none() || !RESIZE_CONDITIONS.contains(&condition.type_.as_str())
     });
     if let Some(message) = error {
-        conditions.retain(|condition| condition.type_ != ERROR);
+        conditions.retain(|condition| condition.type_ != ERROR_CONDITION);
         conditions.push(Condition {
-            type_: ERROR.into(),
+            type_: ERROR_CONDITION.into(),
             status: "True".into(),
             message: Some(message),
             last_transition_time: Some(time::time(time::now())),

@@ -10,8 +10,8 @@ use super::volume::Volume;
 use super::{Csi, request};
 
 /// Applies the pod's `fsGroup` to the volume mounted at `target`, and emits an Event on failure.
-/// The work gets its own thread, because a dead file server would block one of the shared pool
-/// forever.
+/// The work gets its own thread, because a dead file server would otherwise block a thread of the
+/// shared pool forever.
 pub(super) async fn apply(
     csi: &Csi,
     pod: &Pod,

@@ -1,7 +1,8 @@
 //! Maintains a running pod's CSI volumes: expands them, republishes them for `requiresRepublish`, and reads their usage.
 //!
-//! Each volume is reconciled once in each *round*. A `Use` is the node's record of one pod's use of
-//! one volume.
+//! Each volume is reconciled once in each *round*. `Csi` is the node's CSI volume manager. A `Use`
+//! is its record of one pod's use of one volume, and `target` is the path at which that volume is
+//! published for the pod.
 
 use std::path::Path;
 use std::time::Duration;
@@ -21,8 +22,8 @@ use super::{Use, expand, request, volume};
 use crate::claims;
 use crate::socket::call;
 
-/// The interval between rounds. Each round polls the claims, because a node is not allowed to watch
-/// them.
+/// The interval between rounds. Each round polls the PersistentVolumeClaims, because a node is not
+/// allowed to watch them.
 const PERIOD: Duration = Duration::from_secs(15);
 /// Usage is read, and volumes are republished, once in this many rounds.
 const ROUNDS_PER_REFRESH: u32 = 4;
@@ -30,11 +31,11 @@ const ROUNDS_PER_REFRESH: u32 = 4;
 const LOCK_WAIT: Duration = Duration::from_secs(1);
 
 impl Csi {
-    /// Maintains the pod's published volumes, and returns once it has none.
+    /// Maintains the pod's published volumes, and returns once all of them are unpublished.
     pub async fn maintain(&self, pod: &Pod) {
         let uid = pod.metadata.uid();
-        let each = self.uses_of(uid).into_iter();
-        let each = each.map(|(target, used)| async move {
+        let uses = self.uses_of(uid).into_iter();
+        let loops = uses.map(|(target, used)| async move {
             for round in (0..ROUNDS_PER_REFRESH).cycle() {
                 tokio::time::sleep(PERIOD).await;
                 if !is_published(self, uid, &target) {
@@ -45,10 +46,12 @@ impl Csi {
                 }
             }
         });
-        futures::future::join_all(each).await;
+        futures::future::join_all(loops).await;
     }
 }
 
+/// Whether the volume is still published. `is_ready` means that it was published since the last
+/// boot.
 fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
     (csi.uses_of(uid).get(target))
         .is_some_and(|used| csi.is_ready(used) || used.driver == SHARED_FS_DRIVER)
@@ -61,7 +64,8 @@ async fn reconcile(
     is_refresh_round: bool,
 ) -> Result<(), CsiError> {
     if used.driver == SHARED_FS_DRIVER {
-        // The node mounts these volumes itself, so there is no driver to call.
+        // The node mounts these volumes itself, so there is no driver to call. Only keep the
+        // log of the file system's FUSE client from growing too large.
         caravel_host::blocking(|| caravel_volumes::shared::trim_log(target));
         return Ok(());
     }
@@ -89,6 +93,7 @@ async fn reconcile(
         return Ok(());
     }
     let is_this_volume = |name: &str| used.names.iter().any(|own| own == name);
+    // Fetch only this volume's claim, by passing a copy of the pod without its other volumes.
     let mut filtered = pod.clone();
     let volumes = filtered
         .spec
@@ -123,6 +128,7 @@ async fn reconcile(
             }
         }
         expand::expand_if_pending(csi, pod, &volume, &driver, &features).await;
+        // Each node must expand a shared volume, even if another node has marked it as resized.
         expand::expand_after_other_node(csi, pod, &volume, &driver, &features).await;
     }
     Ok(())

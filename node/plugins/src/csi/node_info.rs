@@ -1,5 +1,7 @@
 //! Publishes the registered CSI drivers in the node's CSINode, and in the Node's topology labels
 //! and `nodeid` annotation. It follows upstream's `pkg/volume/csi/nodeinfomanager`.
+//!
+//! `Csi` is the node's CSI volume manager, and `csi.drivers` lists the registered drivers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,6 +29,7 @@ const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
 /// After the daemon starts, drivers have this long to register again before they are removed from
 /// the CSINode.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
+/// The interval between reconciles, and the timeout of a call to a driver.
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// Publishes a newly registered driver. Fails if its topology contradicts the node's labels.
@@ -52,7 +55,8 @@ pub(super) async fn add(csi: &Csi, driver: &Driver) -> Result<(), RegistrationEr
 
 impl Csi {
     /// Returns the supervised task that reconciles the CSINode and the Node's `volumesInUse`. It is
-    /// not started while the node runs offline, without an API server.
+    /// not started while the node runs offline, without an API server. The task is *auxiliary*: its
+    /// failure does not affect the node's readiness.
     pub fn node_info_component(&self, nodes: Store<Node>) -> Component {
         Component::restarting("csi-node", (self.clone(), nodes), run).auxiliary()
     }
@@ -60,13 +64,14 @@ impl Csi {
 
 async fn run((csi, nodes): (Csi, Store<Node>)) {
     let mut changes = csi.drivers.subscribe();
-    let (mut written, mut refreshed) = (None, BTreeMap::new());
+    let (mut written, mut next_refresh) = (None, BTreeMap::new());
     tokio::time::sleep(STARTUP_GRACE).await;
     loop {
         changes.mark_unchanged();
         if let Some(node) = nodes.get(&ObjectRef::new(&csi.settings.node_name)) {
+            // The supervisor reports a stall if this guard is held for too long.
             let _round = busy();
-            refresh_limits(&csi, &mut refreshed).await;
+            refresh_limits(&csi, &mut next_refresh).await;
             // Include the Node's UID: if the Node is deleted and registers again, the CSINode's
             // owner reference must be updated.
             let wanted = Some((node.metadata.uid.clone(), entries(&csi)));
@@ -99,8 +104,9 @@ async fn refresh_limits(csi: &Csi, due: &mut BTreeMap<String, Instant>) {
             continue;
         }
         let spec = request::driver_spec(csi, &driver.name).await;
-        let period = spec.unwrap_or_default();
-        let period = period.node_allocatable_update_period_seconds;
+        let spec = spec.unwrap_or_default();
+        let period = spec.node_allocatable_update_period_seconds;
+        // A driver without a period is checked again after a minute, in case it has set one.
         let seconds = period.map_or(60, |period| period.unsigned_abs().min(86_400));
         due.insert(
             driver.name.clone(),
@@ -115,6 +121,7 @@ async fn refresh_limits(csi: &Csi, due: &mut BTreeMap<String, Instant>) {
     }
 }
 
+/// Returns the CSINode entries of the registered drivers, by name.
 fn entries(csi: &Csi) -> BTreeMap<String, CSINodeDriver> {
     let entry = |driver: &Arc<Driver>| {
         let limit = i32::try_from(*driver.max_volumes.lock()).unwrap_or(i32::MAX);
@@ -169,7 +176,7 @@ async fn write(csi: &Csi, node: &Node, only_add: bool) -> kube::Result<()> {
     }
 
     // The node ID and the topology keys of a CSINode entry are immutable. So a first patch removes
-    // the entries that have changed, and a second one adds them again.
+    // the entries that have changed, and a second patch adds them again.
     let is_same = |old: &CSINodeDriver, new: &CSINodeDriver| {
         old.node_id == new.node_id && old.topology_keys == new.topology_keys
     };

@@ -1,7 +1,8 @@
 //! Stages and publishes a pod's CSI volumes.
 //!
-//! The node keeps a *record* on disk, with one `Use` for each pod and volume, which says how far
-//! the setup has come.
+//! `Csi` is the node's manager of CSI volumes. It keeps a *record* on disk, with one `Use` for each
+//! pod and volume. A `Use` says how far the volume's setup has come, and variables of that type are
+//! named `used`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -22,8 +23,8 @@ use super::{Use, attachment, expand, fs_group, request, shared};
 use crate::socket::call;
 
 impl Csi {
-    /// Stages and publishes the pod's CSI volumes, and returns their paths by name. A volume that
-    /// is already ready needs neither its driver nor its claim.
+    /// Stages and publishes the pod's CSI volumes, and returns their paths by name. For a volume
+    /// that is already set up, neither its driver nor its claim is consulted.
     pub async fn publish(
         &self,
         pod: &Pod,
@@ -67,6 +68,7 @@ impl Csi {
 /// Whether the volume is ready and still mounted. Mounts can vanish without a reboot, and a
 /// container would then write to the node's own disk.
 fn is_usable(csi: &Csi, target: &Path, used: &Use) -> bool {
+    // The built-in shared file system has no CSI driver process. `shared` handles its volumes.
     if used.driver == SHARED_FS_DRIVER {
         return csi.is_ready(used) && shared::is_usable(csi, target);
     }
@@ -78,8 +80,8 @@ fn is_mounted(path: &Path) -> bool {
     !caravel_host::blocking(|| KernelMounter.below(path)).is_ok_and(|mounts| mounts.is_empty())
 }
 
-/// Attaches, stages and publishes one volume. An error has the kubelet's name for the step that
-/// failed.
+/// Attaches, stages and publishes one volume. An error names the step that failed, in the kubelet's
+/// words.
 async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let during =
         |operation: &'static str| move |error: CsiError| error.during(operation, &volume.name);
@@ -120,9 +122,12 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         ..Use::default()
     };
     let name = used.unique_name();
-    // Read the record only under the volume's lock. When another pod that uses the volume is torn
-    // down, it writes the staging path into this use, so that this pod unstages the volume later.
+    // Read the record only under the volume's lock. The teardown of another pod that uses the
+    // volume writes the staging path into this pod's `Use`, so that this pod's teardown unstages
+    // the volume later.
     let recorded = || csi.uses_of(uid).remove(&target);
+    // `attached` means that the volume needs attaching. Record the use, and wait for the
+    // attachment.
     if used.attached {
         let guard = csi.locks.lock(&name).await;
         if recorded().is_none() {
@@ -159,20 +164,21 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         .map_err(set_up_failed)?;
     let policy = spec.fs_group_policy.as_deref();
     if volume.needs_fs_group(&features, policy) {
-        // The pod starts even if this fails, as it does on NFS servers that squash root.
+        // Applying `fsGroup` fails on NFS servers that squash root. The pod starts anyway.
         let _ = fs_group::apply(csi, pod, volume, &target).await;
     }
     setup.used.mounted = is_mounted(&target);
     expand::expand_if_pending(csi, pod, volume, &driver, &features).await;
     setup.used.size = expand::applied_size(csi, volume);
+    // The volume counts as ready until the next reboot.
     setup.used.ready_in = Some(csi.settings.boot_id.clone());
     setup.save().await.map_err(set_up_failed)?;
     Ok(target)
 }
 
-/// Runs and records the steps of one volume's setup. A step is recorded before its call, and rolled
-/// back only if the driver has reported a definite failure, unlike a timeout, and has mounted
-/// nothing.
+/// Runs and records the steps of one volume's setup. Each step is recorded before the driver is
+/// called. The record is rolled back only if the driver has reported a definite failure and has
+/// mounted nothing. A timeout is not a definite failure.
 struct VolumeSetup<'a> {
     csi: &'a Csi,
     driver: &'a Driver,

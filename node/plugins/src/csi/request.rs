@@ -36,8 +36,8 @@ pub(super) async fn secrets(
         return Ok(BTreeMap::new());
     };
     let [namespace, name] = [reference.namespace, reference.name].map(Option::unwrap_or_default);
-    let all = csi.api.namespaced::<Secret>(&namespace);
-    let secret = csi.api.request(all.get(&name)).await;
+    let secrets = csi.api.namespaced::<Secret>(&namespace);
+    let secret = csi.api.request(secrets.get(&name)).await;
     let full_name = format!("{namespace}/{name}");
     let secret = secret.map_err(|error| CsiError::read("Secret", &full_name, error))?;
     let text = |(key, value): (String, k8s_openapi::ByteString)| match String::from_utf8(value.0) {
@@ -55,7 +55,8 @@ pub(super) fn fs_group(pod: &Pod) -> Option<i64> {
     pod.spec.as_ref()?.security_context.as_ref()?.fs_group
 }
 
-/// Builds the `NodePublishVolume` request.
+/// Builds the `NodePublishVolume` request. `used` records this pod's use of the volume, and
+/// `features` are the driver's node capabilities.
 pub(super) async fn publish(
     csi: &Csi,
     pod: &Pod,
@@ -70,6 +71,7 @@ pub(super) async fn publish(
         .as_ref()
         .map(|spec| text(&spec.service_account_name));
     let account = (account.filter(|name| !name.is_empty())).unwrap_or_else(|| "default".into());
+    // A volume that is not `claimed` has no PersistentVolumeClaim: it is an inline volume.
     let mut attributes = volume.source.volume_attributes.clone().unwrap_or_default();
     if spec.pod_info_on_mount == Some(true) {
         let pod_info = [
@@ -104,7 +106,8 @@ pub(super) async fn publish(
     })
 }
 
-/// Returns the service account tokens as a JSON object, by audience.
+/// Requests the service account tokens that the CSIDriver asks for. Returns them as a JSON object,
+/// by audience.
 async fn tokens(
     csi: &Csi,
     pod: &Pod,

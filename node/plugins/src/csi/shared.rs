@@ -1,9 +1,10 @@
 //! Sets up *shared volumes*: directories on NFS, CephFS or GlusterFS that have the built-in CSI
-//! driver name `caravel.io/shared-fs`. They are attached, and recorded on disk as a `Use`, like
-//! other CSI volumes, but the node mounts them without calling a driver.
+//! driver name `caravel.io/shared-fs`. They are attached and recorded like other CSI volumes, but
+//! the node mounts them without calling a driver. [`Csi`] is the node's CSI volume manager. For
+//! each pod and mount point (*target*), it keeps a record on disk, called a `Use`.
 //!
 //! Each pod mounts a volume through its own *client*, a FUSE process or a kernel NFS mount. A
-//! client is *stale* if the file server has invalidated its mount. *Aborting* it discards its
+//! client is *stale* if the file server has invalidated the mount. *Aborting* a client discards its
 //! pending writes. A volume is *exclusive* if only one node may use it at a time.
 
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use super::error::CsiError;
 use super::volume::Volume;
 use super::{Csi, Use, attachment, fs_group, request};
 
-/// Limits on mounts, since each can have a client process whose memory is charged to no pod.
+/// Limits on mounts, since each mount can have a client process whose memory is charged to no pod.
 const MAX_PER_POD: usize = 16;
 const MAX_PER_NODE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(45);
@@ -75,6 +76,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     };
     check_limits(csi, uid, &target)?;
     csi.record(uid, &target, &used).await?;
+    // Only an exclusive volume needs a VolumeAttachment.
     if used.attached {
         wait_for_predecessors(csi, pod, &used).await?;
         attachment::wait(csi, uid, &used).await?;
@@ -92,6 +94,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     {
         return Err(CsiError::FsGroup(error));
     }
+    // Mark the volume as ready until the next reboot.
     used.ready_in = Some(csi.settings.boot_id.clone());
     csi.record(uid, &target, &used).await?;
     Ok(target)
@@ -101,8 +104,8 @@ pub(super) async fn tear_down(csi: &Csi, target: &Path) -> Result<(), CsiError> 
     run_with_timeout(csi, target, shared::unmount).await
 }
 
-/// Waits for the pods that this one replaces on this node to unmount the volume, since their
-/// clients may still have writes queued.
+/// Waits until the *predecessors* of `pod`, the pods that it replaces on this node, have unmounted
+/// the volume. Their clients may still have writes queued.
 async fn wait_for_predecessors(csi: &Csi, pod: &Pod, used: &Use) -> Result<(), CsiError> {
     for _ in 0..MAX_PREDECESSOR_POLLS {
         let mut users = csi.uses.lock().clone();
@@ -144,8 +147,8 @@ fn check_limits(csi: &Csi, uid: &str, target: &Path) -> Result<(), CsiError> {
     Ok(())
 }
 
-/// Runs `work` on its own thread. Other work on `target` fails until it returns, even after the
-/// timeout.
+/// Runs `work` on its own thread. Until `work` returns, other calls for `target` fail, even if this
+/// call has timed out.
 async fn run_with_timeout(
     csi: &Csi,
     target: &Path,

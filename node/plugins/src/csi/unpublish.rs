@@ -1,7 +1,9 @@
-//! Unpublishes a pod's CSI volumes, and unstages those that no other pod uses. Never deletes a volume's data.
+//! Unpublishes a pod's CSI volumes, and unstages the volumes that no other pod uses. Never deletes
+//! a volume's data.
 //!
-//! The node keeps a *record* on disk, with one `Use` for each pod and volume. A *shared volume* is
-//! one of the built-in driver `caravel.io/shared-fs`, which the node mounts itself.
+//! [`Csi`] is the node's CSI volume manager. It keeps a *record* on disk, with one `Use` for each
+//! pod and volume. A *shared volume* is a volume of the built-in driver `caravel.io/shared-fs`,
+//! which the node mounts itself.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -24,7 +26,8 @@ use crate::socket::{RpcError, call};
 const REPORT_RETRY: Duration = Duration::from_secs(2);
 
 impl Csi {
-    /// Tears down the pod's volumes. Its containers must have exited. The caller retries after an error.
+    /// Tears down the pod's volumes. The pod's containers must have exited. The caller retries
+    /// after an error.
     pub async fn unpublish(&self, pod: &Pod) -> Result<(), CsiError> {
         let uid = pod.metadata.uid();
         let uses = self.uses_of(uid);
@@ -53,10 +56,11 @@ impl Csi {
         });
         let results = futures::future::join_all(each).await;
         if uses.values().any(|used| used.attached) {
-            // If the update of `volumesInUse` fails, a background task repairs it later. That is
-            // too late for a shared volume: if this node died first, the volume would stay listed.
-            // Fencing, which takes volumes away from a dead node, can free a volume only while its
-            // pod still exists. So retry here, before the pod is deleted.
+            // Update the Node's `volumesInUse`. If that fails, a background task normally repairs
+            // the list later. For a shared volume, retry here instead, before the pod is deleted.
+            // Otherwise the volume would stay listed if this node died before the repair. Fencing,
+            // which takes volumes away from a dead node, can free a volume only while its pod still
+            // exists.
             while attachment::report_in_use(self).await.is_err()
                 && uses.values().any(|used| used.driver == SHARED_FS_DRIVER)
                 && !self.health.borrow().is_shutting_down()
@@ -83,6 +87,7 @@ async fn tear_down_volume(
     let record = async |used: &Use| drop(csi.record(uid, target, used).await);
     used.ready_in = None;
     record(&used).await;
+    // Remove the volume's usage statistics.
     csi.pods.report_volume(target, None);
     let location = |path: &Path| Location {
         volume_id: known.handle.clone(),
@@ -115,8 +120,9 @@ async fn tear_down_volume(
         })
         .await;
         if unstaged.as_ref().is_err_and(RpcError::is_final) {
-            // Some drivers count publishes, including the repeated one after a reboot, and refuse
-            // to unstage until each has been unpublished.
+            // The driver has refused to unstage. Some drivers count the publish calls, including a
+            // call that was repeated after a reboot, and require as many unpublish calls. So
+            // unpublish once more, and let the caller retry.
             let _ = call(TIMEOUT, location(target), |request| {
                 client.node_unpublish_volume(request)
             })
@@ -155,8 +161,8 @@ fn transfer_staging_path(csi: &Csi, own: (&str, &Path), used: &Use) -> bool {
     found
 }
 
-/// Removes an empty mount point. It also removes the parent if that is empty and specific to the
-/// volume.
+/// Removes an empty mount point. Also removes the parent directory if it is empty, unless it is the
+/// directory `staging`, which volumes share.
 pub(super) async fn remove(path: PathBuf) -> Result<(), CsiError> {
     spawn_blocking(move || {
         let mounts = KernelMounter.below(&path).map_err(CsiError::Unmount)?;

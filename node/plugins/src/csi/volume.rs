@@ -19,7 +19,7 @@ pub(super) struct Volume {
     /// The volume's names in the pod's spec. A pod may use one claim under several names.
     pub names: Vec<String>,
     pub source: CSIPersistentVolumeSource,
-    /// `None` for an inline volume.
+    /// The PersistentVolumeClaim and its PersistentVolume, or `None` for an inline volume.
     pub claimed: Option<Claimed>,
     pub access_modes: Vec<String>,
     pub mount_options: Vec<String>,
@@ -27,7 +27,8 @@ pub(super) struct Volume {
     pub read_only: bool,
 }
 
-/// Returns the CSI volumes for whose name in the pod `wanted` returns true.
+/// Returns the pod's CSI volumes. `wanted` filters them by their names in the pod's spec. `objects`
+/// holds the pod's claims and their PersistentVolumes.
 pub(super) fn of_pod(
     pod: &Pod,
     objects: &Objects,
@@ -114,7 +115,8 @@ impl Volume {
         })
     }
 
-    /// Returns the CSI `VolumeCapability`. `group` is the pod's `fsGroup`.
+    /// Returns the CSI `VolumeCapability`. `features` are the driver's node capabilities, and
+    /// `group` is the pod's `fsGroup`.
     pub fn access(&self, features: &[Feature], group: Option<i64>) -> Access {
         let has_multi_writer = features.contains(&Feature::MultiWriter);
         let mode = match self.access_modes.first().map(String::as_str) {
@@ -140,7 +142,8 @@ impl Volume {
         }
     }
 
-    /// Whether the node changes the files' group to the pod's `fsGroup`, under the driver's `fsGroupPolicy`.
+    /// Whether the node must change the files' group to the pod's `fsGroup`. `policy` is the
+    /// driver's `fsGroupPolicy`. A driver with `Feature::MountGroup` applies the group itself.
     pub fn needs_fs_group(&self, features: &[Feature], policy: Option<&str>) -> bool {
         let has_type = self
             .source

@@ -1,4 +1,7 @@
 //! Allocates a container's devices.
+//!
+//! [`Devices`] is the node's device manager. An [`Allocation`] records the devices of one resource
+//! that one container has, and is saved on disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,6 +30,7 @@ impl Devices {
         for (resource, amount) in limited(container.resources.as_ref()) {
             let count = usize::try_from(amount.value()).unwrap_or(0);
             let has_plugin = self.state.lock().resources.contains(&resource);
+            // Skip a resource that has no device plugin, or that a DRA claim provides.
             if count == 0 || !has_plugin || is_provided_by_claim(pod, &resource) {
                 continue;
             }
@@ -72,6 +76,7 @@ fn is_regular_init_container(pod: &Pod, container: &Container) -> bool {
         && container.restart_policy.as_deref() != Some("Always")
 }
 
+/// Allocates `count` devices for `new`, which so far only names the container and the resource.
 async fn allocate_resource(
     devices: &Devices,
     mut new: Allocation,
@@ -92,6 +97,7 @@ async fn allocate_resource(
     let old = others
         .extract_if(.., |other| new.is_of_same_container(other))
         .next();
+    // A container that restarts keeps its allocation. After a reboot, the plugin is asked again.
     if let Some(current) = old.as_ref().filter(|old| old.boot == new.boot) {
         if current.pre_start {
             pre_start(
@@ -156,10 +162,10 @@ impl Allocation {
     }
 }
 
-/// Returns two lists of the healthy devices that a container of `pod` may get. The first has those
-/// to take first: the ones that it had before a reboot (`old`), and those of the pod's init
-/// containers, which have finished. The second has the free ones. `others` are the allocations of
-/// all other containers.
+/// Returns two lists of the healthy devices that a container of `pod` may get. The first list has
+/// the preferred devices: those that the container had before a reboot (`old`), and those of the
+/// pod's finished init containers. The second list has the free devices. `others` are the
+/// allocations of all other containers.
 fn candidates(
     pod: &str,
     old: Option<&Allocation>,
@@ -209,8 +215,8 @@ mod tests {
             reusable,
             ..Allocation::default()
         };
-        // Each letter is a device ID, and a, b and c are healthy. `expected` has the devices to
-        // take first, and the free ones.
+        // Each letter is a device ID, and a, b and c are healthy. The `bool` marks an init
+        // container's allocation. `expected` has the preferred devices, and the free ones.
         for (old, others, expected) in [
             (None, vec![], ["", "abc"]),
             (None, vec![allocation("other", "a", true)], ["", "bc"]),

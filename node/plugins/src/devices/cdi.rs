@@ -11,7 +11,8 @@ use serde::Deserialize;
 
 use super::edits::Edits;
 
-/// The directories of the spec files. The first takes precedence.
+/// The directories of the spec files. If both define a device, the first directory takes
+/// precedence.
 pub(super) const DIRECTORIES: [&str; 2] = ["/var/run/cdi", "/etc/cdi"];
 const MAX_FILE: u64 = 3 << 20;
 
@@ -48,7 +49,8 @@ fn hint(invalid: Option<&(PathBuf, SpecError)>) -> String {
     })
 }
 
-/// A spec file, which has `kind` and `devices`, or one of its devices, which has `name`.
+/// Either a whole spec file or one device in it. A file sets `kind` and `devices`, a device sets
+/// `name`, and both can have edits.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
@@ -90,8 +92,8 @@ struct Entry {
     timeout: Option<i64>,
 }
 
-/// Replaces the names in `edits.cdi` with those devices' edits. An unreadable spec file is reported
-/// only if a device is not found.
+/// Takes the device names from `edits.cdi`, and adds the edits of those devices to `edits`. An
+/// unreadable spec file is reported only if a device is not found.
 pub(super) fn resolve(mut edits: Edits, directories: &[&str]) -> Result<Edits, CdiError> {
     let mut missing = BTreeSet::from_iter(std::mem::take(&mut edits.cdi));
     let mut invalid = None;
@@ -137,10 +139,10 @@ pub(super) fn resolve(mut edits: Edits, directories: &[&str]) -> Result<Edits, C
 }
 
 fn read(file: &Path) -> Result<Spec, SpecError> {
-    let size = std::fs::metadata(file)
+    let regular_file = std::fs::metadata(file)
         .ok()
         .filter(|metadata| metadata.is_file());
-    if size.is_none_or(|metadata| metadata.len() > MAX_FILE) {
+    if regular_file.is_none_or(|metadata| metadata.len() > MAX_FILE) {
         return Err(SpecError::TypeOrSize);
     }
     let text = caravel_yaml::read_file(file)?;
@@ -160,6 +162,7 @@ fn add(edits: &mut Edits, more: &ContainerEdits) -> Result<(), &'static str> {
         .forced_env
         .extend(pairs.map(|(name, value)| (name.into(), value.into())));
     for node in more.device_nodes.iter().cloned() {
+        // The type is `b` for a block device, and `c` or `u` for a character device.
         let is_numbered = node.major > 0 && matches!(node.r#type.as_str(), "b" | "c" | "u");
         edits.devices.push(Device {
             number: is_numbered.then_some((node.r#type == "b", node.major, node.minor)),

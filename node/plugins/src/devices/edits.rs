@@ -17,7 +17,7 @@ pub struct Edits {
     /// Names of CDI devices. They are resolved at each start, since their spec files change when
     /// the driver is upgraded.
     pub(super) cdi: Vec<String>,
-    /// Variables from CDI. They override the container's.
+    /// Variables from CDI. They override the container's own variables.
     #[serde(skip)]
     pub(super) forced_env: BTreeMap<String, String>,
     #[serde(skip)]
@@ -60,7 +60,8 @@ impl Edits {
         self.cdi.extend(other.cdi);
     }
 
-    /// Applies the edits to `spec`. `is_own` tells whether the pod, not its image, sets a variable.
+    /// Applies the edits to `spec`. `is_own` tells whether the pod's spec sets a variable. A
+    /// device plugin's variable overrides one from the image, but not one from the pod's spec.
     /// If several mounts or devices have the same path, the first one wins.
     pub fn apply(self, spec: &mut ContainerSpec, is_own: impl Fn(&str) -> bool) {
         let env = self.env.into_iter().filter(|(name, _)| !is_own(name));
@@ -74,7 +75,7 @@ impl Edits {
                 .iter()
                 .all(|existing| existing.target != mount.target)
             {
-                // The source belongs to the host and not to the pod, like that of a `hostPath`.
+                // `foreign` marks a source that belongs to the host, as with a `hostPath` volume.
                 let foreign = true;
                 spec.mounts.push(Mount { foreign, ..mount });
             }

@@ -1,5 +1,8 @@
-//! Expires the resources whose device plugin has stopped: their capacity drops to zero, and are
-//! removed once no pod requests them.
+//! Expires the extended resources whose device plugin has stopped. Such a resource's capacity drops
+//! to zero, and the resource is removed once no pod requests it.
+//!
+//! [`Devices`] is the node's device manager. Its `state` is saved to disk, and lists the names of
+//! the resources.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,6 +19,8 @@ const CHECK_PERIOD: Duration = Duration::from_secs(30);
 const GRACE: Duration = Duration::from_secs(300);
 
 impl Devices {
+    /// Returns the supervised task. It is auxiliary, so its health does not affect the node's
+    /// readiness.
     pub fn expiry_component(&self) -> Component {
         Component::restarting("device-expiry", self.clone(), run).auxiliary()
     }
@@ -24,12 +29,13 @@ impl Devices {
 async fn run(devices: Devices) {
     loop {
         tokio::time::sleep(CHECK_PERIOD).await;
+        // While this guard lives, the supervisor checks that the task is not stalled.
         let _round = busy();
-        let known = devices.state.lock().resources.clone();
+        let saved_names = devices.state.lock().resources.clone();
         let removed = devices.update_resources(|all| {
             // Add the resources from before a restart whose plugins have not registered again.
-            // `Err` holds the time since which a plugin is disconnected.
-            for name in known {
+            // `plugin: Err(time)` means that the plugin has been disconnected since that time.
+            for name in saved_names {
                 all.entry(name).or_insert(Resource {
                     plugin: Err(Instant::now()),
                     devices: BTreeMap::new(),
@@ -40,7 +46,8 @@ async fn run(devices: Devices) {
                     .plugin
                     .as_ref()
                     .is_err_and(|at| at.elapsed() > GRACE);
-                // Report a capacity of zero for one round before removing the resource.
+                // The first check after the expiry only clears the devices, so that a capacity of
+                // zero is reported. A later check removes the resource.
                 has_expired
                     && std::mem::take(&mut resource.devices).is_empty()
                     && !is_requested(&devices, name)

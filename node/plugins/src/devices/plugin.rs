@@ -1,4 +1,8 @@
 //! Connects to device plugins and watches their devices.
+//!
+//! `Devices` is the node's device manager, which has a `Resource` for each extended resource.
+//! `Resource::plugin` is `Ok` with the connected plugin, or `Err` with the time at which the plugin
+//! disconnected.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -39,7 +43,7 @@ pub(crate) async fn connect(
     check(resource, versions)?;
     let mut client = DevicePluginClient::new(socket::channel(endpoint)?);
     let deadline = Instant::now() + CONNECT_TIMEOUT;
-    // A plugin may register a moment before it listens.
+    // A plugin may register a moment before it listens, so retry unless the failure is definite.
     let options = loop {
         match call(CONNECT_TIMEOUT, Empty {}, |request| {
             client.get_device_plugin_options(request)
@@ -75,7 +79,8 @@ fn check(resource: &str, versions: &[String]) -> Result<(), RegistrationError> {
     Ok(())
 }
 
-/// Watches the devices until the plugin disconnects, or another plugin has registered its resource.
+/// Watches the devices until the plugin disconnects, or until another plugin registers the same
+/// resource.
 pub(crate) async fn watch(devices: &Devices, plugin: Plugin) {
     let subscription = Subscription(devices, Arc::new(plugin));
     let resource = &subscription.1.resource;
@@ -87,12 +92,15 @@ pub(crate) async fn watch(devices: &Devices, plugin: Plugin) {
     }
 }
 
-/// Marks the plugin as disconnected when dropped.
+/// A watch of one plugin (`.1`) on behalf of the device manager (`.0`). Dropping the watch marks
+/// the plugin as disconnected.
 struct Subscription<'a>(&'a Devices, Arc<Plugin>);
 
 impl Subscription<'_> {
     async fn run(&self) -> Result<(), WatchError> {
         let (devices, name) = (self.0, &self.1.resource);
+        // Record the resource's name on disk. A container that requests a recorded resource cannot
+        // start until it has been allocated devices.
         {
             let known = &mut devices.state.lock().resources;
             if known.len() >= MAX_RESOURCES && !known.contains(name) {
@@ -111,6 +119,7 @@ impl Subscription<'_> {
                 devices: update.all.into_iter().map(convert_device).collect(),
             };
             let is_current = devices.update_resources(|all| {
+                // The first update takes the resource over from any earlier plugin.
                 let is_current = is_first || self.resource_if_current(all).is_some();
                 all.extend(is_current.then(|| (name.clone(), resource)));
                 is_current
@@ -123,7 +132,7 @@ impl Subscription<'_> {
         Err(WatchError::Closed)
     }
 
-    /// Returns the resource, unless another plugin has registered it since.
+    /// Returns the resource, unless another plugin has taken it over.
     fn resource_if_current<'a>(
         &self,
         all: &'a mut BTreeMap<String, Resource>,

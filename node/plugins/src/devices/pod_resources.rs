@@ -1,5 +1,9 @@
 //! Serves the kubelet's PodResources API, through which monitoring agents such as NVIDIA's DCGM
 //! exporter learn which container has which device.
+//!
+//! `Devices` is the node's device manager. Its `resources` are the devices that plugins advertise,
+//! its `allocations` say which container got which of them, and its `dra` knows the devices of
+//! ResourceClaims.
 
 use caravel_api::ObjectMetaExt;
 use caravel_kubelet::pod_resources::devices::{NumaNode, Topology};
@@ -20,7 +24,7 @@ use crate::socket::{self, ServeError};
 struct Lister(Devices);
 
 impl Devices {
-    /// Serves the PodResources API on its socket.
+    /// Returns the supervised task that serves the PodResources API on its Unix socket.
     pub fn pod_resources_component(&self) -> Component {
         Component::restarting("pod-resources", self.clone(), serve).auxiliary()
     }
@@ -73,6 +77,7 @@ impl Lister {
                 claims,
             }
         };
+        // List the main containers and the sidecars.
         let containers = view
             .pod
             .spec

@@ -1,4 +1,5 @@
-//! Serves `device-plugins/kubelet.sock`, on which device plugins register.
+//! Serves `device-plugins/kubelet.sock`, on which device plugins register. It extends `Devices`,
+//! the node's device plugin manager.
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
@@ -20,7 +21,8 @@ const DIRECTORY: &str = "device-plugins";
 
 impl Devices {
     /// Returns the supervised task that accepts registrations and watches the plugins' devices.
-    /// Every start of the task makes the plugins register again.
+    /// Every start of the task makes the plugins register again. The task is *auxiliary*: its
+    /// health does not affect the node's readiness.
     pub fn registration_component(&self) -> Component {
         Component::restarting("device-plugins", self.clone(), run).auxiliary()
     }
@@ -46,7 +48,7 @@ async fn run(devices: Devices) -> Result<(), ServeError> {
     }
 }
 
-/// Removes the old sockets. A plugin notices that its own socket or the kubelet's is gone, and
+/// Removes the old sockets. A plugin notices that its own socket or `kubelet.sock` is gone, and
 /// registers again.
 fn remove_sockets(directory: &Path) {
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {

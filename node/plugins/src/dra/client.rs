@@ -16,11 +16,13 @@ const TIMEOUT: Duration = Duration::from_secs(45);
 pub(super) struct Driver {
     pub name: String,
     pub endpoint: PathBuf,
+    /// Whether the driver is called with `v1beta1` of the protocol instead of `v1`.
     pub is_beta: bool,
     pub channel: Channel,
 }
 
 /// Calls `$method` in the driver's version of the protocol, and returns the result for the claim.
+/// The error is `Skipped` if the response omits the claim.
 macro_rules! call_for_claim {
     ($driver:ident, $method:ident, $claim:ident) => {{
         let (uid, channel) = ($claim.uid.clone(), $driver.channel.clone());

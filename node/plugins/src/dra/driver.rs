@@ -1,4 +1,5 @@
-//! Registers DRA drivers, and deletes the ResourceSlices of those that are gone, so that no pod is scheduled to their devices.
+//! Registers DRA drivers, and deletes the ResourceSlices of drivers that have stopped, so that no
+//! pod is scheduled to their devices. [`Dra`] is the node's state for dynamic resource allocation.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -21,7 +22,7 @@ use crate::socket::channel;
 /// How long to wait for a driver to register, which takes a moment after the driver or this daemon
 /// restarts.
 const REGISTRATION_WAIT: Duration = Duration::from_secs(5);
-/// A driver that returns within this time keeps its slices, as in the kubelet.
+/// A driver that comes back within this time keeps its slices, as in the kubelet.
 const GRACE: Duration = Duration::from_secs(30);
 const CHECK_PERIOD: Duration = Duration::from_secs(3);
 
@@ -58,6 +59,8 @@ pub(crate) fn register<'a>(
     Ok(Registered(dra, driver))
 }
 
+/// Returns the driver of this name, waiting briefly for it to register. If several have the name,
+/// as during a rolling update, the newest one that is listening is used.
 pub(super) async fn find(dra: &Dra, name: &str) -> Result<Arc<Driver>, DraError> {
     let mut drivers = dra.drivers.subscribe();
     let registered = drivers.wait_for(|all| all.iter().any(|driver| driver.name == name));
@@ -101,7 +104,8 @@ async fn delete_orphaned_slices(dra: Dra) {
             let _ = drivers.changed().await;
             continue;
         }
-        let round = busy();
+        // The supervisor reports a stall if this guard is held for too long.
+        let stall_guard = busy();
         for driver in registered {
             if driver.is_listening().await {
                 last_seen.insert(driver.name.clone(), Instant::now());
@@ -114,7 +118,7 @@ async fn delete_orphaned_slices(dra: Dra) {
                 Err(error) => tracing::warn!(%error, driver = name, "ResourceSlices not deleted"),
             }
         }
-        drop(round);
+        drop(stall_guard);
         let _ = tokio::time::timeout(CHECK_PERIOD, drivers.changed()).await;
     }
 }

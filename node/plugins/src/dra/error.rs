@@ -32,9 +32,10 @@ pub enum DraError {
         claim: String,
         source: Box<DraError>,
     },
+    /// The driver's response has no result for the claim.
     #[error("the driver's response omits it")]
     Skipped,
-    /// The driver's own message about the claim.
+    /// The driver's own message about the claim. At most 900 characters are shown.
     #[error("{0:.900}")]
     Driver(String),
     #[error(transparent)]
@@ -44,6 +45,7 @@ pub enum DraError {
 }
 
 impl DraError {
+    /// Wraps the error with the driver's gRPC method that failed, and the claim's name.
     pub(super) fn during(self, method: &'static str, claim: &str) -> Self {
         Self::Call {
             method,

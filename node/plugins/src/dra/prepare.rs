@@ -1,6 +1,7 @@
 //! Prepares a pod's ResourceClaims before its sandbox is created, and unprepares each claim once no
 //! pod on this node uses it. A *record* ([`Claim`]) is what the node has saved on disk about a
-//! claim.
+//! claim. `Dra` manages dynamic resource allocation on the node, and its field `claims` holds the
+//! records by claim UID.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -115,16 +116,19 @@ async fn prepare_claim(dra: &Dra, pod: &Pod, claim: &ResourceClaim) -> Result<()
         ..Claim::default()
     });
     let (names, allocation) = allocated(claim);
-    // This happens if the previous pod was force-deleted and the claim was allocated again.
+    // The allocation can differ from the record's if the previous pod was force-deleted and the
+    // claim was allocated again.
     if !record.pods.is_empty() && record.allocation != allocation {
         return Err(DraError::Reallocated(record.name));
     }
     record.allocation = allocation;
     record.pods.extend(pod.metadata.uid.clone());
+    // `prepared_in` is the ID of the boot in which the claim was prepared. After a reboot, the
+    // claim must be prepared again.
     let is_prepared = record.prepared_in.as_ref() == Some(&dra.settings.boot_id);
     if !is_prepared {
-        // Find every driver before recording any. An absent driver has nothing to unprepare, and
-        // must not block the pod's deletion.
+        // Find every driver before the record is saved. If a missing driver were recorded, the
+        // pod's deletion would wait for that driver, although it has nothing to unprepare.
         let mut drivers = Vec::new();
         for name in names {
             drivers.push(driver::find(dra, &name).await?);
@@ -166,6 +170,8 @@ fn allocated(claim: &ResourceClaim) -> (BTreeSet<String>, BTreeSet<String>) {
         .unzip()
 }
 
+/// Removes the pod with the UID `pod` from the record of the claim `uid`. If no other pod uses the
+/// claim, its drivers unprepare it first.
 async fn release_claim(dra: &Dra, uid: &str, pod: &str) -> Result<(), DraError> {
     let _guard = dra.locks.lock(uid).await;
     let Some(mut record) = dra.claims.lock().get(uid).cloned() else {
@@ -187,6 +193,7 @@ async fn release_claim(dra: &Dra, uid: &str, pod: &str) -> Result<(), DraError> 
     save(dra, uid, &record).await
 }
 
+/// Saves the record to disk, or deletes it if no pod uses the claim.
 async fn save(dra: &Dra, uid: &str, record: &Claim) -> Result<(), DraError> {
     if record.pods.is_empty() {
         dra.claims.lock().remove(uid)
@@ -197,6 +204,7 @@ async fn save(dra: &Dra, uid: &str, record: &Claim) -> Result<(), DraError> {
 }
 
 impl Claim {
+    /// The claim as a gRPC message for a driver.
     fn message(&self, uid: &str) -> v1::Claim {
         v1::Claim {
             namespace: self.namespace.clone(),

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{
 use super::error::DraError;
 
 /// Returns the name of the ResourceClaim for an entry of `spec.resourceClaims`, or `None` if the
-/// control plane has decided that the pod needs none.
+/// control plane has decided that the pod needs no claim for that entry.
 fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, DraError> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));
@@ -50,7 +50,8 @@ pub fn is_provided_by_claim(pod: &Pod, resource: &str) -> bool {
     })
 }
 
-/// Returns the claims by name, with whether each was generated for this pod, which must then own it.
+/// Returns the names of the pod's claims. The value is true for a claim that was generated for this
+/// pod, and that the pod must therefore own.
 pub(super) fn of_pod(pod: &Pod) -> Result<BTreeMap<&str, bool>, DraError> {
     let mut all = BTreeMap::from_iter(extended_resource_claim(pod).map(|(name, _)| (name, true)));
     for entry in entries(pod) {
