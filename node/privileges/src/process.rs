@@ -8,9 +8,9 @@ use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
 use crate::seccomp;
 
-/// Confines one of a node's network services, such as the DNS server. It switches to `user`, keeps
-/// only the capabilities in `keep`, and allows only the system calls that serving connections
-/// needs.
+/// Confines one of a node's network services, such as the DNS server. The process switches to
+/// `user`, keeps only the capabilities in `keep`, and may make only the system calls that are
+/// needed to serve connections.
 pub fn confine(user: Option<u32>, keep: &[Capability]) -> io::Result<()> {
     limit_bounding_set(keep)?;
     if let Some(id) = user {
@@ -27,8 +27,9 @@ pub fn confine(user: Option<u32>, keep: &[Capability]) -> io::Result<()> {
     seccomp::allow_only_serving().map_err(io::Error::other)
 }
 
-/// Restricts a control plane server, which keeps its user. It drops the capabilities that are not in `keep`, and denies the system calls
-/// that administer a machine.
+/// Restricts a control plane server, less strictly than [`confine`]. The process keeps its user,
+/// but loses the capabilities that are not in `keep` and the system calls that administer a
+/// machine.
 pub fn restrict(keep: &[Capability]) -> io::Result<()> {
     limit_bounding_set(keep)?;
     limit_capabilities(keep)?;
@@ -36,8 +37,8 @@ pub fn restrict(keep: &[Capability]) -> io::Result<()> {
     seccomp::deny_administration().map_err(io::Error::other)
 }
 
-/// Reduces the bounding set to `keep`. That needs `CAP_SETPCAP`; without it, `no_new_privs` alone keeps the process from regaining
-/// capabilities.
+/// Reduces the bounding set to `keep`. This is skipped if the process lacks `CAP_SETPCAP`, and then
+/// `no_new_privs` alone keeps the process from regaining capabilities.
 fn limit_bounding_set(keep: &[Capability]) -> io::Result<()> {
     let own = |set| caps::read(None, set).map_err(io::Error::other);
     if !own(CapSet::Effective)?.contains(&Capability::CAP_SETPCAP) {

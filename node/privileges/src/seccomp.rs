@@ -53,9 +53,9 @@ pub(crate) fn allow_only_serving() -> Result<(), SeccompError> {
         ("socket", 0, low_32_bits, libc::AF_UNIX as u64),
         ("prctl", 0, low_32_bits, libc::PR_SET_NAME as u64),
         ("prctl", 0, low_32_bits, libc::PR_GET_NAME as u64),
-        ("ioctl", 1, low_32_bits, request(libc::FIONBIO)),
-        ("ioctl", 1, low_32_bits, request(libc::FIONREAD)),
-        ("ioctl", 1, low_32_bits, request(libc::SIOCGIFINDEX)),
+        ("ioctl", 1, low_32_bits, ioctl_number(libc::FIONBIO)),
+        ("ioctl", 1, low_32_bits, ioctl_number(libc::FIONREAD)),
+        ("ioctl", 1, low_32_bits, ioctl_number(libc::SIOCGIFINDEX)),
     ] {
         let matches = ScmpArgCompare::new(argument, ScmpCompareOp::MaskedEqual(mask), value);
         filter.add_rule_conditional(
@@ -72,10 +72,12 @@ pub(crate) fn deny_administration() -> Result<(), SeccompError> {
     for call in calls(ADMINISTRATION) {
         filter.add_rule(ScmpAction::Errno(libc::EPERM), call)?;
     }
+    // `ENOSYS` makes libc fall back to `clone`, whose flags the rule below inspects.
     for call in calls(&["clone3"]) {
         filter.add_rule(ScmpAction::Errno(libc::ENOSYS), call)?;
     }
-    // Deny new user namespaces. Without `CAP_SYS_ADMIN`, creating any other namespace requires one first.
+    // Deny new user namespaces. That rules out the other kinds of namespace too: to create those
+    // without `CAP_SYS_ADMIN`, a process needs a user namespace of its own.
     let users = libc::CLONE_NEWUSER as u64;
     let matches = ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(users), users);
     filter.add_rule_conditional(
@@ -92,7 +94,7 @@ fn calls(lines: &[&'static str]) -> impl Iterator<Item = ScmpSyscall> {
 }
 
 /// Converts an `ioctl` request number, whose type differs between C libraries and architectures.
-fn request(number: impl TryInto<u64>) -> u64 {
+fn ioctl_number(number: impl TryInto<u64>) -> u64 {
     number.try_into().unwrap_or_default()
 }
 

@@ -1,5 +1,5 @@
-//! Lets root use a socket or a directory that an unprivileged service has created, without following a symlink that the service put in its
-//! place.
+//! Lets root use a socket or a directory that an unprivileged service has created, without
+//! following a symlink that the service has put in place of that file.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -10,9 +10,9 @@ use std::path::{Path, PathBuf};
 pub struct SharedFile(File);
 
 impl SharedFile {
-    /// Opens the file. If `path` is a symlink, it is trusted to be one that root made, and is
-    /// followed once. If its target is another symlink, the service may have made that one, so this
-    /// fails with `ELOOP`.
+    /// Opens the file. If `path` itself is a symlink, root is assumed to have made it, and it is
+    /// followed. If the target is a second symlink, the service may have made the second one, so
+    /// the call fails with `ELOOP`.
     pub fn open(path: &Path) -> io::Result<Self> {
         let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
         let file = OpenOptions::new()

@@ -23,7 +23,8 @@ pub fn reserve(address: SocketAddr, kind: Type) -> io::Result<()> {
     Ok(())
 }
 
-/// Binds a reserved socket, or a new one if there is none. A reserved socket is kept for the next attempt if this one fails.
+/// Binds a reserved socket, or a new one if there is none. If binding fails, the reserved socket is
+/// kept for the next attempt.
 pub fn bind(
     address: SocketAddr,
     kind: Type,

@@ -3,11 +3,11 @@
 
 use std::sync::LazyLock;
 
-/// The first service's ID. It is above the highest `runAsUser` that the API accepts, because a pod with the same ID would share the
-/// kernel's per-user limits with the service.
+/// The first service's ID. It is above the highest `runAsUser` that the API accepts, because a pod
+/// with the same ID would share the kernel's per-user limits with the service.
 const FIRST: u32 = 4_000_000_000;
-/// The first ID on a node in a user namespace of 65,536 IDs, such as an unprivileged LXC container. It avoids the IDs just below 65,536,
-/// which images use.
+/// The first service's ID if the node runs in a user namespace of 65,536 IDs, such as an
+/// unprivileged LXC container. It avoids the IDs just below 65,536, which images use.
 const FIRST_IN_NAMESPACE: u32 = 60_900;
 
 /// One of the node's network services, each of which runs in its own process.
@@ -29,8 +29,9 @@ impl Service {
             .filter(|_| nix::unistd::geteuid().is_root())
     }
 
-    /// Returns the service's ID counted from `FIRST` if `uid_map` contains it, or else the one
-    /// counted from `FIRST_IN_NAMESPACE`. The map is `None` on a kernel without user namespaces.
+    /// Adds the service's index to `FIRST` and to `FIRST_IN_NAMESPACE`, and returns the first of
+    /// the two IDs that `uid_map` contains. `uid_map` is `None` on a kernel without user
+    /// namespaces.
     fn user_in(self, uid_map: Option<&str>) -> Option<u32> {
         let candidates = [FIRST, FIRST_IN_NAMESPACE].map(|first| first + self as u32);
         candidates
@@ -39,7 +40,7 @@ impl Service {
     }
 }
 
-/// Whether this UID belongs to a service, so that no container may run as it.
+/// Whether this UID belongs to a service. No container may run with such a UID.
 pub fn is_reserved(uid: u32) -> bool {
     let services = [
         Service::Dns,
