@@ -61,7 +61,7 @@ impl Fixture {
         }
     }
 
-    /// Returns the container's log entries without their timestamps, joined by `|`.
+    /// Returns the container's CRI log lines, such as `stdout F hi`, joined by `|` without times.
     fn log(&self, id: &str) -> String {
         let text = std::fs::read_to_string(self.logs.join(format!("{id}.log"))).unwrap_or_default();
         text.lines()
@@ -257,7 +257,7 @@ async fn errors(fixture: &Fixture) {
         .split("SigIgn:\t")
         .nth(1)
         .and_then(|rest| u64::from_str_radix(&rest[..16], 16).ok());
-    // SIGPIPE is signal 13. libc itself ignores two internal signals, and the shell ignores SIGQUIT.
+    // Check only SIGPIPE (bit 12), because libc and the shell ignore other signals themselves.
     let clean = ignored.is_some_and(|mask| mask & (1 << 12) == 0)
         && log.contains("SigBlk:\t0000000000000000");
     check("no signal settings are inherited", clean, &log);
@@ -474,7 +474,7 @@ async fn adopt(fixture: &Fixture, config: ShimsConfig) {
     let mut spec = fixture.container("adopt", "while true; do echo tick; sleep 0.05; done");
     spec.labels.insert("name".into(), "x".into());
     let started = fixture.shims.start(spec.clone()).await.expect("start");
-    // A second daemon over the same directories, as after a restart.
+    // As after a restart, a second daemon opens the same directories and adopts the container.
     let second = Shims::open(config).await.expect("open");
     let mut exits = second.exits();
     let list = second.list().await.expect("list");
@@ -484,8 +484,8 @@ async fn adopt(fixture: &Fixture, config: ShimsConfig) {
         found.spec == spec && found.state == ContainerState::Running(started),
         &found.state,
     );
-    let shim = std::fs::read_to_string(format!("/proc/{}/stat", started.pid)).expect("stat");
-    let shim = shim
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", started.pid)).expect("stat");
+    let shim = stat
         .rsplit(')')
         .next()
         .and_then(|s| s.split(' ').nth(2))
@@ -499,11 +499,7 @@ async fn adopt(fixture: &Fixture, config: ShimsConfig) {
     check("shim is small", status.contains("Threads:\t1"), memory);
     second.signal("adopt", 9).await.expect("signal");
     let notification = tokio::time::timeout(Duration::from_secs(5), exits.recv()).await;
-    check(
-        "exit notification after adoption",
-        notification.is_ok(),
-        notification,
-    );
+    check("exit is notified", notification.is_ok(), notification);
     check("exit", fixture.wait_for_exit("adopt").await.code == 137, ());
     // When a shim is killed, its container is killed too, and is no longer reported as running.
     let spec = fixture.container("lost", "exec sleep 1000");

@@ -1,5 +1,5 @@
-//! An in-memory runtime for tests and the simulated cluster. `deploy/caravel/tests/runtime_suite.rs` checks that it behaves like the real
-//! one.
+//! An in-memory runtime for tests and the simulated cluster.
+//! `deploy/caravel/tests/runtime_suite.rs` checks that it behaves like the real runtime.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,8 @@ pub trait Programs: Send + Sync {
         Ok(())
     }
 
-    /// Receives each signal. Only SIGKILL terminates a container by itself. For any other exit, call [`Fake::finish`].
+    /// Receives each signal. The fake terminates a container only on SIGKILL. To make a container
+    /// exit for any other reason, call [`Fake::finish`].
     fn signal(&self, _id: &str, _signal: i32) {}
 
     fn exec(&self, _id: &str, _args: &[String]) -> ExitCode {
@@ -80,9 +81,9 @@ impl Fake {
         self.record_exit(id, code, None);
     }
 
-    /// Makes later starts fail if their pod's fencing deadline has passed, as in the real runtime.
-    /// A fenced pod may run only until its deadline, which moves each time the node renews its
-    /// Lease.
+    /// Enforces fencing deadlines, as the real runtime does: a container fails to start if its
+    /// pod's deadline has passed. A pod that opts in to *fencing* may run only until a deadline,
+    /// which is extended each time the node renews its Lease.
     pub fn obey(&self, deadlines: Deadlines) {
         self.state.lock().deadlines = Some(deadlines);
     }
@@ -108,7 +109,8 @@ impl Fake {
         }
     }
 
-    /// Simulates a reboot, which keeps only what the real runtime has on disk: a record of each container's run.
+    /// Simulates a reboot. The fake keeps only what the real runtime has on disk: each container's
+    /// ID, pod, labels and state.
     pub fn reboot(&self) {
         let mut state = self.state.lock();
         state.sandboxes.clear();
@@ -219,6 +221,7 @@ impl Runtime for Fake {
         }
         self.check_deadline(&spec)?;
         self.programs.start(&spec).await?;
+        // The deadline may have passed during the start.
         self.check_deadline(&spec)
             .inspect_err(|_| self.programs.signal(&spec.id, libc::SIGKILL))?;
         let mut state = self.state.lock();

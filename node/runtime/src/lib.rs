@@ -2,10 +2,12 @@
 //! a *shim*: a small process that starts it, holds its streams and records its exit.
 //!
 //! The daemon uses only the [`Runtime`] trait. Its real implementation, [`Shims`], never calls
-//! libcontainer itself: it re-executes this binary as `caravel shim`, which forks the shims, and as
-//! `caravel exec-helper`. Their entry points are [`shim::main`] and [`container::exec_helper::main`], which the program must dispatch
-//! before it starts any thread. Containers therefore outlive the daemon, and a restarted daemon
-//! finds them by scanning the state directory.
+//! libcontainer in the daemon's process. Instead it re-executes this binary as `caravel shim`,
+//! which forks the shims, or as `caravel exec-helper`. Containers therefore outlive the daemon, and
+//! a restarted daemon finds them by scanning the state directory.
+//!
+//! The entry points of those two commands are [`shim::main`] and [`container::exec_helper::main`].
+//! The program must call them before it starts any thread.
 //!
 //! This crate must not depend on the Pod type: its inputs are plain values.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]

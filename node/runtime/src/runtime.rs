@@ -80,7 +80,7 @@ pub struct Session {
     pub stdin: Option<Input>,
     pub stdout: Option<Output>,
     pub stderr: Option<Output>,
-    /// Terminal sizes to apply; absent without a terminal.
+    /// Resizes the terminal. It is `None` if there is no terminal.
     pub resize: Option<mpsc::Sender<Size>>,
     /// The process's exit code (128 + signal when killed).
     pub exit: ExitCode,
@@ -118,7 +118,7 @@ pub trait Runtime: Send + Sync + 'static {
         let mut all = self.list().await?.into_iter();
         Ok(all.find(|container| container.id() == id))
     }
-    /// Sends a signal to the container's first process. Succeeds if that has already exited.
+    /// Sends a signal to the container's first process. Succeeds if the process has exited.
     async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError>;
     /// Kills the container, unmounts it, and deletes its writable layer, but not its logs. Succeeds if there is no such container.
     async fn remove(&self, id: &str) -> Result<(), RuntimeError>;
@@ -129,7 +129,7 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// Runs a throwaway container without an image, to check that this machine can start
-    /// containers. With `root_only`, it only mounts a root file system and writes to it.
+    /// containers. With `root_only`, the check only mounts a root file system and writes a file.
     async fn trial(&self, _root_only: bool) -> Result<(), TrialError> {
         Ok(())
     }
@@ -201,9 +201,10 @@ pub trait Runtime: Send + Sync + 'static {
             () = run => {}
             () = expired => {}
         }
-        // There is no exit code yet, so kill the command and its children. The command itself may
-        // have exited in time, and only left a child that holds its output open. As in the kubelet,
-        // its own exit code then counts, whereas death by this SIGKILL is a timeout.
+        // If there is no exit code yet, kill the command and its children. The command itself may
+        // have exited in time, while one of its children still holds the output open. As in the
+        // kubelet, the command's exit code then counts. If the command dies from this SIGKILL, the
+        // result is a timeout.
         if let (true, Some(kill)) = (code.is_none(), session.kill) {
             kill();
             let late = tokio::time::timeout(KILL_TIMEOUT, exit).await;

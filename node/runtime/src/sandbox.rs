@@ -1,5 +1,6 @@
-//! A pod's sandbox: its namespaces, `/dev/shm` and cgroup. Bind mounts keep the namespaces alive, so a restarted daemon finds them again. A
-//! pause process exists only for a shared PID namespace.
+//! A pod's sandbox: its namespaces, `/dev/shm` and cgroup. Bind mounts keep the namespaces alive,
+//! so a restarted daemon finds the namespaces again. A pause process exists only for a shared PID
+//! namespace.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -37,8 +38,9 @@ pub fn save(dir: &Path, sandbox: &Sandbox) -> io::Result<()> {
     write_atomic(&dir.join(FILE), &serde_json::to_vec(sandbox)?)
 }
 
-/// Creates everything except the pause process. Call it on a dedicated thread that exits afterwards, because it moves the thread out of the
-/// host's namespaces.
+/// Creates everything except the pause process. Call it on a dedicated thread that exits
+/// afterwards, because this function moves the thread out of the host's namespaces. `parent` is the
+/// parent cgroup of all pods.
 pub fn create(
     dir: &Path,
     spec: SandboxSpec,
@@ -53,6 +55,7 @@ pub fn create(
     hierarchy
         .limit(&group, &spec.resources)
         .map_err(with_context("pod control group"))?;
+    // With `hostUsers: false`, reserve a range of host UIDs and GIDs for the pod's user namespace.
     let first_id = spec.own_users.then(|| id_ranges::take(dir, &spec.pod_uid));
     let first_id = first_id
         .transpose()
@@ -67,9 +70,9 @@ pub fn create(
             .map_err(io::Error::from)
             .map_err(with_context("mounting /dev/shm"))?;
     }
-    let net = !spec.host_network;
+    let own_network = !spec.host_network;
     let mut flags = CloneFlags::empty();
-    if net {
+    if own_network {
         flags |= CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWUTS;
     }
     if !spec.host_ipc {
@@ -80,7 +83,7 @@ pub fn create(
         None => unshare(flags).map(|()| None).map_err(io::Error::from),
     };
     let users = users.map_err(with_context("new namespaces"))?;
-    if net {
+    if own_network {
         nix::unistd::sethostname(&spec.hostname)
             .map_err(io::Error::from)
             .map_err(with_context("host name"))?;
@@ -103,8 +106,8 @@ pub fn create(
         Ok(Some(target))
     };
     Ok(Sandbox {
-        netns: keep_if_wanted("net", net)?,
-        uts: keep_if_wanted("uts", net)?,
+        netns: keep_if_wanted("net", own_network)?,
+        uts: keep_if_wanted("uts", own_network)?,
         ipc: keep_if_wanted("ipc", !spec.host_ipc)?,
         pid: None,
         users,
@@ -116,7 +119,7 @@ pub fn create(
     })
 }
 
-/// Keeps a namespace alive, and reachable at `target`.
+/// Bind-mounts a namespace at `target`, which keeps the namespace alive.
 pub fn keep(namespace: &Path, target: &Path) -> io::Result<()> {
     File::create(target)?;
     let none = None::<&str>;
@@ -128,6 +131,7 @@ pub fn keep(namespace: &Path, target: &Path) -> io::Result<()> {
 pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) -> io::Result<()> {
     let sandbox = load(dir).unwrap_or(None);
     let pause = sandbox.as_ref().and_then(|sandbox| sandbox.pause);
+    // The pause process is also recorded in a file of its own, in case the sandbox was not saved.
     let pause = pause.or(read_json(&dir.join(paths::SHIM)).unwrap_or(None));
     if let Some(pause) = pause {
         pause.signal(libc::SIGKILL)?;
@@ -159,6 +163,7 @@ fn unmount(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Writes a sysctl for the pod. `users` is the pod's user namespace, if it has one.
 fn pod_sysctl(users: Option<&Users>, name: &str, value: &str) -> io::Result<()> {
     let Some(users) = users else {
         return sysctl(name, value);

@@ -1,5 +1,6 @@
-//! `caravel shim`: one small single-threaded process for each container. It creates the container with libcontainer, holds its streams,
-//! writes its log, and finally records its exit status. It outlives the daemon.
+//! `caravel shim`: one small single-threaded process for each container. It creates the container
+//! with libcontainer, holds its streams, writes its log, and finally records its exit status. It
+//! keeps running if the node daemon exits.
 //!
 //! The shim must never start a thread or an async runtime, because libcontainer clones the process.
 #![allow(unsafe_code)]
@@ -42,18 +43,20 @@ mod volumes;
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
     Started(Started),
-    /// A pod's pause process has started.
+    /// A pod's pause process, the PID 1 of its shared PID namespace, has started.
     Paused(Process),
+    /// The container's process could not be started.
     Failed(String),
     /// The launch failed before the container was created, so it has not run.
     NotCreated(String),
 }
 
-/// The shim's inputs besides the `ContainerSpec`. The daemon writes them to the container's directory.
+/// The shim's inputs besides the `ContainerSpec`. The daemon writes them to the file
+/// `paths::SANDBOX` in the container's directory.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Order {
     pub sandbox: Sandbox,
-    /// The container's own control group.
+    /// The container's own cgroup.
     pub group: String,
     /// The directory of the writable layer.
     pub layer: PathBuf,
@@ -61,9 +64,12 @@ pub struct Order {
 
 /// The shim's entry point. Call it before the program starts any thread.
 ///
-/// `args` follow the word `shim`: `parent <padding for the process title>` starts the process that
-/// forks all shims, `pause <directory>` starts a pod's pause process, and `trial <JSON>` runs a
-/// throwaway container to check that this machine can run containers.
+/// `args` are the two arguments after `caravel shim`:
+///
+/// - `parent <padding>` starts the process that forks all shims. The padding reserves room for
+///   their process titles.
+/// - `pause <directory>` starts a pod's pause process.
+/// - `trial <JSON>` runs a throwaway container, to check that this machine can run containers.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
     let [verb, dir] = args.as_slice() else {
@@ -76,8 +82,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let stdout = || fds::own(std::io::stdout()).map(File::from);
     let code = match verb.to_str() {
         Some("parent") => parent::run(run),
-        // An earlier release's daemon starts shims with this verb. During an upgrade, it still runs
-        // for a moment after its executable has been replaced by this one.
+        // An earlier release's daemon starts shims with this verb. During an upgrade, that daemon
+        // still runs for a moment after its executable has been replaced by this release's.
         Some("run") => stdout().map_or(1, |report| run(&dir, report)),
         Some("pause") => stdout().map_or(1, |report| pause::run(&dir, report)),
         Some("trial") => trial::run(dir.as_os_str().as_encoded_bytes()),
@@ -86,8 +92,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     std::process::exit(code)
 }
 
-/// Detaches from the daemon's session and process tree. The fork ensures that this process is not a session leader, so opening a terminal
-/// never makes that its controlling terminal.
+/// Detaches from the daemon's session and process tree. The fork ensures that this process is not a
+/// session leader, so a terminal that the process opens never becomes its controlling terminal.
 fn detach() {
     let _ = setsid();
     // SAFETY: this process has one thread, so the child may do anything.
@@ -99,7 +105,8 @@ fn detach() {
     let _ = std::env::set_current_dir("/");
 }
 
-/// Redirects stdin and stdout to `/dev/null`, and stderr, where libraries report errors, to `shim.log` in the container's directory.
+/// Redirects stdin and stdout to `/dev/null`. Libraries report errors on stderr, so stderr goes to
+/// `shim.log` in the container's directory.
 fn redirect_streams(dir: &Path) -> std::io::Result<()> {
     let null: OwnedFd = OpenOptions::new()
         .read(true)
@@ -179,6 +186,7 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
         log::Log::open(&spec.log).map_err(|error| format!("failed to open the log: {error}"))?;
     let socket = dir.join(paths::SOCKET);
     let _ = std::fs::remove_file(&socket);
+    // `SocketPath` is a short alias, because the real path may be too long for a Unix socket.
     let listener = SocketPath::of(&socket)
         .and_then(|short| UnixListener::bind(&short))
         .map_err(|error| format!("{}: {error}", socket.display()))?;

@@ -1,7 +1,10 @@
-//! The real runtime. Each container has a *shim*, a small process that starts and supervises it,
-//! and a directory in the run directory. Those directories are the only state, so a restarted
-//! daemon finds everything again by scanning them. A *run record* in the data directory remembers
-//! each container across a reboot.
+//! The built-in container runtime. Each container has a *shim*, a small process that starts and
+//! supervises the container.
+//!
+//! The state of each container and sandbox is stored in its own subdirectory of the run directory,
+//! so a restarted daemon finds everything again by scanning those subdirectories. A reboot clears
+//! them. Each container therefore also has a *run record* (`Record`), which is stored with its
+//! writable layer in the data directory.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -48,12 +51,13 @@ pub use trial::try_container;
 const START: Duration = Duration::from_secs(120);
 /// How long a killed container may take to be reaped before `remove` gives up (and is called again).
 const REMOVE: Duration = Duration::from_secs(10);
-/// The exit notifications that are buffered for a slow receiver.
+/// The number of exit notifications that are buffered for a slow receiver.
 const EXIT_BUFFER: usize = 1024;
 
 #[derive(Clone, Debug)]
 pub struct ShimsConfig {
-    /// The program to re-execute: it must dispatch `shim` and `exec-helper`.
+    /// The executable that is run for helper processes. It must have the subcommands `shim` and
+    /// `exec-helper`.
     pub program: PathBuf,
     /// The run directory, such as `/run/caravel`, which a reboot clears.
     pub run: PathBuf,
@@ -66,6 +70,7 @@ pub struct ShimsConfig {
 pub struct Shims {
     config: ShimsConfig,
     paths: Paths,
+    /// The machine's cgroup hierarchy.
     hierarchy: Hierarchy,
     /// The connection to the process that forks the shims.
     parent: parent::Parent,
@@ -119,7 +124,8 @@ impl Shims {
                 .create(&group)
                 .map_err(RuntimeError::io("creating the pods' control groups"))?;
         }
-        // An incomplete sandbox is not listed, so it would stay if its pod was deleted meanwhile.
+        // Remove the sandboxes whose creation was interrupted. `sandboxes` does not list them, so
+        // nothing else would remove one whose pod has been deleted.
         for pod_uid in names(&shims.paths.sandboxes())? {
             if let Ok(None) = shims.sandbox_of(&pod_uid).await
                 && let Err(error) = shims.remove_sandbox(&pod_uid).await
@@ -167,7 +173,8 @@ impl Shims {
         Ok(self.paths.container(id))
     }
 
-    /// Reads the inputs that the container's shim was given.
+    /// Reads the container's `Order`: the sandbox, cgroup and writable layer that its shim was
+    /// given. The file `paths::SANDBOX` holds it.
     fn order(&self, id: &str) -> Result<Order, RuntimeError> {
         let order: Option<Order> = read_json(&self.directory(id)?.join(paths::SANDBOX))
             .map_err(RuntimeError::io(format!("reading container {id}")))?;
@@ -191,6 +198,7 @@ impl Shims {
             .ok_or_else(|| RuntimeError::NoSandbox(pod_uid.to_owned()))
     }
 
+    /// The path of a container's cgroup.
     fn group(sandbox: &Sandbox, id: &str) -> String {
         format!("{}/{id}", sandbox.cgroup)
     }
@@ -198,7 +206,8 @@ impl Shims {
     fn read_state(&self, id: &str) -> Result<ContainerState, RuntimeError> {
         let dir = self.directory(id)?;
         let read = |what: &str| RuntimeError::io(format!("reading {what} of container {id}"));
-        // Check the shim before the exit file: a shim that exits in between has written the file by then.
+        // Check whether the shim is alive before reading the exit file. A shim writes that file
+        // before it exits, so in this order a normal exit is never mistaken for a lost shim.
         let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).map_err(read(paths::SHIM))?;
         let alive = shim.is_some_and(|shim| shim.is_alive());
         if let Some(exit) = read_json::<Exit>(&dir.join(paths::EXIT)).map_err(read(paths::EXIT))? {
@@ -229,6 +238,7 @@ impl Shims {
                     tracing::warn!(%error, "the pause process is not in its pod's cgroup");
                 }
                 sandbox.pause = Some(pause);
+                // The PID namespace is mounted at this path.
                 sandbox.pid = Some(dir.join("pid"));
                 Ok(())
             }
@@ -239,8 +249,9 @@ impl Shims {
         }
     }
 
-    /// Restarts a pause process that was killed, which also killed every process in its namespace. The next container joins the new
-    /// namespace, and the pod keeps its IP address.
+    /// Restarts the pod's pause process if it was killed. Its death also killed every process in
+    /// its PID namespace. The next container joins the new namespace, and the pod keeps its IP
+    /// address.
     async fn restart_pause_if_dead(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         let _guard = self.pause_restart.lock().await;
         let mut sandbox = self.sandbox(pod_uid)?;
@@ -292,16 +303,18 @@ impl Shims {
             };
             let (exit, order) = (dir.join(paths::EXIT), dir.join(paths::SANDBOX));
             let (hierarchy, layer) = (self.hierarchy.clone(), self.paths.layer(&spec.id));
-            let check = move || {
+            let after_exit = move || {
+                // Save the exit status with the run record, in case the shim could not.
                 let _ = recovery::copy_exit(&dir, &layer);
-                // A killed shim leaves its container running. Kill it, or it would run beside its replacement.
+                // A killed shim leaves its container running. Kill the container, or it would run
+                // beside its replacement.
                 if !exit.exists()
                     && let Ok(Some(order)) = read_json::<Order>(&order)
                 {
                     hierarchy.kill(&order.group);
                 }
             };
-            background::notify_on_exit(shim, check, notification, self.exits.clone());
+            background::notify_on_exit(shim, after_exit, notification, self.exits.clone());
         }
     }
 }
@@ -403,7 +416,7 @@ impl Runtime for Shims {
         for name in names(&self.paths.sandboxes())? {
             match self.sandbox(&name) {
                 Ok(sandbox) => list.push(sandbox),
-                // It is being created or removed.
+                // The sandbox is being created or removed.
                 Err(RuntimeError::NoSandbox(_)) => {}
                 Err(error) => return Err(error),
             }
@@ -499,6 +512,7 @@ impl Runtime for Shims {
         Ok(())
     }
 
+    /// Runs a throwaway container, to check that this machine can start containers.
     async fn trial(&self, root_only: bool) -> Result<(), TrialError> {
         let trial = Trial {
             data: self.config.data.clone(),
@@ -528,6 +542,7 @@ impl Runtime for Shims {
         Ok(stats::read(&self.hierarchy, &self.order(id)?.group))
     }
 
+    /// Measures the disk usage of the container's writable layer.
     async fn written(&self, id: &str) -> Result<Written, RuntimeError> {
         let layer = self.order(id)?.layer;
         background::on_own_thread(move || Ok(inspect::written(&layer)))

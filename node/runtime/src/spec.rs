@@ -1,7 +1,7 @@
 //! The runtime's inputs: the specifications of sandboxes, containers and exec sessions.
 //!
-//! They are stored as JSON in the state directory, where a later release must be able to read them. So fields may only be added, and need a
-//! default.
+//! They are stored as JSON in the state directory, where a later release must be able to read them.
+//! So fields must never be removed or renamed, and each new field needs a default.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -62,8 +62,8 @@ pub struct Resources {
     pub hugepages: BTreeMap<String, u64>,
 }
 
-/// Who the process runs as: the image's `USER` and the pod's overrides. Names are resolved in the
-/// container's own `/etc/passwd` and `/etc/group`.
+/// The user and groups of the process: the image's `USER` and the pod's overrides. Names are
+/// resolved in the container's own `/etc/passwd` and `/etc/group`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UserSpec {
@@ -85,8 +85,8 @@ pub enum Propagation {
     Bidirectional,
 }
 
-/// A bind mount from the host into the container. `target` is an absolute path in the container;
-/// it is created when missing (a file when `source` is a file).
+/// A bind mount from the host into the container. `target` is an absolute path in the container; if
+/// `target` is missing, it is created, as a file if `source` is a file.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mount {
@@ -96,7 +96,8 @@ pub struct Mount {
     /// Whether submounts are read-only too (`recursiveReadOnly`).
     pub recursive_read_only: bool,
     pub propagation: Propagation,
-    /// The source does not belong to the pod, as with a `hostPath`. If such a mount is read-only, no mount point is created in it.
+    /// Whether the source does not belong to the pod, as with a `hostPath`. If such a mount is
+    /// read-only, the runtime creates no mount points for other mounts inside it.
     pub foreign: bool,
     /// Any of `noexec`, `nodev` and `nosuid`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -210,7 +211,8 @@ pub struct ContainerSpec {
     pub pod_uid: String,
     /// The caller's own data. The runtime only stores it, and returns it from `list()`.
     pub labels: BTreeMap<String, String>,
-    /// Unpacked image layers, topmost first; never written to.
+    /// The lower directories of the overlay: the unpacked image layers, topmost first. They are
+    /// never written to.
     pub lower: Vec<PathBuf>,
     pub args: Vec<String>,
     pub env: Vec<(String, String)>,
@@ -220,7 +222,8 @@ pub struct ContainerSpec {
     pub cwd: Option<PathBuf>,
     pub user: UserSpec,
     pub mounts: Vec<Mount>,
-    /// The image's `VOLUME`s: directories on the node's disk, writable also under a read-only root.
+    /// The paths of the image's `VOLUME`s. Each is backed by a directory on the node's disk, and is
+    /// writable even if the root file system is read-only.
     pub writable: Vec<PathBuf>,
     pub resources: Resources,
     /// The OOM score adjustment. It is ignored if this machine does not let the daemon set it.
@@ -252,6 +255,7 @@ pub struct ExecSpec {
     pub stderr: bool,
     /// Added to the container's environment.
     pub env: Vec<(String, String)>,
+    /// The initial size of the terminal.
     pub size: Option<Size>,
     /// Whether every process that the command started is killed too, if the session is dropped
     /// before the output has ended. Probes and lifecycle hooks set this.

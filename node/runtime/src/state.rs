@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::spec::{ContainerSpec, SandboxSpec};
 
-/// Identifies a process of this boot. The PID alone could have been reused.
+/// Identifies a process that started since the last boot. The PID alone could have been reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     pub pid: i32,
@@ -31,8 +31,8 @@ impl Users {
     pub const COUNT: u32 = 1 << 16;
 }
 
-/// A sandbox that `create_sandbox` has created. The paths are bind mounts of its namespaces, and are absent for those that it does not
-/// have.
+/// A sandbox that `create_sandbox` has created. `netns`, `ipc`, `uts` and `pid` are the paths of
+/// bind mounts of its Linux namespaces. Each is `None` if the sandbox lacks that namespace.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sandbox {
     pub spec: SandboxSpec,
@@ -71,7 +71,7 @@ pub struct Exit {
     /// The exit code as a shell reports it: 128 + signal when killed.
     pub code: i32,
     pub signal: Option<i32>,
-    /// One of its processes was OOM-killed, and the exit code is not 0.
+    /// Whether one of the container's processes was OOM-killed, and the exit code is not 0.
     pub oom: bool,
     pub started_at: Timestamp,
     pub finished_at: Timestamp,
@@ -85,7 +85,8 @@ pub enum ContainerState {
     Exited(Exit),
     /// The shim died without writing a status (kill -9 of the shim); the container was killed with it.
     Lost,
-    /// It was running when the machine went down. The exit is a placeholder: code 255, at the time this was noticed.
+    /// The container was running when the machine went down. The `Exit` is a placeholder with code
+    /// 255 and the time at which the runtime noticed the interruption.
     Interrupted(Exit),
 }
 
@@ -100,7 +101,8 @@ impl ContainerState {
 pub struct Container {
     pub spec: ContainerSpec,
     pub state: ContainerState,
-    /// It ran before the last reboot. Of its `spec`, only the ID, the pod and the labels are known.
+    /// Whether the container ran before the last reboot. If so, `spec` has only the ID, the pod and
+    /// the labels.
     pub earlier_boot: bool,
 }
 
@@ -113,7 +115,8 @@ impl Container {
     }
 }
 
-/// A notification that a container has exited. The receiver must read the container's state for anything more.
+/// A notification that a container has exited. The receiver must read the container's state to get
+/// the details.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerExit {
     pub id: String,

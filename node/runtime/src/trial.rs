@@ -16,7 +16,8 @@ pub const MINIMUM_KERNEL: (u32, u32) = (5, 12);
 pub struct Trial {
     /// The node's data directory. It need not exist.
     pub data: PathBuf,
-    /// The trial's cgroup is created below this one, which must exist, and is removed again.
+    /// The trial's cgroup is created below this cgroup, which must exist. The trial removes its own
+    /// cgroup afterwards.
     pub cgroup_parent: String,
     /// Whether to test only that a root file system can be mounted. It is set if an external OCI
     /// runtime, such as crun, creates this node's containers.
@@ -63,7 +64,8 @@ impl TrialError {
     }
 }
 
-/// A directory in the trial's only lower layer, which the container deletes and creates again.
+/// A directory in the trial's only lower overlayfs layer. The container deletes this directory and
+/// creates it again.
 pub(crate) const REPLACED: &str = "replaced";
 
 /// Runs in the trial container instead of a program. It makes overlayfs create a whiteout, an opaque directory and a new file.

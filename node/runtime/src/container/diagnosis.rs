@@ -1,7 +1,8 @@
 //! Recovers the cause of a libcontainer failure.
 //!
-//! libcontainer's errors lose their causes as they pass between its processes, but it logs each one with `tracing` where it occurs. This
-//! module writes those lines to a file, never to a stream that the container gets. The first line is the cause.
+//! libcontainer's errors lose their causes as they pass between its processes. But libcontainer
+//! also logs each error with `tracing`, where the error occurs. This module writes those log lines
+//! to a file, never to the container's stdout or stderr. The first line is the root cause.
 
 use std::fmt::{Debug, Write as _};
 use std::fs::{File, OpenOptions};
@@ -12,8 +13,8 @@ use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-/// The starts of the messages about a wrong command and a wrong working directory.
-/// They pass through libcontainer as text.
+/// The prefixes of the error messages for a wrong command and for a wrong working directory. These
+/// errors pass through libcontainer only as text, so they are recognized by their prefixes.
 pub const EXEC_FAILED: &str = "exec: \"";
 pub const CHDIR_FAILED: &str = "cannot change to the working directory";
 
@@ -25,7 +26,7 @@ impl Diagnosis {
     /// Starts collecting error lines from this process and its forks.
     pub fn collect(path: PathBuf) -> std::io::Result<Diagnosis> {
         let file = OpenOptions::new().create(true).append(true).open(&path)?;
-        // A second call in one process changes nothing.
+        // If this process already has a subscriber, this call fails and that subscriber stays.
         let _ = tracing::subscriber::set_global_default(ErrorLines(file));
         Ok(Diagnosis { path })
     }
@@ -44,7 +45,8 @@ impl Diagnosis {
 }
 
 fn compose(error: &str, lines: &str) -> String {
-    // A wrong command or working directory is the user's mistake, and its own message says all that is needed.
+    // A wrong command or working directory is the user's mistake, so libcontainer's context is
+    // dropped from the message.
     if let Some(start) = error.find(EXEC_FAILED).or_else(|| error.find(CHDIR_FAILED)) {
         return error[start..].to_owned();
     }
@@ -63,7 +65,8 @@ fn compose(error: &str, lines: &str) -> String {
     }
 }
 
-/// Shortens the line of a failed mount. libcontainer prints the whole mount, including paths on the node, before the cause.
+/// Shortens the line of a failed mount. libcontainer prints the whole mount, including paths on the
+/// node, before the cause.
 fn failed_mount(line: &str) -> Option<String> {
     let (target, rest) = line
         .strip_prefix("failed to mount Mount { destination: ")?
@@ -71,7 +74,7 @@ fn failed_mount(line: &str) -> Option<String> {
     let cause = rest.rsplit_once(" }: ")?.1;
     let is_in_kernel_fs = ["\"/proc/", "\"/sys/"]
         .iter()
-        .any(|top| target.starts_with(top));
+        .any(|prefix| target.starts_with(prefix));
     let hint = if is_in_kernel_fs {
         " (below /proc and /sys only existing paths can be mounted over)"
     } else {
@@ -80,7 +83,8 @@ fn failed_mount(line: &str) -> Option<String> {
     Some(format!("cannot mount a volume at {target}: {cause}{hint}"))
 }
 
-/// Reports a failed start as an OOM kill if the memory limit is small, and the setup process vanished or could not allocate memory.
+/// Reports a failed start as an OOM kill if the memory limit is small, and the container's init
+/// process vanished or could not allocate memory.
 pub fn blame_memory(message: String, limit: Option<i64>) -> String {
     const SMALL: i64 = 16 << 20;
     let symptoms = [
@@ -101,7 +105,7 @@ fn error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
     while let Some(error) = next {
-        // The error of an exec (a "tenant" in libcontainer) arrives padded with NUL bytes.
+        // When an exec into a running container fails, the error arrives padded with NUL bytes.
         let text = error.to_string().replace('\0', "");
         if !parts.iter().any(|part| part.contains(&text)) {
             parts.push(text);

@@ -1,9 +1,11 @@
-//! `caravel exec-helper`: runs one process in a running container, which libcontainer calls a
-//! *tenant*.
+//! `caravel exec-helper`: runs one more process in a running container. libcontainer calls such a
+//! process a *tenant*.
 //!
-//! The helper is single-threaded, and lives as long as that process. Its stdin is a message socket to the daemon. It receives the process's
-//! streams over the socket, and sends back the terminal, the exit code or an error. If the daemon closes the socket, the process is killed.
-//! The process gets the container's full confinement, whichever release started the container.
+//! The helper is single-threaded, and lives as long as that process. The helper's stdin is the
+//! *control socket*, a message socket to the daemon. The helper receives the process's streams over
+//! the socket, and sends back the terminal, the exit code or an error. If the daemon closes the
+//! socket, the process is killed. The process gets the container's full confinement (capabilities,
+//! seccomp and user namespace), whichever release started the container.
 #![allow(unsafe_code)]
 
 use std::ffi::{OsStr, OsString};
@@ -51,7 +53,8 @@ pub enum Message {
 /// The helper's entry point. Call it before the program starts any thread.
 ///
 /// `args` follow the word `exec-helper`: the container's directory, the file with the OCI process, and the mode. The mode is `tty`,
-/// `streams`, or `probe`, which is like `streams` but kills the process's children with it.
+/// `streams`, or `probe`, which is like `streams`, except that the process's children are killed
+/// along with the process.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
     let [dir, process, mode] = args.as_slice() else {
@@ -93,12 +96,13 @@ fn report(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
     let _ = fds::send(control, &bytes, &fds);
 }
 
-/// Rewrites `file`, which describes the OCI process to run, and adds the container's OOM score to
-/// it. Settings that libcontainer would apply in the wrong order are moved to the returned
-/// [`Payload`], which applies them in the new process just before the command.
+/// Rewrites `file`, which describes the OCI process to run, with the host's user IDs and the
+/// container's OOM score. Settings that libcontainer would apply in the wrong order are moved to
+/// the returned [`Payload`], which applies them in the new process just before the command.
 ///
 /// libcontainer can allocate a terminal only from the container's own `/dev`. If a volume hides
-/// that, this function allocates one from the node's `/dev`, and returns it too.
+/// that directory, this function allocates a terminal from the node's `/dev`, and also returns that
+/// terminal.
 fn payload(
     dir: &Path,
     sandbox: &Sandbox,
@@ -108,9 +112,11 @@ fn payload(
     let gone = || std::io::Error::other("the container is gone");
     let config = dir.join("config.json");
     let mut container = Spec::load(&config).map_err(std::io::Error::other)?;
+    // An earlier release may have written a seccomp profile that libcontainer now rejects.
     if seccomp::migrate(&mut container) {
         paths::write_atomic(&config, &serde_json::to_vec(&container)?)?;
     }
+    // `container` is the OCI spec, and `spec` is Caravel's own description of the container.
     let spec: ContainerSpec = read_json(&dir.join(paths::SPEC))?.ok_or_else(gone)?;
     let mut process: Process = read_json(file)?.ok_or_else(gone)?;
     let mut terminal = None;
@@ -130,12 +136,12 @@ fn payload(
     user.set_uid(sandbox.host_id(user.uid()));
     user.set_gid(sandbox.host_id(user.gid()));
     process.set_user(user);
-    let users = sandbox
+    let user_namespace = sandbox
         .users
         .as_ref()
         .map(|users| std::fs::File::open(&users.namespace));
     let confinement = Confinement {
-        users: users.transpose()?.map(Into::into),
+        users: user_namespace.transpose()?.map(Into::into),
         take_terminal: terminal.is_some(),
         capabilities: process.capabilities().clone().ok_or_else(gone)?,
         seccomp: container
@@ -181,12 +187,13 @@ fn remove_stale_sockets(dir: &Path) {
 fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i32, String> {
     let (tty, probe) = (mode == "tty", mode == "probe");
     confinement::leave_daemon_session();
+    // libcontainer fails on mounts whose paths are not UTF-8.
     crate::host::mount_table::hide_undecodable()
         .map_err(|error| format!("mount table: {error}"))?;
     remove_stale_sockets(dir);
     nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
-    // The daemon's message has the letters `i`, `o` and `e` for those of stdin, stdout and stderr
-    // whose descriptors come with it, in that order.
+    // The daemon's message carries up to three descriptors: stdin, stdout and stderr, in that
+    // order. Its text has the letter `i`, `o` or `e` for each descriptor that is present.
     let (wanted, mut streams) = fds::receive(control).map_err(|error| error.to_string())?;
     streams.reverse();
     let mut stream = |letter: u8| -> Result<OwnedFd, String> {
@@ -201,6 +208,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
     let removal_lock = crate::shims::removal::postpone(dir).ok_or("the container is gone")?;
     let shim_inputs: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
     let shim_inputs = shim_inputs.ok_or("the container is gone")?;
+    // This is set if the container uses an external OCI runtime instead of libcontainer.
     let external = External::of(&shim_inputs.sandbox, dir);
     let prepared = external
         .is_none()
@@ -254,7 +262,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         None => master,
     };
     report(control, &Message::Started, terminal.as_ref());
-    // Only the daemon may hold the master, so that it sees the terminal close.
+    // Only the daemon may hold the terminal's master, so that the daemon sees the terminal close.
     drop(terminal);
     if probe && !wait_until_finished(pid, &outputs, control) {
         children::kill(pid.as_raw(), &shim_inputs.group);
@@ -263,6 +271,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
 }
 
 fn start(dir: &Path, process: &Path, payload: Payload, streams: Streams) -> Result<Pid, String> {
+    // `diagnosis` collects libcontainer's log, which explains its errors.
     let diagnosis =
         Diagnosis::collect(process.with_extension("log")).map_err(|error| error.to_string())?;
     let builder = ContainerBuilder::new(LIBCONTAINER_ID.to_owned(), SyscallType::default())

@@ -26,8 +26,9 @@ pub struct Payload {
     /// enter some volumes, such as NFS with `root_squash`. The OCI specification then has `/`, and
     /// this executor enters the directory as the container's user.
     pub working_directory: Option<PathBuf>,
-    /// The capabilities and seccomp filter to apply. They are set only for an exec, where
-    /// libcontainer does not apply them.
+    /// The capabilities and seccomp filter to apply. They are set only for a process that is added
+    /// to a running container, as by `kubectl exec`. libcontainer does not apply them to such a
+    /// process.
     pub confinement: Option<Confinement>,
     /// Whether this is a *trial*: a container that only writes a few files, to check that this
     /// machine can run containers.
@@ -141,7 +142,8 @@ fn explain(errno: nix::errno::Errno, program: &Path) -> String {
 
 fn enter(directory: &Path) -> nix::Result<()> {
     nix::unistd::chdir(directory)?;
-    // A link to `/proc/self/fd` can lead out of the container, where a directory has no absolute path.
+    // A symlink into `/proc/self/fd` can lead out of the container. For a directory outside the
+    // container, `getcwd` returns no absolute path.
     if nix::unistd::getcwd()?.is_absolute() {
         Ok(())
     } else {
@@ -169,7 +171,8 @@ fn path_variable(spec: &Spec) -> &str {
         .unwrap_or("")
 }
 
-/// Finds an executable like Go's `exec.LookPath`, with the error messages that users know from it.
+/// Finds an executable like Go's `exec.LookPath`, with the same error messages. `EXEC_FAILED` is
+/// their prefix, up to the opening quote of the name.
 fn find(name: &str, path: &str) -> Result<PathBuf, String> {
     if name.is_empty() {
         return Err(format!("{EXEC_FAILED}\": the command is empty"));
@@ -216,7 +219,8 @@ fn executable(path: &Path) -> Result<(), NotExecutable> {
     nix::unistd::access(path, nix::unistd::AccessFlags::X_OK).map_err(|_| NotExecutable::Denied)
 }
 
-/// Resets the signal mask and dispositions. Rust ignores SIGPIPE and the shim blocks SIGCHLD, and exec would pass both on.
+/// Resets the signal mask and dispositions. Rust ignores SIGPIPE, and the shim (the container's
+/// supervisor) blocks SIGCHLD. The command would otherwise inherit both settings.
 fn restore_signals() {
     let none = nix::sys::signal::SigSet::empty();
     let _ = none.thread_set_mask();

@@ -1,4 +1,4 @@
-//! Drives an external OCI runtime such as crun or runsc, through the command line that it shares with runc.
+//! Drives an external OCI runtime such as crun or runsc, through its runc-compatible command line.
 
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -17,7 +17,7 @@ const TIMEOUT: Duration = Duration::from_secs(25);
 /// The runtime of one container.
 pub struct External<'a> {
     program: &'a Path,
-    /// The container's directory, which is its bundle and is named by its ID.
+    /// The container's directory, which is the OCI bundle. Its name is the container's ID.
     dir: &'a Path,
 }
 
@@ -30,6 +30,7 @@ pub enum Streams {
 }
 
 impl<'a> External<'a> {
+    /// Returns `None` unless the sandbox has an external runtime.
     pub fn of(sandbox: &'a Sandbox, dir: &'a Path) -> Option<Self> {
         let program = sandbox.spec.runtime.as_deref()?;
         Some(Self { program, dir })
@@ -60,6 +61,7 @@ impl<'a> External<'a> {
         self.run_subcommand(&["delete", "--force"], &[])
     }
 
+    /// Runs the runtime with the arguments `before`, the container's ID, and then `after`.
     fn run_subcommand(&self, before: &[&str], after: &[&str]) -> Result<(), String> {
         let log = self.dir.join(format!("{}.log", before[0]));
         let mut command = self.command(&log);
@@ -67,8 +69,8 @@ impl<'a> External<'a> {
         self.run(command, &log)
     }
 
-    /// Runs a subcommand that starts a process, and returns that process's PID. The log and the PID
-    /// file are named after `stem`.
+    /// Runs a subcommand that starts a process, and returns that process's PID. The paths of the
+    /// log and the PID file are `stem` with an extension.
     fn spawn(
         &self,
         verb: &str,
@@ -110,8 +112,8 @@ impl<'a> External<'a> {
             .arg("--log")
             .arg(log);
         command.args(["--log-format", "json"]);
-        // With these variables of the node's systemd unit, runc would wait for the container to
-        // report that it is ready.
+        // The node's systemd unit may set these variables. If runc inherited them, it would wait
+        // for the container to report that it is ready.
         command.env_remove("NOTIFY_SOCKET").env_remove("LISTEN_FDS");
         command
             .stdin(Stdio::null())
@@ -124,6 +126,7 @@ impl<'a> External<'a> {
         let failed =
             |why: &dyn std::fmt::Display| format!("OCI runtime {}: {why}", self.program.display());
         let mut child = command.spawn().map_err(|error| failed(&error))?;
+        // Close this process's copies of the streams.
         drop(command);
         let has_exited = pidfd_open(child.id().cast_signed()).is_ok_and(|process| {
             let mut watched = [PollFd::new(

@@ -64,7 +64,7 @@ pub struct Context<'a> {
     pub devices: &'a [DeviceNode],
     /// `/proc/<pid>/ns/pid` of the container that `PidMode::Container` names.
     pub target_pid: Option<PathBuf>,
-    /// The OOM score, if this process is allowed to set it.
+    /// The container's OOM score adjustment, or `None` if this process is not allowed to set it.
     pub oom_score_adj: Option<i32>,
     /// The profile that `Seccomp::Localhost` names.
     pub profile: Option<LinuxSeccomp>,
@@ -78,6 +78,7 @@ pub fn build(context: &Context<'_>) -> Result<Spec, OciSpecError> {
             add: &spec.security.add_capabilities,
             drop: &spec.security.drop_capabilities,
         },
+        // The container can get only capabilities that are in this process's bounding set.
         &context.machine.bounding,
     );
     let mut oci = Spec::default();
@@ -103,7 +104,8 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .iter()
         .filter_map(|name| name.parse::<Capability>().ok())
         .collect();
-    // No capability is ambient, so the kernel itself drops them at exec for a user other than root.
+    // No capability is ambient, so the kernel itself drops all of them at exec if the user is not
+    // root.
     let mut kept = LinuxCapabilitiesBuilder::default()
         .bounding(set.clone())
         .effective(set.clone())
@@ -118,7 +120,8 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .hard(hard)
         .build()?;
     let mut rlimits = vec![files];
-    // containerd's systemd unit lifts these two limits, and its containers inherit that.
+    // containerd's systemd unit lifts these two limits, and containerd's containers inherit the
+    // lifted limits. Do the same, as far as the machine allows.
     for (typ, hard) in [
         (PosixRlimitType::RlimitNproc, context.machine.most_processes),
         (PosixRlimitType::RlimitCore, context.machine.largest_core),
@@ -166,7 +169,8 @@ fn environment(context: &Context<'_>) -> Vec<String> {
     if spec.tty && !has("TERM") {
         env.push("TERM=xterm".to_owned());
     }
-    // Skip names that could not be parsed back, which would break the whole environment.
+    // Skip a variable whose name is empty or contains `=`. Its `NAME=value` entry could not be
+    // parsed, which would break the whole environment.
     env.extend(
         spec.env
             .iter()
@@ -188,6 +192,7 @@ pub fn with_home(mut env: Vec<String>, home: &str) -> Vec<String> {
 fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, OciSpecError> {
     let spec = context.spec;
     let security = &spec.security;
+    // A privileged container gets all of the host's devices, except those that a volume hides.
     let devices: Vec<LinuxDevice> = if security.privileged {
         context
             .machine
@@ -220,6 +225,7 @@ fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, 
     } else {
         Vec::new()
     };
+    // Add the paths that must be made read-only after everything below them is mounted.
     read_only.extend(mounts::read_only_after(context));
     linux.set_readonly_paths(Some(read_only));
     let bidirectional = spec
@@ -336,8 +342,8 @@ fn resources(context: &Context<'_>) -> Result<LinuxResources, OciSpecError> {
     Ok(resources)
 }
 
-/// Converts the CPU, memory and PID limits. Huge pages are limited separately after the container
-/// is created, because libcontainer fails if their controller is missing.
+/// Converts the CPU, memory and PID limits. The limits on huge pages are set separately after the
+/// container is created, because libcontainer fails if the hugetlb cgroup controller is missing.
 pub fn limits(wanted: &Resources) -> Result<LinuxResources, OciSpecError> {
     let mut cpu = LinuxCpuBuilder::default().build()?;
     cpu.set_shares(wanted.cpu_shares.map(|shares| shares.clamp(2, 262_144)));

@@ -1,9 +1,9 @@
 //! The deadlines until which fenced pods may run (ADR 90). The daemon writes them as files, which
 //! each container's shim (its supervising process) and the enforcers read.
 //!
-//! A *fenced* pod may run only while its node renews its Lease, and each renewal moves its
+//! A *fenced* pod may run only while its node renews its Lease, and each renewal extends the pod's
 //! deadline. An *enforcer* is a process outside the daemon that stops the pod at its deadline and
-//! records that it has. A [`Term`] says where the pod stands relative to its deadline:
+//! then confirms the stop in a file. A [`Term`] says where the pod stands relative to its deadline:
 //!
 //! ```text
 //! deadline 40, now 25                    Valid
@@ -11,7 +11,8 @@
 //! deadline 40, stop confirmed for 40     Stopped
 //! ```
 //!
-//! The files are in the run directory, so they never outlive the boot whose clock they refer to.
+//! The files are in the run directory, which a reboot clears. That matters because a deadline is a
+//! time since boot.
 #![allow(unsafe_code)]
 
 use std::io::{self, ErrorKind};
@@ -34,7 +35,7 @@ pub fn now() -> Duration {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Term {
     Valid(Duration),
-    /// The pod must stop, and no enforcer has confirmed that for this deadline.
+    /// The pod must stop, and no enforcer has confirmed a stop for this deadline.
     Expired(Duration),
     Stopped,
 }
@@ -101,9 +102,9 @@ impl Deadlines {
 
     /// Sets a deadline and forgets any confirmed stop, so that a stopped pod may run again.
     pub fn grant(&self, uid: &str, deadline: Duration) -> io::Result<()> {
-        // Remove the confirmation first. If the deadline were set first, an enforcer could see it
-        // with the old confirmation, take the pod as expired, and confirm a stop for the new
-        // deadline after the pod has started.
+        // Remove the confirmation first. If the deadline were set first, an enforcer could see the
+        // new deadline with the old confirmation, treat the pod as expired, and confirm a stop for
+        // the new deadline after the pod has started.
         remove(&self.stopped.join(uid))?;
         self.set(uid, deadline)
     }
@@ -140,6 +141,7 @@ mod tests {
     #[test]
     fn a_stop_counts_only_for_its_own_deadline() {
         let at = Duration::from_secs;
+        // The deadline is second 10 in every case.
         for (now, stopped_for, expected) in [
             (9, None, Term::Valid(at(10))),
             (10, None, Term::Expired(at(10))),

@@ -1,8 +1,8 @@
-//! Reads a container's CRI log, with tail, since, timestamps, a byte limit, and following across rotation.
+//! Reads a container's CRI log file, with the options of `kubectl logs`.
 //!
-//! As upstream, only the current file is read. If it is rotated while a *follower* (`kubectl logs
-//! -f`) reads it, the follower finishes it and continues with the new file. Upstream:
-//! `pkg/kubelet/kuberuntime/logs/logs.go`.
+//! As in Kubernetes, only the current file is read. A *follower* is a reader that waits for more
+//! output, as with `kubectl logs -f`. If the file is rotated, a follower reads the old file to its
+//! end, and continues with the new file. Upstream: `pkg/kubelet/kuberuntime/logs/logs.go`.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -36,7 +36,8 @@ pub struct LogOptions {
     pub stderr: Option<bool>,
 }
 
-/// Returns whether the container may still write. A follower stops at the end of the file once it may not.
+/// Returns whether the container may still write. Once this returns false, a follower stops at the
+/// end of the file.
 pub type Alive = Arc<dyn Fn() -> bool + Send + Sync>;
 
 struct Reader {
@@ -44,12 +45,14 @@ struct Reader {
     file: File,
     options: LogOptions,
     alive: Alive,
+    /// The bytes that were read from the file, but not parsed yet.
     raw: Vec<u8>,
-    /// The next entry continues the previous line, so it gets no timestamp.
+    /// Whether the next entry continues the previous line, and so gets no timestamp.
     in_partial_line: bool,
+    /// The rest of `limit_bytes`.
     bytes_left: Option<u64>,
-    /// The bytes that remain before the point where the file ended at the time of the request. A
-    /// follower has no such limit.
+    /// How many more bytes may be read from the file. Reading stops at the size that the file had
+    /// when the request arrived. A follower has no such limit.
     unread: u64,
     done: bool,
 }
@@ -127,7 +130,8 @@ impl Reader {
         let open_file = self.file.metadata().await?;
         match tokio::fs::metadata(&self.path).await {
             Ok(current) if current.ino() != open_file.ino() || current.dev() != open_file.dev() => {
-                // Lines may have been written between our last read and the rename.
+                // Lines may have been written between our last read and the rename. If so, seek
+                // back, so that `next` reads them.
                 let mut rest = Vec::new();
                 (&mut self.file)
                     .take(MAX_LINE as u64 * 4)

@@ -1,15 +1,15 @@
-//! The runtime's files. The run directory (`/run/caravel`) is cleared by a reboot, like the
-//! processes that it describes. The data directory (`/var/lib/caravel/node`) holds each container's
-//! writable layer, and its *run record*, which says that it started and how it exited. A *shim* is
-//! the process that supervises one container.
+//! The paths of the container runtime's files. The run directory (`/run/caravel`) describes running
+//! processes, and is cleared by a reboot. The data directory (`/var/lib/caravel/node`) holds each
+//! container's writable layer, and its *run record*, which says that the container started and how
+//! it exited. A *shim* is the process that supervises one container.
 
 use std::path::{Path, PathBuf};
 
-/// The `ContainerSpec`. The names from here to `ROOTFS` are in a container's run directory, which
-/// the shim and the daemon share.
+/// The `ContainerSpec`. This file, and the following ones up to `ROOTFS`, are in a container's run
+/// directory, which the shim and the node daemon share.
 pub const SPEC: &str = "spec.json";
-/// The shim's other inputs: the sandbox, the container's cgroup, and the path of its writable
-/// layer.
+/// The shim's other inputs: the sandbox, the container's cgroup, and the path of the container's
+/// writable layer.
 pub const SANDBOX: &str = "sandbox.json";
 /// The shim's own PID and start time, which it writes first.
 pub const SHIM: &str = "shim.json";
@@ -64,7 +64,8 @@ impl Paths {
     }
 }
 
-/// Whether a string is safe as a file name. Container IDs and pod UIDs come from outside.
+/// Whether a string is safe as a file name. Container IDs and pod UIDs are used as file names, and
+/// are not trusted.
 pub fn safe_name(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= 64

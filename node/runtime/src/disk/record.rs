@@ -1,6 +1,9 @@
-//! The durable record of one container run, stored beside its writable layer: that it started, in which boot, and how it exited.
+//! The durable record of one container run: that the container started, in which boot, and how it
+//! exited. The record is stored in `layer`, the directory that also holds the container's writable
+//! layer.
 //!
-//! The record is on disk before the container starts, so a run is never forgotten. Format: `docs/adr/013-*`.
+//! The record is on disk before the container starts, so a run is never forgotten. The format is
+//! described in `docs/adr/013-*`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -57,8 +60,9 @@ impl Record {
         layer.parent().map_or(Ok(()), files::flush_directory)
     }
 
-    /// Describes the container after a reboot. If it has no recorded exit and `interrupted_at`
-    /// could not be saved, `found_at` is reported as its finish time.
+    /// Describes the container after a reboot. `found_at` is when the daemon found this record. It
+    /// is reported as the finish time if the container has no recorded exit and `interrupted_at` is
+    /// not set.
     pub fn into_container(self, layer: &Path, found_at: Timestamp) -> Container {
         let state = match load_exit(layer) {
             Some(exit) => ContainerState::Exited(exit),

@@ -1,11 +1,11 @@
-//! jemalloc's settings for a container's shim (its long-lived supervising process), which must be
-//! small, and for the launcher (the shim's short-lived child that creates the container), which
-//! must be fast.
+//! Tunes jemalloc for two processes. A container's *shim*, its long-lived supervisor, must be
+//! small. The *launcher*, a short-lived child of the shim that creates the container, must be fast.
 #![allow(unsafe_code)]
 
 use std::ptr::null_mut;
 
-/// A shim allocates little, so jemalloc's caches and spare pages would be a quarter of its memory.
+/// Turns off jemalloc's caches and spare pages. A shim allocates so little that they would be a
+/// quarter of its memory.
 pub const SHIM_SETTINGS: &str = "tcache:false,narenas:1,dirty_decay_ms:0";
 
 /// Makes this process and its forks keep freed pages for reuse. Returns whether jemalloc accepted the setting.

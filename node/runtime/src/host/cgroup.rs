@@ -1,8 +1,8 @@
 //! Control groups, versions 1 and 2: the pods' cgroup tree, limits, statistics and OOM kills.
 //!
-//! libcontainer creates and configures each container's own cgroup, and this module manages everything above it. A *group* is a cgroup's
-//! path relative to the root of a hierarchy. The layout is the kubelet's: `<parent>/kubepods[/burstable|/besteffort]/pod<uid>/<container
-//! id>`.
+//! libcontainer creates and configures each container's own cgroup, and this module manages the
+//! cgroups above those. A *group* is a cgroup's path relative to the root of a hierarchy. The
+//! layout is the kubelet's: `<parent>/kubepods[/burstable|/besteffort]/pod<uid>/<container id>`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -73,8 +73,8 @@ impl Hierarchy {
             }
         }
         // The topmost mount at `/sys/fs/cgroup` decides the version, as it does for libcontainer.
-        // The presence of a version 1 controller does not, because some VPN clients mount one below
-        // a version 2 root.
+        // A mounted version 1 controller proves nothing, because some VPN clients mount one below a
+        // version 2 root.
         match unified {
             Some(root) => Hierarchy::V2 { root },
             None => Hierarchy::V1 { controllers },
@@ -113,7 +113,7 @@ impl Hierarchy {
     }
 
     /// Creates a group that can hold processes. It enables no controllers for its children, because
-    /// in version 2 such a group cannot hold processes.
+    /// a version 2 group that enables them cannot hold processes.
     pub fn create_leaf(&self, group: &str) -> io::Result<()> {
         let parts: Vec<&str> = group.split('/').filter(|part| !part.is_empty()).collect();
         for depth in 1..=parts.len() {
@@ -149,15 +149,17 @@ impl Hierarchy {
     /// Copies the parent's cpuset. A new version 1 cpuset is empty, and refuses processes until it has CPUs and memory nodes.
     fn inherit_cpuset(&self, directory: &Path) -> io::Result<()> {
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            let (own, above) = (directory.join(file), directory.join("..").join(file));
+            let (own, parent) = (directory.join(file), directory.join("..").join(file));
             if matches!(self, Hierarchy::V1 { .. }) && own.exists() {
-                let value = fs::read_to_string(&above).map_err(|error| with_path(&above, error))?;
+                let value =
+                    fs::read_to_string(&parent).map_err(|error| with_path(&parent, error))?;
                 fs::write(&own, value.trim()).map_err(|error| with_path(&own, error))?;
             }
         }
         Ok(())
     }
 
+    /// Writes the resource limits of a group.
     pub fn limit(&self, group: &str, limits: &Resources) -> io::Result<()> {
         for (controller, file, value) in limit_writes(matches!(self, Hierarchy::V2 { .. }), limits)
         {
@@ -173,7 +175,8 @@ impl Hierarchy {
         Ok(())
     }
 
-    /// Keeps a container from swapping past its limit and, in version 2, has the kernel kill all its processes together.
+    /// Prevents a container from using swap to exceed its memory limit. In version 2, it also makes
+    /// an OOM kill terminate all the container's processes together.
     pub fn confine_memory(&self, group: &str, limit: Option<i64>) -> io::Result<()> {
         let settings = match self {
             Hierarchy::V2 { .. } => vec![("memory.oom.group", 1), ("memory.swap.max", 0)],
@@ -305,8 +308,8 @@ fn enable_controllers(directory: &Path) {
     }
 }
 
-/// Writes a cgroup file, unless the kernel lacks the feature, such as swap accounting. The file is then missing or reports it as
-/// unsupported.
+/// Writes a cgroup file, unless the kernel lacks the feature, such as swap accounting. On such a
+/// kernel, the file is missing or the write fails as unsupported.
 fn write_if_supported(file: &Path, value: i64) -> io::Result<()> {
     match fs::write(file, value.to_string()) {
         Err(error) if error.kind() != io::ErrorKind::Unsupported && file.exists() => {

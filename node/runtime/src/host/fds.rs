@@ -18,7 +18,8 @@ const MAX_FDS: usize = 4;
 /// The maximum size of one message, in bytes.
 pub const MAX_PAYLOAD: usize = 8192;
 
-/// Creates a pair of connected sockets that preserve message boundaries, and notice when the peer closes.
+/// Creates a pair of connected sockets that preserve message boundaries, and on which each side can
+/// detect that the other has closed.
 pub fn message_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let (family, kind) = (AddressFamily::Unix, SockType::SeqPacket);
     Ok(socketpair(family, kind, None, SockFlag::SOCK_CLOEXEC)?)
@@ -84,6 +85,7 @@ pub fn set_nonblocking(fd: &impl AsFd) -> io::Result<()> {
     Ok(())
 }
 
+/// Sets the window size of a terminal.
 pub fn resize(terminal: &impl AsRawFd, size: Size) -> io::Result<()> {
     let size = libc::winsize {
         ws_row: size.height,
@@ -106,13 +108,15 @@ pub fn redirect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Resu
     Ok(())
 }
 
-/// Duplicates one of this process's descriptors to a number above 2.
+/// Returns an owned duplicate of a descriptor. Its number is above 2, so [`redirect`] cannot
+/// overwrite it.
 pub fn own(fd: impl AsFd) -> io::Result<OwnedFd> {
     fd.as_fd().try_clone_to_owned()
 }
 
 /// Brings up a network interface in this thread's network namespace.
 pub fn link_up(name: &[u8]) -> io::Result<()> {
+    // The ioctls need a socket, and any kind will do.
     let socket: OwnedFd = std::net::UdpSocket::bind("127.0.0.1:0")
         .map(OwnedFd::from)
         .or_else(|_| std::os::unix::net::UnixDatagram::unbound().map(OwnedFd::from))?;

@@ -1,7 +1,7 @@
 //! Reads and creates files in a root file system that the image's author controls.
 //!
-//! The kernel resolves every path with that directory as `/`, so no symbolic link can escape it
-//! (openat2 with `RESOLVE_IN_ROOT`).
+//! The kernel resolves every path as if the image's root directory were `/`, so no symbolic link
+//! can escape that directory (openat2 with `RESOLVE_IN_ROOT`).
 #![allow(unsafe_code)]
 
 use std::ffi::CString;
@@ -11,7 +11,8 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
 
-/// The limit on a file that is read, such as `/etc/passwd`. A larger one is truncated.
+/// The limit on a file that is read, such as `/etc/passwd`. Only this much of a larger file is
+/// read.
 const MAX_FILE_SIZE: u64 = 4 * 1024 * 1024;
 
 #[repr(C)]
@@ -114,7 +115,8 @@ pub fn entry(root: &Path, path: &Path) -> io::Result<File> {
     open(&open_root(root)?, path, libc::O_PATH | libc::O_NOFOLLOW).map(File::from)
 }
 
-/// Creates an empty file below `root`, and its directories.
+/// Creates an empty file below `root`, and any missing parent directories. An existing file is
+/// kept.
 pub fn make_file(root: &Path, path: &Path, mode: u32) -> io::Result<()> {
     use rustix::fs::{FileType, Mode, mknodat};
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {

@@ -1,5 +1,5 @@
 //! The host's capabilities, rlimits, cgroup hierarchy and devices. The process that starts a
-//! container reads them once, so that a pure function can build the OCI spec.
+//! container reads these facts once, so that a pure function can build the OCI spec.
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -40,8 +40,8 @@ impl DeviceNode {
         }))
     }
 
-    /// Returns the node for a container's device, with the mode and owner that the container asks
-    /// for.
+    /// Returns the device node for a container's device, with the mode and owner that the container
+    /// requests.
     pub fn of(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
         let [mode, uid, gid] = device.access;
         Ok(Self::on_machine(device)?.map(|node| DeviceNode {
@@ -52,6 +52,8 @@ impl DeviceNode {
         }))
     }
 
+    /// Builds the device node from the device's major and minor number, if they are given.
+    /// Otherwise it reads the host's device file at `device.source`.
     fn on_machine(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
         let Some((block, major, minor)) = device.number else {
             return Self::read(&device.source);
@@ -79,7 +81,8 @@ pub struct Machine {
     pub most_processes: u64,
     /// This process's hard RLIMIT_CORE.
     pub largest_core: u64,
-    /// The CPUs' `thermal_throttle` directories: a side channel, which the kubelet masks.
+    /// The CPUs' `thermal_throttle` directories. They are a side channel, so the kubelet masks them
+    /// in containers.
     pub thermal_paths: Vec<String>,
     /// All device nodes below `/dev`, for privileged containers.
     pub devices: Vec<DeviceNode>,

@@ -7,8 +7,8 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use crate::state::Process;
 
-/// The process's start time in clock ticks since boot, or `None` if it does not exist or is a zombie. This is field 22 of
-/// `/proc/<pid>/stat`, whose second field may contain spaces and parentheses.
+/// The process's start time in clock ticks since boot, or `None` if it does not exist or is a
+/// zombie. This is field 22 of `/proc/<pid>/stat`.
 pub fn start_time(pid: i32) -> Option<u64> {
     // A process chooses its name, which need not be UTF-8.
     let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
@@ -16,6 +16,8 @@ pub fn start_time(pid: i32) -> Option<u64> {
 }
 
 fn parse_stat(stat: &str) -> Option<u64> {
+    // The second field is the name, which may contain spaces and parentheses. `rest` begins with
+    // the third field, the state, in which `Z` is a zombie and `X` is a dead process.
     let rest = &stat[stat.rfind(')')? + 2..];
     let mut fields = rest.split(' ');
     if matches!(fields.next()?, "Z" | "X") {
@@ -34,14 +36,16 @@ impl Process {
         start_time(self.pid) == Some(self.start_time)
     }
 
-    /// Opens a descriptor that becomes readable when the process exits. Returns `None` if it has already exited.
+    /// Opens a descriptor that becomes readable when the process exits. Returns `None` if it has
+    /// already exited.
     pub fn pidfd(&self) -> io::Result<Option<OwnedFd>> {
         let fd = match pidfd_open(self.pid) {
             Ok(fd) => fd,
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(None),
             Err(error) => return Err(error),
         };
-        // The start time is checked after the open, which proves that the descriptor refers to this process.
+        // The start time is checked after the open, which proves that the descriptor refers to this
+        // process.
         Ok(self.is_alive().then_some(fd))
     }
 

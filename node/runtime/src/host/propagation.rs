@@ -1,8 +1,9 @@
 //! Makes the node's mounts shared, so that new mounts propagate between the node and its
 //! containers.
 //!
-//! systemd shares all mounts at boot; OpenRC, runit and container engines leave them private. A CSI driver's mount would then never
-//! reach the node, and pods would write to the empty directory below it.
+//! systemd shares all mounts at boot; OpenRC, runit and container engines leave them private. With
+//! private mounts, a mount that a CSI driver makes in its container would never reach the node, and
+//! pods would write to the empty mount point instead.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -31,11 +32,14 @@ pub fn share(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns the mount point that contains `path`, unless it is shared. Of several mounts at one point, the last is on top.
+/// Returns the mount point that contains `path`, unless its mount is shared. `table` is the mount
+/// table in the format of `/proc/self/mountinfo`. Of several mounts at one point, the last is on
+/// top.
 fn unshared_mount(table: &[u8], path: &Path) -> Option<PathBuf> {
     let (point, line) = caravel_tree::mounts::mount_points(table)
         .filter(|(point, _)| path.starts_with(point))
         .max_by_key(|(point, _)| point.components().count())?;
+    // A line's optional tags come after its first six fields, and end at a `-`.
     let fields = line.split(|byte| *byte == b' ').skip(6);
     let mut tags = fields.take_while(|field| *field != b"-");
     (!tags.any(|tag| tag.starts_with(b"shared:"))).then_some(point)

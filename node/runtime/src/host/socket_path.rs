@@ -5,8 +5,9 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// A path to a socket through an open descriptor of its directory, as `/proc/PID/fd/N/NAME`. Any root process can use it, but only while
-/// this value exists. So pass a reference: a function that takes the value may drop it before it connects.
+/// A path to a socket through an open descriptor of its directory, as `/proc/PID/fd/N/NAME`. Any
+/// root process can use the path, but only while this `SocketPath` exists. So pass it by reference:
+/// a function that takes ownership may drop the `SocketPath` before connecting.
 pub struct SocketPath {
     _directory: File,
     path: PathBuf,

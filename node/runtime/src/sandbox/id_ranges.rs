@@ -1,8 +1,9 @@
 //! Assigns each pod with a user namespace its own range of host UIDs and GIDs.
 //!
-//! A range is reserved by a symlink that is named after its first ID and points to the pod's UID. A
-//! reboot deletes these symlinks, so a pod may then get another range. That is harmless, because
-//! volumes use ID-mapped mounts, so no file on disk has an ID from a range.
+//! A range is reserved by a symlink. The symlink's name is the range's first ID, and its target is
+//! the pod's `metadata.uid`. A reboot deletes these symlinks, so a pod may then get another range.
+//! That is harmless, because volumes use ID-mapped mounts, so no file on disk has an ID from a
+//! range.
 
 use std::fs;
 use std::io;
@@ -11,7 +12,8 @@ use std::path::{Path, PathBuf};
 
 use crate::state::Users;
 
-/// The default range is above what `useradd` and systemd assign, and below 2^31, where some programs fail.
+/// The default range is above the IDs that `useradd` and systemd assign. It is below 2^31, because
+/// some programs fail with higher IDs.
 const DEFAULT: Range<u32> = 0x7000_0000..0x7FFE_0000;
 
 /// The directory of the symlinks, which is beside the directory of the sandboxes.
@@ -22,7 +24,7 @@ fn directory(sandbox: &Path) -> PathBuf {
         .with_file_name("id-ranges")
 }
 
-/// Reserves a free range, and returns its first ID.
+/// Reserves a free range of `Users::COUNT` (65536) IDs, and returns its first ID.
 pub fn take(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
     let read = |path| kubelet_range(&fs::read_to_string(path).unwrap_or_default());
     let ids = match (read("/etc/subuid"), read("/etc/subgid")) {
@@ -58,8 +60,9 @@ pub fn release(sandbox: &Path, pod_uid: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Parses `/etc/subuid` or `/etc/subgid`, and returns the range of the user `kubelet`, which the
-/// kubelet uses for pods. Fails if it is invalid, or if there are several.
+/// Parses `/etc/subuid` or `/etc/subgid`, and returns the range of the user `kubelet`, from which
+/// the kubelet assigns IDs to pods. Fails if the range is invalid, or if that user has several
+/// ranges.
 fn kubelet_range(text: &str) -> Result<Option<Range<u32>>, ()> {
     let mut lines = text
         .lines()

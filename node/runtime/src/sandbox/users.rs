@@ -1,6 +1,7 @@
-//! Creates a pod's user namespace, and the other namespaces that it must own.
+//! Creates a pod's user namespace, and the other namespaces that this user namespace must own.
 //!
-//! A multi-threaded process cannot enter a user namespace, so a short-lived child creates them all.
+//! A multi-threaded process cannot enter a user namespace, so a short-lived child process creates
+//! all the namespaces. [`Users`] describes the resulting user namespace.
 #![allow(unsafe_code)]
 
 use std::fs::{self, File};
@@ -26,6 +27,8 @@ pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> 
     };
     drop(theirs);
     let proc = Path::new("/proc").join(child.0.to_string());
+    // Tells the child to call `unshare` once, and waits for the result. The first call creates the
+    // user namespace, and the second call creates the `owned` namespaces.
     let mut next_step = || {
         let mut errno = [0];
         ours.write_all(&[0])?;
@@ -40,7 +43,8 @@ pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> 
             "{error} (is the sysctl user.max_user_namespaces too low?)"
         ))
     })?;
-    // Write the maps before the other namespaces exist, because their files in /proc and /sys belong to whoever is root at creation.
+    // Write the ID maps before the other namespaces are created. A namespace's files in /proc and
+    // /sys are owned by the host user to whom root is mapped at that time.
     for map in ["uid_map", "gid_map"] {
         fs::write(proc.join(map), format!("0 {first} {}", Users::COUNT))?;
     }
@@ -54,12 +58,13 @@ pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> 
             setns(File::open(proc.join("ns").join(name))?, kind)?;
         }
     }
+    // The bind mount keeps the user namespace alive after the child has exited.
     super::keep(&proc.join("ns/user"), target)?;
     let namespace = target.to_owned();
     Ok(Users { namespace, first })
 }
 
-/// The child that creates the namespaces. It is killed when this is dropped.
+/// The child that creates the namespaces. Dropping the guard kills the child.
 struct ChildGuard(Pid);
 
 impl Drop for ChildGuard {
@@ -75,7 +80,7 @@ fn run_child(socket: i32, steps: [CloneFlags; 2]) -> ! {
     let mut byte = 0u8;
     // SAFETY: these calls are async-signal-safe, and the one byte that they point to outlives them.
     unsafe {
-        // The daemon's listening sockets and pipes must not stay open here.
+        // The daemon's listening sockets and pipes must not stay open in the child.
         libc::dup2(socket, 0);
         libc::syscall(libc::SYS_close_range, 1, u32::MAX, 0);
         for step in steps {
@@ -90,10 +95,11 @@ fn run_child(socket: i32, steps: [CloneFlags; 2]) -> ! {
     }
 }
 
-/// Runs `work` with the pod's root as this thread's effective user. Since Linux 6.9, no other user may write the sysctls of the pod's IPC
-/// namespace.
+/// Runs `work` with the pod's root as this thread's effective user. Since Linux 6.9, no other user
+/// may write the sysctls of the pod's IPC namespace.
 pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
-    // SAFETY: the call takes numbers. Unlike the C library's function, it changes this thread alone.
+    // SAFETY: the system call takes no pointers. Unlike the C library's `setresuid`, it changes
+    // only this thread.
     let set = |uid: u32| unsafe { libc::syscall(libc::SYS_setresuid, u32::MAX, uid, u32::MAX) };
     set(users.first);
     let result = work();
@@ -102,8 +108,8 @@ pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
 }
 
 /// Translates a value of `net.ipv4.ping_group_range` from the pod's GIDs to the host's. The daemon
-/// writes the value from outside the pod's user namespace, so the kernel reads it as host GIDs. `1
-/// 0` is the empty range.
+/// writes the value from outside the pod's user namespace, so the kernel reads it as host GIDs. The
+/// value `1 0` is the empty range.
 pub fn host_groups(users: &Users, range: &str) -> Option<String> {
     let numbers = range
         .split_whitespace()

@@ -28,18 +28,21 @@ use crate::container::oci::is_default_device;
 use crate::spec::ContainerSpec;
 use crate::state::{Sandbox, Users};
 
-/// Where sources are staged. Every machine has this directory, and any user can reach it. It is mounted over only in the shim's namespace.
+/// Where sources are staged. Every machine has this directory, and any user can reach it. The shim
+/// mounts a tmpfs over it, which is visible only in the shim's mount namespace.
 const STAGE: &str = "/dev/shm";
-/// Where the container's root is staged. It is a directory that every machine has, because for an
-/// exec, runc needs the path to exist outside the shim's namespace too. It must not be a prefix of
-/// a mount's target, such as `/dev/pts`, or runc would treat that target as a path in the root.
+/// Where the container's root is staged. Every machine has this directory, which matters because
+/// `runc exec` needs the path to exist outside the shim's namespace too. The path must not be a
+/// prefix of a mount's target, as `/dev` is of `/dev/pts`. Otherwise runc would assume that the
+/// target already includes the path of the root.
 const ROOT: &str = "/sys/block";
 const NONE: Option<&str> = None;
 
 /// Makes ID-mapped mounts for one pod's user namespace. The shim is in its own mount namespace
-/// until this is dropped.
+/// until the `Mapper` is dropped.
 pub struct Mapper {
     original_mount_namespace: File,
+    /// The pod's user namespace.
     users: File,
     /// The host UID and GID of the pod's root user.
     first: u32,
@@ -64,7 +67,9 @@ impl Mapper {
         attach(&tree, target)
     }
 
-    /// Gives the pod's root user the files that the shim has created in the container's root, such as the working directory.
+    /// Makes the pod's root user own the files that the shim has created in the container's root,
+    /// such as the working directory. Those files are found in `upper`, the overlay's writable
+    /// layer, and are changed through `rootfs`, the mounted overlay.
     fn chown_to_pod_root(&self, upper: &Path, rootfs: &Path) -> io::Result<()> {
         let found = upper.symlink_metadata()?;
         if found.uid() == 0 {
@@ -79,7 +84,8 @@ impl Mapper {
         Ok(())
     }
 
-    /// Stages the sources, and returns the specification with their staged paths, which the pod's root user can reach.
+    /// Stages the sources of the mounts, and returns a copy of the OCI specification that refers to
+    /// the staged paths.
     pub fn stage(
         &self,
         oci: &Spec,
@@ -104,16 +110,19 @@ impl Mapper {
             .filter(|entry| entry.typ().as_deref() == Some("bind"))
         {
             let source = bind.source().clone().unwrap_or_default();
-            // The container's own cgroups do not exist yet, and need no staging, because any user can reach them.
+            // The container's cgroups cannot be staged, because they do not exist yet. They need no
+            // staging, because any user can reach them.
             if source.starts_with("/sys/fs/cgroup") {
                 continue;
             }
             let tree = clone(&source)?;
+            // The container's root and the pod's `/dev/shm` already have the pod's IDs as owners.
             let has_pod_ids = source.starts_with(rootfs) || sandbox.shm.as_ref() == Some(&source);
             if !has_pod_ids && !is_exempt(&tree) {
                 self.map(&tree, &source)?;
             }
-            // Apply restrictions such as `ro` here, so that the kernel locks them against a container that may remount.
+            // Apply restrictions such as `ro` in the shim. The kernel then locks them, so that a
+            // container cannot lift them by remounting.
             let mut options = bind.options().clone().unwrap_or_default();
             for option in options.extract_if(.., |name| restriction(name).is_some()) {
                 let depth = if option == "rro" {
@@ -127,6 +136,7 @@ impl Mapper {
             bind.set_options(Some(options));
             bind.set_source(Some(staged(tree)));
         }
+        // Also stage the files of the namespaces that the container joins.
         let linux = oci.linux_mut().get_or_insert_default();
         for namespace in linux.namespaces_mut().iter_mut().flatten() {
             if let Some(path) = namespace
@@ -163,8 +173,8 @@ impl Mapper {
             mounts.push(self.device(device, source, is_assigned)?);
         }
         // The kernel lets a user namespace mount `proc` or `sysfs` only if its mount namespace
-        // already has one with nothing mounted over it. The host's may have such mounts, so add
-        // clean ones.
+        // already has a mount of that type in which nothing is covered by another mount. Parts of
+        // the host's `/proc` and `/sys` may be covered, so mount fresh instances.
         for kind in ["proc", "sysfs"] {
             let target = Path::new(STAGE).join(kind);
             fs::create_dir(&target)?;
@@ -203,6 +213,7 @@ impl Mapper {
         Ok(bind)
     }
 
+    /// Applies the pod's ID mapping to a detached mount.
     fn map(&self, tree: &OwnedFd, source: &Path) -> io::Result<()> {
         set_attributes(tree, libc::MOUNT_ATTR_IDMAP, self.users.as_raw_fd(), 0).map_err(|error| {
             io::Error::other(format!(
@@ -220,8 +231,9 @@ impl Drop for Mapper {
     }
 }
 
-/// Whether the mount is a character device or an overlay, which is what an `image` volume is. These
-/// cannot be ID-mapped, and any user may read them. In the pod, their files belong to `nobody`.
+/// Whether the mount is a character device or an overlay, such as an `image` volume. Such mounts
+/// cannot be ID-mapped, and need not be, because any user may read them. In the pod, their files
+/// belong to `nobody`.
 fn is_exempt(tree: &OwnedFd) -> bool {
     let is_device =
         rustix::fs::fstat(tree).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFCHR);
@@ -241,6 +253,7 @@ pub fn restriction(option: &str) -> Option<u64> {
     }
 }
 
+/// Returns a detached copy of the mount tree at `source`.
 fn clone(source: &Path) -> io::Result<OwnedFd> {
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | linux::AT_RECURSIVE;
     let tree = create_syscall().open_tree(libc::AT_FDCWD, source.to_str(), flags);

@@ -1,4 +1,5 @@
-//! An image's `VOLUME`s: directories on the node's disk that start with the image's content and are deleted with the container.
+//! Sets up an image's `VOLUME`s, which `spec.writable` lists. They are directories on the node's
+//! disk that start with the image's content and are deleted with the container.
 //!
 //! They are outside the container's overlay, so they can hold another overlay's upper layer, as `docker:dind` and BuildKit need.
 //! Upstream: containerd `volumeMounts` and `WithVolumes`.
@@ -22,8 +23,8 @@ const MAX_VOLUMES: usize = 128;
 /// A volume with directories deeper than this also stays in the writable layer.
 const MAX_DEPTH: usize = 256;
 /// The limits on the bytes, entries and time of all of a container's copies. A volume that would
-/// exceed them also stays in the writable layer. They exist because the copies do not count against
-/// the pod's ephemeral storage, and delay its start.
+/// exceed them also stays in the writable layer. The limits are needed because the copies do not
+/// count against the pod's ephemeral storage, and delay the container's start.
 const MAX_BYTES: u64 = 512 << 20;
 const MAX_ENTRIES: u32 = 100_000;
 const MAX_TIME: Duration = Duration::from_secs(30);
@@ -32,7 +33,9 @@ const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// The kernel's limit for a list of extended attributes, and for a value.
 const XATTR_BYTES: usize = 64 * 1024;
 
-/// Copies the volumes, and returns `spec` with a mount for each. `first_id` is the host UID and GID of the pod's root user.
+/// Copies the volumes from `rootfs` into `layer`, the directory that holds the container's writable
+/// layer. Returns `spec` with a mount for each volume. `first_id` is the host UID and GID of the
+/// pod's root user.
 pub fn mount(
     spec: &ContainerSpec,
     rootfs: &Path,
@@ -61,7 +64,8 @@ pub fn mount(
             mounts.push(Mount::bind(on_disk, target, false));
             continue;
         }
-        // The copy failed, perhaps because the disk is full. The container can run without it.
+        // The copy failed, perhaps because the disk is full. The container can run without the
+        // copy.
         caravel_tree::remove(&on_disk)?;
         if spec.security.read_only_root {
             // A bind mount onto itself keeps the directory writable under a read-only root.
@@ -69,6 +73,8 @@ pub fn mount(
         }
     }
     if volumes.exists() {
+        // Record the size of the copies, so that it can be subtracted from the container's disk
+        // usage.
         let copied = caravel_tree::usage(&volumes);
         let copied = serde_json::to_vec(&[copied.bytes, copied.inodes])?;
         write_atomic(&layer.join(COPIED), &copied)?;
@@ -85,15 +91,16 @@ pub fn mount(
     Ok(with_volumes)
 }
 
-/// Stops mounts within the volumes from propagating to the node. A container with a `Bidirectional` mount starts with all mounts shared.
+/// Stops mounts within the volumes from propagating to the node. This is needed because a container
+/// with a `Bidirectional` mount starts with all its mounts shared.
 fn make_private(directory: &Path) -> nix::Result<()> {
     let none = None::<&str>;
     nix::mount::mount(Some(directory), directory, none, MsFlags::MS_BIND, none)?;
     nix::mount::mount(none, directory, none, MsFlags::MS_PRIVATE, none)
 }
 
-/// Returns the volumes' directories with symlinks resolved. It omits those inside another volume, and those inside a mount of the pod,
-/// whose data they would hide.
+/// Returns the volumes' directories with symlinks resolved. A volume inside another volume is
+/// omitted. So is a volume inside one of the pod's mounts, because it would hide that mount's data.
 fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
     if spec.writable.is_empty() {
         return Ok(Vec::new());
@@ -113,7 +120,7 @@ fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
         }
         match inside::make_directory(rootfs, &volume) {
             Ok(()) => drop(found.insert(resolve(&volume)?)),
-            // Other runtimes also run images that declare a file as a volume.
+            // Skip a volume that is a file. Other runtimes accept such images too.
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound) => {}
             Err(error) => return Err(error),
@@ -195,8 +202,8 @@ impl Copier {
 
     fn copy_attributes(&mut self, from: &Path, to: &Path, found: &Metadata) -> io::Result<()> {
         // In a pod with a user namespace, the root file system shows IDs shifted by `first_id`. The
-        // copy will get an ID-mapped mount that shifts them too, so it must have the unshifted IDs
-        // on disk.
+        // copy will get an ID-mapped mount with the same shift, so the copy must have the unshifted
+        // IDs on disk.
         let unmapped = |id: u32| Some(id.checked_sub(self.first_id).unwrap_or(id));
         lchown(to, unmapped(found.uid()), unmapped(found.gid()))?;
         if !found.is_symlink() {
@@ -249,6 +256,8 @@ mod tests {
         fs::create_dir(root.path().join("real")).unwrap();
         fs::write(root.path().join("file"), "").unwrap();
         symlink("/real", root.path().join("link")).unwrap();
+        // The columns are the image's volumes, the targets of the pod's mounts, and the volumes
+        // that are set up.
         for (volumes, mounts, expected) in [
             (
                 &["data", "/data/in", "/data-2"][..],
@@ -289,6 +298,7 @@ mod tests {
             .set_len(MAX_BYTES + 1)
             .unwrap();
 
+        // `/big` is too large and `/d` is too deep, so only `/data` is copied.
         let with_volumes = mount(
             &spec(&["/big", "/data", "/d"], &[]),
             root.path(),

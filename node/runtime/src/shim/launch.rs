@@ -1,6 +1,11 @@
 //! Launches a container from its stored specification: mounts the root, resolves the user, writes
 //! the OCI bundle, and calls libcontainer or an external runtime. This runs only in the
 //! single-threaded shim, the process that supervises the container.
+//!
+//! Throughout, `dir` is the container's run directory, `layer` is the directory of its writable
+//! layer, and `group` is its cgroup. `spec` is Caravel's description of the container, and `oci` is
+//! the OCI specification that is built from it. `sandbox.users` is set if the pod has a user
+//! namespace. A `Mapper` then makes its ID-mapped mounts.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -91,7 +96,10 @@ pub fn launch(
         .map_err(|error| format!("failed to mount rootfs: {error}"))?;
     let mut spec = image_volumes::mount(spec, &rootfs, layer, sandbox.host_id(0))
         .map_err(|error| format!("failed to create the image's volumes: {error}"))?;
+    // This is set if the pod uses an external OCI runtime instead of libcontainer.
     let external = External::of(sandbox, dir);
+    // libcontainer creates devices only in `/dev`. Any other device is created there too, and
+    // `volumes::finish` later mounts it at its real path.
     let devices = match external.is_none() && mapper.is_none() {
         true => volumes::relocate_devices(&mut spec),
         false => Vec::new(),
@@ -124,7 +132,7 @@ pub fn launch(
     let console = console
         .transpose()
         .map_err(|error| format!("console socket: {error}"))?;
-    let (mut streams, theirs) = match spec.tty {
+    let (mut streams, container_streams) = match spec.tty {
         true => (
             Streams::default(),
             external::Streams::Terminal(console_path.as_ref().to_owned()),
@@ -132,8 +140,8 @@ pub fn launch(
         false => pipes(spec.stdin, uid).map_err(|error| format!("pipe: {error}"))?,
     };
     let (pid, created) = match external {
-        Some(runtime) => (runtime.create(theirs)?, Created::By(runtime)),
-        None => create(dir, spec, theirs)?,
+        Some(runtime) => (runtime.create(container_streams)?, Created::By(runtime)),
+        None => create(dir, spec, container_streams)?,
     };
     if let Some(listener) = console {
         let failed = |error| format!("console: {error}");
@@ -142,12 +150,13 @@ pub fn launch(
         streams.terminal = Some(master);
         let _ = std::fs::remove_file(&console_path);
     }
-    // Identify the process before it starts, when it cannot have been reaped yet.
+    // Identify the process before it starts, because until then it cannot have been reaped.
     let process = Process::of(pid).ok_or("the container's process exited before it was started")?;
     limit_memory(group, &spec.resources)?;
-    // A fenced pod may run only until a deadline, which moves each time the node renews its Lease.
-    // If the deadline passes after this check, the process is killed with the rest of the pod's
-    // cgroup, which it is in by now. A trial container, which only tests the machine, has no pod.
+    // A pod that has opted in to fencing may run only until a deadline, which is extended each time
+    // the node renews its Lease. The process is already in the pod's cgroup, so if the deadline
+    // passes after this check, the process is killed with that cgroup. A trial container, which
+    // only tests the machine, has no pod.
     if let Some(run_dir) = dir.ancestors().nth(2)
         && !spec.is_trial
         && !Deadlines::new(run_dir).allows(&spec.pod_uid)
@@ -166,14 +175,16 @@ pub fn launch(
         }
     }
     // For a user namespace, the bundle was saved with temporary mount sources that exist only in
-    // this mount namespace. Save it again with the original paths, because an exec reads it too.
+    // this mount namespace. Save it again with the original paths, because an exec also reads the
+    // bundle.
     if mapper.is_some() {
         save(&oci)?;
     }
     Ok(Launched { process, streams })
 }
 
-/// Shares the sources of the mounts that propagate, and hides the node's undecodable mounts.
+/// Makes the source of each propagating mount a shared mount, and hides the node's mounts whose
+/// paths are not UTF-8.
 fn prepare_mount_namespace(mounts: &[Mount]) -> Result<(), Failure> {
     for mount in mounts {
         if mount.propagation != Propagation::Private {
@@ -185,9 +196,9 @@ fn prepare_mount_namespace(mounts: &[Mount]) -> Result<(), Failure> {
             })?;
         }
     }
-    // libcontainer fails on mounts whose paths are not UTF-8, so hide them. That needs a new mount
-    // namespace, from which `Bidirectional` mounts would not propagate to the node, so it is
-    // skipped for a container that has one.
+    // libcontainer fails on mounts whose paths are not UTF-8, so hide them. Hiding needs a new
+    // mount namespace, from which `Bidirectional` mounts would not propagate to the node. So
+    // nothing is hidden for a container with such a mount.
     if mounts
         .iter()
         .all(|mount| mount.propagation != Propagation::Bidirectional)
@@ -201,8 +212,8 @@ fn prepare_mount_namespace(mounts: &[Mount]) -> Result<(), Failure> {
 /// Limits the swap and the huge pages of the container's cgroup.
 fn limit_memory(group: &str, resources: &Resources) -> Result<(), Failure> {
     if let Err(error) = Hierarchy::detect().confine_memory(group, resources.memory_limit) {
-        // This is only a warning, which goes to `shim.log`. A failure to write it, as on a full
-        // disk, must not fail the start either.
+        // This is only a warning, which goes to `shim.log`. A failure to write the warning, as on a
+        // full disk, must not fail the start either.
         _ = writeln!(io::stderr(), "warning: failed to limit swap: {error}");
     }
     let hugepages = resources.hugepages.clone();
@@ -289,7 +300,8 @@ fn create(
         .with_systemd(false)
         .with_detach(true)
         .build();
-    // libcontainer sets the container's score on this process, to be inherited.
+    // libcontainer has set the container's OOM score on this process, so that the container
+    // inherits it. Restore the shim's own score.
     oom_score::set_own(before);
     let (container, _) = built
         .map_err(|error| blame_memory(diagnosis.explain(&error), spec.resources.memory_limit))?;
@@ -299,13 +311,14 @@ fn create(
     Ok((pid.as_raw(), Created::Here(Box::new(container), diagnosis)))
 }
 
-/// Attaches the device filter on cgroup version 2. On version 1, libcontainer has already applied
-/// the rules, but has also allowed the console, which this denies.
+/// Attaches the device filter on cgroup v2. On cgroup v1, libcontainer has already applied the
+/// rules, but has also allowed the console, so this function denies the console.
 fn restrict_devices(oci: &oci_spec::runtime::Spec, group: &str) -> io::Result<()> {
     let hierarchy = Hierarchy::detect();
     let Some(rules) = devices::rules(oci) else {
         return Ok(());
     };
+    // Inside a user namespace, no process can create devices or load the filter.
     if !devices::has_all_users(&std::fs::read_to_string("/proc/self/uid_map")?) {
         return Ok(());
     }
@@ -408,7 +421,9 @@ fn prepare_working_directory(
     let mounts: Vec<Mount> = shm.chain(spec.mounts.iter().cloned()).collect();
     match mount_points::make_working_directory(rootfs, &mounts, cwd) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            // libcontainer changes directory as root, which may not enter this one. `Payload` does it later as the container's user.
+            // libcontainer changes directory as root, and root may not enter this directory.
+            // `Payload`, which runs just before the command, enters it as the container's user
+            // instead.
             if sandbox.spec.runtime.is_none()
                 && let Some(process) = oci.process_mut()
             {

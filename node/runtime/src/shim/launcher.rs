@@ -1,7 +1,7 @@
 //! Launches the container in a short-lived child, the *launcher*, so that the long-lived shim that
 //! supervises the container keeps none of the memory or namespaces that a launch needs.
 //!
-//! The shim is a subreaper, so the container becomes its child when the launcher exits.
+//! The shim is a subreaper, so the container becomes the shim's child when the launcher exits.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -25,8 +25,9 @@ pub fn in_child(launch: impl FnOnce() -> Result<Launched, Failure>) -> Result<La
     // SAFETY: this process has one thread.
     match unsafe { fork() }.map_err(|errno| failed(errno.into()))? {
         ForkResult::Child => {
-            // The daemon kills a shim that takes too long, and the launcher must die with it.
+            // The daemon kills a shim that takes too long, and the launcher must die with the shim.
             let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
+            // With the shim's allocator settings, a launch would cause many page faults.
             allocator::keep_freed_pages();
             let sent = send(&theirs, &launch());
             // SAFETY: ends the child without running its parent's destructors.
@@ -44,7 +45,8 @@ pub fn in_child(launch: impl FnOnce() -> Result<Launched, Failure>) -> Result<La
     }
 }
 
-/// Sends the process with its stream descriptors, or an error message without descriptors.
+/// Sends the description of the container's process with its stream descriptors, or an error
+/// message without descriptors.
 fn send(socket: &OwnedFd, result: &Result<Launched, Failure>) -> io::Result<()> {
     match result {
         Ok(Launched { process, streams }) => {
@@ -74,6 +76,7 @@ fn send(socket: &OwnedFd, result: &Result<Launched, Failure>) -> io::Result<()> 
 
 fn decode(payload: &[u8], descriptors: Vec<OwnedFd>) -> Result<Launched, Failure> {
     let mut descriptors = descriptors.into_iter();
+    // A failure has no descriptors, a container with a terminal has one, and any other has more.
     let streams = match descriptors.len() {
         0 => {
             let text = String::from_utf8_lossy(payload);

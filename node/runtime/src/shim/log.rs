@@ -122,6 +122,7 @@ impl Log {
         self.batch.extend_from_slice(&[tag, b' ']);
         self.batch.extend_from_slice(&line);
         self.batch.push(b'\n');
+        // Put the emptied buffer back, to reuse its allocation.
         let mut line = line;
         line.clear();
         *self.unfinished(source) = line;
@@ -161,6 +162,7 @@ impl Log {
         }
         self.open_file(&path)?;
         let rotated = rotated(&path)?;
+        // `max_files` includes the current file.
         let keep = self.spec.max_files.max(2) as usize - 1;
         for surplus in rotated.iter().rev().skip(keep) {
             fs::remove_file(surplus)?;

@@ -1,8 +1,9 @@
 //! Resolves the targets of a container's mounts, puts them in mount order, and creates their mount points.
 //!
-//! Targets are resolved as the container will see them, through the symlinks of the image and of enclosing volumes, even dangling ones. For
-//! example, if the image links `/var/run` to `/run`, a volume at `/var/run/secrets` is mounted at `/run/secrets`. Mount points are created
-//! before anything is mounted, so a volume can be inside a read-only one.
+//! Targets are resolved as the container will see them, which means following the symlinks in the
+//! image and in enclosing volumes, even dangling symlinks. For example, if the image links
+//! `/var/run` to `/run`, a volume at `/var/run/secrets` is mounted at `/run/secrets`. Mount points
+//! are created before anything is mounted, so a volume can be mounted inside a read-only volume.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
@@ -16,10 +17,12 @@ use crate::spec::Mount;
 
 /// The kernel's limit on the symlinks in one path.
 const MAX_LINKS: usize = 40;
-/// The limit on rounds of sorting and resolving. The mount order depends on the symlinks, and the visible symlinks depend on the order.
-/// This is enough unless symlinks chain through many volumes.
+/// The limit on rounds of sorting and resolving. The mount order depends on the symlinks, and the
+/// visible symlinks depend on the order. Four rounds are enough unless symlinks chain through many
+/// volumes.
 const ROUNDS: usize = 4;
-/// File systems that libcontainer mounts: the image's files there are hidden.
+/// The kernel file systems that libcontainer mounts in every container. They hide the image's files
+/// at these paths.
 const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 
 /// The file tree that the container will see: its root with these mounts, outer ones first.
@@ -77,8 +80,8 @@ pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
     Ok(resolved_mounts)
 }
 
-/// Creates the working directory, which may be in a volume. Fails with `PermissionDenied` if root may not enter it, as on NFS with
-/// `root_squash`.
+/// Creates the working directory, which may be in a volume. Fails with `PermissionDenied` if the
+/// root user may not enter the directory, as on NFS with `root_squash`.
 pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io::Result<()> {
     let view = View { rootfs, mounts };
     let cwd = view.resolve(cwd)?;
@@ -89,6 +92,7 @@ pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io
         rest,
     }) = view.locate(&cwd)
     {
+        // `inside::entry` opens a path below `root`, without following a symlink at its end.
         let directory = inside::entry(root, &rest.join("."))?;
         rustix::fs::accessat(directory, c".", Access::EXEC_OK, AtFlags::empty())?;
     }
@@ -161,7 +165,8 @@ impl<'a> View<'a> {
         self.ensure(&mount.target, source.is_dir())
     }
 
-    /// Makes sure that a directory, or a file, is at the resolved `path`.
+    /// Creates the resolved `path` unless it exists. It must be a directory if `directory` is true,
+    /// and otherwise a file.
     fn ensure(&self, path: &Path, directory: bool) -> io::Result<()> {
         let Some(Location { mount, root, rest }) = self.locate(path) else {
             if directory && crate::container::oci::is_default_device(path) {
@@ -195,8 +200,8 @@ impl<'a> View<'a> {
         }
         let read_only = mount.filter(|mount| mount.read_only);
         // No mount point is created in a read-only volume that belongs to the node (`foreign`),
-        // such as a `hostPath`. `/dev` is an exception: runc also writes to it before making it
-        // read-only, and `/dev/termination-log` needs a mount point there.
+        // such as a `hostPath`. `/dev` is an exception: `/dev/termination-log` needs a mount point
+        // there, and runc too writes to `/dev` before making it read-only.
         if let Some(outer) =
             read_only.filter(|outer| outer.foreign && outer.target != Path::new("/dev"))
         {
@@ -224,7 +229,8 @@ mod tests {
 
     /// Prepares read-only `mounts`, given as `SOURCE:TARGET`, and returns their resolved targets in
     /// order. The sources `a` and `b` are directories of the pod, `host` is a `hostPath`, and
-    /// `file` is a file.
+    /// `file` is a file. All of them are created in the directory `top`, as is the image's root
+    /// file system, `root`.
     fn prepare_in(top: &Path, mounts: &[&str]) -> Result<String, String> {
         for directory in [
             "root/run",

@@ -1,7 +1,8 @@
 //! `caravel shim parent`: forks a shim (the process that supervises one container) for each request
 //! of the daemon, so that all shims share one copy of the program's data (ADR 26).
 //!
-//! It holds no state, and exits when the daemon closes its socket. Shims do not depend on it.
+//! The parent holds no state, and exits when the daemon closes the socket between them. Running
+//! shims do not depend on the parent.
 #![allow(unsafe_code)]
 
 use std::ffi::OsStr;
@@ -17,17 +18,22 @@ use super::{Report, send};
 use crate::host::cgroup::Hierarchy;
 use crate::host::fds;
 
-/// Reads requests from stdin: a container's directory, with the pipe for its report. Each shim runs `shim` and exits with its result.
+/// Reads requests from the socket on stdin. Each request has a container's directory, and a pipe on
+/// which the shim reports to the daemon. Each forked child calls `shim`, and returns that
+/// function's result as its exit code.
 pub fn run(shim: fn(&Path, File) -> i32) -> i32 {
+    // The title is the command line that `ps` shows.
     let mut title = Title::of_this_process();
     title.set(&[b"shim", b"parent"]);
-    // Detect the hierarchy now, so that every shim inherits the cached result instead of reading the mount table.
+    // Detect the cgroup hierarchy now, so that every shim inherits the cached result instead of
+    // reading the mount table.
     Hierarchy::detect();
     on_child_exit(SigHandler::SigIgn);
     loop {
         let Ok((dir, mut pipes)) = fds::receive(&std::io::stdin()) else {
             return 1;
         };
+        // A message without a pipe means that the daemon has closed the socket.
         let Some(mut report) = pipes.pop().map(File::from) else {
             return 0;
         };
@@ -49,6 +55,6 @@ pub fn run(shim: fn(&Path, File) -> i32) -> i32 {
 
 /// Sets the SIGCHLD disposition. While the signal is ignored, the kernel reaps the children.
 fn on_child_exit(handler: SigHandler) {
-    // SAFETY: the callers pass no function.
+    // SAFETY: the callers pass only `SigIgn` or `SigDfl`, never a handler function.
     let _ = unsafe { signal(Signal::SIGCHLD, handler) };
 }

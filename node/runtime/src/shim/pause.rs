@@ -15,11 +15,13 @@ use super::{Report, redirect_streams, send};
 use crate::disk::paths::{self, write_atomic};
 use crate::state::Process;
 
+/// Starts the pause process of the sandbox whose directory is `dir`. Writes the result to `report`,
+/// a pipe to the daemon, and returns this helper process's exit code.
 pub fn run(dir: &Path, mut report: File) -> i32 {
     if redirect_streams(dir).is_err() {
         return 1;
     }
-    let message = match begin(dir) {
+    let message = match start_through_child(dir) {
         Ok(process) => Report::Paused(process),
         Err(error) => Report::Failed(format!("pause: {error}")),
     };
@@ -31,12 +33,14 @@ pub fn run(dir: &Path, mut report: File) -> i32 {
 const USER: u32 = 65535;
 
 /// Starts the pause process through an intermediate child. The PID namespace must be created from
-/// inside the pod's user namespace, whereas this process must stay outside to bind-mount it.
-fn begin(dir: &Path) -> std::io::Result<Process> {
+/// inside the pod's user namespace, whereas this process must stay outside the user namespace to
+/// bind-mount the PID namespace.
+fn start_through_child(dir: &Path) -> std::io::Result<Process> {
     let (mut reader, mut writer) = std::io::pipe()?;
     // SAFETY: this process has one thread.
     if let ForkResult::Child = unsafe { fork() }? {
-        let reply = start(dir).map_or_else(|error| error.to_string(), |pid| pid.to_string());
+        let reply =
+            join_and_fork(dir).map_or_else(|error| error.to_string(), |pid| pid.to_string());
         let _ = writer.write_all(reply.as_bytes());
         // SAFETY: ends the child without running its parent's destructors.
         unsafe { libc::_exit(0) }
@@ -46,15 +50,17 @@ fn begin(dir: &Path) -> std::io::Result<Process> {
     reader.read_to_string(&mut reply)?;
     let pid: i32 = reply.parse().map_err(|_| std::io::Error::other(reply))?;
     let process = Process::of(pid).ok_or_else(|| std::io::Error::other("it exited immediately"))?;
+    // Bind-mount the PID namespace to keep it alive, and record the pause process.
     crate::sandbox::keep(format!("/proc/{pid}/ns/pid").as_ref(), &dir.join("pid"))?;
     write_atomic(&dir.join(paths::SHIM), &serde_json::to_vec(&process)?)?;
     Ok(process)
 }
 
-/// Joins the pod's namespaces and forks the pause process. The pod's containers can see that
+/// Joins the pod's namespaces and forks the pause process. The pod's containers can see the pause
 /// process and may be allowed to trace it, so it gets no privileges and an empty root directory.
-fn start(dir: &Path) -> std::io::Result<Pid> {
-    // Join the user namespace last, because that gives up the privilege to join the others.
+fn join_and_fork(dir: &Path) -> std::io::Result<Pid> {
+    // Open the namespaces before the chroot. The user namespace is joined last, because joining it
+    // gives up the privilege to join the others.
     let [net, ipc, uts, users] =
         ["net", "ipc", "uts", "user"].map(|name| File::open(dir.join(name)).ok());
     let root = dir.join("empty");

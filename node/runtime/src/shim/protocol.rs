@@ -9,18 +9,21 @@
 use crate::runtime::Size;
 
 pub const VERSION: u8 = 1;
+/// The length of a frame's header, in bytes.
 pub const HEADER: usize = 6;
 /// The largest payload. A larger frame closes the connection.
 pub const LARGEST: usize = 64 * 1024;
 
-/// The frame kinds from a client to the shim.
+// The kinds of the frames that a client sends to the shim.
 pub const ATTACH: u8 = 1;
 pub const STDIN: u8 = 2;
 pub const CLOSE_STDIN: u8 = 3;
 pub const RESIZE: u8 = 4;
 pub const STATE: u8 = 5;
 pub const SIGNAL: u8 = 6;
-/// The frame kinds from the shim to a client. `ANSWER` and `ERROR` respond to `STATE` and `SIGNAL`.
+
+// The kinds of the frames that the shim sends to a client. The response to `STATE` or `SIGNAL` is
+// either `ANSWER` or `ERROR`.
 pub const STDOUT: u8 = 16;
 pub const STDERR: u8 = 17;
 pub const EXIT: u8 = 18;
@@ -45,7 +48,7 @@ pub fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// Takes the first complete frame off the front of `buffer`.
+/// Takes the first complete frame off the front of `buffer`, and returns its kind and payload.
 pub fn take(buffer: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, FrameError> {
     if buffer.len() < HEADER {
         return Ok(None);
@@ -66,6 +69,7 @@ pub fn take(buffer: &mut Vec<u8>) -> Result<Option<(u8, Vec<u8>)>, FrameError> {
     Ok(Some((kind, payload)))
 }
 
+/// Decodes the terminal size in a `RESIZE` frame.
 pub fn size(payload: &[u8]) -> Option<Size> {
     let [a, b, c, d] = *payload else { return None };
     Some(Size {
@@ -96,10 +100,11 @@ mod tests {
             }),
             &mut buffer,
         );
-        let half = buffer.split_off(10);
+        // Hold back all but the first byte of the second frame.
+        let held_back = buffer.split_off(10);
         assert_eq!(take(&mut buffer), Ok(Some((STDIN, b"abc".to_vec()))));
         assert_eq!(take(&mut buffer), Ok(None));
-        buffer.extend(half);
+        buffer.extend(held_back);
         let (kind, payload) = take(&mut buffer).unwrap().unwrap();
         assert_eq!(
             (kind, size(&payload)),

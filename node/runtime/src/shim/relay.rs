@@ -1,8 +1,8 @@
 //! The main loop of a shim, the process that supervises one container. One `poll` loop relays
 //! between the container's streams, its log and attached clients, until the container exits.
 //!
-//! Nothing in the loop blocks, and every buffer has a limit. A slow client applies backpressure to the container for a while, and is then
-//! disconnected.
+//! Nothing in the loop blocks, and every buffer has a limit. A slow client applies backpressure to
+//! the container. A client that reads nothing for `STALL_TIMEOUT` is disconnected.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
@@ -26,18 +26,21 @@ use crate::shim::protocol;
 use crate::spec::ContainerSpec;
 use crate::state::{Exit, Started};
 
-/// The bytes that are buffered for one client before the container's output is no longer read.
+/// While more than this many bytes are buffered for any client, the shim stops reading the
+/// container's output.
 const CLIENT_BUFFER: usize = 256 * 1024;
-/// The extra buffer after the container's exit, so that its pipes are drained whatever the clients
-/// do. The pipes hold less than this.
+/// After the container exits, each client's buffer may grow by this many bytes. The container's
+/// pipes hold less, so they can be drained even if no client reads.
 const LAST_OUTPUT: usize = 4 * 1024 * 1024;
 /// How long a client may read nothing before it is disconnected. With large socket buffers, even a slow reader can appear stalled for
 /// minutes.
 const STALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// The bytes that are buffered for the container's stdin before clients are no longer read.
+/// While more than this many bytes wait for the container's stdin, the shim stops reading from
+/// clients.
 const STDIN_BUFFER: usize = 64 * 1024;
 const MAX_CLIENTS: usize = 16;
-/// How long output is still read after the exit. It may come from processes of other containers that opened the streams.
+/// How long output is still read after the container exits. There has to be a limit, because
+/// processes of other containers may have opened the streams.
 const DRAIN: Duration = Duration::from_secs(2);
 
 /// A connection to the shim's socket, with its buffers.
@@ -56,8 +59,10 @@ struct Client {
 pub struct Relay {
     dir: PathBuf,
     spec: ContainerSpec,
+    /// The container's cgroup in `hierarchy`.
     group: String,
     hierarchy: Hierarchy,
+    /// The PID and start time of the container's first process.
     started: Started,
     streams: Streams,
     signals: SignalFd,
@@ -65,6 +70,7 @@ pub struct Relay {
     log: Log,
     clients: Vec<Client>,
     pending_stdin: Vec<u8>,
+    /// Whether to close the container's stdin once `pending_stdin` is written.
     close_stdin: bool,
     /// The container has its own PID namespace, so all its processes have exited once the first one has.
     has_own_pid_namespace: bool,
@@ -120,7 +126,7 @@ impl Relay {
     }
 
     pub fn run(mut self) {
-        // Reap first, because a child that exited before SIGCHLD was blocked sends no second signal.
+        // Reap first: if a child exited before SIGCHLD was blocked, `signals` never reports it.
         self.reap();
         while self.exit_status.is_none() {
             self.poll_once(None);
@@ -159,6 +165,7 @@ impl Relay {
         unmount_root(&self.dir);
         let _ = self.hierarchy.remove(&self.group);
         let _ = std::fs::remove_file(self.dir.join(paths::SOCKET));
+        // Save the exit status twice: where it survives a reboot, and in the shim's directory.
         super::record_exit(&self.dir, &exit);
         let _ = write_atomic(&self.dir.join(paths::EXIT), &text);
         for client in self
@@ -234,7 +241,9 @@ impl Relay {
                 .saturating_duration_since(Instant::now())
                 .as_millis()
                 .min(100) as u16,
+            // Wake up every second, to check for stalled clients.
             None if congested => 1000,
+            // This value stands for no timeout.
             None => u16::MAX,
         };
         let timeout = if timeout == u16::MAX {
@@ -292,7 +301,7 @@ impl Relay {
 
     fn reap(&mut self) {
         loop {
-            let (pid, end) = match waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {
+            let (pid, status) = match waitpid(Pid::from_raw(-1), Some(WaitPidFlag::WNOHANG)) {
                 Ok(WaitStatus::Exited(pid, code)) => (pid, (code, None)),
                 Ok(WaitStatus::Signaled(pid, signal, _)) => {
                     (pid, (128 + signal as i32, Some(signal as i32)))
@@ -301,7 +310,7 @@ impl Relay {
                 Ok(_) => continue,
             };
             if pid.as_raw() == self.started.pid {
-                self.exit_status = Some(end);
+                self.exit_status = Some(status);
             }
         }
     }
@@ -410,6 +419,7 @@ impl Relay {
         match kind {
             protocol::ATTACH => {
                 client.attached = true;
+                // The first byte says whether the client attaches to stdin.
                 client.stdin = payload.first() == Some(&1);
             }
             protocol::STDIN if client.stdin => {

@@ -3,7 +3,8 @@
 //! have the same command line.
 #![allow(unsafe_code)]
 
-/// The memory of the arguments after the program's name. `std::env::args` is meaningless once it is overwritten.
+/// The memory of the arguments after the program's name. Once this memory is overwritten,
+/// `std::env::args` is meaningless.
 pub struct Title(&'static mut [u8]);
 
 impl Title {
@@ -14,10 +15,11 @@ impl Title {
         let Some((start, end)) = arguments(&String::from_utf8_lossy(&stat)) else {
             return Self(&mut []);
         };
-        // SAFETY: the kernel has put the arguments there, on the stack that lasts as long as the process, and nothing borrows them.
+        // SAFETY: the kernel has put the arguments at these addresses, on the stack that lasts as
+        // long as the process, and nothing borrows them.
         let all = unsafe { std::slice::from_raw_parts_mut(start as *mut u8, end - start) };
-        let name = all.iter().position(|byte| *byte == 0);
-        Self(&mut all[name.map_or(0, |length| length + 1)..])
+        let name_length = all.iter().position(|byte| *byte == 0);
+        Self(&mut all[name_length.map_or(0, |length| length + 1)..])
     }
 
     /// Replaces the arguments with `words`, truncated to fit.
@@ -31,6 +33,7 @@ impl Title {
 
 /// The start and end address of the arguments, from fields 48 and 49 of `/proc/PID/stat`.
 fn arguments(stat: &str) -> Option<(usize, usize)> {
+    // The text after the program's name, which is in parentheses, starts with field 3.
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(45);
     let (start, end) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
     (0 < start && start < end).then_some((start, end))
@@ -41,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_title_replaces_the_arguments_and_stays_terminated() {
+    fn a_title_replaces_the_arguments_and_stays_nul_terminated() {
         let mut title = Title(vec![b'x'; 8].leak());
         title.set(&[b"a", b"bc"]);
         assert_eq!(title.0, b"a\0bc\0\0\0\0");

@@ -19,14 +19,19 @@ use crate::sandbox;
 use crate::spec::{ContainerSpec, Resources, SandboxSpec};
 use crate::trial::{self, REPLACED, Trial, TrialError};
 
-/// The name of the trial's directory and cgroup is this prefix and its process ID. No container ID starts with a dot.
+/// The name of the trial's directory and cgroup is this prefix, followed by this process's ID. No
+/// container ID starts with a dot.
 const PREFIX: &str = ".caravel-trial-";
 const NONE: Option<&str> = None;
 
+/// Runs the trial that `argument` describes in JSON, and prints the result as JSON. Returns the
+/// exit code, which is 0 if a result was printed, even a failure.
 pub fn run(argument: &[u8]) -> i32 {
     let Ok(trial) = serde_json::from_slice::<Trial>(argument) else {
         return 2;
     };
+    // `trial.data` is the node's data directory, which may not exist yet. Work in its directory for
+    // layers, or else in the nearest ancestor that exists.
     let layers = trial.data.join(LAYERS);
     let parent = layers.ancestors().find(|directory| directory.is_dir());
     let parent = parent.unwrap_or(Path::new("."));
@@ -80,6 +85,7 @@ fn leftovers(parent: &Path) -> Vec<String> {
         .collect()
 }
 
+/// Runs the container in the cgroup `group`, with all its files below the directory `top`.
 fn attempt(
     trial: &Trial,
     top: &Path,
@@ -92,7 +98,8 @@ fn attempt(
         // The container deletes and recreates this directory, to test overlayfs.
         fs::create_dir_all(image.join(REPLACED))?;
         fs::write(image.join(REPLACED).join("file"), "image")?;
-        // Create these in the image. They would otherwise be created in the upper layer, where a full disk gives no specific error.
+        // Create these mount points in the image. They would otherwise be created in overlayfs's
+        // upper layer, where a full disk gives no specific error.
         for directory in ["dev", "proc", "sys"] {
             fs::create_dir(image.join(directory))?;
         }
@@ -118,6 +125,7 @@ fn attempt(
     launch::mount_root(&run.join("root"), &top.join("root"), &spec, &rootfs, None)
         .map_err(|error| data_error("mount an overlay", error))?;
     trial::write_files(&rootfs).map_err(|error| data_error("write to an overlay", error))?;
+    // This is set if an external OCI runtime, such as crun, creates the node's containers.
     if trial.root_only {
         return Ok(());
     }
@@ -152,6 +160,7 @@ fn attempt(
     })?;
     match waitpid(Pid::from_raw(launched.process.pid), None).map_err(failed)? {
         WaitStatus::Exited(_, 0) => Ok(()),
+        // The container exits with the `errno` of the write that failed.
         WaitStatus::Exited(_, errno) => Err(data_error(
             "write in a container",
             io::Error::from_raw_os_error(errno),
@@ -162,8 +171,8 @@ fn attempt(
     }
 }
 
-/// Whether the root filesystem could not be prepared for lack of space. libcontainer passes only the text of an error
-/// between its processes.
+/// Whether the root filesystem could not be prepared for lack of space. This matches on the
+/// message, because libcontainer passes only the text of an error between its processes.
 fn is_disk_full(message: &str) -> bool {
     message.contains("No space left on device") && message.contains("rootfs")
 }
@@ -182,7 +191,8 @@ fn isolate(run: &Path) -> nix::Result<()> {
 }
 
 fn lacks_mount_setattr() -> bool {
-    // SAFETY: the call is refused for its size of zero before any pointer is read.
+    // SAFETY: the size argument is zero, so the kernel rejects the call before it reads any
+    // pointer.
     let result = unsafe { libc::syscall(libc::SYS_mount_setattr, -1, 0usize, 0, 0usize, 0usize) };
     result < 0 && nix::errno::Errno::last() == nix::errno::Errno::ENOSYS
 }

@@ -18,8 +18,9 @@ use crate::container::oci;
 use crate::host::inside;
 use crate::spec::{ContainerSpec, Mount, Propagation};
 
-/// Moves devices whose path is outside `/dev` to a temporary path in it, because libcontainer creates devices only there. Each gets a mount
-/// point at its real path. Returns the bind mounts that [`finish`] must make.
+/// Moves each device whose path is outside `/dev` to a temporary path inside `/dev`, because
+/// libcontainer creates devices only there. A placeholder mount is added at each device's real
+/// path. Returns the bind mounts from the temporary to the real paths, which [`finish`] must make.
 pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
     let outside = spec
         .devices
@@ -38,7 +39,8 @@ pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
 /// start. A forked child does the work, since this process must stay in its own mount namespace.
 pub fn finish(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<()> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
-    // *Late* mounts are the volumes in `/dev` that had to wait until libcontainer had populated it.
+    // *Late* mounts are the volumes in `/dev`, which had to wait until libcontainer had populated
+    // `/dev`.
     let late = spec.mounts.iter().filter(|mount| oci::is_late(spec, mount));
     let late = late.map(|mount| Ok((detached(mount)?, &*mount.target)));
     let late = late.collect::<io::Result<Vec<_>>>()?;
@@ -59,7 +61,8 @@ pub fn finish(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<(
     }
 }
 
-/// Clones the source's mounts into a detached tree, with the mount's restrictions applied.
+/// Clones the mounts at `mount.source` into a detached tree, and applies the restrictions of
+/// `mount`, such as read-only.
 fn detached(mount: &Mount) -> io::Result<OwnedFd> {
     let kernel = create_syscall();
     let recursive = linux::AT_RECURSIVE;
@@ -67,6 +70,8 @@ fn detached(mount: &Mount) -> io::Result<OwnedFd> {
     let tree = kernel
         .open_tree(libc::AT_FDCWD, mount.source.to_str(), flags)
         .map_err(io::Error::other)?;
+    // Sets attributes and a propagation type on the tree. `depth` is `recursive`, or 0 for only the
+    // top mount.
     let set = |attr_set, propagation, depth| {
         let attributes = MountAttr {
             attr_set,
@@ -107,8 +112,8 @@ fn inside_container(
     mounts: &[Mount],
 ) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
-    // libcontainer names the symlink to `/proc/kcore` `/dev/kcore`. Rename it to `/dev/core`, as in
-    // runc.
+    // libcontainer creates the symlink to `/proc/kcore` at `/dev/kcore`, but runc creates it at
+    // `/dev/core`. Follow runc.
     let _ = caravel_host::files::rename("/dev/kcore", "/dev/core");
     let attach = |tree: &OwnedFd, target: &Path| {
         let target = inside::entry(Path::new("/"), target)?;
@@ -133,8 +138,8 @@ fn set_propagation(mounts: &[Mount]) -> nix::Result<()> {
             Propagation::HostToContainer => MsFlags::MS_SLAVE,
             Propagation::Bidirectional => continue,
         };
-        // Do not recurse over an inner mount that needs other propagation, because propagation from the host cannot be restored once it is
-        // cut.
+        // Do not apply the flags recursively if an inner mount needs a different propagation. Once
+        // propagation from the host is cut, it cannot be restored.
         let needs_other_propagation = |inner: &Mount| {
             inner.target.starts_with(&outer.target)
                 && ![Propagation::Private, outer.propagation].contains(&inner.propagation)

@@ -1,5 +1,6 @@
 //! Attaches to a container: connects to the socket of its shim (its supervising process), and
-//! presents that connection as stdin, stdout and stderr.
+//! presents that connection as stdin, stdout and stderr. `Shims` is the container runtime that runs
+//! one shim for each container.
 
 use std::io;
 
@@ -46,6 +47,7 @@ impl Shims {
             .write_all(&protocol::frame(protocol::ATTACH, &[u8::from(stdin)]))
             .await
             .map_err(RuntimeError::io("attaching"))?;
+        // A background task relays between the socket and these pipes. It gets the `*_end` halves.
         let (input, input_end) = tokio::io::duplex(BUFFER);
         let (stdout, stdout_end) = tokio::io::duplex(BUFFER);
         let (stderr, stderr_end) = tokio::io::duplex(BUFFER);
@@ -55,8 +57,8 @@ impl Shims {
             socket,
             RelayEnds {
                 stdin: stdin.then_some(input_end),
-                // If the container's stdin outlives this client's, the end of the client's input
-                // only detaches it.
+                // Without `stdinOnce`, or with a terminal, the container's stdin stays open. The
+                // end of the client's input then only detaches the client.
                 detaches_on_eof: stdin && (!spec.stdin_once || spec.tty),
                 resize: sizes,
                 stdout: stdout_end,

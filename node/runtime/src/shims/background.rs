@@ -1,6 +1,6 @@
-//! The runtime's background work: waiting for processes, running blocking work on dedicated
-//! threads, and relaying an attached container's streams. A *shim* is the process that supervises
-//! one container.
+//! The container runtime's background work: waiting for processes, running blocking work on
+//! dedicated threads, and relaying an attached container's streams. A *shim* is the process that
+//! supervises one container.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -40,16 +40,17 @@ pub async fn wait_for_exit(process: Process) {
     }
 }
 
-/// Spawns a task that waits for the shim to exit, which follows its container's exit. The task then runs `check` and sends `notification`.
+/// Spawns a task that waits for the shim to exit, which it does after its container has exited. The
+/// task then runs `clean_up`, which may block, and sends `notification`.
 pub fn notify_on_exit(
     shim: Process,
-    check: impl FnOnce() + Send + 'static,
+    clean_up: impl FnOnce() + Send + 'static,
     notification: ContainerExit,
     to: broadcast::Sender<ContainerExit>,
 ) {
     caravel_host::spawn(async move {
         wait_for_exit(shim).await;
-        caravel_host::blocking(check);
+        caravel_host::blocking(clean_up);
         // It is fine if there is no receiver, because the exit is recorded in the files.
         let _ = to.send(notification);
     });
@@ -58,8 +59,8 @@ pub fn notify_on_exit(
 /// The relay's ends of the streams and channels of an attach session.
 pub struct RelayEnds {
     pub stdin: Option<DuplexStream>,
-    /// Whether the session ends when the client closes its stdin. That is the case if the
-    /// container's own stdin stays open, so that the container would not exit.
+    /// Whether the session ends when the client closes its stdin. It is set if the container's own
+    /// stdin stays open. The container then keeps running, so its exit cannot end the session.
     pub detaches_on_eof: bool,
     pub resize: mpsc::Receiver<Size>,
     pub stdout: DuplexStream,
@@ -67,7 +68,8 @@ pub struct RelayEnds {
     pub exit: oneshot::Sender<Result<i32, RuntimeError>>,
 }
 
-/// Spawns the relay between the shim's socket and the session. It stops when the shim closes the socket, or the caller drops the session.
+/// Spawns the relay between the shim's socket and the session. The relay stops when the shim closes
+/// the socket, or the caller drops the session.
 pub fn spawn_relay(socket: UnixStream, ends: RelayEnds) {
     let (from, to) = socket.into_split();
     let RelayEnds {
@@ -94,13 +96,14 @@ pub fn spawn_relay(socket: UnixStream, ends: RelayEnds) {
     });
 }
 
+/// Copies the container's output from the shim to the session, and returns the exit code.
 async fn forward_output(
     mut from: OwnedReadHalf,
     mut stdout: DuplexStream,
     mut stderr: DuplexStream,
 ) -> Result<i32, RuntimeError> {
     let mut buffer = Vec::new();
-    let read = |source| RuntimeError::Io {
+    let read_error = |source| RuntimeError::Io {
         what: "reading from the shim".into(),
         source,
     };
@@ -120,7 +123,7 @@ async fn forward_output(
                 _ => {}
             }
         }
-        if from.read_buf(&mut buffer).await.map_err(read)? == 0 {
+        if from.read_buf(&mut buffer).await.map_err(read_error)? == 0 {
             return Err(RuntimeError::Refused(
                 "the shim closed the connection".into(),
             ));
@@ -128,8 +131,8 @@ async fn forward_output(
     }
 }
 
-/// Forwards stdin and terminal sizes to the shim. It returns the socket when it is done, because
-/// closing it would end the session before the output has arrived.
+/// Forwards stdin and terminal sizes to the shim. Returns the socket when the input has ended,
+/// because closing the socket would end the session before the output has arrived.
 async fn forward_input(
     mut to: OwnedWriteHalf,
     mut stdin: Option<DuplexStream>,

@@ -1,4 +1,7 @@
-//! The cgroups of the QoS classes, above the pods. Upstream: pkg/kubelet/cm/qos_container_manager_linux.go.
+//! Configures the cgroups of the QoS classes, which are the parents of the pods' cgroups. `Shims`
+//! is the built-in container runtime, and its `hierarchy` is the machine's cgroup tree.
+//!
+//! Upstream: pkg/kubelet/cm/qos_container_manager_linux.go.
 
 use super::Shims;
 use crate::host::cgroup::qos_group;

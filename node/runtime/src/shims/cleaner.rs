@@ -1,4 +1,4 @@
-//! Removes everything that a container left: processes, mounts, cgroup and files.
+//! Removes everything that a container left behind: processes, mounts, cgroup and files.
 
 use std::io;
 use std::path::Path;
@@ -9,9 +9,11 @@ use crate::host::cgroup::Hierarchy;
 use crate::shim::Order;
 use crate::state::Process;
 
-/// Removes the container. Blocks.
+/// Removes the container. This function blocks.
 pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
+    // `dir` is the container's state directory.
     let dir = paths.container(id);
+    // This lock keeps new execs from starting in the container.
     let _no_execs = crate::shims::removal::begin(&dir);
     let shim_inputs: Option<Order> = read_json(&dir.join(paths::SANDBOX)).unwrap_or(None);
     let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);
@@ -30,13 +32,14 @@ pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Resul
                 "the external runtime did not delete the container"
             );
         }
+        // Remove the container's cgroup.
         hierarchy.remove(&shim_inputs.group)?;
     }
     unmount_all(&dir.join(paths::ROOTFS))?;
     unmount_volumes(&paths.layer(id))?;
-    // Remove the layer directory, with its record of the container's run, before the state
-    // directory. A record without a state directory would look like a container from before a
-    // reboot.
+    // The directory of the writable layer also holds a record of the container's run. Remove it
+    // before the state directory. A record without a state directory would look like a container
+    // from before a reboot.
     remove(&paths.layer(id))?;
     remove(&dir)
 }
@@ -61,6 +64,7 @@ pub(super) fn unmount_volumes(layer: &Path) -> io::Result<()> {
     }
 }
 
+/// Unmounts `path` repeatedly, until nothing is mounted there.
 pub(super) fn unmount_all(path: &Path) -> io::Result<()> {
     use nix::errno::Errno;
     loop {

@@ -1,5 +1,8 @@
 //! Runs a command in a container: starts a helper process (`caravel exec-helper`), passes it the
 //! streams, and receives the command's exit code from it.
+//!
+//! This file extends [`Shims`], the built-in container runtime. A [`Session`] has the caller's ends
+//! of the streams, and a future for the exit code.
 
 use std::ffi::OsStr;
 use std::io;
@@ -29,7 +32,8 @@ use crate::state::ContainerState;
 /// The helper must have started the command within this time.
 const START: Duration = Duration::from_secs(30);
 
-/// The helper and the socket to it. Dropping it makes the helper kill the command.
+/// The helper process and the control socket to it. Dropping this struct closes the socket, which
+/// makes the helper kill the command.
 struct Helper {
     control: AsyncFd<OwnedFd>,
     child: Child,
@@ -65,7 +69,7 @@ impl Shims {
             id: id.to_owned(),
             message,
         };
-        let broken = |error: io::Error| RuntimeError::Exec {
+        let io_failed = |error: io::Error| RuntimeError::Exec {
             id: id.to_owned(),
             message: error.to_string(),
         };
@@ -73,14 +77,15 @@ impl Shims {
         let process =
             process(&oci, &spec).ok_or_else(|| failed("the container has no process".into()))?;
         let number = self.exec_number.fetch_add(1, Ordering::Relaxed);
+        // The helper reads the OCI process from this file.
         let file = dir.join(format!("x{}-{number}", std::process::id()));
         std::fs::write(
             &file,
             serde_json::to_vec(&process).map_err(|error| failed(error.to_string()))?,
         )
-        .map_err(broken)?;
+        .map_err(io_failed)?;
 
-        let (ours, child) = self.spawn_helper(&dir, &file, &spec).map_err(broken)?;
+        let (ours, child) = self.spawn_helper(&dir, &file, &spec).map_err(io_failed)?;
         let mut session = Session {
             kill: None,
             stdin: None,
@@ -89,16 +94,18 @@ impl Shims {
             resize: None,
             exit: Box::pin(std::future::pending()),
         };
-        send_streams(&ours, &spec, &mut session).map_err(broken)?;
-        fds::set_nonblocking(&ours).map_err(broken)?;
+        send_streams(&ours, &spec, &mut session).map_err(io_failed)?;
+        fds::set_nonblocking(&ours).map_err(io_failed)?;
+        // Probes and lifecycle hooks set `kill_children`. Shutting down the socket for writing
+        // makes the helper kill the command, and still lets the helper report the exit.
         if spec.kill_children {
-            let control = ours.try_clone().map_err(broken)?;
+            let control = ours.try_clone().map_err(io_failed)?;
             session.kill = Some(Box::new(move || {
                 let _ = shutdown(control.as_raw_fd(), Shutdown::Write);
             }));
         }
         let mut helper = Helper {
-            control: fds::watch(ours).map_err(broken)?,
+            control: fds::watch(ours).map_err(io_failed)?,
             child,
         };
 
@@ -107,10 +114,11 @@ impl Shims {
         let first = tokio::time::timeout(START, helper.receive_message())
             .await
             .map_err(|_| RuntimeError::Timeout(START))?;
-        match first.map_err(broken)? {
+        match first.map_err(io_failed)? {
             (Message::Started, terminal) => {
                 if let Some(terminal) = terminal {
-                    attach_terminal(&mut session, terminal, spec.stdin, exited).map_err(broken)?;
+                    attach_terminal(&mut session, terminal, spec.stdin, exited)
+                        .map_err(io_failed)?;
                 }
             }
             (Message::Failed(message), _) => {
@@ -144,7 +152,8 @@ impl Shims {
         Ok(session)
     }
 
-    /// Starts the helper for the container in `dir` and the OCI process in `file`. Returns the socket to the helper, and its process.
+    /// Starts the helper for the container in `dir` and the OCI process in `file`. Returns the
+    /// control socket and the helper's process.
     fn spawn_helper(
         &self,
         dir: &Path,
@@ -173,19 +182,20 @@ impl Shims {
     }
 }
 
-/// Creates a pipe for each requested stream. One end goes into `session`, and the other is sent to the helper, with a letter that names it.
+/// Creates a pipe for each requested stream. One end goes into `session`, and the other is sent to
+/// the helper, with a letter that names the stream.
 fn send_streams(control: &OwnedFd, spec: &ExecSpec, session: &mut Session) -> io::Result<()> {
     let pipe = || pipe2(OFlag::O_CLOEXEC);
-    // The letters `i`, `o` and `e` tell the helper which streams the descriptors in `given`
-    // are. An empty message would look like a closed socket, so `-` stands for none.
+    // The letters `i`, `o` and `e` tell the helper which stream each descriptor in `helper_ends`
+    // is. An empty message would look like a closed socket, so `-` is sent if there are no streams.
     let mut letters = Vec::new();
-    let mut given: Vec<OwnedFd> = Vec::new();
+    let mut helper_ends: Vec<OwnedFd> = Vec::new();
     if !spec.tty {
         if spec.stdin {
             let (read, write) = pipe()?;
             session.stdin = Some(Box::new(pipe::Sender::from_owned_fd(nonblocking(write)?)?));
             letters.push(b'i');
-            given.push(read);
+            helper_ends.push(read);
         }
         for (wanted, letter) in [(spec.stdout, b'o'), (spec.stderr, b'e')] {
             if wanted {
@@ -197,14 +207,14 @@ fn send_streams(control: &OwnedFd, spec: &ExecSpec, session: &mut Session) -> io
                     session.stderr = Some(Box::new(read));
                 }
                 letters.push(letter);
-                given.push(write);
+                helper_ends.push(write);
             }
         }
     }
     if letters.is_empty() {
         letters.push(b'-');
     }
-    let raw: Vec<i32> = given.iter().map(|fd| fd.as_raw_fd()).collect();
+    let raw: Vec<i32> = helper_ends.iter().map(|fd| fd.as_raw_fd()).collect();
     fds::send(control, &letters, &raw)?;
     Ok(())
 }
@@ -232,7 +242,8 @@ fn nonblocking(fd: OwnedFd) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// Builds the OCI process for an exec: the container's own, with a different command.
+/// Builds the OCI process for an exec. It is a copy of the container's main process, with a
+/// different command.
 fn process(oci: &Spec, spec: &ExecSpec) -> Option<OciProcess> {
     let mut process = oci.process().clone()?;
     let mut env = process.env().clone().unwrap_or_default();

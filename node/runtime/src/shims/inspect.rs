@@ -24,9 +24,10 @@ pub(super) fn user(directory: &Path) -> Option<User> {
 }
 
 /// Measures the writable layer, plus what the image's `VOLUME`s have grown by since they were
-/// copied from the image. Blocks.
+/// copied from the image. It blocks the thread while it walks the directories.
 pub(super) fn written(layer: &Path) -> Written {
     let (upper, volumes) = (disk(&layer.join("upper")), disk(&layer.join(VOLUMES)));
+    // The file `COPIED` records the bytes and inodes that were copied from the image.
     let copied = read_json::<[u64; 2]>(&layer.join(COPIED)).ok().flatten();
     let [bytes, inodes] = copied.unwrap_or_default();
     Written {

@@ -1,6 +1,6 @@
-//! The daemon's connection to the *parent*: the process that forks a shim for each container, which
-//! then supervises that container. The parent is started on the first request, and again if it was
-//! killed.
+//! The daemon's connection to the *parent*: the process that forks a shim for each container. The
+//! shim then supervises that container. The parent is started on the first request, and is
+//! restarted if it was killed.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -15,10 +15,11 @@ use tokio::sync::Mutex;
 use super::program;
 use crate::host::{allocator, fds};
 
-/// The padding in the parent's command line, in bytes. Each shim overwrites it with its container's
-/// directory, so that `ps` shows that.
-const TITLE: usize = 256;
+/// The padding in the parent's command line, in bytes. Each shim overwrites the padding with its
+/// container's directory, so that `ps` shows which container the shim belongs to.
+const TITLE_BYTES: usize = 256;
 
+/// The socket to the parent, or `None` before the first request.
 #[derive(Default)]
 pub struct Parent(Mutex<Option<AsyncFd<OwnedFd>>>);
 
@@ -50,7 +51,7 @@ async fn start(program: &Path) -> io::Result<AsyncFd<OwnedFd>> {
     let (ours, theirs) = fds::message_pair()?;
     let mut command = program::command(program);
     command
-        .args(["shim", "parent", &" ".repeat(TITLE)])
+        .args(["shim", "parent", &" ".repeat(TITLE_BYTES)])
         .env("_RJEM_MALLOC_CONF", allocator::SHIM_SETTINGS)
         .stdin(theirs)
         .stdout(Stdio::null())

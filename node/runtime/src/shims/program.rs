@@ -1,8 +1,9 @@
-//! Runs this program from a read-only mount, as runc runs itself.
+//! Runs the Caravel binary from a read-only mount, as runc does with its own binary.
 //!
-//! A container's process is a fork of this program (as a shim or an exec helper) until it executes
-//! its command. Without the read-only mount, a container's root user could open the node's binary
-//! through `/proc/self/exe`, and change its mode or contents.
+//! A container's process starts as a fork of this binary, which runs as the container's supervisor
+//! (its shim) or as an exec helper. It stays so until it executes the container's command. Without
+//! the read-only mount, a container's root user could open the node's binary through
+//! `/proc/self/exe`, and change its mode or contents.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -15,7 +16,8 @@ use libcontainer::syscall::syscall::create_syscall;
 use tokio::process::Command;
 
 /// A detached read-only mount of the program's directory. Mounting the directory rather than the
-/// file preserves the process's name, and still finds the binary after an upgrade has replaced it.
+/// file has two advantages: the process keeps its name, and the binary is still found after an
+/// upgrade has replaced it.
 static DIRECTORY: OnceLock<OwnedFd> = OnceLock::new();
 
 pub fn command(program: &Path) -> Command {

@@ -2,10 +2,11 @@
 //! containers.
 //!
 //! A container has a *state directory* in `/run`, which a reboot normally clears, and a *layer
-//! directory* on disk. The latter holds its writable layer and its *run record*, which says in
-//! which boot it started and how it exited. A *shim* is the process that starts and supervises one
-//! container. For example, a record from an earlier boot without an exit status means that the
-//! reboot interrupted the container.
+//! directory* on disk. The layer directory holds the writable layer and the *run record*, which
+//! says in which boot the container started and how it exited. For example, a record from an
+//! earlier boot without an exit status means that the reboot interrupted the container.
+//!
+//! A *shim* is the process that starts and supervises one container.
 
 use std::io;
 use std::path::Path;
@@ -19,7 +20,8 @@ use crate::disk::record::{self, Record};
 use crate::spec::ContainerSpec;
 use crate::state::{Exit, Started};
 
-/// Runs the recovery. Blocks. Errors are only logged, because a node with a full disk must still start.
+/// Runs the recovery, with blocking I/O. Errors are only logged, because a node with a full disk
+/// must still start.
 pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
     for id in names(&paths.containers()).unwrap_or_default() {
         if let Err(error) = discard_unstarted(paths, &id) {
@@ -33,9 +35,9 @@ pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
     }
 }
 
-/// Removes a container that had no shim yet when the previous daemon stopped. It never ran, so it
-/// must not count as a run. Without it, even a pod with `restartPolicy: Never` gets another
-/// attempt.
+/// Removes a container that had no shim yet when the previous daemon stopped. The container never
+/// ran, so it must not count as a run. Once it is removed, even a pod with `restartPolicy: Never`
+/// gets another attempt.
 fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     let state = paths.container(id);
     let (spec, aside) = (state.join(paths::SPEC), state.join("withdrawn.json"));
@@ -52,9 +54,9 @@ fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     if has_shim()? {
         return Ok(());
     }
-    // A shim may be starting right now. It writes `SHIM` before it reads the specification. So
-    // after the specification is moved away, either the shim's file is seen here, or the shim finds
-    // no specification and starts nothing.
+    // A shim may be starting right now. It writes the file `SHIM` before it reads the spec. So
+    // after the spec is renamed to `aside`, either the second `has_shim` sees that file, or the
+    // shim finds no spec and starts nothing.
     if spec.try_exists()? {
         caravel_host::files::rename(&spec, &aside)?;
         if has_shim()? {
@@ -111,7 +113,8 @@ fn adopt(state: &Path, layer: &Path, boot_id: &str, now: Timestamp) -> io::Resul
     copy_exit(state, layer)
 }
 
-/// Makes an exit status durable if its shim did not: the shim is of an earlier release, or the disk was full.
+/// Copies the exit status from the state directory to the disk, if the shim has not done so. That
+/// happens if the shim is from an earlier release, or if the disk was full.
 pub(super) fn copy_exit(state: &Path, layer: &Path) -> io::Result<()> {
     match read_json::<Exit>(&state.join(paths::EXIT))? {
         Some(exit) if record::load_exit(layer).is_none() => record::save_exit(layer, &exit),
@@ -155,7 +158,8 @@ mod tests {
     fn a_run_is_remembered_across_reboots() {
         // Try all combinations of the three conditions.
         for case in 0..8 {
-            let (old_release, exited, run_survives) = (case & 1 > 0, case & 2 > 0, case & 4 > 0);
+            let (old_release, exited, state_survives_reboot) =
+                (case & 1 > 0, case & 2 > 0, case & 4 > 0);
             let top = tempfile::tempdir().unwrap();
             let paths = Paths::new(top.path().join("run"), top.path().join("data"));
             let (state, layer) = (paths.container("c"), paths.layer("c"));
@@ -173,10 +177,11 @@ mod tests {
             if exited {
                 write(&state.join(paths::EXIT), &exit());
             }
+            // The daemon restarts without a reboot. "first", "second" and "third" are boot IDs.
             recover(&paths, "first", at(0));
             assert!(state.exists() && layer.join("upper/file").exists());
 
-            if !run_survives {
+            if !state_survives_reboot {
                 remove(&state).unwrap();
             }
             recover(&paths, "second", at(60));

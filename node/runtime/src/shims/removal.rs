@@ -1,10 +1,12 @@
-//! Keeps an exec from starting while its container is removed: libcontainer would create the cgroups again, and they would stay.
+//! Keeps an exec from starting while its container is being removed. Otherwise libcontainer would
+//! create the container's cgroups again, and nothing would delete them.
 
 use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long a removal waits for starting execs. One that hangs must not keep a pod from being deleted.
+/// How long a removal waits for execs that are starting. An exec that hangs must not keep a pod
+/// from being deleted.
 const MAX_WAIT: Duration = Duration::from_secs(5);
 
 /// A lock on a container's directory.
@@ -12,12 +14,14 @@ pub struct Lock(File);
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing is not enough while a forked child has the descriptor too.
+        // Closing the file does not release the lock while a forked child has the descriptor too.
         let _ = self.0.unlock();
     }
 }
 
-/// Postpones the container's removal until the lock is dropped. Returns `None` if it is being removed or has been.
+/// Postpones the container's removal until the lock is dropped. An exec calls this before it
+/// starts. Returns `None` if the container is being removed, or is already gone, which its missing
+/// spec file shows.
 pub fn postpone(dir: &Path) -> Option<Lock> {
     let file = File::open(dir).ok()?;
     file.try_lock_shared().ok()?;
@@ -26,7 +30,8 @@ pub fn postpone(dir: &Path) -> Option<Lock> {
         .then_some(Lock(file))
 }
 
-/// Begins a removal: waits for the execs that are starting, and keeps out new ones. Blocks.
+/// Begins a removal: waits for the execs that are starting, and keeps new execs from starting. This
+/// function blocks.
 pub fn begin(dir: &Path) -> Option<Lock> {
     let (file, since) = (File::open(dir).ok()?, Instant::now());
     while file.try_lock().is_err() && since.elapsed() < MAX_WAIT {

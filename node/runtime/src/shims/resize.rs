@@ -1,4 +1,6 @@
-//! Changes the limits of cgroups that have processes. Lowering a memory limit blocks while the kernel reclaims pages.
+//! Changes the cgroup limits of running containers and pod sandboxes. Lowering a memory limit
+//! blocks while the kernel reclaims pages, so each resize runs on its own thread. [`Shims`] is the
+//! container runtime.
 
 use super::{Shims, background};
 use crate::runtime::RuntimeError;
@@ -20,6 +22,7 @@ impl Shims {
         id: &str,
         resources: Resources,
     ) -> Result<(), RuntimeError> {
+        // The `order` is the input of the container's shim, and `group` is the container's cgroup.
         let (hierarchy, group) = (self.hierarchy.clone(), self.order(id)?.group);
         let resize = move || {
             let limit_swap = |limit| {
@@ -27,8 +30,8 @@ impl Shims {
                     tracing::warn!(%error, "cannot change a container's swap limit");
                 }
             };
-            // In cgroup v1, the memory limit may not exceed the limit on memory and swap together.
-            // So lift that limit first, and set it again afterwards.
+            // In cgroup v1, the memory limit may not exceed the combined limit on memory and swap.
+            // So lift the combined limit first, and set it again afterwards.
             limit_swap(Some(-1));
             let result = hierarchy.limit(&group, &with_explicit_limits(&resources));
             limit_swap(resources.memory_limit);
@@ -43,7 +46,8 @@ impl Shims {
         uid: &str,
         resources: Resources,
     ) -> Result<(), RuntimeError> {
-        // `restart_pause_if_dead` also rewrites the sandbox's file, so take its lock.
+        // Restarting a dead pause process also rewrites the sandbox's file, so take the lock that
+        // such a restart holds.
         let _guard = self.pause_restart.lock().await;
         let (dir, mut sandbox) = (self.sandbox_directory(uid)?, self.sandbox(uid)?);
         let (hierarchy, pids) = (self.hierarchy.clone(), sandbox.spec.resources.pids);

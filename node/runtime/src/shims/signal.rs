@@ -1,4 +1,7 @@
 //! Sends a signal to a container.
+//!
+//! `Shims` is the container runtime. It runs each container under a *shim*, a supervising process.
+//! `Shims::order` reads the inputs that a container's shim was given.
 
 use super::{Shims, background};
 use crate::container::external::External;
@@ -19,8 +22,7 @@ impl Shims {
             }
             ContainerState::Creating => Err(RuntimeError::NotRunning(id.to_owned())),
             ContainerState::Exited(_) | ContainerState::Interrupted(_) => Ok(()),
-            // The container's supervising process was killed, so kill whatever is left in its
-            // cgroup.
+            // The shim was killed, so kill whatever is left in the container's cgroup.
             ContainerState::Lost => {
                 if let Ok(shim_inputs) = self.order(id) {
                     self.hierarchy.kill(&shim_inputs.group);
@@ -34,16 +36,17 @@ impl Shims {
     /// whether that worked. Under a runtime such as runsc, the PID that the node knows is that of
     /// gVisor's sandbox process, not of the container's command.
     async fn signal_through_runtime(&self, id: &str, signal: i32) -> bool {
-        let Some(order) = self
+        let Some(shim_inputs) = self
             .order(id)
             .ok()
-            .filter(|order| order.sandbox.spec.runtime.is_some())
+            .filter(|inputs| inputs.sandbox.spec.runtime.is_some())
         else {
             return false;
         };
         let dir = self.paths.container(id);
-        let kill =
-            move || Ok(External::of(&order.sandbox, &dir).map(|runtime| runtime.kill(signal)));
+        let kill = move || {
+            Ok(External::of(&shim_inputs.sandbox, &dir).map(|runtime| runtime.kill(signal)))
+        };
         matches!(background::on_own_thread(kill).await, Ok(Some(Ok(()))))
     }
 }

@@ -1,5 +1,7 @@
 //! Starts a container's shim (its supervising process) or a pod's pause process, and waits for its
 //! *report*: one JSON message that says whether the start succeeded.
+//!
+//! [`Shims`] is the container runtime. `dir` is the state directory of the container or the pod.
 
 use std::ffi::OsStr;
 use std::io;
@@ -18,13 +20,14 @@ const MAX_REPORT: u64 = 64 * 1024;
 
 impl Shims {
     pub(super) async fn start_shim(&self, dir: &Path) -> Result<Report, RuntimeError> {
+        // `parent` is a helper process that forks the shims. It returns the pipe for the report.
         let report = async { read(self.parent.fork(&self.config.program, dir).await?).await };
         self.wait_for(dir, report).await
     }
 
     /// Starts the pause process by a fresh exec, not by a fork like a shim, because the pod may be
-    /// able to read its memory. It thus shares no memory layout with the shims, and gets none of
-    /// the daemon's environment, which may hold a join token.
+    /// able to read the pause process's memory. After the exec, the process shares no memory layout
+    /// with the shims. It also gets none of the daemon's environment, which may hold a join token.
     pub(super) async fn start_pause(&self, dir: &Path) -> Result<Report, RuntimeError> {
         let report = async {
             let mut child = program::command(&self.config.program)
@@ -41,6 +44,7 @@ impl Shims {
         self.wait_for(dir, report).await
     }
 
+    /// Waits for the report and parses it. After the timeout `START`, the shim is killed.
     async fn wait_for(
         &self,
         dir: &Path,
@@ -50,13 +54,15 @@ impl Shims {
             if let Ok(Some(shim)) = read_json::<Process>(&dir.join(paths::SHIM)) {
                 let _ = shim.signal(libc::SIGKILL);
             }
+            // The shim writes `STARTED` once the container's process runs. Without that file, the
+            // container was never created.
             if dir.join(paths::STARTED).exists() {
                 return Err(RuntimeError::Timeout(START));
             }
             return Err(RuntimeError::StartTimeout(START));
         };
-        let running = format!("running {}", self.config.program.display());
-        serde_json::from_slice(&report.map_err(RuntimeError::io(running))?).map_err(|_| {
+        let operation = format!("running {}", self.config.program.display());
+        serde_json::from_slice(&report.map_err(RuntimeError::io(operation))?).map_err(|_| {
             let log = std::fs::read_to_string(dir.join("shim.log")).unwrap_or_default();
             let excerpt: String = log.chars().take(500).collect();
             RuntimeError::Refused(format!("the shim exited without a report: {excerpt}"))

@@ -19,7 +19,8 @@ pub struct Terminal(AsyncFd<OwnedFd>, Reading);
 
 enum Reading {
     Always,
-    /// Read normally until the sender is dropped, and then switch to `Rest`.
+    /// Read normally until the receiver resolves, which means that the process has exited, and
+    /// then switch to `Rest`.
     Until(oneshot::Receiver<()>),
     /// Read only the output that is already buffered, and at most this many bytes, because a
     /// background process may keep writing.

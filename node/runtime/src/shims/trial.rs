@@ -8,7 +8,7 @@ use super::{START, program};
 use crate::trial::{Trial, TrialError};
 
 /// Runs a trial container, which takes some tens of milliseconds and leaves nothing behind.
-/// `program` must have the subcommand `shim`.
+/// `program` is the binary to run, and must have the subcommand `shim`.
 ///
 /// # Errors
 /// The trial failed, so a pod's container would not start either.
@@ -20,6 +20,7 @@ pub async fn try_container(program: &Path, trial: &Trial) -> Result<(), TrialErr
         .args(["shim", "trial", &argument])
         .kill_on_drop(true)
         .stdin(Stdio::null());
+    // `START` is the timeout for starting any container.
     let output = tokio::time::timeout(START, command.output()).await;
     let output = output.map_err(|_| failed(&format!("it timed out after {START:?}")))?;
     let output = output.map_err(|error| failed(&format!("run {}: {error}", program.display())))?;

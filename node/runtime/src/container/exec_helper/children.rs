@@ -1,14 +1,15 @@
 //! Kills an exec probe or hook with everything that it started: the processes of its session, and all their descendants.
 //!
-//! Only processes in the container's cgroup are considered. All are stopped before any is killed, so that none can fork, lose its parent,
-//! or run the next line of a script in the meantime.
+//! Only processes in the container's cgroup are considered. All get SIGSTOP before any is killed,
+//! so that none can fork, lose its parent, or run the next line of a script in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::host::cgroup::Hierarchy;
 use crate::state::Process;
 
-/// The limit on search rounds. Processes that fork faster than they are found are left to the container's limits.
+/// The limit on search rounds. Processes that fork faster than they are found survive, and only the
+/// container's resource limits restrain them.
 const ROUNDS: usize = 32;
 
 #[derive(Clone, Copy)]
@@ -60,6 +61,7 @@ fn relations(pid: i32) -> Option<Relations> {
 }
 
 fn session_and_descendants(leader: i32, all: &[Relations]) -> BTreeSet<i32> {
+    // A process counts as a child both of its parent and of its session's leader.
     let mut children: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
     for process in all {
         children

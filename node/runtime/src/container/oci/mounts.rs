@@ -12,7 +12,8 @@ use crate::spec::{self, Propagation};
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// The entries that libcontainer creates in `/dev` after the mounts. It fails if one already exists, and deletes `ptmx`.
+/// The entries that libcontainer creates in `/dev` after the mounts. libcontainer fails if one of
+/// them already exists, except for `ptmx`, which it deletes first.
 const CREATED: &[&str] = &[
     "null", "zero", "full", "tty", "random", "urandom", "ptmx", "kcore", "fd", "stdin", "stdout",
     "stderr",
@@ -26,11 +27,12 @@ pub fn is_covered(spec: &spec::ContainerSpec, path: &Path) -> bool {
 }
 
 /// Whether this is a *late* mount, which must wait until libcontainer has populated the container's
-/// own `/dev`. That applies to a volume at one of the `CREATED` entries, and, if a volume replaces
-/// `/dev`, to every volume at or below it.
+/// own `/dev`. A volume at one of the `CREATED` entries is late. If a volume replaces `/dev`, every
+/// volume at or below `/dev` is late too.
 pub fn is_late(spec: &spec::ContainerSpec, mount: &spec::Mount) -> bool {
-    let in_own_dev = mount.target.starts_with("/dev") && is_covered(spec, Path::new("/dev"));
-    in_own_dev || is_default_device(&mount.target)
+    let is_in_replaced_dev =
+        mount.target.starts_with("/dev") && is_covered(spec, Path::new("/dev"));
+    is_in_replaced_dev || is_default_device(&mount.target)
 }
 
 pub fn is_default_device(path: &Path) -> bool {
@@ -134,7 +136,9 @@ fn add_system_mounts(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<()
 fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciSpecError> {
     let privileged = context.spec.security.privileged;
     match &context.machine.hierarchy {
-        // In the host's cgroup namespace, a new mount would reset the host's options, such as nsdelegate.
+        // In the host's cgroup namespace, a new mount would reset the host's options, such as
+        // nsdelegate. A privileged container without a user namespace is in that cgroup namespace,
+        // so it gets a bind mount.
         Hierarchy::V2 { root } if privileged && context.sandbox.users.is_none() => {
             add(
                 CGROUPS,
@@ -153,8 +157,8 @@ fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciS
             )?;
         }
         // Bind-mount the container's own cgroup directories. libcontainer's emulation of a `cgroup`
-        // mount cannot make them read-only, and works only if the container has its own PID
-        // namespace.
+        // mount cannot make those directories read-only, and works only if the container has its
+        // own PID namespace.
         Hierarchy::V1 { controllers } => {
             add(
                 CGROUPS,
@@ -165,7 +169,8 @@ fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciS
             for (name, mount_point) in controllers {
                 let source = format!("{}{}", mount_point.display(), context.cgroup);
                 let writable = if privileged { "rw" } else { "ro" };
-                // `cpu,cpuacct` is also found as `cpu` and as `cpuacct`.
+                // A combined hierarchy such as `cpu,cpuacct` is also mounted as `cpu` and as
+                // `cpuacct`.
                 let parts = name.split(',').filter(|part| part != name);
                 for name in parts.chain([name.as_str()]) {
                     add(

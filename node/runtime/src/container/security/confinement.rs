@@ -1,9 +1,9 @@
 //! Process confinement that runc applies and libcontainer omits.
 //!
-//! libcontainer gives an exec'd process no seccomp filter, and without `no_new_privs` a filter can
+//! libcontainer gives an exec'd process no seccomp filter. Without `no_new_privs`, a filter can
 //! only be loaded before capabilities are dropped. So libcontainer is told to keep the
-//! capabilities, and [`Confinement::apply`] loads the filter and drops them before any of the
-//! container's code runs.
+//! capabilities. [`Confinement::apply`] then loads the filter and drops the capabilities, before
+//! any of the container's code runs.
 #![allow(unsafe_code)]
 
 use std::io;
@@ -25,13 +25,14 @@ pub struct Confinement {
     pub subreaper: bool,
     /// Whether the process makes its stdin its controlling terminal.
     pub take_terminal: bool,
-    /// The pod's user namespace. libcontainer does not join it for an exec, so it switches to the
-    /// user's IDs on the host, and `apply` joins the namespace afterwards.
+    /// The pod's user namespace. libcontainer does not join it for an exec. The process therefore
+    /// first switches to the IDs that its user has on the host, and `apply` then joins the
+    /// namespace.
     pub users: Option<std::rc::Rc<std::fs::File>>,
 }
 
 impl Confinement {
-    /// Call this in the new process, which already has its user but still has all capabilities.
+    /// Call this in the new process, which already runs as its user but still has all capabilities.
     pub fn apply(&self, process: &Process) -> Result<(), String> {
         let uid = process.user().uid();
         for stream in [
@@ -41,7 +42,7 @@ impl Confinement {
         ] {
             give_stream(stream, uid).map_err(|error| format!("chown of the streams: {error}"))?;
         }
-        // SAFETY: the request takes a number, not a pointer.
+        // SAFETY: this ioctl takes a number, not a pointer.
         if self.take_terminal && unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) } < 0 {
             return Err(format!(
                 "controlling terminal: {}",
@@ -102,7 +103,7 @@ pub fn give_stream(stream: impl AsFd, uid: u32) -> io::Result<()> {
 /// Like [`give_stream`], for the slave side of this terminal master.
 pub fn give_terminal(master: &OwnedFd, uid: u32) -> io::Result<()> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
-    // SAFETY: the request takes flags, not a pointer.
+    // SAFETY: this ioctl takes flags, not a pointer.
     let peer = unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, flags) };
     if peer < 0 {
         return Err(io::Error::last_os_error());

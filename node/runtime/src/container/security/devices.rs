@@ -1,8 +1,8 @@
-//! The cgroup v2 device filter: limits which device nodes a container may create and open, however
-//! it obtained them.
+//! The cgroup v2 device filter: limits which device nodes a container may create and open, no
+//! matter where those nodes came from.
 //!
-//! On cgroup v1, libcontainer writes the rules to files. Here the same rules are compiled to an
-//! eBPF program. Upstream: runc libcontainer/cgroups/devices, with its default devices.
+//! On cgroup v1, libcontainer writes the rules to files. For cgroup v2, this file compiles the same
+//! rules to an eBPF program. Upstream: runc libcontainer/cgroups/devices, with its default devices.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -65,7 +65,8 @@ const DEFAULT_RULES: &[Rule] = &[
     character(10, Some(200)),
 ];
 
-/// Denies the machine's console in the cgroup v1 `directory`, unless `rules` allow it. libcontainer allows it to every container.
+/// Denies the machine's console in the cgroup v1 `directory`, unless `rules` allow it. This is
+/// needed because libcontainer allows the console to every container.
 pub fn deny_console(directory: &Path, rules: &[Rule]) -> io::Result<()> {
     let is_console =
         |rule: &Rule| (rule.kind, rule.major, rule.minor) == (CHARACTER, Some(5), Some(1));
@@ -83,6 +84,7 @@ pub fn rules(oci: &Spec) -> Option<Vec<Rule>> {
     let mut allowed = Vec::new();
     for rule in resources.devices().iter().flatten() {
         match rule.typ().unwrap_or_default() {
+            // `A` means all devices. Such a rule overrides all earlier rules.
             LinuxDeviceType::A => {
                 is_restricted = !rule.allow();
                 allowed.clear();
@@ -142,8 +144,8 @@ const fn instruction(code: u8, to: u8, from: u8, offset: i16, value: u32) -> Ins
     }
 }
 
-/// Compiles the rules. The program receives a pointer to (access << 16 | kind, major, minor) in register 1, and returns 1 if one rule
-/// allows the whole access.
+/// Compiles the rules. The program receives a pointer to (access << 16 | kind, major, minor) in
+/// register 1, and returns 1 if a single rule allows every requested kind of access.
 fn program(rules: &[Rule]) -> Vec<Instruction> {
     const RESULT: u8 = 0;
     const KIND: u8 = 2;
@@ -217,7 +219,8 @@ const CGROUP_DEVICE: u32 = 6;
 const ALLOW_MULTI: u32 = 2;
 
 fn bpf<T>(command: libc::c_long, attributes: &T) -> io::Result<i32> {
-    // SAFETY: the kernel reads as many bytes as it is told, and what these point at outlives the call.
+    // SAFETY: the kernel reads only `size_of::<T>()` bytes of `attributes`, and the memory that the
+    // attributes point to outlives the call.
     let result =
         unsafe { libc::syscall(libc::SYS_bpf, command, attributes, std::mem::size_of::<T>()) };
     match i32::try_from(result) {
@@ -226,7 +229,8 @@ fn bpf<T>(command: libc::c_long, attributes: &T) -> io::Result<i32> {
     }
 }
 
-/// Attaches a device filter to the cgroup at `directory`, which denies everything that `rules` do not allow.
+/// Attaches a device filter to the cgroup at `directory`. The filter denies everything that `rules`
+/// do not allow.
 pub fn attach_filter(directory: &Path, rules: &[Rule]) -> io::Result<()> {
     let program = program(rules);
     let load = Load {
@@ -258,7 +262,8 @@ pub fn attach_filter(directory: &Path, rules: &[Rule]) -> io::Result<()> {
     bpf(PROG_ATTACH, &attach).map(drop)
 }
 
-/// Whether `uid_map` is that of the initial user namespace. In any other, no process can create device nodes or load eBPF programs.
+/// Whether `uid_map` is that of the initial user namespace. In any other user namespace, no process
+/// can create device nodes or load eBPF programs.
 pub fn has_all_users(uid_map: &str) -> bool {
     uid_map.split_whitespace().eq(["0", "0", "4294967295"])
 }

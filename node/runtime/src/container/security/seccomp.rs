@@ -1,10 +1,10 @@
 //! Seccomp profiles. `RuntimeDefault` denies what the default profile of Docker and containerd
-//! denies, but as a denylist where theirs is an allowlist.
+//! denies, but it is a denylist, whereas their profile is an allowlist.
 //!
-//! The list has the system calls that affect the whole host or other containers, or that have been
-//! used to escape from containers. A container that has the capability for such a call may make it.
-//! Because this is a denylist, system calls that newer kernels add are allowed here, whereas Docker
-//! and containerd deny them.
+//! The denylist has the system calls that affect the whole host or other containers, or that have
+//! been used to escape from containers. A container that has the capability for such a call may
+//! make it. Because this is a denylist, system calls that newer kernels add are allowed here,
+//! whereas Docker and containerd deny them.
 
 use std::collections::BTreeSet;
 
@@ -123,8 +123,8 @@ pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, Oc
         calls.push(refuse_where("socket", u32::MAX.into(), family as u64)?);
     }
     // `personality` may set only PER_LINUX32 and UNAME26. The argument 0xffffffff only queries, and
-    // is allowed too. So a value with bit 31 is denied if any other bit is clear, and a value
-    // without it is denied if a forbidden bit is set.
+    // is allowed too. So a value with bit 31 set is denied if any other bit is clear. A value with
+    // bit 31 clear is denied if any bit outside `permitted` is set.
     let (permitted, query) = (0x2_0008, 1 << 31);
     for bit in (0..31).map(|bit| 1u64 << bit) {
         calls.push(refuse_where("personality", query | bit, query)?);
@@ -139,7 +139,8 @@ pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, Oc
         .build()
 }
 
-/// Parses a profile with runc's semantics. For `SCMP_CMP_MASKED_EQ`, runc takes `value` as the mask, but libcontainer takes `valueTwo`.
+/// Parses a profile with runc's semantics. For `SCMP_CMP_MASKED_EQ`, runc takes `value` as the
+/// mask, but libcontainer takes `valueTwo` as the mask, so the two fields are swapped here.
 pub fn localhost(json: &[u8]) -> Result<LinuxSeccomp, OciSpecError> {
     let mut profile: LinuxSeccomp = serde_json::from_slice(json)?;
     let mut calls = profile.syscalls().clone();
@@ -157,7 +158,8 @@ pub fn localhost(json: &[u8]) -> Result<LinuxSeccomp, OciSpecError> {
     Ok(profile)
 }
 
-/// Removes the error numbers of actions that return none. runc ignores them, but libcontainer refuses the profile.
+/// Removes `errnoRet` from the actions that return no error number. runc ignores the field there,
+/// but libcontainer would refuse the profile.
 pub fn drop_needless_errnos(profile: &mut LinuxSeccomp) {
     use LinuxSeccompAction::{ScmpActErrno, ScmpActTrace};
     if !matches!(profile.default_action(), ScmpActErrno | ScmpActTrace) {
@@ -172,8 +174,9 @@ pub fn drop_needless_errnos(profile: &mut LinuxSeccomp) {
     profile.set_syscalls(calls);
 }
 
-/// Applies [`drop_needless_errnos`] to the configuration of a container that release 0.5.0 or an
-/// earlier one started, because libcontainer validates it again for each exec. Returns whether it changed.
+/// Applies [`drop_needless_errnos`] to the configuration of a container that was started by release
+/// 0.5.0 or earlier. This is needed because libcontainer validates the configuration again for each
+/// exec. Returns whether the configuration changed.
 pub fn migrate(container: &mut Spec) -> bool {
     let Some(linux) = container.linux_mut() else {
         return false;
@@ -237,7 +240,8 @@ mod tests {
             nix::sys::prctl::set_no_new_privs().unwrap();
             libcontainer::seccomp::initialize_seccomp(&profile).unwrap();
             let refused = calls.iter().map(|(call, first)| {
-                // SAFETY: these calls take no pointer; the second argument makes `socket` fail without a socket.
+                // SAFETY: these calls take no pointer; the invalid second argument makes `socket`
+                // fail, so no descriptor is leaked.
                 let result = unsafe { libc::syscall(*call, *first, -1, 0) };
                 result < 0 && nix::errno::Errno::last() == nix::errno::Errno::EPERM
             });
@@ -267,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn only_actions_that_return_an_error_keep_its_number() {
+    fn errno_ret_is_kept_only_for_actions_that_return_an_error() {
         let json = r#"{"defaultAction": "SCMP_ACT_LOG", "defaultErrnoRet": 1, "syscalls": [
             {"names": ["read"], "action": "SCMP_ACT_ALLOW", "errnoRet": 1}, {"names": ["bpf"], "action": "SCMP_ACT_ERRNO", "errnoRet": 38}]}"#;
         let profile = localhost(json.as_bytes()).unwrap();

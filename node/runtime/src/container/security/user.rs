@@ -1,5 +1,6 @@
 //! Resolves the user and groups of a container's process. Names are looked up in the image's
-//! `/etc/passwd` and `/etc/group`, never in the host's.
+//! `/etc/passwd` and `/etc/group`, never in the host's. In a `UserSpec`, `image` is the image's
+//! `USER`, and `uid` and `gid` are the pod's `runAsUser` and `runAsGroup`.
 //!
 //! Upstream: containerd `oci.WithUser`, `WithAdditionalGIDs`; a UID without an entry gets GID 0.
 
@@ -61,7 +62,8 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
         None => (spec.image.as_str(), None),
     };
     // A number is always an ID, even if the image has an account of that name. Otherwise an image
-    // could pass `runAsNonRoot` as `1000`, and map that name to root.
+    // could pass the `runAsNonRoot` check with the user `1000`, and define an account `1000` whose
+    // UID is 0.
     let numeric_uid = match image_user {
         "" => Some(0),
         user => user.parse().ok(),
@@ -116,7 +118,8 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
 mod tests {
     use super::*;
 
-    // The account `1000` and the group `1001` are root under a name that looks like an ID.
+    // The account `1000` and the group `1001` have names that look like IDs, but their real ID is
+    // 0.
     const PASSWD: &str = "root:x:0:0:root:/root:/bin/sh\nnginx:x:101:102::/var/nginx:/sbin/nologin\nbroken\n1000:x:0:0::/:/bin/sh\n";
     const GROUP: &str = "root:x:0:\nnginx:x:102:\ntape:x:26:nginx,root\nweb:x:33:\n1001:x:0:\n";
 

@@ -13,7 +13,8 @@ pub struct Line<'a> {
     pub content: &'a [u8],
 }
 
-/// Parses `line`, which must not include its newline. Returns `None` if it is malformed, such as a write that a full disk cut short.
+/// Parses `line`, which must not include its newline. Returns `None` if it is malformed, for
+/// example because a full disk cut the write short.
 pub fn parse(line: &[u8]) -> Option<Line<'_>> {
     let (timestamp, rest) = split(line)?;
     let (stream, rest) = split(rest)?;
@@ -42,7 +43,8 @@ fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 impl Line<'_> {
-    /// Whether the line is older than `since`. A line with an unreadable time is not, because showing it is better than losing it.
+    /// Whether the line is older than `since`. This is false if the timestamp cannot be parsed,
+    /// because showing such a line is better than losing it.
     pub fn is_before(&self, since: Timestamp) -> bool {
         self.timestamp
             .parse::<Timestamp>()

@@ -1,4 +1,5 @@
-//! The counters and limits of a cgroup that only `/metrics/cadvisor` and `/stats/summary` show. Absent files count as zero.
+//! Reads the counters and limits of a cgroup that only `/metrics/cadvisor` and `/stats/summary`
+//! show. Absent files count as zero. `keyed` returns the number on a file's line `KEY NUMBER`.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +10,7 @@ use super::stats::{UNLIMITED, keyed, oom_kills};
 pub struct Details {
     pub user_nanos: u64,
     pub system_nanos: u64,
-    /// The CPU shares on the scale of version 1, from 2 to 262144.
+    /// The CPU shares on the scale of cgroup v1, from 2 to 262144.
     pub cpu_shares: u64,
     /// The CPU time that the cgroup may use in each `cpu_period`. Both are in microseconds.
     pub cpu_quota: Option<u64>,
@@ -24,7 +25,7 @@ pub struct Details {
     pub memory_reservation: Option<u64>,
     /// The limit on memory and swap together.
     pub memory_swap_limit: Option<u64>,
-    /// The limit on swap alone, which only version 2 has.
+    /// The limit on swap alone, which only cgroup v2 has.
     pub swap_limit: Option<u64>,
     pub oom_kills: u64,
     pub pids_limit: Option<u64>,
@@ -77,7 +78,7 @@ impl Pressure {
     }
 }
 
-/// Reads the group's details. Blocks.
+/// Reads the details of the cgroup `group`. This does blocking I/O.
 pub fn read(hierarchy: &Hierarchy, group: &str) -> Details {
     let file = |controller: &str, name: &str| {
         let directory = hierarchy.directory(controller, group);
@@ -162,6 +163,7 @@ fn version_2(file: &dyn Fn(&str) -> String) -> Details {
     Details {
         user_nanos: keyed(&cpu, "user_usec") * 1000,
         system_nanos: keyed(&cpu, "system_usec") * 1000,
+        // Map the weight's range, 1 to 10000, linearly to the range of shares.
         cpu_shares: limit(&file("cpu.weight"))
             .map_or(0, |weight| 2 + weight.saturating_sub(1) * 262_142 / 9999),
         cpu_quota: limit(quota),

@@ -7,7 +7,8 @@ use std::path::Path;
 use super::Hierarchy;
 use crate::state::{Stats, Written};
 
-/// Values from here up mean "no limit". Version 1 reports that as the largest page-aligned value.
+/// Values from here up mean "no limit". Cgroup v1 reports no limit as the largest page-aligned
+/// value.
 pub(super) const UNLIMITED: u64 = 1 << 62;
 
 pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
@@ -20,6 +21,7 @@ pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
     let number = |controller, name| file(controller, name).trim().parse::<u64>().unwrap_or(0);
     let stat = file("memory", "memory.stat");
     let v2 = matches!(hierarchy, Hierarchy::V2 { .. });
+    // The names of two files, and of four keys in `memory.stat`.
     let (usage, limit, inactive, rss, faults, major) = if v2 {
         (
             "memory.current",
