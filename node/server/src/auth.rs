@@ -1,4 +1,4 @@
-//! Authenticates and authorizes a request.
+//! Authenticates and authorizes a request to the node's kubelet API.
 
 pub(crate) mod access;
 pub(crate) mod attributes;
@@ -37,6 +37,7 @@ pub(crate) async fn admit(
     }
     let path = request.uri().path();
     let attributes = attributes::of(node, request.method(), path, request.headers());
+    // Permission for any one of these subresources of the Node allows the request.
     for subresource in &attributes.subresources {
         let review = access.authorize(&caller, &attributes, subresource);
         if review.await.map_err(review_failed)? {

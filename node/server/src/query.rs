@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cases() {
+    fn repeated_encoded_and_malformed_parameters_are_parsed() {
         let query = Query::parse(
             "command=sh&command=-c&command=echo%20a%26b+c&tty=1&n=5&bad=x&empty=&pc=%zz",
         );

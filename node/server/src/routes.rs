@@ -25,6 +25,7 @@ pub(crate) async fn handle(
 ) -> Response<Body> {
     let method = request.method().clone();
     let path = request.uri().path().to_owned();
+    // Other nodes fetch image layers from this path, whose handler checks their certificate itself.
     if path == caravel_image_peers::PATH {
         return images::serve(state.image_peers.as_ref(), slot, certificate, request).await;
     }
@@ -33,7 +34,8 @@ pub(crate) async fn handle(
         Err(refusal) => return *refusal,
     };
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-    // From now on, count the connection against its user or its pod's namespace, not its address.
+    // From now on, count the connection against the caller, or against the namespace of the pod in
+    // the path, instead of the client's address.
     slot.charge_to(Holder::of(&caller.name, &parts));
     let query = Query::parse(request.uri().query().unwrap_or_default());
     let read_only = matches!(method, Method::GET | Method::HEAD);

@@ -1,5 +1,7 @@
-//! Builds the server from its settings and data sources, and provides its *components*: the named
-//! tasks that the daemon supervises.
+//! Builds the node's HTTPS server (the kubelet API) from its settings and data sources, and
+//! provides its *components*: the named tasks that the daemon supervises. A `finite` component may
+//! return without being restarted. The health of an `auxiliary` component does not affect the
+//! node's readiness.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -56,6 +58,7 @@ pub struct Sources {
     pub mounter: Arc<dyn Mounter>,
     pub image_peers: Option<Arc<ImagePeers>>,
     pub kept_logs: Arc<KeptLogs>,
+    /// The health of the daemon's components.
     pub statuses: Statuses,
 }
 
@@ -90,13 +93,15 @@ impl Server {
         })))
     }
 
-    /// Serves one request without a socket, as if `caller` had presented a client certificate. It is authorized like any other.
+    /// Serves one request without a socket, as if `caller` had presented a client certificate. The
+    /// request is authorized like any other.
     pub async fn handle(&self, caller: Caller, request: Request<Bytes>) -> Response<Body> {
         let request = request.map(|body| Full::new(body).map_err(|never| match never {}).boxed());
         routes::handle(&self.0, &Slot::unpooled(), Some(caller), request).await
     }
 
-    /// Accepts connections. The daemon exits if it cannot listen, or if the certificates are invalid.
+    /// Returns the component that accepts connections. The daemon exits if it cannot listen on
+    /// `address`, or if the certificates are invalid.
     pub fn listener(&self, address: SocketAddr, certificates: Certificates) -> Component {
         Component::essential(
             "https",
@@ -123,8 +128,9 @@ impl Server {
         Component::restarting("pause-recovery", self.0.clone(), volume_jobs::recover).finite()
     }
 
-    /// Scrapes the metrics endpoints of the node's pods for the control plane's leader. A node that
-    /// runs offline, without an API server, does not start it.
+    /// Scrapes the metrics endpoints of the node's pods, and keeps the samples for the control
+    /// plane's leader to collect. A node that runs offline, without an API server, does not start
+    /// this component.
     pub fn scraper(&self, services: Store<Service>, events: Events) -> Component {
         let scraper = Scraper {
             node: self.0.node.clone(),
@@ -136,8 +142,8 @@ impl Server {
         Component::restarting("pod-scraper", scraper, Scraper::run).auxiliary()
     }
 
-    /// Reports rises in load to the leader between two scrapes. A node that runs offline does not
-    /// start it.
+    /// Tells the leader when a pod's load rises between two scrapes. A node that runs offline does
+    /// not start this component.
     pub fn load_watcher(&self) -> Component {
         let watcher = LoadWatcher {
             pods: self.0.pods.clone(),

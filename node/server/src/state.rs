@@ -1,4 +1,4 @@
-//! The state that the request handlers share.
+//! The state that the request handlers of the node's HTTPS server (the kubelet API) share.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,11 +21,13 @@ use crate::stats::walks::Walks;
 pub(crate) struct State {
     pub node: String,
     pub paths: NodePaths,
+    /// The data for debugging endpoints such as `/configz` and `/flagz`.
     pub introspection: Introspection,
     pub pods: Pods,
     pub runtime: Arc<dyn Runtime>,
     pub machine: Arc<dyn MachineInfo>,
     pub mounter: Arc<dyn Mounter>,
+    /// Authenticates and authorizes requests.
     pub access: Arc<dyn Access>,
     pub health: HealthChecks,
     pub metrics: Registry,
@@ -37,23 +39,24 @@ pub(crate) struct State {
     pub rates: Rates,
     /// The cached sizes of directory trees.
     pub walks: Walks,
+    /// The running jobs that back up, restore or move volumes.
     pub volume_jobs: caravel_node_backup::Jobs,
-    /// Serializes the measuring of PersistentVolumeClaims, because a second request would skip the
-    /// volumes that the first is measuring.
+    /// Serializes the measuring of PersistentVolumeClaims, because a concurrent request would skip
+    /// the volumes that another request is still measuring.
     pub measuring_claims: tokio::sync::Mutex<()>,
 }
 
 pub struct NodePaths {
-    /// Holds the pods' directories.
+    /// The directory that contains the pods' directories.
     pub kubelet: PathBuf,
-    /// Holds the built-in provisioner's volumes.
+    /// The directory of the built-in provisioner's volumes.
     pub volumes: PathBuf,
-    /// Holds images and writable layers.
+    /// The directory of images and writable layers.
     pub data: PathBuf,
-    /// Holds the Ingress proxy's sockets.
+    /// The directory of the Ingress proxy's sockets.
     pub run: PathBuf,
     pub cgroup_parent: String,
-    /// Maps the capacity of the data directory's file system to its eviction threshold, both in
-    /// bytes.
+    /// Takes the capacity of the data directory's file system, and returns the free space below
+    /// which pods are evicted. Both are in bytes.
     pub disk_reserve: Arc<dyn Fn(u64) -> u64 + Send + Sync>,
 }

@@ -1,6 +1,6 @@
 //! Delegates authentication and authorization to the API server, with TokenReview and
-//! SubjectAccessReview. Results are not cached, because few callers need them (mostly metrics
-//! scrapers).
+//! SubjectAccessReview. Results are not cached, because few callers, mostly metrics scrapers, need
+//! a review.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,6 @@
-//! Maps a request to its RBAC attributes: a verb, and subresources of the Node, of which at least
-//! one must be allowed. Upstream: GetRequestAttributes in `pkg/kubelet/server/auth.go`.
+//! Maps a request to its RBAC attributes: a verb, and subresources of the Node. The user needs
+//! permission for at least one of the subresources.
+//! Upstream: GetRequestAttributes in `pkg/kubelet/server/auth.go`.
 
 use http::{HeaderMap, Method, header};
 

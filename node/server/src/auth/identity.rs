@@ -1,5 +1,5 @@
-//! Extracts the caller's identity from a verified client certificate, or its bearer token from the
-//! headers.
+//! Extracts the caller's identity from a verified client certificate, and its bearer token from the
+//! request's headers.
 
 use std::collections::BTreeMap;
 
@@ -29,8 +29,8 @@ impl Caller {
         })
     }
 
-    /// Whether the caller needs no authorization: it is the API server, which has already
-    /// authorized its own client, or a member of `system:masters`.
+    /// Whether the caller needs no authorization. That holds for the API server, which has already
+    /// authorized its own client, and for members of `system:masters`.
     pub(crate) fn is_api_server(&self) -> bool {
         self.name == "system:kube-apiserver"
             || self.groups.iter().any(|group| group == "system:masters")

@@ -1,4 +1,5 @@
-//! Authentication and authorization over real TLS on loopback.
+//! Tests the authentication and authorization of the node's HTTPS server (the kubelet API), over
+//! real TLS on loopback. An `Authority` is a CA.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The accept loop of the kubelet API. It owns a task for each connection, so all connections close
-//! when it is dropped.
+//! The accept loop of the kubelet API. The loop owns a task for each connection, so all connections
+//! close when the loop is dropped.
 //!
 //! Each connection holds a [`Slot`], its place in a pool that limits the number of connections. The
 //! pool can close a connection to make room for another client.

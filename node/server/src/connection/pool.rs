@@ -1,10 +1,11 @@
 //! Limits the connections to the kubelet API, and shares them fairly. A *holder* is the address,
 //! user or namespace that is charged for a connection. When the pool is full, the holder with the
-//! most connections is over its *share*, and is refused or loses one (`docs/project/pools.md`).
+//! most connections is over its *share*. Its new connections are refused, and it loses an existing
+//! connection when another holder needs one. See `docs/project/pools.md`.
 //!
 //! A connection is charged to its IP address until a request is authorized, and then to its user.
-//! The API server opens a connection for each request that it forwards, so those for logs and
-//! streams are charged to the namespace of their pod.
+//! The API server forwards the requests of all tenants as one user, with one connection for each
+//! request. So the connections for logs and streams are charged to the pod's namespace instead.
 
 use std::net::IpAddr;
 
@@ -40,7 +41,8 @@ pub(super) struct Connections(Pool<Holder>);
 /// One connection's place in the pool.
 pub(crate) struct Slot {
     pool: Pool<Holder>,
-    /// Cancelling this token closes the connection. The pool does that to evict it.
+    /// Cancelling this token closes the connection. The pool cancels the token to evict the
+    /// connection.
     pub disconnect: CancellationToken,
     /// The holder that is currently charged, and its permit.
     charge: Mutex<(Holder, Option<Permit<Holder>>)>,
@@ -56,6 +58,7 @@ impl Connections {
     pub fn admit(&self, address: IpAddr) -> Result<Slot, OverShare> {
         let holder = Holder::Address(address);
         let disconnect = CancellationToken::new();
+        // Take one permit. The pool cancels `disconnect` if it revokes the permit.
         let permit = self
             .0
             .take_replacing(holder.clone(), 1, disconnect.clone())?;
@@ -68,7 +71,7 @@ impl Connections {
 }
 
 impl Slot {
-    /// Returns a slot for a request that has no connection.
+    /// Returns a slot for an in-process request, which has no connection.
     pub fn unpooled() -> Self {
         Self {
             pool: Pool::new(MAX_CONNECTIONS),
@@ -82,6 +85,7 @@ impl Slot {
     pub fn charge_to(&self, holder: Holder) {
         let mut charge = self.charge.lock();
         if charge.0 != holder {
+            // Release the previous holder's permit first.
             charge.1 = None;
             match self
                 .pool
@@ -98,6 +102,8 @@ impl Slot {
 mod tests {
     use super::*;
 
+    /// A namespace fills the pool with log streams. When another namespace needs a connection, one
+    /// of the first namespace's connections is closed.
     #[test]
     fn a_namespace_that_follows_many_logs_loses_a_connection_to_another() {
         let connections = Connections::new();

@@ -1,5 +1,5 @@
-//! The server's TLS configuration. A client certificate is optional, and is verified against the
-//! cluster's CA.
+//! The TLS configuration of the node's kubelet API server. A client certificate is optional, and is
+//! verified against the cluster's CA.
 
 use std::sync::Arc;
 
@@ -53,7 +53,7 @@ pub(super) fn acceptor(certificates: &Certificates) -> Result<TlsAcceptor, TlsEr
         .with_client_cert_verifier(verifier)
         .with_single_cert(chain, key)
         .map_err(TlsError::KeyPair)?;
-    // Only HTTP/1.1 supports upgrades.
+    // Only HTTP/1.1 supports the connection upgrades that exec, attach and port-forward need.
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(TlsAcceptor::from(Arc::new(config)))
 }

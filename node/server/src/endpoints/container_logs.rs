@@ -201,6 +201,7 @@ fn options(query: &Query, now: Timestamp) -> Result<LogOptions, OptionError> {
         ),
         (None, None) => None,
     };
+    // `None` selects both streams.
     let stderr = match query.text("stream") {
         None | Some("" | "All") => None,
         Some("Stdout") => Some(false),
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parameters() {
+    fn query_parameters_are_parsed_and_validated() {
         let now: Timestamp = "2026-01-01T00:01:00Z".parse().unwrap();
         let parse = |text| options(&Query::parse(text), now);
         let got = parse(

@@ -1,5 +1,5 @@
-//! `/healthz`, `/metrics/slis` and `/debug/components`: the kubelet's three health checks, and one
-//! for each *component*, which is a named, supervised task of the daemon.
+//! Serves `/healthz`, `/metrics/slis` and `/debug/components`. The node has the kubelet's three
+//! health checks, and one check for each *component*, a named and supervised task of the daemon.
 //!
 //! Responses follow `k8s.io/apiserver/pkg/server/healthz`.
 
@@ -18,6 +18,7 @@ use crate::query::Query;
 pub const SYNC_LOOP: &str = "pods";
 
 pub(crate) struct HealthChecks {
+    /// The current status of each component.
     statuses: Statuses,
     /// How often each check was reported as passed and as failed, by check name.
     counts: Mutex<BTreeMap<String, Counts>>,
@@ -127,6 +128,7 @@ impl HealthChecks {
         json(&serde_json::json!(self.statuses.list()))
     }
 
+    /// Serves `/metrics/slis`. `family` writes the `# HELP` and `# TYPE` lines of a metric.
     pub fn slis(&self) -> Response<Body> {
         let mut results = String::new();
         family(

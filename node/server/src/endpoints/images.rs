@@ -1,8 +1,9 @@
 //! Serves this node's container images to the other nodes, its *peers*. The caller must present the
 //! client certificate of an existing Node. Tokens and administrators are rejected.
 //!
-//! Each upload runs in a task, which exits when everything is sent, when the peer disconnects or
-//! stops reading, or when its Node is deleted.
+//! An *upload* is a response that sends image data to a peer. Each runs in a task, which exits when
+//! everything is sent, when the peer disconnects or stops reading, or when the peer's Node is
+//! deleted.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -32,6 +33,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Reader = Box<dyn Read + Send>;
 
+/// Serves one request. `slot` is the connection's place in the server's connection limit, and
+/// `certificate` is the identity in the client certificate.
 pub(crate) async fn serve(
     peers: Option<&Arc<ImagePeers>>,
     slot: &Slot,
@@ -66,10 +69,10 @@ async fn respond(
     slot.charge_to(Holder::User(caller.name.clone()));
     let request = read(request).await;
     let request = request.ok_or((StatusCode::BAD_REQUEST, "invalid image request"))?;
-    let mut permit = None;
+    let mut upload_permit = None;
     if matches!(request, PeerRequest::Layer { .. }) {
         let admitted = peers.uploads.admit(peer);
-        permit = Some(admitted.ok_or((StatusCode::TOO_MANY_REQUESTS, "too many uploads"))?);
+        upload_permit = Some(admitted.ok_or((StatusCode::TOO_MANY_REQUESTS, "too many uploads"))?);
     }
 
     let lookup_permit = peers.lookups.acquire(&peer.to_owned()).await;
@@ -89,11 +92,11 @@ async fn respond(
     let peers = peers.clone();
     let peer = peer.to_owned();
     let disconnect = slot.disconnect.clone();
-    // Send from a separate task, because hyper does not poll the body while the peer is not
-    // reading.
+    // Send from a separate task. hyper does not poll the body while the peer is not reading, so the
+    // body itself could not notice a stall.
     caravel_host::spawn(async move {
         let sent = send(content, &sender, || peers.is_member(&peer)).await;
-        drop(permit);
+        drop(upload_permit);
         if let Err(error) = sent {
             tracing::debug!(peer, %error, "upload to a peer ended early");
             disconnect.cancel();

@@ -1,4 +1,5 @@
-//! `/configz`, `/flagz`, `/statusz` and `/debug/wireguard`: the daemon's settings, version and tunnels.
+//! `/configz`, `/flagz`, `/statusz` and `/debug/wireguard`: the daemon's settings, version and
+//! tunnels.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -11,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::message::{Body, json, respond, text};
 
+/// The paths that `/statusz` lists.
 const PATHS: [&str; 4] = ["/configz", "/flagz", "/healthz", "/metrics"];
 const WARNING: &str = "Warning: This endpoint is not meant to be machine parseable, has no formatting compatibility guarantees and is for debugging purposes only.";
 
@@ -21,8 +23,9 @@ pub struct Introspection {
     pub configuration: Value,
     /// The flags of `caravel node`, with their effective values.
     pub flags: BTreeMap<&'static str, String>,
-    /// The files that `caravel wireguard` reads and writes.
+    /// The file from which the `caravel wireguard` process reads its configuration.
     pub wireguard_config: PathBuf,
+    /// The file to which that process writes its status.
     pub wireguard_status: PathBuf,
 }
 
@@ -81,7 +84,7 @@ impl Introspection {
     }
 }
 
-/// Returns the type and metadata of the JSON form, if the client accepts
+/// Returns a JSON response with only `kind`, `apiVersion` and `metadata`, if the client accepts
 /// `application/json;g=config.k8s.io;v=VERSION;as=KIND`.
 fn structured(headers: &HeaderMap, kind: &str) -> Option<Value> {
     let accepted = headers.get(header::ACCEPT)?.to_str().ok()?;

@@ -23,6 +23,7 @@ const MAX_REQUEST: usize = 256 << 10;
 const MAX_SEARCHES: usize = 16;
 const MAX_SCANNED_BYTES: u64 = 2 << 30;
 const MAX_TIME: Duration = Duration::from_secs(10);
+/// The normal length of a time slice. See `LogSearch::overrun`.
 const SLICE: Duration = Duration::from_millis(50);
 const LONGEST_SLICE: Duration = Duration::from_secs(1);
 
@@ -36,13 +37,14 @@ enum SearchError {
 
 pub(crate) struct LogSearch {
     logs: Arc<KeptLogs>,
-    /// Limits concurrent searches. This pool and `thread` are both shared fairly between
-    /// namespaces.
+    /// Limits concurrent searches. If the pool is full, it may revoke a permit of the namespace
+    /// that has the most, to admit another namespace.
     searches: Pool<String>,
+    /// The permit to use the search thread. Namespaces get it in turn.
     thread: FairSemaphore<String>,
-    /// The time by which the last turn exceeded its slice, since a search cannot stop in the middle
-    /// of a line. The next slice is longer by the same amount, so that the next namespace gets as
-    /// much time.
+    /// The time by which the last turn exceeded its slice. That happens because a search cannot
+    /// stop in the middle of a line. The next slice is longer by the same amount, so that the next
+    /// namespace gets as much time.
     overrun: Arc<Mutex<Duration>>,
 }
 
@@ -84,9 +86,10 @@ impl LogSearch {
     ) -> Result<Vec<u8>, SearchError> {
         let namespace = request.namespace.name.clone();
         let logs = self.logs.clone();
-        let list = move |_| Search::new(&logs.archive, &request, MAX_SCANNED_BYTES);
+        // Creating a search lists its files, so that also runs in a turn.
+        let list_files = move |_| Search::new(&logs.archive, &request, MAX_SCANNED_BYTES);
         let mut search = self
-            .in_turn(&namespace, list)
+            .in_turn(&namespace, list_files)
             .await
             .map_err(SearchError::Query)?;
         let mut has_more = true;
@@ -108,7 +111,7 @@ impl LogSearch {
     ) -> T {
         let permit = self.thread.acquire(namespace).await;
         let overrun = self.overrun.clone();
-        // The closure owns the permit, since it keeps running if this future is dropped.
+        // The closure owns the permit, since the closure keeps running if this future is dropped.
         spawn_blocking(move || {
             let _permit = permit;
             let end = std::time::Instant::now() + LONGEST_SLICE.min(SLICE + *overrun.lock());

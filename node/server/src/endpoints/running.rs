@@ -1,4 +1,7 @@
-//! Counts running pods and containers at each scrape of `/metrics`, under the kubelet's names (`pkg/kubelet/metrics`).
+//! Counts running pods and containers at each scrape of `/metrics`, under the kubelet's metric
+//! names (`pkg/kubelet/metrics`). The module also has the gauges for the node's identity and
+//! certificates, and the endpoint `/runningpods/`. A `PodView` is the node's current state of one
+//! pod.
 
 use caravel_exporter::prometheus::core::{Collector, Desc};
 use caravel_exporter::prometheus::proto::MetricFamily;
@@ -27,7 +30,8 @@ pub(crate) fn register_identity(registry: &Registry, node: &str) -> Result<(), M
     Ok(())
 }
 
-/// Registers a gauge of the time until a certificate expires. `expiry` is in Unix seconds.
+/// Registers a gauge of the time until a certificate expires. `kind` is `client` or `server`, and
+/// `expiry` is in Unix seconds.
 pub(crate) fn register_certificate(
     registry: &Registry,
     kind: &str,
@@ -42,7 +46,8 @@ pub(crate) fn register_certificate(
     registry.register(gauge.map_err(MetricsError::Register)?)
 }
 
-/// `/runningpods/`: like the kubelet's, each pod has only its identity and its running containers.
+/// Builds the response of `/runningpods/`. As in the kubelet's response, each pod has only its
+/// identity and its running containers.
 pub(crate) fn pod_list(pods: &Pods) -> Value {
     let mut items = Vec::new();
     for view in pods.list() {
@@ -79,6 +84,7 @@ fn active(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>
         &["plugin_name", "state"],
     )?;
     for view in pods.list() {
+        // A pod is `cleaned` once its containers, IP address and volumes have been released.
         if view.cleaned || caravel_pod::status::is_terminal(&view.pod) {
             continue;
         }
@@ -137,8 +143,9 @@ mod tests {
     use caravel_node_state::pods::ContainerView;
 
     #[test]
-    fn pods_and_containers() {
+    fn running_pods_and_containers_are_counted() {
         let pods = Pods::default();
+        // Each flag says whether one of the pod's containers is running.
         for (uid, containers) in [("a", vec![true, true, false]), ("b", vec![false])] {
             let view = |(index, running): (usize, bool)| {
                 let container = ContainerView {

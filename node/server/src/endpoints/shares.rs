@@ -1,6 +1,6 @@
 //! `/shares`: creates or deletes a volume's directory on a *share*, a remote file system (NFS,
 //! CephFS or GlusterFS). The work is asynchronous: the control plane repeats its request while the
-//! status is 202.
+//! response status is 202.
 
 use caravel_pod::shared_fs::{DirectoryRequest, is_name};
 use caravel_volumes::Cause;
@@ -20,6 +20,8 @@ pub(crate) async fn serve(
     caller: &Caller,
     request: Request<RequestBody>,
 ) -> Response<Body> {
+    // A server calls as a member of `system:masters`, and names in a header the user that it acts
+    // for.
     if administrator(caller, request.headers()).is_none() {
         return text(StatusCode::FORBIDDEN, "only a server may use this path");
     }
@@ -52,6 +54,7 @@ pub(crate) async fn serve(
         state.mounter.clone(),
     ) {
         Ok(()) => text(StatusCode::OK, ""),
+        // The change is still running in the background.
         Err(Cause::Blocked) => text(StatusCode::ACCEPTED, ""),
         Err(cause) => text(StatusCode::INTERNAL_SERVER_ERROR, &cause.to_string()),
     }

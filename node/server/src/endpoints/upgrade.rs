@@ -1,8 +1,9 @@
 //! `/upgrade/NODE/CALL`: the requests of `caravel upgrade apply`, which a control plane server
 //! forwards on behalf of an administrator (ADR 57).
 //!
-//! They replace the node's binary, so permission for `nodes/proxy` is not enough, whether the
-//! request comes directly or through the API server's node proxy.
+//! These requests replace the node's binary, so the caller must be in `system:masters`. Permission
+//! for `nodes/proxy` is not enough, whether the request comes directly or through the API server's
+//! node proxy.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) async fn serve(
     state: &State,
     caller: &Caller,
-    (node, name): (&str, &str),
+    (node, call_name): (&str, &str),
     request: Request<RequestBody>,
 ) -> Response<Body> {
     let Some(user) = administrator(caller, request.headers()) else {
@@ -32,7 +33,8 @@ pub(crate) async fn serve(
             return Err(CallError::Refused(message));
         }
         let query = request.uri().query().unwrap_or_default();
-        let call = Call::parse(request.method(), name, query)?;
+        let call = Call::parse(request.method(), call_name, query)?;
+        // The binary is uploaded in chunks, so no body is larger than one chunk.
         let body = Limited::new(request.into_body(), CHUNK).collect();
         let body = tokio::time::timeout(BODY_TIMEOUT, body).await;
         let body = body.unwrap_or_else(|elapsed| Err(elapsed.into()));

@@ -1,10 +1,11 @@
-//! `/volumeJobs`: runs a backup, a restore or a step of a move for the control plane's leader (ADR
-//! 92). Permission for `nodes/proxy` is not enough.
+//! `/volumeJobs`: runs a volume's backup, its restore, or one step of its move to another node (ADR
+//! 92). The control plane's leader sends these jobs. Only a server may call this path: permission
+//! for `nodes/proxy` is not enough.
 //!
 //! The request's body is the job as a line of JSON, followed by a tar archive if the job imports a
 //! volume. The response is a [`Report`] on each line, or the archive if the job exports a volume.
-//! Each job runs on a thread, and a task copies the request's archive to it. Both are cancelled
-//! when the response is dropped.
+//! Each job runs on a thread, and a task copies the request's archive to that thread. The job and
+//! the task are cancelled when the response is dropped.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -35,6 +36,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often progress is reported. The reports also tell the leader that this node is alive.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Cancels a job when dropped. The job's `Control` also reports its progress.
 struct CancelOnDrop(Arc<Control>);
 
 impl Drop for CancelOnDrop {
@@ -48,6 +50,7 @@ pub(crate) async fn serve(
     caller: &Caller,
     request: Request<RequestBody>,
 ) -> Response<Body> {
+    // A server calls as a member of `system:masters`, and names the user on whose behalf it calls.
     if administrator(caller, request.headers()).is_none() {
         return text(StatusCode::FORBIDDEN, "only a server may use this path");
     }
@@ -98,7 +101,8 @@ async fn start(
         let archive =
             ReaderStream::with_capacity(pipe::Receiver::from_owned_fd(reader.into())?, 1 << 16);
         let running = spawn(state, job, writer.into())?;
-        // The closure keeps `running` alive, so that the job is cancelled only with the response.
+        // The closure keeps `running` alive, so that the job is not cancelled until the response is
+        // dropped.
         return Ok(archive.inspect(move |_| _ = &running).boxed());
     }
     let mut writer = pipe::Sender::from_owned_fd(writer.into())?;
@@ -110,6 +114,8 @@ async fn start(
         // job's result would be lost.
         tokio::io::copy_buf(&mut body, &mut tokio::io::sink()).await
     }));
+    // Report progress until the job finishes. `result` is `None` once the final reports have been
+    // sent.
     let reports = stream::unfold(
         (control, Some(result), feeder),
         |(control, result, feeder)| async move {
@@ -158,8 +164,9 @@ fn spawn(
 }
 
 /// Builds the final reports of a job. `expects_checks` is false if the leader may be of release
-/// 0.5.0, which does not know about repository checks. It cannot parse `Report::Damaged` or
-/// `Outcome::Current`, so the first is omitted and the second is sent as `Outcome::Unchanged`.
+/// 0.5.0, which does not know that backup repositories are checked for damage. Such a leader cannot
+/// parse `Report::Damaged` or `Outcome::Current`, so the first is omitted and the second is sent as
+/// `Outcome::Unchanged`.
 fn last_reports(result: Result<Outcome, JobError>, expects_checks: bool) -> Vec<Report> {
     match result {
         Ok(Outcome::Current { backup, .. }) if !expects_checks => {

@@ -14,8 +14,9 @@ const MAX_NODE_PATHS: usize = 64;
 const MAX_VOLUMES: usize = 2000;
 
 /// Lists the volume directories in the node's `default` directory for volumes, and in `node_paths`,
-/// the directories that StorageClasses name as their `nodePath`. It skips a `nodePath` that the
-/// provisioner never used, and a disk that does not respond.
+/// the directories that StorageClasses name as their `nodePath`. A `nodePath` is skipped if it
+/// lacks the provisioner's marker (`is_marked`), which means that the provisioner never used it. A
+/// disk that does not respond is skipped too.
 pub(crate) async fn list(default: &Path, mut node_paths: Vec<String>) -> Vec<String> {
     node_paths.retain(|path| is_node_path(path));
     node_paths.truncate(MAX_NODE_PATHS);
@@ -28,6 +29,7 @@ pub(crate) async fn list(default: &Path, mut node_paths: Vec<String>) -> Vec<Str
     let mut reads = Vec::new();
     for root in roots {
         let is_default = root == default;
+        // Read on a separate thread, so that the timeout works even if the disk hangs.
         let read = detached(Operation::Statistics, &root.clone(), move || {
             if is_default || is_marked(&root) {
                 directories(&root)

@@ -1,9 +1,10 @@
-//! `/volumes/NAME`: creates, resizes or deletes a directory of the local-path provisioner for the
-//! control plane. The response's body is the directory's path.
+//! Serves `/volumes/NAME`, through which the control plane creates (PUT), resizes (PATCH) or
+//! deletes the directory of a local-path volume. The response's body is the directory's path.
 //!
-//! A *root* is the parent of volume directories: the default one in the node's data directory, or
-//! one below a StorageClass's `nodePath`. A deletion first *retires* the directory by renaming it.
-//! A separate thread then *purges* its data, and exits after one attempt.
+//! A *root* is a directory that contains volume directories. The default root is in the node's data
+//! directory, and others are below a StorageClass's `nodePath`. A deletion first *retires* the
+//! volume's directory by renaming it. A separate thread then *purges* (deletes) the data, and does
+//! not retry.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -45,7 +46,7 @@ pub(crate) async fn serve(
     name: &str,
     query: &Query,
 ) -> Response<Body> {
-    let root = match root(&state.node, &state.paths.volumes, name, query) {
+    let root = match requested_root(&state.node, &state.paths.volumes, name, query) {
         Ok(root) => root,
         Err(error) => return text(StatusCode::CONFLICT, &error.to_string()),
     };
@@ -59,8 +60,10 @@ pub(crate) async fn serve(
     let path = parent.join(name);
     let captured = (method.clone(), name.to_owned(), state.paths.volumes.clone());
     let mounter = state.mounter.clone();
+    // Run on a separate thread, which continues even if this request times out.
     let work = detached(Operation::Provision, &path, move || {
         let (method, name, default) = captured;
+        // If the node's data directory was moved, the request still names the former default root.
         let is_moved = !root.is_default
             && method != Method::PUT
             && local_path::moved::belongs_to(&default, &root.path, &name)?;
@@ -81,7 +84,7 @@ pub(crate) async fn serve(
                 let _ = timeout(PURGE_WAIT, purge(parent, vec![name.to_owned()])).await;
             }
             // The volume may have moved with the node's data directory. Respond with the requested
-            // path anyway, since the PersistentVolume has only that one.
+            // path anyway, since that is the path in the PersistentVolume.
             let mut response = text(StatusCode::OK, &path.to_string_lossy());
             let enforced = HeaderValue::from_static(if directory.is_limited {
                 "true"
@@ -134,6 +137,8 @@ fn apply(
     mounter: &dyn Mounter,
 ) -> io::Result<Directory> {
     if method == Method::PUT {
+        // A marker file shows later that this root is the provisioner's, and that its disk is
+        // mounted.
         if !root.is_default {
             local_path::mark(&root.path)?;
         }
@@ -161,7 +166,12 @@ fn apply(
 
 /// Finds the root that a request refers to. Rejects a request for another node, or for a path that
 /// no volume can have. Servers of release 0.2 send neither `node` nor `path`.
-fn root(node: &str, default: &Path, name: &str, query: &Query) -> Result<Root, LocationError> {
+fn requested_root(
+    node: &str,
+    default: &Path,
+    name: &str,
+    query: &Query,
+) -> Result<Root, LocationError> {
     let given = |name| query.text(name).filter(|value| !value.is_empty());
     if let Some(other) = given("node").filter(|other| *other != node) {
         return Err(LocationError::OtherNode {
@@ -199,7 +209,7 @@ mod tests {
             ("node=a&path=%2Fssd%2Fvolumes%2Fpvc-1", true),
             ("node=a&path=%2Fssd%2F..%2Fvolumes%2Fpvc-1", false),
         ] {
-            let found = root(
+            let found = requested_root(
                 "a",
                 Path::new("/data/volumes"),
                 "pvc-1",

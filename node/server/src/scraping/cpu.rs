@@ -1,10 +1,10 @@
 //! Samples the CPU usage of the pods that are autoscaled by CPU, and reports a sharp rise to the
 //! control plane's leader without waiting for the next scrape (ADR 62).
 //!
-//! Every [`TICK`], only the pod's own cgroup is read. When the [`Detector`] sees that its usage
-//! exceeds a threshold derived from the recent peak, a *measurement* reads the containers' counters
-//! twice, `MEASURED_TICKS` apart. The rise is reported if the usage over that window is still above
-//! the threshold.
+//! Every [`TICK`], only the pod's own cgroup is read. The [`Detector`] derives a threshold from
+//! the pod's recent peak usage. When the pod exceeds the threshold, a *measurement* starts, which
+//! reads the containers' counters twice, `MEASURED_TICKS` apart. The rise is reported if the usage
+//! over that window is still above the threshold.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ struct Measurement {
     containers: BTreeMap<String, u64>,
 }
 
-/// Samples the pods that the leader has selected at every tick. Never returns.
+/// At every tick, samples the pods that the leader has selected. Never returns.
 pub(super) async fn watch(
     pods: &Pods,
     runtime: &dyn Runtime,
@@ -58,8 +58,10 @@ pub(super) async fn watch(
     let mut watched = BTreeMap::<String, Watched>::new();
     let read = |cgroup: &str| Sample(Instant::now(), machine.cgroup_cpu_nanos(cgroup));
     loop {
+        // Wait until the leader has selected at least one pod, and get the selected pods' UIDs.
         let wanted = reports.wait_for_interest(true).await;
-        let round = caravel_supervisor::busy();
+        // The supervisor reports a stall if this guard is held for too long.
+        let stall_guard = caravel_supervisor::busy();
         let mut known = std::mem::take(&mut watched);
         let mut rises = Vec::new();
         let views = pods.list().into_iter();
@@ -81,7 +83,7 @@ pub(super) async fn watch(
         if !rises.is_empty() {
             reports.add(|changes| changes.pods.extend(rises));
         }
-        drop(round);
+        drop(stall_guard);
         sleep(TICK).await;
     }
 }
@@ -128,6 +130,7 @@ impl Watched {
     }
 }
 
+/// Returns the cumulative CPU time of each running container, by name.
 async fn counters(runtime: &dyn Runtime, view: &PodView) -> BTreeMap<String, u64> {
     let mut counters = BTreeMap::new();
     for (name, container) in view

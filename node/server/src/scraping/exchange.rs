@@ -1,5 +1,5 @@
 //! Sends one request of a scrape to a pod, with the TLS settings of the ServiceMonitor or
-//! PodMonitor that selects it. The caller sets the deadline.
+//! PodMonitor that selects the pod. The caller sets the deadline.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ pub(super) struct Peer<'a> {
     pub tls: Option<&'a Tls>,
 }
 
-/// Returns the response's head, and its body of at most `max_bytes` bytes if the status is a
-/// success.
+/// Returns the response's head and body. The body is read only if the status is a success, and
+/// must not exceed `max_bytes`.
 pub(super) async fn send(
     peer: &Peer<'_>,
     request: Request<Full<Bytes>>,
@@ -67,6 +67,7 @@ pub(super) async fn send(
     let config = caravel_host::blocking(|| settings.config())?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, stream);
     let stream = stream.await.map_err(ClientError::Tls)?;
+    // The stream is already encrypted, so `exchange` gets no server name and adds no TLS.
     probe::exchange(stream, None, Protocol::Http1, request, read).await
 }
 

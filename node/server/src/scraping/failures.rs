@@ -1,5 +1,5 @@
-//! Decides when a target's failed scrapes are reported as an Event. A new cause is reported at
-//! once, so that the newest Event names the current cause.
+//! Decides when a metrics target's failed scrapes are reported as an Event. A new cause is reported
+//! at once, so that the newest Event names the current cause.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(super) struct Failures {
     consecutive: u32,
     /// The cause and the time of the last Event.
     reported: Option<(String, Instant)>,
-    /// The time at which [`BURST`] Events are allowed again. Each Event postpones it by [`REFILL`].
+    /// The time at which a full [`BURST`] is allowed again. Each Event postpones it by [`REFILL`].
     refilled: Option<Instant>,
 }
 
@@ -79,8 +79,11 @@ mod tests {
                 &[denied, denied, "status 403 Forbidden", denied],
                 &[1, 2, 3],
             ),
+            // Messages that differ only in numbers and quoted text have the same cause.
             (&[refused, "line 9: at \"a\"", "line 10: at \"b\""], &[1]),
+            // The same cause is repeated after `REPEAT`, which is 40 scrapes.
             (&[denied; 43], &[1, 41]),
+            // A cause that keeps changing gets a burst of Events, and then one in each `REFILL`.
             (&[refused, denied].repeat(22), &[1, 2, 3, 4, 5, 6, 21, 42]),
         ] {
             assert_eq!(reported(errors), expected, "{errors:?}");

@@ -2,6 +2,7 @@
 //! to another IP address, so a pod cannot make its node send requests or credentials elsewhere.
 //!
 //! [`Monitored`] has the settings of the ServiceMonitor or PodMonitor that selects the endpoint.
+//! [`Token`] caches the endpoint's OAuth 2.0 token.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -88,6 +89,8 @@ async fn follow_redirects(
                 target = redirect(&target, &location).ok_or(FetchError::Redirect(location))?;
             }
             (200, _) => {
+                // Without one of these headers, a truncated body would go unnoticed, so the body is
+                // not known to be complete.
                 let framing_headers = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING];
                 return Ok(Response {
                     content_type: text(header::CONTENT_TYPE),
@@ -110,7 +113,7 @@ async fn follow_redirects(
     Err(FetchError::TooManyRedirects)
 }
 
-/// Resolves a redirect. Returns `None` unless it stays at the pod's IP address.
+/// Resolves a redirect. Returns `None` unless the new location has the pod's IP address.
 fn redirect(from: &Target, location: &str) -> Option<Target> {
     let url = Url::parse(&from.url()).ok()?.join(location).ok()?;
     let ip = match url.host()? {

@@ -1,4 +1,6 @@
-//! The request counters of the node's Ingress proxy, as series for custom metrics and as text for Prometheus.
+//! Reads the request counters of the node's Ingress proxy, and converts them to series for custom
+//! metrics and to text for Prometheus. One `Traffic` holds the counters of one Ingress or route for
+//! one Service.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -30,8 +32,8 @@ const CODES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 /// A client of the proxy. It holds the directory of the proxy's Unix sockets.
 pub(crate) struct Proxy(PathBuf);
 
-/// Returns the name and value of the label that identifies the Ingress or the Gateway API route. A
-/// route in another namespace than the Service uses a separate `remote_` label.
+/// Returns the name and value of the label that identifies the Ingress or the Gateway API route. If
+/// the route and the Service are in different namespaces, the label's name starts with `remote_`.
 fn origin(counters: &Traffic) -> (&'static str, String) {
     match &counters.route {
         None => ("ingress", counters.ingress.clone()),
@@ -60,7 +62,8 @@ fn series<'a>(
     ])
 }
 
-/// Groups the samples by namespace.
+/// Converts the counters to samples, grouped by namespace. `Recorded` identifies each group in the
+/// store of samples.
 pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, Samples)> {
     let mut by_namespace = BTreeMap::<String, Samples>::new();
     for counters in traffic {
@@ -99,14 +102,15 @@ impl Proxy {
         self.read(SOCKET, TIMEOUT).await.unwrap_or_default()
     }
 
-    /// Waits for the proxy's next load report. Returns `None` if no proxy is running, or if its
-    /// version is too old to send one.
+    /// Waits for the proxy's next load report, which has the urgent signals for autoscaling.
+    /// Returns `None` if no proxy is running, or if the proxy's version is too old to send reports.
     pub(super) async fn load(&self) -> Option<Load> {
         self.read(LOAD_SOCKET, LOAD_PERIOD + TIMEOUT).await
     }
 
     async fn read<T: DeserializeOwned>(&self, socket: &str, timeout: Duration) -> Option<T> {
         let read = async {
+            // The unprivileged proxy created the socket, so open it without following a symlink.
             let socket = caravel_privileges::SharedFile::open(&self.0.join(socket)).ok()?;
             let (stream, mut json) = (
                 tokio::net::UnixStream::connect(socket.path()).await.ok()?,
@@ -136,6 +140,7 @@ impl Proxy {
         ];
         for (wanted, help) in kinds.into_iter().filter(|_| !traffic.is_empty()) {
             let name = format!("{INGRESS_PREFIX}{wanted}");
+            // Write the `HELP` and `TYPE` lines.
             family(&mut text, &name, "counter", help);
             for counters in &traffic {
                 for (_, labels, value) in

@@ -34,7 +34,7 @@ pub(super) enum TokenError {
     Response,
 }
 
-/// The current token of one target.
+/// The current token of one scrape target.
 #[derive(Default)]
 pub(super) struct Token(Mutex<Option<Issued>>);
 
@@ -67,8 +67,8 @@ impl Token {
         {
             return Ok(issued.authorization.clone());
         }
-        // Some servers accept the client's credentials only in the form body, and not as HTTP Basic
-        // authentication.
+        // Try HTTP Basic authentication first. Some servers accept the client's credentials only in
+        // the form body, so retry that way after an error status.
         let grant = match request_token(request, false).await {
             Err(TokenError::Status(_)) => request_token(request, true).await?,
             other => other?,
@@ -94,6 +94,8 @@ impl Token {
     }
 }
 
+/// Requests a token. The credentials are sent in the form body if `in_form` is true, and otherwise
+/// in a header. They are already URL-encoded in `request`.
 async fn request_token(request: &TokenRequest, in_form: bool) -> Result<Grant, TokenError> {
     let (Ok(url), Ok(address)) = (request.url.parse::<Uri>(), request.address.parse()) else {
         return Err(TokenError::Url);

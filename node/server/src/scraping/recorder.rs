@@ -17,11 +17,13 @@ use super::{ingress, reports, traffic};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) struct Recorder {
+    /// The client that reads the Ingress proxy's traffic counters.
     pub ingress: ingress::Proxy,
+    /// The changes in load that wait to be reported to the leader.
     pub reports: reports::Reports,
-    /// Samples the traffic of a namespace separately after its load has risen sharply.
+    /// Takes an extra sample of a namespace's traffic when that traffic has risen sharply.
     pub(super) rises: traffic::Rises,
-    /// When the proxy was last sampled, and the namespaces that it had then.
+    /// When the proxy was last sampled, and the namespaces that the proxy served then.
     last_proxy_sample: Mutex<(Option<Instant>, BTreeSet<String>)>,
     began: Instant,
     /// The recent samples of every series.
@@ -45,6 +47,8 @@ impl Recorder {
         }
     }
 
+    /// Returns the series that the leader requests, and remembers the endpoints that it wants
+    /// scraped.
     pub async fn series(&self, request: &SeriesRequest) -> Answer {
         self.sample_proxy(ingress::MAX_SAMPLE_AGE).await;
         *self.last_request.lock() = Some(Instant::now());
@@ -52,6 +56,7 @@ impl Recorder {
         self.windows.lock().answer(request, self.now())
     }
 
+    /// Samples the proxy's traffic, unless the last sample is younger than `max_age`.
     pub(super) async fn sample_proxy(&self, max_age: Duration) {
         {
             let last = &mut self.last_proxy_sample.lock().0;
@@ -82,7 +87,8 @@ impl Recorder {
         }
     }
 
-    /// Drops the samples of former targets, and of namespaces that the proxy no longer serves.
+    /// Drops the samples of endpoints that are no longer scrape targets, and of namespaces that the
+    /// proxy no longer serves.
     pub(super) fn prune(&self, is_target: impl Fn(&str) -> bool) {
         let is_proxied = |namespace: &str| {
             self.last_proxy_sample.lock().1.contains(namespace) || self.rises.is_recent(namespace)
@@ -98,6 +104,7 @@ impl Recorder {
         );
     }
 
+    /// Whether the leader has requested samples recently, so that scraping should continue.
     pub(super) fn is_wanted(&self) -> bool {
         self.last_request
             .lock()

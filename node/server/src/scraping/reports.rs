@@ -1,5 +1,6 @@
-//! Buffers changes in load until the control plane's leader collects them with a long poll, for
-//! autoscaling (ADR 62). Load is not watched while no leader polls.
+//! Buffers this node's changes in load, such as a rise in a pod's CPU usage, until the control
+//! plane's leader collects them with a long poll. The leader uses them for autoscaling (ADR 62).
+//! The node does not monitor load while no leader polls.
 //!
 //! The lists `pods` and `objects` of [`Changes`] are events, and are delivered once. The lists
 //! `in_use` (Services with recent requests) and `busy` (pods with open requests) are the current
@@ -13,7 +14,8 @@ use caravel_scrape::changes::{Changes, LONGEST_POLL, MAX_ITEMS, Poll};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// Load is watched for this long after the last poll began, which is longer than a leader election.
+/// The node monitors load for this long after the last poll began. A leader election takes less
+/// time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -26,12 +28,12 @@ pub(crate) struct Reports {
 struct Pending {
     changes: Changes,
     has_changes: bool,
-    /// The sequence number of the newest poll. Only that one gets the changes, since an older one
-    /// may belong to a dead leader.
+    /// The sequence number of the newest poll. Only the newest poll gets the changes, since an
+    /// older poll may belong to a dead leader.
     poll: u64,
 }
 
-/// What the last poll asked for: until when to watch load, and the UIDs of the pods to watch.
+/// The last poll's request: until when to monitor load, and the UIDs of the pods to monitor.
 #[derive(Default)]
 struct Interest {
     until: Option<Instant>,
@@ -39,8 +41,8 @@ struct Interest {
 }
 
 impl Reports {
-    /// Serves a poll. It returns when there are changes or its time is up, and at once for a
-    /// leader's first poll.
+    /// Serves a poll. Returns when there are changes, when the poll's wait expires, or when a newer
+    /// poll arrives. A leader's first poll returns at once.
     pub async fn poll(&self, poll: Poll) -> Changes {
         self.interest.send_replace(Interest {
             until: Some(Instant::now() + IDLE_TIMEOUT),
@@ -69,6 +71,7 @@ impl Reports {
                 pending.changes.busy.clone_from(&changes.busy);
                 pending.has_changes = false;
             }
+            // Other polls need not be woken.
             false
         });
         changes

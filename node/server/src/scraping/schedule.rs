@@ -1,4 +1,5 @@
-//! Decides when each target is scraped next.
+//! Decides when each *target*, a pod's metrics endpoint, is scraped next. A target is *failing*
+//! after two consecutive failed scrapes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,7 @@ const PERIOD: Duration = Duration::from_secs(15);
 /// How many of the node's eight concurrent scrapes one namespace may use, so that its slow pods do
 /// not starve other namespaces.
 const MAX_PER_NAMESPACE: usize = 6;
-/// How many of a namespace's concurrent scrapes may be of failing targets.
+/// How many of a namespace's concurrent scrapes may go to failing targets.
 const MAX_FAILING_PER_NAMESPACE: usize = 4;
 
 #[derive(Debug, Default)]
@@ -51,7 +52,7 @@ impl Schedule {
     }
 
     fn start_next(&mut self, now: Instant) -> Option<String> {
-        // For each namespace: the number of running scrapes, and how many of them are of failing
+        // For each namespace: the number of running scrapes, and how many of them go to failing
         // targets.
         let mut running: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
         for entry in self.0.values().filter(|entry| entry.is_running) {
@@ -95,6 +96,7 @@ mod tests {
         pods.iter().map(|pod| (pod, "one"))
     }
 
+    /// The slow pods of one namespace do not keep another namespace's pod from being scraped.
     #[test]
     fn slow_pods_of_one_namespace_leave_room() {
         let (mut schedule, now) = (Schedule::default(), Instant::now());
@@ -127,7 +129,7 @@ mod tests {
         assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(30)), ["a", "b"]);
         assert!(
             !schedule.done("b", Some("refused"), at(35)),
-            "reported a moment ago"
+            "the same error was reported recently"
         );
         // A target that is removed and added again is due at once.
         schedule.due(in_one_namespace(&pods[..1]), 9, at(86));

@@ -1,9 +1,11 @@
-//! Scrapes the metrics endpoints of this node's pods every 15 seconds, and reports failures as events of the pod.
+//! Scrapes the metrics endpoints of this node's pods every 15 seconds, and reports each failure as
+//! an Event on the pod. The [`Recorder`] stores the samples until the leader requests them.
 //!
-//! Each scrape is limited in bytes, series and time, so a slow or broken pod does not affect the others.
+//! Each scrape is limited in bytes, series and time, so a slow or broken pod does not affect other
+//! pods.
 //!
-//! A *target* is an endpoint that a pod's `prometheus.io` annotations or a *monitor* (a
-//! ServiceMonitor or PodMonitor) select. A *page* is the body of its response.
+//! A *target* is an endpoint to scrape. It is selected by a pod's `prometheus.io` annotations, or
+//! by a *monitor* (a ServiceMonitor or PodMonitor). A *page* is the body of a target's response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,8 +33,8 @@ use super::schedule::Schedule;
 const MAX_CONCURRENT: usize = 8;
 /// How often the schedule is checked for targets that are due.
 const TICK: Duration = Duration::from_secs(1);
-/// The time limit for applying a monitor's relabeling rules to a page. Other pages need none,
-/// because their size bounds the work.
+/// The time limit for applying a monitor's relabeling rules to a page. A page without a monitor
+/// needs no time limit, because its size bounds the work.
 const RELABEL_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
@@ -59,8 +61,11 @@ pub(crate) struct Scraper {
 /// A metrics endpoint to scrape.
 #[derive(Clone)]
 struct ScrapeJob {
+    /// The pod, with the node's knowledge of it, such as its IP address.
     view: Arc<PodView>,
+    /// The endpoint, or why the pod's annotations are invalid.
     target: Result<Target, Refusal>,
+    /// The monitor's settings, or `None` if annotations select the target.
     monitored: Option<Arc<Monitored>>,
 }
 
@@ -75,6 +80,7 @@ impl Scraper {
         let recorder = &self.recorder;
         let mut schedule = Schedule::default();
         let mut running = JoinSet::new();
+        // The cached OAuth 2.0 token of each target.
         let mut tokens: BTreeMap<String, Arc<Token>> = BTreeMap::new();
         loop {
             tokio::select! {
@@ -85,7 +91,10 @@ impl Scraper {
                 }
                 () = tokio::time::sleep(TICK) => {}
             }
+            // The supervisor reports this loop as stalled if the guard is held for too long.
             let _round = caravel_supervisor::busy();
+            // Scrape only while the leader keeps requesting samples. The node's Ingress proxy is
+            // sampled then too.
             let targets = if recorder.is_wanted() {
                 recorder.sample_proxy(ingress::PERIOD).await;
                 targets(self.pods.list(), &recorder.monitored.lock())
@@ -143,6 +152,7 @@ impl Scraper {
             pod: pod.metadata.name().to_owned(),
             services: caravel_host::blocking(|| services(&self.services.state(), pod)),
         };
+        // The values of the labels that identify the pod in each series.
         let owner = [
             source.namespace.clone(),
             self.node.clone(),
@@ -166,7 +176,8 @@ impl Scraper {
     }
 }
 
-/// Lists the targets by pod and URL. A target that both annotations and a monitor select is scraped once, or sums would double.
+/// Lists the targets by pod and URL. A target that both annotations and a monitor select is
+/// scraped only once, because sums would otherwise count its series twice.
 fn targets(pods: Vec<Arc<PodView>>, monitored: &[Arc<Monitored>]) -> BTreeMap<String, ScrapeJob> {
     let mut targets = BTreeMap::new();
     for view in pods {

@@ -1,8 +1,9 @@
 //! Forwards the Ingress proxy's load reports to the autoscaler on the control plane's leader, and
 //! measures the traffic of the Services whose load has risen sharply (ADR 62).
 //!
-//! A *measurement* is two samples of a namespace's counters, `MEASURED_TICKS` apart. It gives the
-//! leader a current rate without waiting for the next scrape.
+//! A *measurement* is two samples of a namespace's counters, taken `TICK * MEASURED_TICKS` apart.
+//! It gives the leader a current rate without waiting for the next scrape. `Reports` collects the
+//! changes in load until the leader polls for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,8 +23,8 @@ use super::reports::Reports;
 const READ_DELAY: Duration = Duration::from_millis(5);
 /// The delay between two reads while no proxy is running.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The minimum time from the end of a namespace's measurement to its next sample. It bounds the
-/// number of samples, and a rate over a shorter time would be noise.
+/// The minimum time from the end of a namespace's measurement to that namespace's next sample. The
+/// interval limits the number of samples. Besides, a rate over a shorter time would be noise.
 const MIN_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The Services whose load has risen and that wait for a measurement.
@@ -36,7 +37,8 @@ pub(crate) struct Rises {
 }
 
 impl Rises {
-    /// Whether the namespace is being measured, or was within `MIN_INTERVAL`.
+    /// Whether the namespace is being measured, or its measurement ended less than `MIN_INTERVAL`
+    /// ago.
     pub fn is_recent(&self, namespace: &str) -> bool {
         let measured = self.measured.lock();
         let end = |began: &Instant| *began + TICK * MEASURED_TICKS + MIN_INTERVAL;
@@ -46,7 +48,10 @@ impl Rises {
     /// Forwards the proxy's reports, and queues the Services whose load has risen. Never returns.
     pub async fn forward_reports(&self, proxy: &Proxy, reports: &Reports) {
         loop {
-            reports.wait_for_interest(false).await;
+            // Read the proxy only while a leader is polling, even if that leader has selected no
+            // pods.
+            let needs_pods = false;
+            reports.wait_for_interest(needs_pods).await;
             let load = proxy.load().await;
             let pause = if load.is_some() {
                 READ_DELAY
@@ -112,6 +117,7 @@ impl Rises {
             };
             let objects = BTreeSet::from_iter(traffic.iter().filter(has_risen).flat_map(objects));
             record(traffic);
+            // Tell the leader which objects have new samples.
             reports.add(|changes| changes.objects.extend(objects));
         }
     }

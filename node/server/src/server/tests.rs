@@ -1,5 +1,5 @@
-//! Tests the health, resource metrics and volume endpoints without a socket, over a fake runtime
-//! and machine. A *component* is a named, supervised task of the daemon, and has its own health
+//! Tests the health, metrics and volume endpoints of the kubelet API, with a fake runtime and
+//! machine. A *component* is a named, supervised task of the daemon, and has its own health
 //! check.
 
 use std::io;
@@ -20,8 +20,8 @@ use crate::auth::attributes::Attributes;
 
 const API_SERVER: &str = "system:kube-apiserver";
 
-/// A fake of TokenReviews and SubjectAccessReviews, in which a token is its user's name. The user
-/// "scraper" may read metrics and health, and the review of "broken" fails.
+/// A fake of TokenReviews and SubjectAccessReviews, in which each token equals its user's name. The
+/// user "scraper" may read metrics and health. Reviewing the token "broken" returns an error.
 struct Reviews;
 
 #[async_trait]
@@ -55,6 +55,7 @@ impl MachineInfo for FakeMachine {
         Machine::default()
     }
 
+    /// The available and the total bytes.
     fn memory(&self) -> Option<(i64, i64)> {
         Some((300, 1000))
     }
@@ -103,8 +104,8 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     /// Starts two components: `pods`, which stands for the kubelet's sync loop, and `extra`, which
-    /// does not count towards readiness. Those named in `failing` have failed, and wait for their
-    /// restart.
+    /// does not count towards readiness. The components in `failing` have failed, and wait for
+    /// their restart.
     pub async fn start(failing: &[&str]) -> Self {
         let component = |name| {
             Component::restarting(name, failing.contains(&name), |fails| async move {
@@ -255,6 +256,7 @@ async fn components_are_listed_for_authorized_users_and_in_metrics() {
         fixture.send("scraper", "GET", "/debug/warnings").await
     );
 
+    // This request runs the health checks, whose results the SLI metrics report.
     fixture.get("/healthz").await;
     for (path, expected) in [
         ("/metrics/slis", r#"{name="extra",type="healthz"} 0"#),

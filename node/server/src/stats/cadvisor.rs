@@ -1,7 +1,7 @@
 //! `/metrics/cadvisor`: the counters of containers, pods, the cgroups above them and the machine, with cAdvisor's names and labels.
 //!
-//! The label `id` is the cgroup's path. As upstream, only a container's series have the labels
-//! `container`, `image` and `name`, so a sum must filter on them to avoid counting twice.
+//! The label `id` is the cgroup's path. As upstream, a pod's series include its containers' usage,
+//! and have an empty label `container`. A sum must filter on that label to avoid counting twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -28,6 +28,8 @@ use crate::state::State;
 const FAMILIES: &str = include_str!("cadvisor.tsv");
 
 pub(crate) async fn serve(state: &State) -> Response<Body> {
+    // Read all of the pods' statistics, but wait at most `MAX_WAIT` for the sizes of writable
+    // layers.
     let pods = pods(
         state,
         StatsScope::Everything(tokio::time::Instant::now() + MAX_WAIT),
@@ -121,18 +123,22 @@ impl<'a> Exposition<'a> {
 
     fn node(&mut self) {
         let node = self.node;
+        // Report the cgroups of the node daemon, of all pods and the QoS classes, and of the whole
+        // machine.
         for group in node.daemon.iter().chain(&node.classes).chain([&node.root]) {
             self.select(&group.stats.cgroup, None, [""; 3]);
             self.group(&group.stats, &group.details, node.at);
         }
+        // The machine's root cgroup is still selected, so it gets the following samples.
         self.put(
             "start_time_seconds",
             booted().unwrap_or_default().as_second(),
         );
         self.network(&node.network);
-        let own = node.node_fs.iter().chain(&node.image_fs);
+        // The two file systems may be the same device, which is then reported once.
+        let file_systems = node.node_fs.iter().chain(&node.image_fs);
         for file_system in
-            BTreeMap::from_iter(own.map(|found| (&found.device, found))).into_values()
+            BTreeMap::from_iter(file_systems.map(|found| (&found.device, found))).into_values()
         {
             self.file_system(file_system, file_system.space.bytes.used);
         }
@@ -212,8 +218,8 @@ impl<'a> Exposition<'a> {
         {
             self.put("start_time_seconds", started.0.as_second());
         }
-        // Dashboards filter network series by `image!=""`, because with the kubelet those series
-        // have the pause container's image. So give them a placeholder image.
+        // Dashboards filter network series by `image!=""`, because upstream's network series have
+        // the pause container's image. So these series get the placeholder image `sandbox`.
         self.select(&pod.stats.cgroup, Some(pod), ["", "sandbox", &pod.view.uid]);
         self.network(&pod.network);
         for container in &pod.containers {
@@ -246,11 +252,11 @@ impl<'a> Exposition<'a> {
         let Some(file_system) = &self.node.image_fs else {
             return;
         };
-        if let Some(written) = container.written {
-            self.file_system(file_system, written.bytes);
+        if let Some(writable_layer) = container.written {
+            self.file_system(file_system, writable_layer.bytes);
         }
-        // The kernel lists a device only after the container's first I/O on it. Report zeros until
-        // then.
+        // The kernel lists a device only after the container's first I/O on that device. Report
+        // zeros until then.
         if container.details.io.is_empty() {
             self.io(&file_system.device, &DeviceIo::default());
         }

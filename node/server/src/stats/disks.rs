@@ -1,4 +1,8 @@
 //! Measures the pods' disk usage: writable layers, logs and volumes.
+//!
+//! Measuring a directory tree is a slow *walk*, so `state.walks` caches the results. A `Written` is
+//! the bytes and inodes of a tree. A `VolumeUsage` has bytes and then inodes, each as
+//! `[total, available, used]`. A `PodView` is the node's state of one pod.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -52,8 +56,8 @@ pub(crate) fn tree_usage(space: &Space, used: Written) -> VolumeUsage {
         .map(|(amounts, used)| Some([amounts.total, amounts.available, used]))
 }
 
-/// Returns the size of a directory tree. If measuring it takes past `deadline`, this returns the
-/// last known size.
+/// Returns the size of a directory tree. If the walk is not done by `deadline`, returns the last
+/// known size.
 pub(crate) async fn tree_size(
     state: &State,
     directory: &Path,
@@ -113,6 +117,7 @@ pub(crate) async fn log_metrics(state: &State) -> String {
         return samples;
     }
     let mut header = String::new();
+    // This writes the metric's HELP and TYPE lines.
     family(&mut header, NAME, "gauge", "Bytes of a container's logs.");
     header + &samples
 }
@@ -126,7 +131,7 @@ pub(crate) struct VolumeStats {
 }
 
 /// Measures the pod's volumes. `claims` has the usage of PersistentVolumeClaims, by mount path. As
-/// upstream, a `hostPath` or inline NFS volume has no statistics.
+/// in upstream, a `hostPath` or inline NFS volume has no statistics.
 pub(crate) async fn volumes(
     state: &State,
     view: &PodView,
@@ -157,14 +162,15 @@ pub(crate) async fn volumes(
                 .copied()
                 .or_else(|| state.pods.volume_usage(path))
         };
-        let on_disk = volume
+        // Only an `emptyDir` on disk and a ConfigMap volume count as ephemeral storage.
+        let is_empty_dir_on_disk = volume
             .empty_dir
             .as_ref()
             .map(|source| source.medium.as_deref().is_none_or(str::is_empty));
         all.extend(usage.map(|usage| VolumeStats {
             name: volume.name.clone(),
             claim: claim_of(&view.pod.metadata, volume).map(|claim| claim.to_string()),
-            is_ephemeral: on_disk.unwrap_or(volume.config_map.is_some()),
+            is_ephemeral: is_empty_dir_on_disk.unwrap_or(volume.config_map.is_some()),
             usage,
         }));
     }

@@ -18,14 +18,14 @@ pub struct NetworkStats {
 /// The limit on reported interfaces. It is needed because a privileged pod can create any number of
 /// interfaces.
 const MAX_INTERFACES: usize = 64;
-/// The name prefixes of the host ends of containers' veth pairs, where `cv` is Caravel's, and of
-/// Docker's bridge. They are omitted, as is loopback.
+/// Interfaces with these name prefixes are not reported, and neither is loopback. `cv` (Caravel's
+/// prefix) and `veth` are the host ends of containers' veth pairs. `docker` is Docker's bridge.
 const IGNORED: [&str; 3] = ["cv", "veth", "docker"];
 
 /// The counters by interface name.
 pub type Interfaces = BTreeMap<String, NetworkStats>;
 
-/// The interfaces in a process's network namespace; none if it has exited.
+/// Returns the interfaces in a process's network namespace, or none if the process has exited.
 pub fn of_process(pid: impl std::fmt::Display) -> Interfaces {
     let dev = std::fs::read(format!("/proc/{pid}/net/dev")).unwrap_or_default();
     parse(&String::from_utf8_lossy(&dev))
@@ -37,6 +37,7 @@ pub(crate) fn default_interface() -> Option<String> {
     routes.lines().find_map(|line| {
         let mut fields = line.split_whitespace();
         let name = fields.next()?;
+        // The second column is the route's destination, in hexadecimal.
         (fields.next()? == "00000000").then(|| name.to_owned())
     })
 }

@@ -14,7 +14,9 @@ use super::network_use::{self, Interfaces};
 use super::usage::{MachineStats, machine};
 use crate::state::State;
 
+/// The unit of the CPU times in `/proc/stat`.
 const TICK_NANOS: u64 = 10_000_000;
+/// The bytes in a sector of `/proc/diskstats`.
 const SECTOR: u64 = 512;
 
 #[derive(Debug, Default)]
@@ -28,7 +30,7 @@ pub(crate) struct NodeStats {
     pub at: Timestamp,
     /// The machine, as the cgroup `/`.
     pub root: GroupStats,
-    /// The daemon with its shims, unless it runs in the root cgroup.
+    /// The cgroup of the node daemon and its container shims. `None` if that is the root cgroup.
     pub daemon: Option<GroupStats>,
     /// The cgroup of all pods, followed by those of the QoS classes Burstable and BestEffort.
     pub classes: [GroupStats; 3],
@@ -42,7 +44,7 @@ pub(crate) struct NodeStats {
 pub(crate) async fn read(state: &State) -> NodeStats {
     let machine = machine(state);
     let paths = &state.paths;
-    let (disk, data, parent) = (
+    let (kubelet_dir, data_dir, cgroup_parent) = (
         paths.kubelet.clone(),
         paths.data.clone(),
         paths.cgroup_parent.clone(),
@@ -58,15 +60,18 @@ pub(crate) async fn read(state: &State) -> NodeStats {
             at: machine.at,
             root: root(&machine, &disks),
             daemon: own_group(&text("/proc/self/cgroup")).map(group),
+            // Guaranteed pods have no cgroup for their class, so `Qos::Guaranteed` gives the
+            // cgroup of all pods.
             classes: [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort]
-                .map(|class| group(&qos_group(&parent, class))),
+                .map(|class| group(&qos_group(&cgroup_parent, class))),
             network: network_use::of_process("self"),
-            node_fs: FileSystem::of(&disk),
-            image_fs: FileSystem::of(&data),
+            node_fs: FileSystem::of(&kubelet_dir),
+            image_fs: FileSystem::of(&data_dir),
             disks,
         }
     })
     .await;
+    // Record each CPU counter as a sample, from which the cgroup's CPU rate is computed.
     for group in node.daemon.iter().chain(&node.classes) {
         state.rates.rate(
             &group.stats.cgroup,
@@ -93,7 +98,7 @@ fn value(text: &str, key: &str) -> u64 {
     found.unwrap_or(0)
 }
 
-/// The number of threads on the machine, and its limit.
+/// The number of threads on the machine, and the kernel's limit on that number.
 fn tasks() -> (u64, Option<u64>) {
     let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let limit = limits
@@ -101,6 +106,7 @@ fn tasks() -> (u64, Option<u64>) {
         .flat_map(|path| text(path).trim().parse().ok())
         .min();
     let load = text("/proc/loadavg");
+    // The line looks like `0.20 0.18 0.12 1/80 11206`, where 80 is the number of threads.
     let count = load
         .split(['/', ' '])
         .nth(4)
@@ -117,6 +123,7 @@ fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) ->
         text("/proc/stat"),
     );
     let bytes = |key| value(&memory, key) * 1024;
+    // The first line is `cpu <user> <nice> ...`. Both of these count as user time.
     let ticks: Vec<u64> = times
         .split_whitespace()
         .skip(1)

@@ -13,7 +13,7 @@ pub(crate) struct OpenFiles {
     pub limit: Option<u64>,
 }
 
-/// Counts the descriptors of `processes`. Blocks.
+/// Counts the descriptors of `processes`. This does blocking I/O.
 pub(crate) fn of(processes: &[i32]) -> OpenFiles {
     let limits = processes
         .first()

@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The shortest interval between two samples. A rate over a shorter one would be noise, so the
-/// previous rate is repeated.
+/// The shortest interval between two samples. A rate over a shorter interval would be noise, so a
+/// sample that comes sooner is ignored.
 const WINDOW: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
@@ -20,7 +20,8 @@ struct Sample {
 }
 
 impl Rates {
-    /// Drops the samples of pods and containers that are not in `known`.
+    /// Drops the samples of pods and containers that are not in `known`. The samples of the machine
+    /// (the empty ID) and of other cgroups (paths) are kept.
     pub fn retain(&self, known: &BTreeSet<&str>) {
         let mut samples = self.0.lock();
         samples.retain(|id, _| id.is_empty() || id.starts_with('/') || known.contains(id.as_str()));
@@ -61,9 +62,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates() {
+    fn a_rate_is_derived_from_samples_that_are_far_enough_apart() {
         let rates = Rates::default();
         let start = Instant::now();
+        // Each sample has its time in seconds, the counter in CPU seconds, and the expected rate in
+        // nanocores.
         for (seconds, cpu, rate) in [
             (0, 1, None),
             (1, 2, None),

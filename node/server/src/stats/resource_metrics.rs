@@ -1,6 +1,6 @@
 //! `/metrics/resource`: CPU and memory usage for the `metrics.k8s.io` API and for Prometheus, under
 //! upstream's names (`pkg/kubelet/metrics/collectors`). Each sample has the timestamp at which it
-//! was read, since rates depend on it.
+//! was read, because scrapers compute rates from the timestamps.
 
 use std::fmt::{Display, Write};
 
@@ -137,7 +137,7 @@ mod tests {
     use caravel_runtime::Stats;
 
     #[test]
-    fn samples_carry_their_time() {
+    fn samples_have_timestamps() {
         let at = |millis| Timestamp::from_millisecond(millis).unwrap();
         let pod = serde_json::json!({"metadata": {"namespace": "a", "name": "p"}});
         let view = caravel_node_state::pods::PodView {

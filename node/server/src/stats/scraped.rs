@@ -9,8 +9,8 @@ use prost::Message;
 use crate::message::{Body, RequestBody, respond, text};
 use crate::state::State;
 
-/// The size limit of a request, in bytes. It is enough for two thousand metric names and the
-/// selectors of the rules that define custom metrics.
+/// The size limit of a request, in bytes. It is enough for two thousand metric names, together with
+/// the selectors of the rules that define custom metrics.
 const MAX_REQUEST: usize = 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]

@@ -40,7 +40,10 @@ const OTHER_RESOURCES: [&str; 10] = [
 struct Summary<'a> {
     state: &'a State,
     node: NodeStats,
+    /// The usage of the mounted PersistentVolumeClaims, by mount path.
     claims: BTreeMap<PathBuf, VolumeUsage>,
+    /// After this time, the last known size of a directory is used instead of waiting for a new
+    /// measurement.
     deadline: Instant,
 }
 
@@ -85,6 +88,7 @@ impl Summary<'_> {
         };
         let mut containers =
             Vec::from_iter(node.daemon.iter().map(|daemon| system("kubelet", daemon)));
+        // `classes[0]` is the cgroup that contains all pods.
         containers.push(system("pods", &node.classes[0]));
         let store = self.state.paths.data.join("image-store");
         let images = disks::tree_size(self.state, &store, self.deadline).await;
@@ -124,6 +128,7 @@ impl Summary<'_> {
         let mut containers = Vec::new();
         for container in &pod.containers {
             let logs = disks::logs(self.state, view, &container.name, self.deadline).await;
+            // `written` is the size of the container's writable layer.
             for used in logs.iter().chain(&container.written) {
                 add(used.bytes, used.inodes);
             }
@@ -185,8 +190,9 @@ impl Summary<'_> {
         object
     }
 
-    /// Builds the fields that all cgroups have. `id` is the key of the cgroup's CPU rate, and is
-    /// empty for the whole machine. The rate is absent until there are two samples.
+    /// Builds the fields that all cgroups have. `id` is the key under which `state.rates` has the
+    /// cgroup's CPU rate, and is empty for the whole machine. The rate is absent until the cgroup
+    /// has been sampled twice.
     fn group(&self, id: &str, stats: &Stats, details: &Details, at: Timestamp) -> Value {
         let time = time(at);
         json!({

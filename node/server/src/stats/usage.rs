@@ -74,6 +74,7 @@ pub(crate) async fn pods(state: &State, scope: StatsScope) -> Vec<PodStats> {
     let StatsScope::Everything(deadline) = scope else {
         return list;
     };
+    // Forget the cached directory sizes that were not requested recently.
     state.walks.prune();
     list.retain(|pod| !pod.stats.cgroup.is_empty());
     for pod in &mut list {
@@ -98,6 +99,7 @@ fn read_details(hierarchy: &Hierarchy, pod: &mut PodStats) {
         container.details = details::read(hierarchy, &container.stats.cgroup);
         container.files = open_files::of(&container.details.processes);
     }
+    // Any process of the pod shows the counters of the pod's network namespace.
     let process = pod.containers.iter().find_map(|container| container.pid);
     if let Some(pid) = process.filter(|_| pod.view.netns.is_some()) {
         pod.network = network_use::of_process(pid);
@@ -150,7 +152,7 @@ pub(crate) fn machine(state: &State) -> MachineStats {
         memory_total: total.try_into().unwrap_or(0),
         memory_available: available.try_into().unwrap_or(0),
     };
-    // The empty ID stands for the whole machine.
+    // Record a sample for the CPU usage rate. The empty ID stands for the whole machine.
     state.rates.rate("", machine.cpu_nanos, Instant::now());
     machine
 }
@@ -162,6 +164,7 @@ pub(crate) fn booted() -> Option<Timestamp> {
     Timestamp::from_second(line.trim().parse().ok()?).ok()
 }
 
+/// Records a CPU sample for each pod and container, and forgets those that no longer exist.
 fn update_rates(rates: &Rates, pods: &[PodStats]) {
     let now = Instant::now();
     let containers = pods.iter().flat_map(|pod| &pod.containers);

@@ -35,20 +35,22 @@ pub(crate) async fn metrics(state: &State) -> String {
     render(&Vec::from_iter(BTreeMap::from_iter(usages)))
 }
 
-/// Measures the claims of all pods, by mount path. A volume that does not respond in time is
-/// omitted.
+/// Returns the usage of every pod's PersistentVolumeClaims, by mount path. A volume that does not
+/// respond in time is omitted.
 pub(crate) async fn of_claims(state: &State) -> BTreeMap<PathBuf, VolumeUsage> {
+    // Only one request measures at a time. A second would skip the volumes that the first is
+    // measuring.
     let _guard = state.measuring_claims.lock().await;
     let pods = &state.pods;
     let paths = BTreeSet::from_iter(claims(pods).into_iter().map(|(_, path)| path));
-    let each = paths.into_iter().map(|path| async move {
+    let measurements = paths.into_iter().map(|path| async move {
         let usage = match pods.volume_usage(&path) {
             Some(reported) => reported,
             None => measure(path.clone()).await?,
         };
         Some((path, usage))
     });
-    futures::future::join_all(each)
+    futures::future::join_all(measurements)
         .await
         .into_iter()
         .flatten()
@@ -59,6 +61,7 @@ pub(crate) async fn of_claims(state: &State) -> BTreeMap<PathBuf, VolumeUsage> {
 /// uses it.
 fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
     let mut found = Vec::new();
+    // A `cleaned` pod has already released its volumes.
     for view in pods.list().into_iter().filter(|view| !view.cleaned) {
         let namespace = view.pod.metadata.namespace();
         for volume in view
@@ -80,6 +83,7 @@ fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
 
 /// Returns `None` for a block device, and for a volume that does not respond.
 async fn measure(path: PathBuf) -> Option<VolumeUsage> {
+    // `detached` runs the blocking call on another thread, which a hung volume may never release.
     let measured = detached(Operation::Statistics, &path.clone(), move || {
         probe::space(&path, &KernelMounter)
     });

@@ -1,4 +1,4 @@
-//! Caches the sizes of directory trees. A *walk* measures one tree. A pod can make that take
+//! Caches the sizes of directory trees. A *walk* measures one tree. A pod can make a walk take
 //! arbitrarily long, so a request waits only until a deadline, and then uses the last known size.
 //!
 //! Each walk runs in its own task, which may outlive the request.
@@ -16,8 +16,8 @@ use tokio::time::Instant;
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
 /// A tree is walked at most once in this period.
 const PERIOD: Duration = Duration::from_secs(10);
-/// A tree's next walk also starts no sooner than this many times the duration of its last, which
-/// limits the time spent on a large tree.
+/// The time between the starts of two walks of a tree is also at least this many times the first
+/// walk's duration. This limits the time spent on a large tree.
 const COOLDOWN_FACTOR: u32 = 50;
 /// A size is dropped if it has not been requested for this long.
 const TTL: Duration = Duration::from_secs(600);
@@ -38,6 +38,7 @@ impl Default for Walks {
 }
 
 struct Entry {
+    /// The tree's bytes and inodes, from the last walk.
     size: Option<Written>,
     /// When the next walk is due, or `None` during a walk.
     due: Option<Instant>,
@@ -69,6 +70,7 @@ impl Walks {
             };
             let entry = entries.entry(key.to_owned()).or_insert(new);
             entry.requested = now;
+            // Return the cached size if no walk is due, or if one is already running.
             if entry.due.take_if(|due| *due <= now).is_none() {
                 return entry.size;
             }
@@ -105,6 +107,7 @@ mod tests {
             tokio::time::sleep(MAX_WAIT * 30).await;
             size.map(|size| size.bytes)
         };
+        // The first request times out. The later ones get the first walk's size and start no walk.
         assert_eq!(
             [size(1).await, size(2).await, size(3).await],
             [None, Some(1), Some(1)]

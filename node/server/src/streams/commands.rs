@@ -2,7 +2,7 @@
 //! container's main process.
 //!
 //! A session's task runs until the process exits or the client disconnects. The task that forwards
-//! terminal sizes exits with it.
+//! terminal sizes exits with the session's task.
 
 use std::sync::Arc;
 
@@ -125,7 +125,7 @@ fn open(
 }
 
 /// Negotiates the streaming protocol and starts the session, which keeps `held`, such as a permit,
-/// until it finishes.
+/// alive until the session finishes. `id` is the container's ID.
 pub fn upgrade<B>(
     runtime: Arc<dyn Runtime>,
     id: String,
@@ -182,6 +182,7 @@ fn failure(prefix: &str, error: &RuntimeError) -> Outcome {
     Outcome::Failed(format!("{prefix}{error}"))
 }
 
+/// Adapts the runtime's session to the streaming crate, which has its own `Size` type.
 fn process(session: Session, options: StreamOptions, attach: bool) -> Process {
     let Session {
         stdin,

@@ -1,7 +1,8 @@
 //! `CONNECT address:port`: a TCP connection to a pod of this node, for API servers that have no
 //! route to the pod network.
 //!
-//! Each connection has a task, which exits when both sides have closed it, or at the first error.
+//! Each connection has a task, which exits when both sides have closed the connection, or at the
+//! first error.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -39,16 +40,17 @@ pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Respo
             &format!("dial tcp {address}: {reason}"),
         )
     };
-    let mut pod =
+    let mut pod_stream =
         match tokio::time::timeout(DIAL_TIMEOUT, caravel_host::net::connect(address)).await {
-            Ok(Ok(pod)) => pod,
+            Ok(Ok(stream)) => stream,
+            // `go_message` words the error as Go would.
             Ok(Err(error)) => return failed(&go_message(&error)),
             Err(_) => return failed("i/o timeout"),
         };
-    let _ = pod.set_nodelay(true);
+    let _ = pod_stream.set_nodelay(true);
     caravel_host::spawn(async move {
         if let Ok(client) = hyper::upgrade::on(request).await {
-            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut pod).await;
+            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut pod_stream).await;
         }
     });
     text(StatusCode::OK, "")

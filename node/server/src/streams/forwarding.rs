@@ -1,5 +1,5 @@
-//! `/portForward`: forwards a client's connections to a pod's ports, by dialling inside its network
-//! namespace.
+//! `/portForward`: forwards a client's connections to a pod's ports, by connecting from inside the
+//! pod's network namespace.
 //!
 //! Each session has a task, which exits when the client's connection closes.
 
@@ -36,8 +36,10 @@ pub(crate) async fn serve(
     upgrade(view.netns.clone(), name, &query.all("port"), request, ())
 }
 
-/// Negotiates the streaming protocol and starts the session, which keeps `held`, such as a permit,
-/// until it finishes. `name` identifies the pod in errors.
+/// Negotiates the streaming protocol and starts the session. `netns` is `None` for a pod on the
+/// host's network. `name` identifies the pod in errors, and `ports` are those in the request's
+/// query. `held` is any value, such as a permit, that must not be dropped until the session
+/// finishes.
 pub fn upgrade<B>(
     netns: Option<PathBuf>,
     name: String,

@@ -1,4 +1,7 @@
-//! Fetches from loopback servers that send valid and invalid responses.
+//! Tests scrape requests against loopback servers that send valid and invalid responses.
+//!
+//! `Monitored` holds the settings of a ServiceMonitor's or PodMonitor's endpoint. `Token` caches
+//! the OAuth 2 token of a target.
 
 use std::cell::RefCell;
 
@@ -29,8 +32,8 @@ impl Server {
         Self { listener, target }
     }
 
-    /// Fetches while `respond` maps each request to its response. A response that ends in `...` is
-    /// continued with endless data.
+    /// Scrapes this server, which answers each request with the text that `respond` returns. A
+    /// response that ends in `...` is continued with endless data.
     async fn fetch(
         &self,
         monitored: &Monitored,
@@ -67,6 +70,7 @@ async fn responses_are_read_or_rejected() {
     assert_eq!(fetched.content_type.as_deref(), Some("text/plain"));
     assert_eq!(&fetched.body[..], b"a 1\n");
     assert!(fetched.is_complete && !fetched.is_gzip);
+    // Without a length or chunks, a client cannot tell whether the body is complete.
     let unframed = "HTTP/1.0 200 OK\r\ncontent-encoding: gzip\r\n\r\nx";
     let fetched = fetch_from(&monitored, unframed).await.unwrap();
     assert!(!fetched.is_complete && fetched.is_gzip);
@@ -141,6 +145,8 @@ async fn a_token_is_cached_until_the_pod_rejects_it() {
         ..Monitored::default()
     };
     let issued = RefCell::new(String::new());
+    // Each row is one scrape. `valid_token` is the token that the server now issues and accepts.
+    // `issued_so_far` concatenates the tokens that it has issued.
     for (valid_token, succeeds, issued_so_far) in [
         ("a", true, "a"),
         ("a", true, "a"),
