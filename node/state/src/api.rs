@@ -14,11 +14,11 @@ pub use crate::connector::{Connector, Transport};
 use crate::metrics::{self, METRICS};
 
 const DEADLINE: Duration = Duration::from_secs(10);
-/// After a request has exceeded `DEADLINE`, requests get this deadline for the next `LONG_FOR`. The
-/// cause may be an admission webhook that hangs, in which case a write succeeds only after the
-/// server has timed out and ignored the webhook.
+/// After a request has exceeded `DEADLINE`, requests get this longer deadline for the duration
+/// `LONG_DEADLINE_PERIOD`. The cause may be an admission webhook that hangs, in which case a write
+/// succeeds only after the server has timed out and ignored the webhook.
 const LONG_DEADLINE: Duration = Duration::from_secs(65);
-const LONG_FOR: Duration = Duration::from_secs(300);
+const LONG_DEADLINE_PERIOD: Duration = Duration::from_secs(300);
 /// The minimum time between two attempts to connect.
 const RECONNECT: Duration = Duration::from_secs(2);
 
@@ -71,7 +71,7 @@ impl Api {
         request: impl Future<Output = kube::Result<T>>,
     ) -> kube::Result<T> {
         let last_slow = *self.0.last_slow.read();
-        let deadline = match last_slow.is_some_and(|at| at.elapsed() < LONG_FOR) {
+        let deadline = match last_slow.is_some_and(|at| at.elapsed() < LONG_DEADLINE_PERIOD) {
             true => LONG_DEADLINE,
             false => DEADLINE,
         };
@@ -128,10 +128,12 @@ impl Api {
         }
     }
 
-    /// Decides whether the caller should keep polling a watcher after an error, which resumes the
-    /// watch from its last resource version. Returns true if the connection failed or the server is
-    /// busy, and there is no other server to try. Otherwise it fails over if necessary and returns
-    /// false. The caller must then start a new watcher, which lists everything again.
+    /// Decides whether the caller should keep polling a watcher after an error. Polling again
+    /// resumes the watch from its last resource version.
+    ///
+    /// Returns true if the error is transient (a failed connection or a busy server) and there is
+    /// no other server to try. Otherwise this method fails over if necessary, and returns false.
+    /// The caller must then start a new watcher, which lists everything again.
     pub async fn resumes(&self, error: &watcher::Error) -> bool {
         if !self.0.connector.has_several_servers() && is_transient(error) {
             return true;
@@ -154,7 +156,8 @@ impl Api {
         }
     }
 
-    /// Replaces the client, so that later requests use new connections. Open watches keep their old ones.
+    /// Replaces the client, so that later requests use new connections. Open watches keep their old
+    /// connections.
     pub async fn reconnect(&self) {
         let mut last_reconnect = self.0.last_reconnect.lock().await;
         if last_reconnect.is_some_and(|at| at.elapsed() < RECONNECT) {

@@ -1,4 +1,4 @@
-//! Tracks which objects a watch has changed in its store since the consumer last processed it.
+//! Tracks which objects in a reflector's store have changed since the store's consumer last asked.
 
 use std::collections::HashSet;
 
@@ -7,8 +7,8 @@ use kube::runtime::reflector::Lookup;
 use kube::runtime::watcher::Event;
 use parking_lot::Mutex;
 
-/// The most changed objects that are tracked by name. With more, it costs the consumer little more
-/// to compare all objects.
+/// The most changed objects that are tracked by name. Beyond this number, comparing all objects
+/// costs the consumer hardly more than looking up the changed ones.
 const MAX_NAMES: usize = 10_000;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -30,7 +30,8 @@ impl Changed {
 pub struct Changes(Mutex<Changed>);
 
 impl Changes {
-    /// Records a watch event. No change is missed if this is called after the store is updated, and `take` before the store is read.
+    /// Records a watch event. To miss no change, call `record` after updating the store, and call
+    /// `take` before reading the store.
     pub fn record<K: Lookup>(&self, event: &Event<K>) {
         let mut changed = self.0.lock();
         match (event, &mut *changed) {

@@ -16,7 +16,8 @@ impl Connectivity {
         }
     }
 
-    /// Whether the node is standalone: no API server has registered it since the daemon started, so it runs its static pods without one.
+    /// Whether the node is standalone: no API server has registered it since the daemon started, so
+    /// the node runs only its static pods.
     pub fn is_standalone(&self) -> bool {
         *self.standalone.borrow()
     }

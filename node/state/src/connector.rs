@@ -1,4 +1,4 @@
-//! The source of a node's API clients: the network, or a simulation.
+//! Creates a node's API clients, which connect over the network or to a simulated cluster.
 
 use async_trait::async_trait;
 use caravel_client::ConnectError;
@@ -8,8 +8,9 @@ use kube::Client;
 pub enum Transport {
     /// One HTTP/2 connection for all requests and watches.
     Multiplexed,
-    /// HTTP/1.1, where a request that times out closes its connection. The Lease uses this, so that it need not wait for an HTTP/2 ping to
-    /// detect a dead connection.
+    /// HTTP/1.1, where a request that times out closes its connection. The renewal of the node's
+    /// Lease uses this transport, so that it need not wait for an HTTP/2 ping to detect a dead
+    /// connection.
     Exclusive,
 }
 

@@ -39,7 +39,7 @@ pub struct QueuedEvent {
     kind: Kind,
     reason: String,
     message: String,
-    /// When it happened. It may be sent much later.
+    /// The time of the occurrence. The Event may be written to the API much later.
     at: jiff::Timestamp,
 }
 
@@ -100,6 +100,8 @@ impl Events {
         self.node(&node, Kind::Warning, reason, message);
     }
 
+    /// Emits an Event about a node. As with the kubelet, the reference has the node's name as its
+    /// UID.
     pub fn node(&self, node: &Node, kind: Kind, reason: &str, message: impl Into<String>) {
         let name = node.metadata.name.clone();
         let about = ObjectReference {

@@ -1,4 +1,5 @@
-//! Fills the stores of Services, EndpointSlices and Nodes from the node feed (ADR 87), or from watches if the server has no feed.
+//! Fills the node's stores (watch caches) of Services, EndpointSlices and Nodes from the node feed
+//! (ADR 87), or from watches if the server has no feed.
 //!
 //! The *node feed* is one stream from the API server that replaces those three watches. It delivers
 //! a snapshot and then *batches* of changes, which are applied to a *table* of all the objects. The
@@ -70,8 +71,8 @@ impl NodeFeed {
         Component::restarting("node-feed", self.clone(), Self::run)
     }
 
-    /// Returns the supervised task that runs the relays. It is auxiliary, which means that the node
-    /// stays Ready if it fails, because DNS and the proxy then watch the API themselves.
+    /// Returns the supervised task that runs the relays. The task is *auxiliary*: if it fails, the
+    /// node stays Ready, because the DNS server and the proxy then watch the API themselves.
     pub fn relay_component(&self, run_dir: &Path) -> Component {
         let relay = |directory: &str, kinds: &'static [Kind]| Relay {
             directory: run_dir.join(directory),
@@ -120,12 +121,13 @@ impl NodeFeed {
         }
     }
 
-    /// Follows the feed and updates the stores, until an error occurs that retrying will not fix. `table` is a snapshot to resume from,
-    /// which the stores do not have yet.
+    /// Follows the feed and updates the stores, until an error occurs that retrying will not fix.
+    /// `table`, if given, is a snapshot to resume from. The stores do not have that snapshot yet.
     async fn follow(&self, mut table: Option<Table>) -> FeedError {
         let mut follower = Follower::since(table.as_ref().map_or(0, |table| table.revision));
-        // The table that the stores have now. It differs from the server's `table` while `grace`
-        // keeps endpoints ready after an outage.
+        // The table that the stores have now. It can differ from the server's `table` for a short
+        // time after an outage, when `grace` keeps the last endpoints of a Service ready although
+        // the server has marked them as not ready.
         let mut stored = None;
         let mut grace = Grace::default();
         let mut outage = Outage::default();
@@ -135,6 +137,7 @@ impl NodeFeed {
                 Err(error) if error.is_refusal() || matches!(error, FeedError::Malformed) => {
                     return error;
                 }
+                // If the server works except for its feed, fall back to the watches.
                 Err(error) if outage.affects_only_feed(&self.api).await => return error,
                 Err(FeedError::Closed) => continue,
                 Err(error) => {

@@ -1,4 +1,5 @@
-//! Why this node is not Ready, and which resources it is short of. Each part of the daemon reports its own problem.
+//! Tracks why this node is not Ready, and which resources it is short of. Each part of the daemon
+//! reports its own problem.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
-//! Derives the node's *fitness* from its Lease renewals. Pure. Fitness decides which node announces
-//! a load balancer's address on the local network: a `Good` node takes the address from a `Poor`
-//! one, and a `Fair` node neither takes nor loses it.
+//! Derives the node's *fitness* from its Lease renewals, without any I/O. Fitness decides which
+//! node announces a load balancer's address on the local network. A `Good` node takes the address
+//! from a `Poor` node, and a `Fair` node neither takes nor loses the address.
 //!
-//! Nodes notice the start and the end of an API outage some seconds apart. So after each change, a node is `Fair` for `MARGIN` before it
-//! becomes `Poor` or `Good`. That keeps an outage that affects all nodes from moving addresses between them.
+//! Nodes notice the start and the end of an API outage some seconds apart. So when its renewals
+//! begin to fail or to succeed, a node is `Fair` for `MARGIN` before it becomes `Poor` or `Good`.
+//! An outage that affects all nodes therefore moves no addresses.
 
 use std::time::{Duration, Instant};
 
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fitness_changes_only_after_a_while() {
+    fn a_node_is_fair_for_a_while_before_it_becomes_poor_or_good() {
         use Fitness::{Fair, Good, Poor};
         let (start, mut heartbeat) = (Instant::now(), Heartbeat::default());
         // Each row has the time in seconds, whether the renewal succeeded, and the resulting

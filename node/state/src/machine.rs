@@ -1,7 +1,7 @@
 //! The machine's capacity, free resources, identity and name resolution.
 //!
-//! CPUs, memory and disks can be resized while the daemon runs, so they are read again for each report. A value that cannot be read is
-//! reported as empty, as the kubelet does.
+//! CPUs, memory and disks can be resized while the daemon runs, so they are read again for each
+//! report. As in the kubelet, a value that cannot be read is reported as empty.
 
 pub mod huge_pages;
 
@@ -66,6 +66,7 @@ impl MachineInfo for LocalMachine {
     }
 
     fn pods_working_set(&self, cgroup_parent: &str) -> u64 {
+        // The cgroup of the Guaranteed class is `kubepods`, which contains the other classes too.
         let all_pods = cgroup::qos_group(cgroup_parent, Qos::Guaranteed);
         cgroup::stats::read(&Hierarchy::detect(), &all_pods).memory_working_set
     }
@@ -151,6 +152,7 @@ impl Machine {
             swap: meminfo("SwapTotal:").unwrap_or_default(),
             memory: meminfo("MemTotal:").unwrap_or_default(),
             huge_pages: huge_pages::read(),
+            // Outside a user namespace, the map is `0 0 4294967295`.
             in_user_namespace: !text("/proc/self/uid_map")
                 .split_whitespace()
                 .all(|id| matches!(id, "0" | "4294967295")),
@@ -178,7 +180,8 @@ fn count_cpus(list: &str) -> Option<i64> {
     list.split(',').map(count).sum()
 }
 
-/// Sums user, nice, system and interrupt time in ticks of 10 ms. It omits idle, iowait and steal time; guest time is part of user time.
+/// Sums the user, nice, system and interrupt time from /proc/stat, in ticks of 10 ms. It omits
+/// idle, iowait and steal time; guest time is part of user time.
 fn busy_ticks(stat: &str) -> u64 {
     let Some(line) = stat.lines().find_map(|line| line.strip_prefix("cpu ")) else {
         return 0;

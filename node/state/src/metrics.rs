@@ -50,6 +50,7 @@ impl Metrics {
     fn new() -> Self {
         let counter = |name: &str, labels: &[&str], help: &str| {
             let counter = IntCounterVec::new(Opts::new(name, help), labels).expect(VALID);
+            // A series is exported only once it exists, so create it now, with the value 0.
             if labels.is_empty() {
                 counter.with_label_values(NO_LABELS);
             }
@@ -256,7 +257,8 @@ pub fn container_type(pod: &Pod, name: &str) -> &'static str {
     }
 }
 
-/// The name of the kubelet's volume plugin. All PersistentVolumeClaims share one name.
+/// The value of the label `volume_plugin`: the kubelet's name for the volume's type. All
+/// PersistentVolumeClaims share one name, whatever their storage.
 pub fn plugin(volume: &Volume) -> &'static str {
     let sources = [
         (volume.empty_dir.is_some(), "kubernetes.io/empty-dir"),

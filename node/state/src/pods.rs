@@ -1,4 +1,4 @@
-//! The node's pod table, which the components that serve logs, exec and statistics read.
+//! The node's pod table, which is read by the components that serve logs, exec and statistics.
 //!
 //! Each pod's *actor*, the task that runs it, publishes a [`PodView`] here. A view is an immutable
 //! snapshot, so a reader that holds one never blocks the actor.
@@ -35,7 +35,7 @@ pub struct PodView {
     pub second_ip: Option<std::net::IpAddr>,
     /// The init, main and ephemeral containers that have started at least once, by name.
     pub containers: BTreeMap<String, ContainerView>,
-    /// The paths of its volumes, by name.
+    /// The paths of the pod's volumes, by name.
     pub volumes: BTreeMap<String, PathBuf>,
     /// Whether any of the pod's containers is running or starting.
     pub runs: bool,
@@ -90,20 +90,20 @@ pub struct Pods {
     probes: Arc<RwLock<BTreeMap<String, BTreeMap<ProbeResult, u64>>>>,
     /// The usage that CSI drivers report or that the node measures, by the volume's path.
     usage: Arc<RwLock<BTreeMap<PathBuf, VolumeUsage>>>,
-    /// A backup can freeze a pod while it copies a volume. This is when each pod's last such pause
-    /// ended, or will end at the latest, by UID.
+    /// The time at which each pod's last pause ended, or will end at the latest, by UID. A pod is
+    /// paused when a backup freezes it to copy a volume.
     pauses: Arc<RwLock<BTreeMap<String, Instant>>>,
 }
 
 /// A volume's bytes and then its inodes, each as `[total, available, used]`.
 pub type VolumeUsage = [Option<[u64; 3]>; 2];
 
-/// The container's name, the type of probe, and whether it succeeded.
+/// The container's name, the type of probe, and whether the probe succeeded.
 pub type ProbeResult = (String, &'static str, bool);
 
 impl Pods {
-    /// Whether the table is complete. After a restart of the daemon, it is not until the existing
-    /// pods have been recovered.
+    /// Whether the table is complete. After a restart of the daemon, the table is incomplete until
+    /// the existing pods have been recovered.
     pub fn are_known(&self) -> bool {
         self.are_known.load(Ordering::Acquire)
     }
@@ -136,7 +136,8 @@ impl Pods {
         self.usage.read().get(path).copied()
     }
 
-    /// Finds a pod by namespace and name. If two have the same name, it prefers the one that is not terminating.
+    /// Finds a pod by namespace and name. If two pods have the same name, the one that is not
+    /// terminating is preferred.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<PodView>> {
         let pods = self.views.read();
         let mut found = pods.values().filter(|view| {

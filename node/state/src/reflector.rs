@@ -54,7 +54,8 @@ impl Relists {
     }
 }
 
-/// Clones share the store, which keeps its objects while the reflector restarts.
+/// A reflector for the kind `K`. Its clones share one store, which keeps its objects while the
+/// reflector restarts.
 #[derive(Clone)]
 pub struct Reflector<K: Lookup<DynamicType = ()> + Clone + 'static> {
     api: Api,
@@ -93,7 +94,8 @@ where
         self.writer.lock().as_reader()
     }
 
-    /// The names of the objects that changed. Only one consumer may take them.
+    /// Returns the collector of the names of changed objects. Reading the names removes them, so
+    /// there may be only one consumer.
     pub fn changes(&self) -> Arc<Changes> {
         self.changes.clone()
     }
@@ -135,6 +137,8 @@ where
                 None => return,
             };
             tracing::warn!(%error, "watch interrupted");
+            // `resumes` is true for a transient error if there is no other server. Otherwise it
+            // fails over if necessary, and a new list is needed.
             if !self.api.resumes(&error).await {
                 return;
             }

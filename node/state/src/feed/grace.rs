@@ -1,8 +1,10 @@
 //! Keeps routing to a Service's last endpoints for a short time after this node has reconnected to the API servers.
 //!
-//! During a partition, the control plane marks the pods of unreachable nodes as not ready. When it heals, the first node to reconnect would
-//! stop routing to the other nodes' pods, which were serving all along, until those nodes have reported them again. So an EndpointSlice
-//! that lost all its ready endpoints during the outage keeps them for up to `PERIOD`.
+//! During a partition, the control plane marks the pods of unreachable nodes as not ready. When the
+//! partition heals, the first node to reconnect would stop routing to the other nodes' pods,
+//! although those pods were serving all along. Routing would resume only after the other nodes had
+//! reported their pods as ready. So if an EndpointSlice lost all its ready endpoints during the
+//! outage, this node keeps using those endpoints for up to `PERIOD`.
 //!
 //! The node receives its Services and EndpointSlices as a stream of *batches* of changes, and a
 //! *table* is the set of all those objects after a batch. Even an idle stream has a batch every
@@ -17,16 +19,16 @@ use tokio::time::Instant;
 
 /// The time that the other nodes get to reconnect and report their pods.
 const PERIOD: Duration = Duration::from_secs(30);
-/// Batches that were queued during a short outage arrive within this time.
+/// Batches that were queued during a short outage arrive within this time after its end.
 const BACKLOG: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Grace {
     last_batch: Option<Instant>,
-    /// When the last outage ended, and the table that the node routed by during it.
+    /// When the last outage ended, and the table that the node used during the outage.
     outage: Option<(Instant, Table)>,
-    /// The keys of the slices whose old endpoints are being kept. They have had no ready endpoint
-    /// since the outage. A slice that loses its endpoints later gets no grace period.
+    /// The keys of the slices whose old endpoints are being kept. These slices have had no ready
+    /// endpoint since the outage. A slice that loses its endpoints later gets no grace period.
     held: BTreeSet<String>,
 }
 
@@ -42,6 +44,7 @@ impl Grace {
             self.outage = routed.map(|routed| (now, routed.clone()));
         }
         let held = std::mem::take(&mut self.held);
+        // Forget the outage after `PERIOD`, or already after `BACKLOG` if no slice is held.
         self.outage
             .take_if(|(end, _)| now >= *end + if held.is_empty() { BACKLOG } else { PERIOD });
         let mut amended = table.clone();
@@ -55,6 +58,7 @@ impl Grace {
             if (now < *end + BACKLOG || held.contains(key))
                 && let Some(slice) = old.zip(new).and_then(|(old, new)| restore(old, new))
             {
+                // The 0 is the object's revision.
                 amended
                     .section_mut(Kind::EndpointSlice)
                     .put(key, 0, slice.as_bytes());
@@ -116,8 +120,9 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_endpoints_that_were_lost_during_an_outage_are_kept() {
-        // Each row has the batches, as a time in seconds and the server's table, and then the expected final table.
+    fn endpoints_are_kept_only_if_a_slice_lost_all_of_them_during_an_outage() {
+        // Each row has the batches and the expected final table. A batch is written as
+        // `seconds: table`. A gap of 10 seconds between batches is normal, and 20 is an outage.
         for (batches, expected) in [
             ("0: a+ b+; 10: a- b-", "a- b-"),
             ("0: a+ b+; 60: a- b-", "a+ b+"),

@@ -1,6 +1,6 @@
-//! Decides when a node falls back from a failing node feed to ordinary watches. The *node feed* is
-//! one stream from the API server with the Services, EndpointSlices and Nodes. The node falls back
-//! only if the server keeps serving list requests while the feed fails.
+//! The *node feed* is one stream in which the API server sends a node all Services, EndpointSlices
+//! and Nodes. This module decides when a node whose feed fails falls back to ordinary watches. The
+//! node does so only if the server keeps serving list requests while the feed fails.
 //!
 //! If the servers themselves are down, the node keeps retrying the feed. Watches begin with a full
 //! list, and the lists of all nodes would overload the first server to return.
@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use super::probe_delay;
 use crate::api::Api;
 
-/// The number of consecutive list requests that must succeed.
-const CHECKS: u32 = 3;
+/// The number of consecutive list requests that must succeed before the node falls back.
+const REQUIRED_SUCCESSES: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct Outage {
@@ -22,6 +22,7 @@ pub(super) struct Outage {
 
 impl Outage {
     /// Whether the server works except for its feed. Call this after each failure of the feed.
+    /// It sends at most one list request per `probe_delay`, which is 30 to 60 seconds.
     pub(super) async fn affects_only_feed(&mut self, api: &Api) -> bool {
         let now = Instant::now();
         if now >= *self.next_check.get_or_insert_with(|| now + probe_delay()) {
@@ -29,7 +30,7 @@ impl Outage {
             let listed = Box::pin(api.request(list_one(api.client()))).await;
             self.passed = listed.map_or(0, |_| self.passed + 1);
         }
-        self.passed >= CHECKS
+        self.passed >= REQUIRED_SUCCESSES
     }
 }
 

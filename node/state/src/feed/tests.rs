@@ -15,8 +15,8 @@ use serde_json::json;
 use super::*;
 use crate::api::{Connector, Transport};
 
-/// A mock server. Without a table, it acts as a release that has no feed. Each stream closes after
-/// it has delivered the current table.
+/// A mock server. Without a table, it acts as an older release that has no feed. Each stream
+/// closes after it has delivered the current table.
 #[derive(Clone, Default)]
 struct Server {
     table: Arc<Mutex<Option<Table>>>,
@@ -90,8 +90,8 @@ async fn the_stores_stay_current_across_an_upgrade_a_restore_and_a_downgrade() {
     let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
     let feed = NodeFeed::new(api, false);
     let running = caravel_host::spawn(feed.clone().run());
-    // Each step has the server's table, the seconds to wait, and the Service that the store then
-    // has.
+    // Each step has the server's table, the seconds to wait, and the name of the Service that the
+    // client's store must then contain.
     for (table, seconds, expected) in [
         (None, 1, "listed"),
         (Some(table(5, "upgraded", 5)), 61, "upgraded"),
@@ -118,14 +118,14 @@ async fn the_stores_stay_current_across_an_upgrade_a_restore_and_a_downgrade() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn watches_replace_a_failing_feed_unless_the_server_fails_too() {
+async fn the_client_falls_back_to_watches_if_only_the_feed_fails() {
     let server = Server::default();
     *server.table.lock() = Some(table(5, "fed", 5));
     let api = Api::connect(Arc::new(server.clone()), Transport::Multiplexed).await;
     let feed = NodeFeed::new(api, false);
     let running = caravel_host::spawn(feed.clone().run());
-    // Each step has the path that fails, the seconds to wait, the Service that the store then has,
-    // and the total number of snapshot requests.
+    // Each step has the path that fails, the seconds to wait, the name of the Service that the
+    // client's store must then contain, and the total number of snapshot requests.
     for (failing, seconds, expected, snapshots) in [
         (None, 1, "fed", 1),
         (Some("/"), 600, "fed", 1),

@@ -1,4 +1,5 @@
-//! The huge pages that the machine's administrator has reserved, as resources of the Node.
+//! Reads the huge pages that the machine's administrator has reserved, and advertises them as
+//! resources of the Node.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,9 @@
-//! Wraps a container runtime to count and time its calls, under the names of the matching CRI calls. It also publishes their effects as
-//! events for CRI clients.
+//! Wraps a container runtime to count and time its calls, under the names of the matching CRI
+//! calls. The wrapper also publishes an event for CRI clients when a sandbox or a container is
+//! created or removed.
 //!
-//! Every call is moved off the async workers here, because the runtime blocks on its state files and on cgroups.
+//! `offload` moves every call off Tokio's worker threads, because the container runtime blocks on
+//! its state files and on cgroups.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
