@@ -30,8 +30,8 @@ pub struct Size {
 /// How long a client may take to open its streams.
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long an idle connection may stay open, like the kubelet's `streamingConnectionIdleTimeout`.
-/// It is long because socket buffers on the path hold megabytes, which a slow client takes minutes
-/// to read.
+/// The timeout is long because socket buffers on the path hold megabytes, which a slow client takes
+/// minutes to read.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(4 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -125,8 +125,8 @@ impl RemoteCommand {
                 self.out.send(Channel::Error, bytes.into()).await?;
             }
             self.out.close().await?;
-            // Wait for the client to disconnect. Closing first could discard output that it has not
-            // read.
+            // Wait for the client to disconnect. If the server closed the connection first, the
+            // client could lose output that it has not read.
             let _ = self.gone.clone().wait_for(|gone| *gone).await;
             Ok::<(), StreamError>(())
         };
@@ -146,8 +146,8 @@ pub struct Process {
 }
 
 /// Copies the streams until the process has exited and its output is drained, and then reports the
-/// outcome to the client. Returns early if the client disconnects. If `process` is `Err`, it could
-/// not be started, and that outcome is reported.
+/// outcome to the client. Returns early if the client disconnects. If `process` is `Err`, the
+/// process could not be started, and that outcome is reported.
 pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Outcome>) {
     let process = match process {
         Ok(process) => process,

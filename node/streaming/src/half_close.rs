@@ -1,7 +1,7 @@
 //! Shuts down the writing side of a connection that a WebSocket owns, and leaves the reading side open.
 //!
 //! The client then sees EOF after the last byte. Closing both sides would reset the connection at
-//! the client's next ping, and discard the data that it has not read yet.
+//! the client's next ping, and discard the data that the client has not read yet.
 
 use std::io;
 use std::pin::Pin;
@@ -57,7 +57,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for HalfClose<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         if self.closed {
-            // Discard the write, so that a late pong does not fail the reading side.
+            // Discard the write, because the WebSocket answers pings while it reads, and a
+            // failed pong would fail the read.
             return Poll::Ready(Ok(bytes.len()));
         }
         Pin::new(&mut self.io).poll_write(cx, bytes)

@@ -51,7 +51,7 @@ pub struct StreamOptions {
 }
 
 impl StreamOptions {
-    /// Drops stderr if there is a terminal, which merges it into stdout.
+    /// Drops stderr if there is a terminal, because a terminal merges stderr into stdout.
     pub fn normalised(self) -> StreamOptions {
         StreamOptions {
             stderr: self.stderr && !self.tty,

@@ -11,6 +11,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
+    /// Exec or attach.
     Command,
     PortForward,
 }
@@ -57,8 +58,8 @@ impl fmt::Display for Refused {
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
 
 /// The WebSocket sub-protocols for exec and attach with their transports, in order of preference.
-/// The empty name is for a client that requests none. The arguments of `channels` are `base64` and
-/// `status`.
+/// The empty name is for a client that requests none. Older versions are written as
+/// `websocket_before_v5(base64, status)`.
 const COMMAND_WEBSOCKET: &[(&str, Transport)] = &[
     (
         "v5.channel.k8s.io",
@@ -68,15 +69,15 @@ const COMMAND_WEBSOCKET: &[(&str, Transport)] = &[
             status: true,
         },
     ),
-    ("v4.channel.k8s.io", channels(false, true)),
-    ("base64.v4.channel.k8s.io", channels(true, true)),
-    ("v4.base64.channel.k8s.io", channels(true, true)),
-    ("channel.k8s.io", channels(false, false)),
-    ("base64.channel.k8s.io", channels(true, false)),
-    ("", channels(false, false)),
+    ("v4.channel.k8s.io", websocket_before_v5(false, true)),
+    ("base64.v4.channel.k8s.io", websocket_before_v5(true, true)),
+    ("v4.base64.channel.k8s.io", websocket_before_v5(true, true)),
+    ("channel.k8s.io", websocket_before_v5(false, false)),
+    ("base64.channel.k8s.io", websocket_before_v5(true, false)),
+    ("", websocket_before_v5(false, false)),
 ];
 
-const fn channels(base64: bool, status: bool) -> Transport {
+const fn websocket_before_v5(base64: bool, status: bool) -> Transport {
     Transport::WebSocket {
         base64,
         close_signal: false,
@@ -93,9 +94,9 @@ const COMMAND_SPDY: &[(&str, Transport)] = &[
 ];
 const FORWARD_WEBSOCKET: &[(&str, Transport)] = &[
     ("SPDY/3.1+portforward.k8s.io", Transport::Tunnel),
-    ("v4.channel.k8s.io", channels(false, false)),
-    ("v4.base64.channel.k8s.io", channels(true, false)),
-    ("", channels(false, false)),
+    ("v4.channel.k8s.io", websocket_before_v5(false, false)),
+    ("v4.base64.channel.k8s.io", websocket_before_v5(true, false)),
+    ("", websocket_before_v5(false, false)),
 ];
 const FORWARD_SPDY: &[(&str, Transport)] =
     &[("portforward.k8s.io", Transport::Spdy { status: false })];
@@ -158,8 +159,9 @@ pub fn negotiate(headers: &HeaderMap, purpose: Purpose) -> Result<Accepted, Refu
 }
 
 impl Accepted {
-    /// Parses the ports in the query of a plain WebSocket port-forward. The other transports name
-    /// their ports in stream headers, so the list is empty for them.
+    /// Parses `asked`, the ports in the URL's query, for a port-forward over
+    /// `Transport::WebSocket`. The SPDY transports name their ports in stream headers, so the
+    /// result is empty for them.
     pub fn ports(&self, asked: &[String]) -> Result<Vec<u16>, Refused> {
         let Transport::WebSocket { base64, .. } = self.transport else {
             return Ok(Vec::new());

@@ -36,6 +36,8 @@ impl<F: Fn(u16) -> Dialled + Send + Sync + 'static> Dial for F {
 }
 
 /// Serves port-forward until the client disconnects. `pod` is the pod's name, for error messages.
+/// `accepted` is the protocol that was negotiated. Only the WebSocket protocol uses `ports`,
+/// because with SPDY each stream names its own port.
 pub async fn run_port_forward(
     upgrade: OnUpgrade,
     accepted: &Accepted,
@@ -45,6 +47,7 @@ pub async fn run_port_forward(
 ) -> Result<(), StreamError> {
     let io = TokioIo::new(upgrade.await?);
     let connection = match accepted.transport {
+        // This is SPDY inside a WebSocket.
         Transport::Tunnel => Connection::serve(tunnel::open(io).await),
         Transport::Spdy { .. } => Connection::serve(io),
         Transport::WebSocket { base64, .. } => {
@@ -59,6 +62,7 @@ pub(crate) async fn serve(
     pod: &str,
     dial: Arc<dyn Dial>,
 ) -> Result<(), StreamError> {
+    // `gone` becomes true when the client disconnects. Dropping `closer` closes the connection.
     let (mut streams, mut gone, closer) = connection.split();
     let mut unpaired: HashMap<String, Stream> = HashMap::new();
     let mut forwards: Vec<tokio::task::AbortHandle> = Vec::new();
@@ -112,7 +116,8 @@ fn is_data(stream: &Stream) -> bool {
 }
 
 /// Returns the key that pairs a data stream with its error stream. Old clients send no request ID,
-/// but open the data stream directly after the error stream, so its stream ID is higher by 2.
+/// but open the data stream directly after the error stream, so the data stream's ID is higher by
+/// 2.
 fn pair_key(stream: &Stream) -> String {
     match stream.headers.get("requestid") {
         Some(id) => id.clone(),
@@ -179,8 +184,8 @@ async fn copy_both_ways(
     };
     tokio::pin!(to_pod);
     tokio::pin!(from_pod);
-    // Finish when the pod closes its side. When the client closes its own, it may still be waiting
-    // for the response.
+    // Finish when the pod closes its side. Do not finish when only the client closes its side,
+    // because the client may still be waiting for the response.
     tokio::select! {
         result = &mut from_pod => result,
         // Keep reading even if writing failed, because the pod may already have responded.

@@ -1,4 +1,4 @@
-//! Tests whole sessions of each transport over in-memory connections.
+//! Tests whole exec and port-forward sessions, with SPDY and WebSocket, over in-memory connections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,6 +43,7 @@ fn echo() -> Process {
     }
 }
 
+/// A minimal SPDY client.
 struct Client {
     io: DuplexStream,
     encoder: Encoder,
@@ -102,6 +103,8 @@ impl Client {
 async fn command_over_spdy() {
     let (client_io, server_io) = tokio::io::duplex(64 * 1024);
     let server = tokio::spawn(async move {
+        // The two flags select a protocol version that reports the outcome as a `Status`, and that
+        // supports resizing the terminal.
         let remote = spdy::command::open(Connection::serve(server_io), ALL_STREAMS, true, true)
             .await
             .unwrap();
@@ -329,6 +332,7 @@ async fn forwarding_over_spdy() {
     socket.write_all(b"pong").await.unwrap();
     drop(socket);
     let mut data: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
+    // Read until the server has finished all four streams.
     let mut finished = 0;
     while finished < 4 {
         while let Some(frame) = client.decoder.take(&mut client.buffer).unwrap() {

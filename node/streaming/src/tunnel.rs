@@ -12,8 +12,8 @@ use crate::{spawn, websocket};
 
 const BUFFER: usize = 64 * 1024;
 
-/// Accepts the WebSocket, and returns the tunnelled byte stream. Both directions close with the
-/// WebSocket, or when the returned stream is dropped.
+/// Accepts the WebSocket, and returns the tunnelled byte stream. Both directions close when the
+/// WebSocket closes or the returned stream is dropped.
 pub(crate) async fn open<S>(io: S) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -21,12 +21,12 @@ where
     let (sink, mut stream) = websocket::accept(io).await.split();
     let sink = Arc::new(Mutex::new(sink));
     let (outer, inner) = tokio::io::duplex(BUFFER);
-    let (mut from, mut to) = tokio::io::split(inner);
+    let (mut inner_reader, mut inner_writer) = tokio::io::split(inner);
     let reply_sink = sink.clone();
     let from_client = async move {
         while let Some(Ok(message)) = stream.next().await {
             match message {
-                Message::Binary(bytes) if to.write_all(&bytes).await.is_err() => break,
+                Message::Binary(bytes) if inner_writer.write_all(&bytes).await.is_err() => break,
                 Message::Close(_) => {
                     let _ = reply_sink.lock().await.flush().await;
                     break;
@@ -38,11 +38,11 @@ where
                 _ => {}
             }
         }
-        let _ = to.shutdown().await;
+        let _ = inner_writer.shutdown().await;
     };
     let to_client = async move {
         let mut buffer = vec![0u8; 32 * 1024];
-        while let Ok(length) = from.read(&mut buffer).await {
+        while let Ok(length) = inner_reader.read(&mut buffer).await {
             if length == 0 {
                 break;
             }

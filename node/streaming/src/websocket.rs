@@ -1,6 +1,6 @@
-//! A remote command over WebSocket: every message begins with its channel's number. Version 5 adds a
-//! signal that a channel is closed. Upstream: `k8s.io/apimachinery/pkg/util/httpstream/wsstream`,
-//! KEP-4006.
+//! Serves the streams of exec and attach over a WebSocket. Every message begins with its channel's
+//! number. Version 5 of the protocol adds a message that closes a channel. Upstream:
+//! `k8s.io/apimachinery/pkg/util/httpstream/wsstream`, KEP-4006.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -32,11 +32,12 @@ const CLOSE: u8 = 255;
 /// The size limit of a message. A larger one closes the connection.
 pub(crate) const MAX_MESSAGE: usize = 4 * 1024 * 1024;
 
-/// The bytes of output between unsolicited pongs. client-go disconnects after a minute without a
-/// pong. The reply to its own ping is queued behind all output that it has not read yet, so a slow
-/// client needs pongs inside that output.
+/// The server sends an unsolicited pong after this many bytes of output. client-go disconnects
+/// after a minute without a pong, and the reply to a ping is queued behind all unread output. A
+/// slow client therefore needs pongs in between that output.
 const HEARTBEAT_BYTES: usize = 64 * 1024;
 
+/// The features of the negotiated subprotocol.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dialect {
     pub base64: bool,
@@ -58,14 +59,16 @@ where
 
 type Sink<S> = Arc<Mutex<SplitSink<WebSocketStream<S>, Message>>>;
 
-struct Out<S> {
+struct OutgoingMessages<S> {
     sink: Sink<S>,
     base64: bool,
+    /// The bytes of output so far.
     sent: AtomicUsize,
+    /// Once set, makes the next flush shut down the connection's writing side.
     half_close: Trigger,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Outgoing for Out<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Outgoing for OutgoingMessages<S> {
     fn send(&self, channel: Channel, bytes: Bytes) -> SendFuture {
         let (sink, base64) = (self.sink.clone(), self.base64);
         let before = self.sent.fetch_add(bytes.len(), Ordering::Relaxed);
@@ -147,7 +150,7 @@ where
     let (sink, stream) = accept(io).await.split();
     let sink = Arc::new(Mutex::new(sink));
     // An empty first message tells the client that the streams are ready.
-    let first = if wanted.stdout {
+    let first_channel = if wanted.stdout {
         STDOUT
     } else if wanted.stderr {
         STDERR
@@ -156,13 +159,14 @@ where
     };
     sink.lock()
         .await
-        .send(encode(first, b"", dialect.base64))
+        .send(encode(first_channel, b"", dialect.base64))
         .await
         .map_err(|_| StreamError::Gone)?;
     let (stdin_sender, stdin) = mpsc::channel(64);
-    let (sizes, resize) = mpsc::channel(8);
+    let (resize_sender, resize) = mpsc::channel(8);
+    // Becomes true when the task that reads from the client finishes.
     let (disconnected, gone) = watch::channel(false);
-    let out = Arc::new(Out {
+    let out = Arc::new(OutgoingMessages {
         sink: sink.clone(),
         base64: dialect.base64,
         sent: AtomicUsize::new(0),
@@ -173,7 +177,7 @@ where
         sink,
         dialect,
         wanted.stdin.then_some(stdin_sender),
-        sizes,
+        resize_sender,
     );
     let reader_task = Some(spawn::until_gone(reader_task, disconnected));
     Ok(RemoteCommand {
@@ -210,9 +214,9 @@ async fn read_messages<S>(
         }
         match decode(message, dialect.base64) {
             Some((STDIN, bytes)) => {
-                if let Some(to) = &stdin
+                if let Some(sender) = &stdin
                     && !bytes.is_empty()
-                    && to.send(bytes).await.is_err()
+                    && sender.send(bytes).await.is_err()
                 {
                     stdin = None;
                 }

@@ -1,4 +1,5 @@
-//! Port-forward over a plain WebSocket: one connection for each port, on a data channel and an error channel.
+//! Serves port-forward over a plain WebSocket. Each port gets one TCP connection to the pod, and
+//! two channels of the WebSocket: an even one for data, and the next one for errors.
 //!
 //! The first message on each channel is its port number. Upstream: `k8s.io/cri-streaming`,
 //! portforward/websocket.go.
@@ -23,6 +24,7 @@ pub(super) async fn serve<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
+    // `half_close` can later shut down only the writing side of the client's connection.
     let (io, half_close) = half_close::wrap(io);
     let (sink, mut client) = accept(io).await.split();
     let sink = &Mutex::new(sink);
@@ -59,9 +61,9 @@ where
     let to_pod = async {
         while let Some(Ok(message)) = client.next().await {
             if let Some((channel, bytes)) = decode(message, base64)
-                && let Some(pod) = writers.get_mut(&channel)
+                && let Some(writer) = writers.get_mut(&channel)
             {
-                let _ = pod.write_all(&bytes).await;
+                let _ = writer.write_all(&bytes).await;
             }
         }
     };

@@ -1,5 +1,6 @@
-//! A remote command over SPDY: one stream each for error, stdin, stdout, stderr and resize.
-//! Upstream: `k8s.io/kubelet/pkg/cri/streaming/remotecommand/httpstream.go`.
+//! Serves an exec or attach session over SPDY. The client opens one stream each for stdin, stdout,
+//! stderr, terminal resizes, and the command's outcome (the `error` stream). Upstream:
+//! `k8s.io/kubelet/pkg/cri/streaming/remotecommand/httpstream.go`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use super::connection::{Closer, Connection, Stream, StreamWriter};
 use crate::command::{Channel, OPEN_TIMEOUT, Outgoing, RemoteCommand, SendFuture, Size};
 use crate::{StreamError, StreamOptions, spawn};
 
+/// The streams to the client.
 struct Out {
     error: StreamWriter,
     stdout: Option<StreamWriter>,
@@ -50,23 +52,25 @@ impl Outgoing for Out {
     }
 }
 
-/// Waits for the client to open its streams. `status` means that the outcome is sent as a `Status`
-/// object, and `resizable` that the protocol version has a resize stream.
+/// Waits for the client to open its streams. `as_status` means that the command's outcome is sent
+/// as a `Status` object instead of as text. `resizable` means that the protocol version has a
+/// resize stream.
 pub(crate) async fn open(
     connection: Connection,
     wanted: StreamOptions,
-    status: bool,
+    as_status: bool,
     resizable: bool,
 ) -> Result<RemoteCommand, StreamError> {
+    // `streams` yields the streams that the client opens, and `gone` signals its disconnect.
     let (mut streams, gone, closer) = connection.split();
     let mut expected = vec!["error"];
-    for (wanted, name) in [
+    for (is_wanted, name) in [
         (wanted.stdin, "stdin"),
         (wanted.stdout, "stdout"),
         (wanted.stderr, "stderr"),
         (wanted.tty && resizable, "resize"),
     ] {
-        if wanted {
+        if is_wanted {
             expected.push(name);
         }
     }
@@ -110,7 +114,7 @@ pub(crate) async fn open(
         resize,
         out,
         gone,
-        as_status: status,
+        as_status,
         reader_task: None,
     })
 }
@@ -127,6 +131,7 @@ async fn read_sizes(mut from: mpsc::Receiver<Bytes>, to: mpsc::Sender<Size>) {
             let _ = to.try_send(size);
         }
         buffer.drain(..read);
+        // This much unparsed input cannot be a terminal size, so give up.
         if buffer.len() > 4096 {
             return;
         }

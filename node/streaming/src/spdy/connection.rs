@@ -1,6 +1,6 @@
-//! One SPDY connection, with a reader task, a writer task, and its streams. The number of streams
-//! and their buffers are bounded. As in Go's `moby/spdystream`, a stream that is not read blocks
-//! its connection.
+//! The server side of one SPDY connection, with a reader task, a writer task, and its streams. The
+//! number of streams and their buffers are bounded. As in Go's `moby/spdystream`, a stream that is
+//! not read blocks the whole connection.
 
 use std::collections::HashMap;
 
@@ -22,15 +22,16 @@ const MAX_DATA_FRAME: usize = 16 * 1024;
 
 enum WriteRequest {
     Frame(Frame),
-    /// Sends GOAWAY after all earlier frames, shuts down the writing side, and then signals the
-    /// sender.
+    /// Sends GOAWAY after all earlier frames, shuts down the writing side, and then reports
+    /// completion on this channel.
     Close(oneshot::Sender<()>),
 }
 
 pub struct Stream {
     pub id: u32,
     pub headers: Headers,
-    /// The stream's data. It closes when the client finishes or resets the stream, or disconnects.
+    /// The data from the client. The channel closes when the client finishes or resets the stream,
+    /// or disconnects.
     pub incoming: mpsc::Receiver<Bytes>,
     pub writer: StreamWriter,
 }
@@ -168,6 +169,7 @@ async fn read_frames<S: AsyncRead + AsyncWrite + Send>(
 ) {
     let mut decoder = Decoder::default();
     let mut buffer = BytesMut::new();
+    // The sending end of each open stream's `incoming` channel, by stream ID.
     let mut streams: HashMap<u32, mpsc::Sender<Bytes>> = HashMap::new();
     loop {
         loop {
@@ -183,7 +185,7 @@ async fn read_frames<S: AsyncRead + AsyncWrite + Send>(
                 Frame::Open { id, fin, headers } => {
                     // Streams whose handler has exited do not count, although the client still sees
                     // them as open.
-                    streams.retain(|_, to| !to.is_closed());
+                    streams.retain(|_, sender| !sender.is_closed());
                     if streams.len() >= MAX_STREAMS {
                         let reset = Frame::Reset {
                             id,
@@ -194,9 +196,9 @@ async fn read_frames<S: AsyncRead + AsyncWrite + Send>(
                         }
                         continue;
                     }
-                    let (to, incoming) = mpsc::channel(QUEUED_FRAMES);
+                    let (sender, incoming) = mpsc::channel(QUEUED_FRAMES);
                     if !fin {
-                        streams.insert(id, to);
+                        streams.insert(id, sender);
                     }
                     if out
                         .send(WriteRequest::Frame(Frame::Reply { id }))
@@ -219,10 +221,10 @@ async fn read_frames<S: AsyncRead + AsyncWrite + Send>(
                         .await;
                 }
                 Frame::Data { id, fin, bytes } => {
-                    if let Some(to) = streams.get(&id)
+                    if let Some(sender) = streams.get(&id)
                         && !bytes.is_empty()
                     {
-                        let _ = to.send(bytes).await;
+                        let _ = sender.send(bytes).await;
                     }
                     if fin {
                         streams.remove(&id);

@@ -6,6 +6,7 @@ use super::headers::{Deflate, Headers, Inflate};
 
 /// The size limit of a frame. A larger one closes the connection.
 const MAX_FRAME: usize = 1024 * 1024;
+/// The flag that marks a sender's last frame on a stream.
 const FIN: u8 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,7 +35,8 @@ pub enum Frame {
         fin: bool,
         bytes: Bytes,
     },
-    /// A control frame that is ignored, such as SETTINGS, WINDOW_UPDATE or HEADERS (type 8).
+    /// A control frame that is ignored, such as SETTINGS, WINDOW_UPDATE or HEADERS (type 8). The
+    /// number is the frame's type.
     Other(u16),
 }
 
@@ -74,7 +76,8 @@ impl Decoder {
         let mut body = buffer.split_to(length).freeze();
         let first = u32::from_be_bytes([head[0], head[1], head[2], head[3]]);
         let fin = head[4] & FIN != 0;
-        // A control frame starts with a set bit, 15 bits of version and 16 bits of type.
+        // A data frame starts with a zero bit and its stream ID. A control frame starts with a one
+        // bit, 15 bits of version and 16 bits of type.
         if first & 0x8000_0000 == 0 {
             return Ok(Some(Frame::Data {
                 id: first,
@@ -86,6 +89,7 @@ impl Decoder {
             return Err(FrameError::Version);
         }
         let kind = first as u16;
+        // The variants of `Frame` give the meaning of each type number.
         let min_length = match kind {
             1 => 10,
             3 => 8,
@@ -95,11 +99,11 @@ impl Decoder {
         if body.len() < min_length {
             return Err(FrameError::Truncated);
         }
-        let mut number = || body.get_u32() & 0x7fff_ffff;
+        let mut read_u31 = || body.get_u32() & 0x7fff_ffff;
         Ok(Some(match kind {
             1 => {
-                let id = number();
-                // Skip the associated stream ID, the priority and the slot.
+                let id = read_u31();
+                // Skip the associated stream ID, the priority and the credential slot.
                 body.advance(6);
                 Frame::Open {
                     id,
@@ -108,14 +112,15 @@ impl Decoder {
                 }
             }
             2 => {
-                let id = number();
-                // The block must go through the decompressor, whose state it changes.
+                let id = read_u31();
+                // The headers are not needed, but must still be decompressed, because all header
+                // blocks of a connection share one compression state.
                 self.inflate.decode(&body)?;
                 Frame::Reply { id }
             }
             3 => Frame::Reset {
-                id: number(),
-                status: number(),
+                id: read_u31(),
+                status: read_u31(),
             },
             6 => Frame::Ping(body.get_u32()),
             7 => Frame::GoAway,

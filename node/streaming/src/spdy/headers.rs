@@ -71,22 +71,22 @@ impl Inflate {
 
 fn parse(mut bytes: &[u8]) -> Result<Headers, FrameError> {
     let mut headers = Headers::new();
-    let count = number(&mut bytes)?;
+    let count = read_u32(&mut bytes)?;
     for _ in 0..count {
-        let name = text(&mut bytes)?.to_ascii_lowercase();
-        headers.insert(name, text(&mut bytes)?);
+        let name = read_string(&mut bytes)?.to_ascii_lowercase();
+        headers.insert(name, read_string(&mut bytes)?);
     }
     Ok(headers)
 }
 
-fn number(bytes: &mut &[u8]) -> Result<u32, FrameError> {
+fn read_u32(bytes: &mut &[u8]) -> Result<u32, FrameError> {
     let (head, rest) = bytes.split_first_chunk::<4>().ok_or(FrameError::Headers)?;
     *bytes = rest;
     Ok(u32::from_be_bytes(*head))
 }
 
-fn text(bytes: &mut &[u8]) -> Result<String, FrameError> {
-    let length = number(bytes)? as usize;
+fn read_string(bytes: &mut &[u8]) -> Result<String, FrameError> {
+    let length = read_u32(bytes)? as usize;
     if length > bytes.len() {
         return Err(FrameError::Headers);
     }
