@@ -1,4 +1,5 @@
-//! Removes a tree. Anything that is mounted in it stays untouched, and makes the removal fail with `ResourceBusy`.
+//! Removes a directory tree. A file system that is mounted in the tree stays untouched, and makes
+//! the removal fail with `ResourceBusy`.
 
 use std::ffi::{CString, OsStr};
 use std::fs::File;
@@ -12,15 +13,15 @@ use rustix::io::Errno;
 
 use crate::walk::{open, walk};
 
-/// The limit on passes over the tree. One is not always enough: some file systems skip entries of a directory that shrinks while it is
-/// listed, and a process may still be writing.
+/// The limit on passes over the tree. One pass is not always enough: some file systems skip entries
+/// of a directory that shrinks while it is listed, and a process may still be writing.
 const PASSES: usize = 64;
 
 /// Removes a file, a symlink, or a directory with its contents. It succeeds if the path does not exist.
 ///
 /// # Errors
 /// If an entry cannot be removed, the other entries are still removed, and the first error is
-/// returned. It is `ResourceBusy` if `path` or something in it is a mount point.
+/// returned. The error is `ResourceBusy` if `path` or something in it is a mount point.
 pub fn remove(path: &Path) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -40,6 +41,7 @@ pub fn remove_at(parent: impl AsFd, name: &OsStr) -> io::Result<()> {
     if matches!(name.to_bytes(), b"." | b"..") || name.to_bytes().contains(&b'/') {
         return Err(io::ErrorKind::InvalidInput.into());
     }
+    // `open` opens only directories. It follows no symlink, and fails with `XDEV` at a mount point.
     let flags = match open(parent, &name) {
         Ok(directory) => {
             empty(directory)?;
@@ -62,6 +64,7 @@ pub fn remove_at(parent: impl AsFd, name: &OsStr) -> io::Result<()> {
 pub fn empty(directory: impl AsFd) -> io::Result<()> {
     for _ in 0..PASSES {
         let (mut progress, mut failure) = (false, None);
+        // `walk` visits a directory after its children.
         walk(&directory, |entry| {
             let flags = match entry.file_type() {
                 FileType::Directory => AtFlags::REMOVEDIR,

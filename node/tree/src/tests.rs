@@ -1,4 +1,5 @@
-//! Tests on trees that are deep, wide, random or changing, and on trees with symlinks and mounts.
+//! Tests `walk`, `usage` and `remove` on directory trees that are deep, wide, random or changing,
+//! and on trees with symlinks and mounts.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;

@@ -1,8 +1,10 @@
-//! Walks a tree depth first, relative to directory descriptors, and visits a directory after its children.
+//! Walks a directory tree depth first, and visits a directory after its children. Each entry is
+//! accessed through its parent's file descriptor, not by path.
 //!
 //! A *level* is one directory on the path from the top (level 0) to the current directory. So that
-//! a deep tree needs few descriptors, only some levels stay open, spaced further apart towards the
-//! top: about four for each doubling of the depth. At depth 32, these levels are open:
+//! a deep tree needs few descriptors, only some levels stay open, and they are spaced further apart
+//! towards the top. Each doubling of the depth keeps about four more levels open. At depth 32,
+//! these levels are open:
 //!
 //! ```text
 //! 0       4       8       12      16  18  20  22  24 25 26 27 28 29 30 31
@@ -10,8 +12,8 @@
 //!
 //! On the way back up, the closed levels are reopened by name from the nearest open one, and
 //! checked by device and inode. `..` is never used: it could lead out of a tree that is being
-//! moved, and on a bind mount each lookup of it takes time proportional to the depth. Memory grows
-//! only with the depth, by one name and one offset for each level.
+//! moved, and on a bind mount each lookup of `..` takes time proportional to the depth. Memory
+//! grows only with the depth, by one name and one offset for each level.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -43,7 +45,8 @@ impl Entry<'_> {
         file_type(self.stat)
     }
 
-    /// Whether something is mounted here. The walk does not enter it, and `stat` describes the mounted file system.
+    /// Whether something is mounted here. The walk does not enter a mount point, and `stat`
+    /// describes the mounted file system.
     pub fn is_mount(&self) -> bool {
         is_mount(self.stat)
     }
@@ -81,7 +84,8 @@ pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>)
         };
         let finished = std::mem::replace(&mut level, parent);
         current = fd;
-        // Visit the finished directory, unless it was moved and `ascend` skipped its parent.
+        // Visit the finished directory, unless `ascend` went up more than one level because an
+        // ancestor was moved.
         if ancestors.len() + 1 == depth
             && let Ok(stat) = stat(current.as_fd(), &finished.name)
         {
@@ -95,7 +99,8 @@ pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>)
     }
 }
 
-/// Visits the entries from the level's offset on, up to the next directory to enter.
+/// Visits the directory's entries, starting at the level's offset. Stops at the first subdirectory
+/// that can be entered, and returns it. Returns `None` at the end of the listing.
 fn next_directory(
     directory: &OwnedFd,
     level: &mut Level,
@@ -124,6 +129,7 @@ fn next_directory(
                 Ok(child) => return Ok(Some((name.to_owned(), child))),
                 // The directory was replaced or mounted over since the stat.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => continue,
+                // A directory that may not be read is visited without its children.
                 Err(Errno::ACCESS) => {}
                 Err(errno) => return Err(errno.into()),
             }
@@ -153,8 +159,8 @@ fn close_distant(ancestors: &mut [Level]) {
 /// Pops the last level from `ancestors`, and reopens it if necessary. If directories were moved, it
 /// returns the deepest level that is still in place.
 fn ascend(ancestors: &mut Vec<Level>) -> Option<(Level, OwnedFd)> {
-    let open = ancestors.iter().rposition(|level| level.fd.is_some())?;
-    for index in open + 1..ancestors.len() {
+    let deepest_open = ancestors.iter().rposition(|level| level.fd.is_some())?;
+    for index in deepest_open + 1..ancestors.len() {
         let Some(fd) = ancestors[index].reopen(ancestors[index - 1].fd.as_ref()?) else {
             ancestors.truncate(index);
             break;
