@@ -1,14 +1,13 @@
 //! Threads for operations that a dead NFS server or a failing disk can block indefinitely.
 //!
 //! The daemon's thread pool is small and shared by all pods, so such an operation gets its own
-//! thread, and its caller waits only until a deadline. The operation continues after the deadline,
-//! and at most one of each kind runs for a path. For example:
+//! thread, and its caller waits only until a deadline. The operation continues after the deadline.
+//! At most one operation of each kind runs for a path. For example:
 //!
 //! ```text
-//! run(MountNfs, /a)   starts a thread, waits 10 s, and fails with Blocked
-//! run(MountNfs, /a)   fails with Blocked at once, since the thread is still running
-//!                     (the server returns, and the thread stores its result)
-//! run(MountNfs, /a)   returns that result
+//! run(MountNfs, /a)   starts a thread, waits 10 s, and fails with Blocked run(MountNfs, /a)
+//! fails with Blocked at once, since the thread is still running (the NFS server recovers, and the
+//! thread stores its result) run(MountNfs, /a)   returns that result
 //! ```
 
 use std::collections::BTreeMap;
@@ -62,8 +61,8 @@ type Key = (Operation, PathBuf);
 
 enum State {
     Running,
-    /// The operation is still running, but its pod's directory, which this holds, has been removed.
-    /// It is undone when it finishes.
+    /// The mount is still running, but its pod's directory has been removed, so the mount is undone
+    /// when it finishes. The field is the path of that directory.
     Cancelled(PathBuf),
     /// A finished mount of a `local` volume. This state is kept so that retries do not apply
     /// `fsGroup` again, which can be slow.
@@ -71,6 +70,7 @@ enum State {
     Done(Result<(), Cause>, Instant),
 }
 
+// `PerHost` is like `LazyLock`, except that each host of a simulation has its own value.
 static OPERATIONS: PerHost<Mutex<BTreeMap<Key, State>>> = PerHost::new(Mutex::default);
 static FINISHED: PerHost<Condvar> = PerHost::new(Condvar::new);
 static WAITERS: PerHost<AtomicUsize> = PerHost::new(AtomicUsize::default);
@@ -120,8 +120,8 @@ fn start<T>(
     started
 }
 
-/// Undoes a mount that completed after its pod was removed, and deletes the directories that it
-/// created, up to and including `top`.
+/// Undoes a mount that completed after its pod was removed, and deletes the mount point and its
+/// empty parents, up to and including the pod's directory `top`.
 fn undo(target: &Path, top: &Path) {
     let _ = umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
     // A subPath can be a file.
@@ -131,7 +131,8 @@ fn undo(target: &Path, top: &Path) {
     }
 }
 
-/// Runs `work` and blocks for at most ten seconds. [`Cause::Blocked`] means that it is still running.
+/// Runs `work` and waits for at most ten seconds. [`Cause::Blocked`] means that `work` is still
+/// running.
 pub(crate) fn run(
     operation: Operation,
     path: &Path,
@@ -259,9 +260,11 @@ mod tests {
         assert!(retry().is_ok());
     }
 
-    /// The limit of [`poll`] applies to each *queue*: the paths that have the same parent.
+    /// The limit of [`poll`] applies separately to each parent directory, here called a *queue*.
     #[test]
     fn a_full_queue_holds_up_only_its_own_operations() {
+        // Returns whether the work has started, and the sender that keeps the work blocked. Work
+        // that was not started has dropped its receiver, so the send fails.
         let is_started = |path: &str| {
             let (release, gate) = channel::<()>();
             let work = move || gate.iter().try_for_each(Ok);

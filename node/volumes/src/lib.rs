@@ -1,6 +1,6 @@
 //! Sets up a Pod's volumes as directories on this node, and tears them down.
 //!
-//! 1. `needs` lists the API objects that the volumes refer to, which the caller fetches.
+//! 1. `needs` lists the API objects that the volumes refer to. The caller fetches those objects.
 //! 2. `content::files` computes the files of the volumes that project those objects.
 //! 3. `setup` writes and mounts the volumes, and returns their paths.
 //! 4. `teardown` unmounts and deletes them. It never deletes through a mount.

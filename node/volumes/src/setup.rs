@@ -2,6 +2,9 @@
 //!
 //! The paths are the kubelet's, which CSI drivers and log collectors expect: `<pod
 //! directory>/volumes/kubernetes.io~<kind>/<name>`.
+//!
+//! The caller passes in [`Objects`], the API objects that the volumes need, and [`Facts`], the
+//! values that only the node knows, such as its allocatable memory.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
@@ -24,7 +27,8 @@ use crate::sources::persistent;
 mod huge_pages;
 mod memory;
 
-/// An attempt stops after this many failed volumes, because each may have waited for a server.
+/// An attempt stops after this many failed volumes, because each may have waited for a remote file
+/// server.
 const MAX_FAILURES: usize = 8;
 /// The smallest size of the tmpfs of a secret or projected volume, even if the pod's memory limit
 /// is lower. Each file takes at least a page, and twice that during an update.
@@ -34,7 +38,8 @@ const MIN_SECRET_BYTES: u64 = 16 << 20;
 /// idempotent.
 ///
 /// # Errors
-/// Lists the volumes that could not be set up, after the others have been. The caller should retry later.
+/// Lists the volumes that could not be set up, after all other volumes have been set up. The caller
+/// should retry later.
 pub fn setup(
     pod_dir: &Path,
     pod: &Pod,
@@ -64,7 +69,8 @@ pub fn setup(
 /// Updates each volume in use whose files come from API objects. A volume that fails keeps its content,
 /// and its error is returned.
 ///
-/// It skips a volume that is not set up. After a reboot, a Secret's directory exists without its tmpfs, and must stay empty.
+/// A volume that is not set up is skipped. After a reboot, a Secret's directory exists without its
+/// tmpfs, and writing to it would put the Secret on disk.
 pub fn refresh(pod_dir: &Path, pod: &Pod, objects: &Objects, facts: &Facts) -> Vec<VolumeError> {
     let mut errors = Vec::new();
     for volume in caravel_pod::volumes::used(pod) {
@@ -107,6 +113,7 @@ fn setup_volume(
     group: Option<u32>,
     mounter: &dyn Mounter,
 ) -> Result<PathBuf, Cause> {
+    // A CSI driver has already published this volume.
     if let Some(path) = objects.published.get(&volume.name) {
         return Ok(path.clone());
     }
@@ -142,9 +149,9 @@ fn setup_volume(
     Ok(dir)
 }
 
-/// Writes a volume's files. The start of an ephemeral container can do that during a refresh, so a
-/// file lock serializes the writers. The lock is on the parent directory, which no container can
-/// open.
+/// Writes a volume's files. The setup for an ephemeral container can run at the same time as a
+/// refresh, so a file lock serializes the writers. The lock is on the parent directory, which no
+/// container can open.
 fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<bool, Cause> {
     let parent = dir.parent().unwrap_or(dir);
     let lock = fs::File::open(parent).map_err(io("open", parent))?;
@@ -179,8 +186,8 @@ fn empty_dir(
     {
         return Err(Cause::Field(format!("unknown storage medium {medium:?}")));
     }
-    // Do not mount hugetlbfs over a directory with files. It is either mounted already, or an
-    // earlier release created it as a plain directory.
+    // Do not mount hugetlbfs over a directory with files. Either hugetlbfs is already mounted
+    // there, or an earlier release created the volume as a plain directory.
     let has_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
     let huge =
         (source.medium.as_deref()).filter(|medium| medium.starts_with("HugePages") && !has_files);
@@ -189,11 +196,11 @@ fn empty_dir(
         .filter(|size| is_first_setup || size.is_ok())
         .transpose()
         .map_err(Cause::Field)?;
-    // After a reboot the directory still exists, but the file system that is mounted on it is new.
     let needs_mount = page_size.is_some() || source.medium.as_deref() == Some("Memory");
     if is_first_setup && !needs_mount {
         return create_on_disk(dir, source, group);
     }
+    // After a reboot the directory still exists but is not a mount point, so its mount will be new.
     let is_new = is_first_setup
         || needs_mount
             && !mounter
@@ -221,8 +228,9 @@ fn empty_dir(
     Ok(())
 }
 
-/// Creates an emptyDir on disk. It gets its name only when it has its mode and group, because a
-/// later setup must leave an existing directory alone: the pod may have changed its mode.
+/// Creates an emptyDir on disk. The directory gets its final name only after its mode and group are
+/// set. A later setup could not repair them: it must leave an existing directory alone, because the
+/// pod may have changed the mode.
 fn create_on_disk(
     dir: &Path,
     source: &EmptyDirVolumeSource,
@@ -329,8 +337,8 @@ mod tests {
         assert!(refresh(&pod_dir, &pod, &objects, &facts).is_empty());
         assert_eq!(fs::read_to_string(first["conf"].join("a")).unwrap(), "2");
 
-        // A refresh skips the volumes that no container mounts. An earlier release set those up
-        // too, but their objects are not fetched.
+        // A refresh skips the volumes that no container mounts. Such volumes may exist from an
+        // earlier release, but this release does not fetch their objects.
         pod.spec.as_mut().unwrap().containers.clear();
         assert!(refresh(&pod_dir, &pod, &Objects::default(), &facts).is_empty());
 
@@ -447,7 +455,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refresh_writes_no_secret_to_a_bare_mount_point() {
+    fn a_refresh_writes_no_secret_to_a_directory_without_its_tmpfs() {
         let top = tempfile::tempdir().unwrap();
         let dir = top
             .path()
@@ -459,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_dir_in_memory_is_sticky() {
+    fn an_empty_dir_in_memory_has_the_sticky_bit() {
         let top = tempfile::tempdir().unwrap();
         for (medium, expected) in [("", 0o777), ("Memory", 0o1777)] {
             let (dir, source) = (
@@ -488,7 +496,8 @@ mod tests {
             allocatable_memory: 1 << 30,
             ..Facts::default()
         };
-        // The pod's memory limit, the emptyDir's `sizeLimit`, and the two tmpfs sizes in MiB.
+        // The pod's memory limit, the emptyDir's `sizeLimit`, and the tmpfs sizes of the two
+        // volumes in MiB. A limit of 0 means none.
         for (limit, size_limit, empty_dir, secret) in [
             ("0", "0", 1024, 256),
             ("64Mi", "0", 64, 64),

@@ -1,5 +1,5 @@
-//! Tears down a Pod's volumes. It never deletes through a mount: everything is unmounted first, and
-//! nothing is deleted while a mount remains.
+//! Tears down a Pod's volumes. It never deletes the files of a mounted file system: everything is
+//! unmounted first, and nothing is deleted while a mount remains.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,14 +8,17 @@ use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
 use crate::mounts::mounter::{Mounter, is_external};
 
-/// Unmounts everything below the Pod's directory, then deletes it. A missing directory is not an
-/// error. Returns the mount points whose file systems are still flushing.
+/// Unmounts everything below the Pod's directory, then deletes the directory. A missing directory
+/// is not an error. Returns the mount points whose unmount timed out, and whose file systems are
+/// still flushing in the background.
 ///
 /// # Errors
 /// Something cannot be unmounted or deleted. The caller should retry later.
 pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf>> {
     let mut blocked = Vec::new();
     for mounted in mounter.below(pod_dir)? {
+        // An *external* volume is one that the node does not create itself, such as NFS. Unmounting
+        // it can block, and so needs a deadline.
         if !is_external(&mounted) {
             mounter.unmount(&mounted)?;
             continue;
@@ -26,12 +29,13 @@ pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf
         };
         match mounter.with_deadline(Operation::Unmount, &mounted, Box::new(work)) {
             Ok(()) => {}
-            // A lazy unmount removes the mount from the table before it waits for the file system,
-            // so the directory can still be deleted.
+            // The deadline has passed. But a lazy unmount removes the mount from the mount table
+            // before it waits for the file system, so the directory can still be deleted.
             Err(Cause::Blocked) => blocked.push(mounted),
             Err(cause) => return Err(io::Error::other(cause)),
         }
     }
+    // Cancel the pod's mounts that are still running in the background, and drop their results.
     deadline::forget(pod_dir);
     if let Some(left) = mounter.below(pod_dir)?.first() {
         return Err(io::Error::other(format!(

@@ -41,8 +41,10 @@ pub(crate) fn apply_to_volume(volume: &File, pod: &Pod) -> io::Result<()> {
     if on_root_mismatch && has_ownership(&root, group) {
         return Ok(());
     }
+    // `walk` visits everything below the root.
     caravel_tree::walk(volume, |entry| apply_to_entry(entry, group))?;
-    // The root is changed last, because `OnRootMismatch` takes it as proof that the rest is done.
+    // The root is changed last, because `OnRootMismatch` takes a matching root as proof that the
+    // rest is done.
     set_ownership(volume, group)
 }
 
@@ -100,7 +102,7 @@ fn apply_to_entry(entry: &Entry<'_>, group: u32) -> io::Result<()> {
     }
 }
 
-/// Whether the error concerns the server or this process, and not one file.
+/// Whether the error concerns the whole file server or this process, rather than a single file.
 fn is_outage(errno: Errno) -> bool {
     matches!(
         errno,

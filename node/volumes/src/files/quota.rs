@@ -1,8 +1,8 @@
 //! Project quotas on XFS and ext4, which limit the size of a directory tree.
 //!
-//! A directory's owner can change its project ID, so the ID that was assigned is kept in a
-//! `trusted.` extended attribute, and only that ID is used to change a limit. This module needs
-//! `quotactl_fd` (Linux 5.14).
+//! The owner of a directory can change the directory's project ID. The assigned ID is therefore
+//! also stored in a `trusted.` extended attribute, which only root can write. Only the stored ID is
+//! used to change a limit. This module needs `quotactl_fd` (Linux 5.14).
 
 use std::fs::File;
 use std::hash::{BuildHasher, RandomState};
@@ -24,6 +24,8 @@ const FIRST_ID: u32 = 1 << 30;
 const BYTES_PER_INODE: u64 = 1024;
 const MIN_INODES: u64 = 4096;
 
+// These constants are from the kernel's headers. `FS_QUOTA_PDQ_ENFD` means that project quotas are
+// enforced. With `FS_XFLAG_PROJINHERIT`, new files inherit their directory's project.
 const PRJQUOTA: libc::c_int = 2;
 const Q_XGETQSTATV: libc::c_int = 0x5808;
 const FS_QUOTA_PDQ_ENFD: u16 = 1 << 5;
@@ -96,7 +98,7 @@ fn fsxattr(file: &File, write: bool, attributes: &mut Attributes) -> Result<(), 
 }
 
 /// Whether directories created in `parent` can have a quota. They cannot if `parent` is already in
-/// a project, whose limit the administrator set.
+/// a project, because a new project would bypass the limit that the administrator has set.
 pub(crate) fn is_available(parent: &File) -> bool {
     let (mut status, mut attributes) = (Status::default(), Attributes::default());
     status.version[0] = 1;
@@ -113,8 +115,8 @@ fn assigned(directory: &File) -> Option<u32> {
     std::str::from_utf8(&text[..length]).ok()?.parse().ok()
 }
 
-/// Puts an empty directory into a new project that is limited to `bytes`. Repeating the call
-/// completes an interrupted one.
+/// Puts an empty directory into a new project that is limited to `bytes`. If a call is interrupted,
+/// calling it again completes the work.
 pub(crate) fn assign(directory: &File, bytes: u64) -> io::Result<()> {
     // An ID counts as used only once it has a limit, so allocations are serialized.
     static ALLOCATING: Mutex<()> = Mutex::new(());
@@ -122,7 +124,7 @@ pub(crate) fn assign(directory: &File, bytes: u64) -> io::Result<()> {
     let id = assigned(directory).map_or_else(|| unused_id(directory), Ok)?;
     let text = id.to_string();
     fsetxattr(directory, ATTRIBUTE, text.as_bytes(), XattrFlags::empty())?;
-    set(directory, id, Some(bytes))?;
+    set_limit(directory, id, Some(bytes))?;
     let mut attributes = Attributes::default();
     fsxattr(directory, false, &mut attributes)?;
     attributes.project = id;
@@ -131,12 +133,15 @@ pub(crate) fn assign(directory: &File, bytes: u64) -> io::Result<()> {
     directory.sync_all()
 }
 
-/// Changes the limit, or with `None` lifts it. Returns false for a directory that was never assigned a project.
+/// Changes the limit, or removes it if `bytes` is `None`. Returns false for a directory that was
+/// never assigned a project.
 pub(crate) fn resize(directory: &File, bytes: Option<u64>) -> io::Result<bool> {
-    assigned(directory).map_or(Ok(false), |id| set(directory, id, bytes).map(|()| true))
+    assigned(directory).map_or(Ok(false), |id| {
+        set_limit(directory, id, bytes).map(|()| true)
+    })
 }
 
-fn set(file: &File, id: u32, bytes: Option<u64>) -> io::Result<()> {
+fn set_limit(file: &File, id: u32, bytes: Option<u64>) -> io::Result<()> {
     let mut limits = Limits {
         // The limit is in KiB, rounded up to 4 KiB blocks. It is at least one block, because zero
         // means no limit.
@@ -154,7 +159,7 @@ fn unused_id(file: &File) -> io::Result<u32> {
         let id = FIRST_ID + u32::try_from(random).unwrap_or_default();
         let mut limits = Limits::default();
         match quotactl(file, Request::Get(id, &mut limits)) {
-            // XFS has no record of an unused ID.
+            // XFS returns ENOENT for an unused ID.
             Ok(()) | Err(Errno::ENOENT) => {}
             Err(errno) => return Err(errno.into()),
         }

@@ -1,5 +1,5 @@
 //! The capacity and free space of the file system at a path. In a directory with a project quota,
-//! the kernel reports those of the quota.
+//! the kernel reports the capacity and free space of the quota instead.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -26,7 +26,7 @@ pub struct Space {
 }
 
 /// Measures the file system that contains `directory`. This blocks while the file system does not
-/// respond, so use `probe::space` for a volume.
+/// respond, so for a pod's volume use `probe::space`, which has a timeout.
 ///
 /// # Errors
 /// The path does not exist, or is not a directory.

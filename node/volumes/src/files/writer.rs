@@ -25,14 +25,16 @@ pub(crate) fn is_written(dir: &Path) -> bool {
     dir.join(DATA).is_symlink()
 }
 
-/// Makes the directory hold exactly `files`. Returns whether anything changed.
+/// Makes the directory hold exactly `files`. `group` is the pod's `fsGroup`. Returns whether
+/// anything changed.
 pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<bool, Cause> {
     let current = fs::read_link(dir.join(DATA)).ok();
-    let wanted: BTreeSet<&str> = files.keys().filter_map(|p| p.split('/').next()).collect();
+    let top_level_names: BTreeSet<&str> =
+        files.keys().filter_map(|p| p.split('/').next()).collect();
     if let Some(current) = &current
         && has_same_content(&dir.join(current), files)
     {
-        return create_missing_links(dir, &wanted);
+        return create_missing_links(dir, &top_level_names);
     }
     if let Some(group) = group {
         set_group(dir, group).map_err(failed("set the group of", dir))?;
@@ -62,13 +64,13 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     symlink(&stamp, &link).map_err(failed("link", &link))?;
     let data = dir.join(DATA);
     caravel_host::files::rename(&link, &data).map_err(failed("replace", &data))?;
-    for name in &wanted {
+    for name in &top_level_names {
         let visible = dir.join(name);
         let to = Path::new(DATA).join(name);
         // A directory here is the mount point of another volume.
         let is_mount_point = fs::symlink_metadata(&visible).is_ok_and(|meta| meta.is_dir());
         if !is_mount_point && fs::read_link(&visible).ok().as_deref() != Some(to.as_path()) {
-            // The runtime may have left a file here as a mount point.
+            // The container runtime may have left a file at this path as a mount point.
             let _ = fs::remove_file(&visible);
             symlink(&to, &visible).map_err(failed("link", &visible))?;
         }
@@ -82,15 +84,15 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
             continue;
         } else if name.starts_with("..") {
             caravel_tree::remove(&path).map_err(failed("remove", &path))?;
-        } else if !wanted.contains(name) && path.is_symlink() {
+        } else if !top_level_names.contains(name) && path.is_symlink() {
             fs::remove_file(&path).map_err(failed("remove", &path))?;
         }
     }
     Ok(true)
 }
 
-/// Creates the visible symlinks that are missing because a write was interrupted after it had
-/// replaced `..data`. Returns whether any was missing.
+/// Creates the top-level symlinks, such as `config.yaml`, that are missing. That happens if a write
+/// was interrupted after it had replaced `..data`. Returns whether any was missing.
 fn create_missing_links(dir: &Path, names: &BTreeSet<&str>) -> Result<bool, Cause> {
     let mut has_changed = false;
     for name in names {
@@ -124,7 +126,8 @@ fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io:
         .mode(file.mode)
         .open(target)?;
     out.write_all(&file.content)?;
-    // Set the mode explicitly, to override the umask. With an `fsGroup`, the owner and the group may read.
+    // Set the mode explicitly, to override the umask. With an `fsGroup`, the file also becomes
+    // readable by its owner and its group.
     let mode = if group.is_some() {
         file.mode | 0o440
     } else {
@@ -158,7 +161,7 @@ fn has_same_content(top: &Path, files: &Files) -> bool {
     }
     files
         .iter()
-        .all(|(path, file)| fs::read(top.join(path)).is_ok_and(|now| now == file.content))
+        .all(|(path, file)| fs::read(top.join(path)).is_ok_and(|content| content == file.content))
 }
 
 #[cfg(test)]

@@ -29,10 +29,12 @@ pub(crate) struct Device<'a> {
 #[derive(Debug, PartialEq)]
 enum Content<'a> {
     Blank,
+    /// What `blkid` found, such as `ext4` or a partition table.
     Signature(&'a str),
     Unrecognized,
 }
 
+/// What to do with a device. Each variant has the file system's type.
 #[derive(Debug, PartialEq)]
 enum Step {
     Format(&'static str),
@@ -129,6 +131,7 @@ fn format(path: &Path, kind: &str) -> Result<(), Cause> {
     execute(&format!("mkfs.{kind}"), arguments, path, None).map(drop)
 }
 
+/// Runs `program` on the device. `also_accepted` is an exit code besides 0 that counts as success.
 fn execute(
     program: &str,
     arguments: &[&str],
@@ -154,6 +157,8 @@ mod tests {
 
     #[test]
     fn only_a_blank_writable_device_is_formatted() {
+        // The columns are the device's content, the volume's `fsType`, whether it is read-only, and
+        // the expected step or a part of the error.
         for (content, wanted, read_only, expected) in [
             (Blank, None, false, Ok(Step::Format("ext4"))),
             (Blank, Some("xfs"), false, Ok(Step::Format("xfs"))),

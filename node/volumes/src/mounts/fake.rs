@@ -21,6 +21,7 @@ pub use shares::ShareState;
 #[derive(Debug, Default)]
 pub struct FakeMounter {
     table: Mutex<BTreeMap<PathBuf, String>>,
+    /// The fake state of shared file systems, such as NFS.
     shares: Mutex<shares::Shares>,
 }
 
@@ -30,7 +31,7 @@ impl FakeMounter {
         self.table().clone()
     }
 
-    /// Unmounts everything.
+    /// Simulates a reboot, which unmounts everything.
     ///
     /// # Errors
     /// The files of a tmpfs could not be deleted.
@@ -121,6 +122,7 @@ mod tests {
     use super::*;
     use crate::mounts::mounter::KernelMounter;
 
+    /// The tests that both the fake and the real mounter must pass.
     fn suite(mounter: impl Mounter) {
         let disk = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(disk.path().join("real/pod")).unwrap();
@@ -134,6 +136,7 @@ mod tests {
         let (a, b) = (top.join("a b"), top.join("c"));
         std::fs::create_dir_all(&a).unwrap();
         std::fs::create_dir_all(&b).unwrap();
+        // Mounting and unmounting are idempotent, so some calls are made twice.
         for _ in 0..2 {
             mounter.tmpfs(&a, Some(1 << 20)).unwrap();
         }
@@ -165,12 +168,13 @@ mod tests {
         if caravel_support::skip::without_root() {
             return;
         }
-        // The namespace belongs to this test's thread.
+        // The new mount namespace applies only to this test's thread.
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>).unwrap();
         suite(KernelMounter);
 
+        // A `local` volume gets its own mount options, and keeps the `nosuid` of its source.
         let top = tempfile::tempdir().unwrap();
         let target = top.path().join("local");
         let source =
@@ -178,10 +182,11 @@ mod tests {
         std::fs::create_dir(top.path().join("disk")).unwrap();
         KernelMounter.tmpfs(&top.path().join("disk"), None).unwrap();
         let pod = k8s_openapi::api::core::v1::Pod::default();
+        let read_only = false;
         crate::sources::local::mount(
             &source,
             &["noexec".into()],
-            (&pod, false),
+            (&pod, read_only),
             &target,
             &KernelMounter,
         )

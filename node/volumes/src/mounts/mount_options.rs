@@ -22,7 +22,7 @@ const FLAGS: &[(&str, MsFlags, bool)] = &[
     ("strictatime", MsFlags::MS_STRICTATIME, true),
     ("lazytime", MsFlags::MS_LAZYTIME, true),
 ];
-/// Options of mount(8) and `mount.nfs` themselves, which the kernel would refuse.
+/// Options that only the programs mount(8) and `mount.nfs` interpret. The kernel would refuse them.
 const IGNORED: &[&str] = &[
     "defaults", "auto", "noauto", "bg", "fg", "_netdev", "nofail", "nouser",
 ];

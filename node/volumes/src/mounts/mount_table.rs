@@ -1,4 +1,5 @@
-//! Reads the kernel's mount table. Unlike `stat`, that never blocks on an unresponsive file system.
+//! Reads the kernel's mount table. Unlike `stat`, reading the table never blocks on an unresponsive
+//! file system.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,6 +12,7 @@ const REMOTE: [&str; 7] = ["nfs", "fuse", "ceph", "cifs", "smb", "9p", "lustre"]
 /// A line of the mount table.
 #[derive(Clone, Debug, Default)]
 pub struct MountEntry {
+    /// The file system type, such as `ext4`.
     pub(crate) kind: String,
     pub(crate) source: String,
     /// The options of the mount and of its file system.
@@ -28,6 +30,8 @@ impl MountEntry {
         let mut file_system = file_system.split(' ');
         let kind = file_system.next()?.to_owned();
         let source = file_system.next()?.to_owned();
+        // In a line of `mountinfo`, index 3 is the mount's source directory, and index 5 has its
+        // options.
         let options = mount.get(5)?.split(',');
         let options = options.chain(file_system.next()?.split(','));
         Some(Self {

@@ -22,30 +22,34 @@ pub type Work = Box<dyn FnOnce(&dyn Mounter) -> Result<(), Cause> + Send>;
 
 /// Mounts and unmounts. Both are idempotent.
 pub trait Mounter: Send + Sync {
-    /// Mounts a tmpfs of at most `bytes` at `target`. The default is half of the node's memory.
+    /// Mounts a tmpfs of at most `bytes` at `target`. The default size is half of the node's
+    /// memory.
     fn tmpfs(&self, target: &Path, bytes: Option<u64>) -> io::Result<()>;
     /// Bind-mounts the open file or directory `source` at `target`.
     fn bind(&self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()>;
     /// Mounts any other file system at `target`.
     fn file_system(&self, file_system: &FileSystem, target: &Path) -> io::Result<()>;
-    /// Lists the mount points at or below `top`, deepest first. The paths begin with `top` even if
-    /// it contains a symlink.
+    /// Lists the mount points at or below `top`, deepest first. The returned paths begin with `top`
+    /// as given, even if `top` contains a symlink.
     fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>>;
     /// Unmounts the topmost mount at `target`.
     fn unmount(&self, target: &Path) -> io::Result<()>;
     /// Whether the directories that are created in `parent` can have project quotas.
     fn supports_quotas(&self, parent: &File) -> bool;
-    /// Runs `work`, which a dead server or disk may block. Fails with [`Cause::Blocked`] if it takes too long; call again for its result.
+    /// Runs `work`, which may hang on a dead file server or disk. Fails with [`Cause::Blocked`] if
+    /// the work takes too long. The work then keeps running, and a later call returns its result.
     fn with_deadline(&self, operation: Operation, path: &Path, work: Work) -> Result<(), Cause>;
     /// The interface that connects to shared file systems (NFS, CephFS and GlusterFS).
     fn clients(&self) -> &dyn Clients;
 
-    /// The topmost mount at `target`, from the kernel's mount table. The fake has none.
+    /// The topmost mount at `target`, from the kernel's mount table. The default, `None`, is for
+    /// the fake mounter of tests.
     fn entry(&self, _target: &Path) -> Option<MountEntry> {
         None
     }
 
-    /// Adds `flags` to those of the bind mount at `target`. The fake has no flags.
+    /// Adds `flags` to the flags of the bind mount at `target`. The default, which does nothing, is
+    /// for the fake mounter.
     fn restrict(&self, _target: &Path, _flags: MsFlags) -> io::Result<()> {
         Ok(())
     }
@@ -62,8 +66,8 @@ pub trait Mounter: Send + Sync {
     }
 }
 
-/// Whether `path` belongs to a volume whose storage may block, which is any type but those that the
-/// node creates itself (`NODE_MANAGED`).
+/// Whether `path` belongs to a volume whose storage may block. That is true of every volume type
+/// except those that the node creates itself (`NODE_MANAGED`).
 pub(crate) fn is_external(path: &Path) -> bool {
     const NODE_MANAGED: [&str; 5] = [
         "projected",
@@ -142,8 +146,9 @@ impl Mounter for KernelMounter {
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         let tmpfs =
             |options: &str| mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options));
-        // Secrets must not be swapped out. `noswap` exists since Linux 6.4. Older kernels log each
-        // rejection, so the first one is remembered.
+        // Secrets must not be swapped out. `noswap` exists since Linux 6.4. Older kernels log an
+        // error each time they reject the option, so it is not tried again after the first
+        // rejection.
         static LACKS_NOSWAP: AtomicBool = AtomicBool::new(false);
         if LACKS_NOSWAP.load(Ordering::Relaxed) {
             return Ok(tmpfs(&size)?);
@@ -216,9 +221,9 @@ impl Mounter for KernelMounter {
         deadline::run(operation, path, || work(&KernelMounter))
     }
 
-    /// Unmounts in another process if possible. The last unmount flushes the file system and cannot
-    /// be killed. A thread blocked there would keep the daemon from exiting, and so from releasing
-    /// its ports and locks.
+    /// Unmounts in another process if possible. Removing a file system's last mount flushes it, and
+    /// that system call cannot be interrupted. A thread blocked there would keep the daemon from
+    /// exiting, and so from releasing its ports and locks.
     fn unmount_external(&self, target: &Path) -> io::Result<()> {
         // Unmount lazily (`-l`), without resolving the path (`-c`), and without a helper program
         // (`-i`).

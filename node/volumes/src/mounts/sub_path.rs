@@ -43,13 +43,15 @@ pub fn sub_path(
         .join(volume_name)
         .join(container)
         .join(index.to_string());
+    // A volume that the node creates itself, such as a ConfigMap's, cannot block, so it needs no
+    // deadline.
     if !is_external(volume) {
         return bind(volume, &sub, &target, mounter).map(|()| target);
     }
     let (volume, owned_target) = (volume.to_owned(), target.clone());
     let work = move |mounter: &dyn Mounter| {
-        // Resolve the path in a child process first. On a remote volume that may block
-        // indefinitely, and a blocked thread would keep the daemon from exiting.
+        // `probe::read` first resolves the path in a child process. Resolving a path on a remote
+        // volume may block for ever, and a blocked thread would keep the daemon from exiting.
         let rooted = RootedPath {
             root: volume.clone(),
             path: PathBuf::from(&sub),
@@ -81,7 +83,7 @@ fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Resul
         caravel_tree::remove(target).map_err(failed("replace", target))?;
     }
     if !target.exists() {
-        let parent = if is_dir {
+        let directory = if is_dir {
             target
         } else {
             target.parent().unwrap_or(target)
@@ -89,8 +91,8 @@ fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Resul
         DirBuilder::new()
             .recursive(true)
             .mode(0o750)
-            .create(parent)
-            .map_err(failed("create", parent))?;
+            .create(directory)
+            .map_err(failed("create", directory))?;
         if !is_dir {
             fs::write(target, "").map_err(failed("create", target))?;
         }
@@ -121,7 +123,7 @@ fn create_inside(volume: &Path, sub: &str) -> io::Result<()> {
         };
         match mkdirat(&parent, part, mode) {
             // Restore the bits that the umask cleared. A container may have replaced the directory
-            // with a symlink by now, which must not be followed.
+            // with a symlink by now, so symlinks must not be followed.
             Ok(()) => {
                 let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
                 let created = openat(&parent, part, flags, Mode::empty())?;

@@ -1,7 +1,7 @@
 //! The interface to the clients that mount shared file systems (NFS, CephFS and GlusterFS).
 //!
-//! A *client* is a FUSE process or a kernel NFS mount. *Aborting* it cuts it off from the server
-//! without flushing.
+//! A *client* is a FUSE process or a kernel NFS mount. To *abort* a client is to disconnect it from
+//! the file server without flushing its writes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,10 +27,11 @@ pub trait Clients {
         home: &Path,
         cgroup_parent: &str,
     ) -> Result<File, Cause>;
-    /// False once the client has exited or was aborted. Never waits for a server.
+    /// Returns false once the client has exited or was aborted. It never waits for the file server.
     fn is_live(&self, home: &Path) -> bool;
     /// Stops the client. Success means that it has flushed all its writes.
     fn disconnect(&self, home: &Path) -> io::Result<()>;
-    /// Discards the client's pending writes, and makes later ones fail. Never waits for a server.
+    /// Discards the client's pending writes, and makes later writes fail. It never waits for the
+    /// file server.
     fn abort(&self, home: &Path) -> io::Result<()>;
 }

@@ -1,4 +1,5 @@
-//! Finds the mount options and file locks that a mount lacks, so that the node can warn about them.
+//! Detects a mount that ignores some of its volume's mount options, or an NFS mount whose file
+//! locks are only local, so that the node can warn about it.
 
 use nix::mount::MsFlags;
 
@@ -21,7 +22,7 @@ const NO_LOCKS: &str = "the server's file locks, so pods may not see each other'
 /// Describes what the mount lacks, as a phrase that completes "is mounted without". `options` are
 /// the volume's `mountOptions`.
 pub fn missing_guarantees(mount: &MountEntry, options: &[String]) -> Option<String> {
-    let (flags, rest) = mount_options::split(options);
+    let (flags, other_options) = mount_options::split(options);
     let ignored = PROTECTIONS
         .iter()
         .filter(|(name, flag)| flags.contains(*flag) && !mount.has(name));
@@ -33,7 +34,8 @@ pub fn missing_guarantees(mount: &MountEntry, options: &[String]) -> Option<Stri
             "these mountOptions, which its kind of volume ignores: {names}"
         ));
     }
-    if mount.is_nfs() && mount.has("nolock") && !mount_options::specifies_locking(&rest) {
+    // `nolock` is reported only if the user did not choose a locking option.
+    if mount.is_nfs() && mount.has("nolock") && !mount_options::specifies_locking(&other_options) {
         missing.push(NO_LOCKS.to_owned());
     }
     (!missing.is_empty()).then(|| missing.join("; and without "))

@@ -1,9 +1,9 @@
 //! Checks that the node and each running container can read a remote volume.
 //!
-//! A *client* is the FUSE process or kernel NFS mount that connects a volume to its file server. It
-//! is *stale* if the server has invalidated its mount, and the node then *aborts* it and starts a
-//! new one. A container keeps the mount that it started with, and so the old client. Each container
-//! is therefore checked through its own root directory.
+//! A *client* is the FUSE process or kernel NFS mount that connects a volume to its file server. A
+//! client is *stale* if the server has invalidated its mount. The node then *aborts* the client and
+//! starts a new one. A running container keeps the mount that it started with, which still uses the
+//! old client. Each container is therefore checked through its own root directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -61,6 +61,7 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
             });
         }
     };
+    // `reading.places` has one result for each of `paths`.
     let states = mounts.iter().zip(&reading.places);
     let states =
         states.map(|(mount, container)| state(reading.volume, *container, mount.is_sub_path));
@@ -77,12 +78,13 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
 fn state(volume: Access, container: Access, is_sub_path: bool) -> MountState {
     let devices = volume.device.zip(container.device);
     let is_other_device = devices.is_some_and(|(current, in_container)| current != in_container);
-    // If that other file system is NFS, it is a mount that the node has aborted and replaced. It
-    // may start to work again, and the node could then no longer cut off its writes, so it counts
-    // as lost. Any other working file system is one that the container mounted itself.
+    // If the container sees another file system and that is NFS, it is an old mount that the node
+    // has aborted and replaced. The old mount may start to work again, and the node could then no
+    // longer cut off its writes, so it counts as lost. If the other file system works and is not
+    // NFS, the container has mounted it over the volume itself.
     let is_stale_or_old_nfs = container.is_stale() || is_other_device && container.is_nfs;
-    // That rule does not apply to a subPath: it can be another NFS export, and it becomes stale
-    // when its file is deleted.
+    // A subPath is exempt from `is_stale_or_old_nfs`. It can be a nested NFS export with its own
+    // device number, and it becomes stale when its file is deleted.
     let is_lost =
         is_other_device && container.error.is_some() || is_stale_or_old_nfs && !is_sub_path;
     if is_lost || volume.is_stale() {

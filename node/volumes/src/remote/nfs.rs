@@ -1,12 +1,12 @@
 //! Mounts NFS with `mount(2)`, so that the node needs no `mount.nfs` helper.
 //!
-//! The server is pinged first, because a mount that waits for it cannot be cancelled. If the
+//! The server is pinged first, because a mount that waits for a server cannot be cancelled. If the
 //! options name no version, the newest one that the server supports is negotiated, as `mount.nfs`
 //! does. A path that is already mounted is not accessed, since its server may be down.
 //!
-//! File locks in version 3 need `rpc.statd` on the node and the lock manager on the server. Without
-//! them `mount.nfs` would refuse to mount. Here the locks stay local to the node, and the node
-//! warns about that (`guarantees.rs`).
+//! File locks in version 3 need `rpc.statd` on the node and the lock manager on the server. If
+//! either is missing, `mount.nfs` would refuse to mount. This module mounts with `nolock` instead,
+//! so that locks are local to the node. The node warns about that (`guarantees.rs`).
 
 mod rpc;
 
@@ -62,6 +62,8 @@ pub(crate) fn mount_blocking(
     })
 }
 
+/// Tries each of the [`attempts`] until a mount succeeds. If the server has refused the path, that
+/// error is reported in preference to the last one.
 fn negotiate(
     source: &NFSVolumeSource,
     options: &[String],
@@ -83,7 +85,9 @@ fn negotiate(
         };
         match error.raw_os_error() {
             Some(ENODEV) => return Err(error),
+            // An attempt with `nolock` follows.
             _ if adds_locks => last_error = error,
+            // This version is not supported, so try the next one.
             Some(EPROTONOSUPPORT | EINVAL | EOPNOTSUPP) => last_error = error,
             // The path may be exported for version 3 only.
             Some(ENOENT | EPERM) => refusal = refusal.or(Some(error)),
@@ -138,7 +142,7 @@ fn can_lock(file_system: &FileSystem, server: SocketAddr) -> bool {
 }
 
 /// Whether the export is already mounted with `nolock`. A node's mounts of one export see each
-/// other's local locks, and a new mount that used the server's locks would not see them.
+/// other's local locks, but a new mount that used the server's locks would not see the local ones.
 fn shares_local_locks(file_system: &FileSystem, mounts: &[MountEntry]) -> bool {
     let is_same = |mount: &MountEntry| {
         mount.source.trim_end_matches('/') == file_system.source.trim_end_matches('/')

@@ -1,9 +1,9 @@
 //! Reads a remote volume in another process, with a deadline.
 //!
-//! A request to a dead server or a hung FUSE client blocks its thread. With FUSE the thread cannot
-//! even be killed, so it would keep the daemon from exiting. The reading is therefore done by a
-//! child process, the *probe*. A probe that misses its deadline is sent SIGKILL, and no new probe
-//! starts on that volume until it has exited.
+//! A request to a dead server or a hung FUSE client blocks its thread. With FUSE, the blocked
+//! thread cannot even be killed, and would keep the daemon from exiting. The reading is therefore
+//! done by a child process, the *probe*. A probe that misses its deadline is sent SIGKILL, and no
+//! new probe starts on that volume until the killed one has exited.
 
 mod process;
 
@@ -24,8 +24,8 @@ pub use process::{COMMAND, main};
 
 /// A volume that takes longer than this to read counts as unresponsive.
 pub const TIMEOUT: Duration = Duration::from_secs(15);
-/// The most paths in one probe. They must fit on a command line, and the result into a pipe's
-/// buffer.
+/// The most paths in one probe. The paths must fit on a command line, and the probe's output must
+/// fit into a pipe's buffer.
 const MAX_PATHS: usize = 128;
 
 /// The probes that were killed and are not reaped yet, with their volumes.
@@ -38,7 +38,8 @@ pub(crate) struct RootedPath {
     pub path: PathBuf,
 }
 
-/// Like [`space::of`], but reads a remote volume through a probe.
+/// Returns the size and free space of the volume's file system. A remote volume is read through a
+/// probe.
 ///
 /// # Errors
 /// The volume fails, or does not respond within [`TIMEOUT`].
@@ -49,16 +50,17 @@ pub fn space(volume: &Path, mounter: &dyn Mounter) -> io::Result<Space> {
     }
 }
 
-/// Probes the volume and `paths`. Returns `None` unless a remote file system is mounted at
-/// `volume`, and fails with `TimedOut` if it does not respond.
+/// Probes whether the volume and `paths` are accessible, and how much space the volume has. Returns
+/// `None` unless a remote file system is mounted at `volume`. Fails with `TimedOut` if that file
+/// system does not respond.
 pub(crate) fn read(
     volume: &Path,
     paths: &[RootedPath],
     timeout: Duration,
     mounter: &dyn Mounter,
 ) -> io::Result<Option<Reading>> {
-    // Most volumes are local. Skip the mount table for them, since it grows with the number of
-    // pods.
+    // Most volumes are local. Do not read the mount table for them, because that table grows with
+    // the number of pods.
     let is_local = volume
         .iter()
         .any(|name| name == "kubernetes.io~local-volume");
@@ -75,6 +77,8 @@ pub(crate) fn read(
 }
 
 fn run(mut command: Command, volume: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
+    // Wait until the killed probes of this volume have exited. `wait` returns false at the
+    // deadline.
     if !wait(deadline, || killed().iter().all(|(path, _)| path != volume)) {
         return Err(io::ErrorKind::TimedOut.into());
     }
@@ -121,6 +125,7 @@ mod tests {
 
     #[test]
     fn an_unkillable_probe_blocks_only_the_probes_of_its_volume() {
+        // `cat` plays a killed probe that does not exit. It runs until its input is closed.
         let mut stuck = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let input = stuck.stdin.take();
         killed().push(("/hung".into(), stuck));

@@ -1,10 +1,11 @@
 //! Mounts a pod's volumes on NFS, CephFS and GlusterFS (ADR 91).
 //!
 //! A *share* is a remote file system that holds one directory for each volume. A *client* is a FUSE
-//! process or a kernel NFS mount that is connected to it. Each pod has its own client for each
-//! volume, so that the client can be *aborted*, which discards its pending writes. That is how a
-//! pod is fenced before another node takes over its volume. A client is *stale* if the server has
-//! invalidated its mount. A client's local directory is its *home*:
+//! process or a kernel NFS mount that is connected to a share. Each pod has its own client for each
+//! volume, so that one pod's client can be *aborted*, which discards its pending writes. The abort
+//! ensures that the pod writes nothing more after another node has taken over the volume.
+//!
+//! Each client has a local directory, its *home*:
 //!
 //! ```text
 //! <pod directory>/volumes/caravel.io~shared-fs/<volume>/   the home
@@ -46,7 +47,8 @@ pub use fuse::trim_log;
 const HOMES: &str = "volumes/caravel.io~shared-fs";
 const ROOT: &str = "share";
 const TARGET: &str = "mount";
-/// A container's start waits this long to learn whether a mount is stale.
+/// The timeout for checking whether a mount is *stale*, which means that the file server has
+/// invalidated it. A container's start waits for this check.
 const STALE_CHECK: Duration = Duration::from_secs(3);
 /// The delay before a mount that looks stale is checked a second time. An NFS server that is
 /// starting may reject valid file handles for a moment, and a needless abort would discard the
@@ -58,12 +60,14 @@ pub fn target(pod_dir: &Path, volume: &str) -> PathBuf {
     pod_dir.join(HOMES).join(volume).join(TARGET)
 }
 
+/// Returns the home that contains `target`, which is its parent directory.
 pub(crate) fn home(target: &Path) -> &Path {
     target.parent().unwrap_or(target)
 }
 
 /// Whether `path` is the [`target`] of a shared volume.
 pub fn is_target(path: &Path) -> bool {
+    // The outer `home` call returns the home's parent directory.
     path.ends_with(TARGET) && home(home(path)).ends_with(HOMES)
 }
 
@@ -71,27 +75,29 @@ pub(crate) fn has_lost_client(path: &Path, mounter: &dyn Mounter) -> bool {
     is_target(path) && !mounter.clients().is_live(home(path))
 }
 
-/// Whether the volume is mounted at `target` with a live client. It does not detect a stale client,
-/// since it never waits for a server.
+/// Whether the volume is mounted at `target` with a live client. This check never waits for the
+/// file server, so it does not detect a stale mount.
 pub fn is_usable(target: &Path, mounter: &dyn Mounter) -> bool {
     mounter.clients().is_live(home(target))
         && mounter.is_mounted(target).unwrap_or(false)
         && !is_unlinked(target, mounter)
 }
 
+/// Whether the kernel considers the source directory of the bind mount at `target` deleted.
 fn is_unlinked(target: &Path, mounter: &dyn Mounter) -> bool {
     mounter.entry(target).is_some_and(|mount| mount.is_unlinked)
 }
 
-/// Aborts a running client whose mount the server has invalidated, so that [`mount`] replaces it. A
-/// client that does not respond is kept: it may hold writes for a server that will return.
+/// Aborts a running client whose mount is stale, so that [`mount`] replaces the client. A client
+/// that does not respond is kept, because it may hold writes for a file server that will return.
 ///
 /// # Errors
-/// The client is stale and could not be aborted.
+/// The mount is stale, and its client could not be aborted.
 pub fn abort_if_stale(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     let home = home(target);
     let read = |path: &Path| probe::read(path, &[], STALE_CHECK, mounter).transpose();
     let is_stale = || {
+        // Probe the target or, if nothing is mounted there, the whole file system.
         let reading = read(target).or_else(|| read(&home.join(ROOT)));
         matches!(reading, Some(Ok(reading)) if reading.volume.is_stale())
     };
@@ -106,7 +112,8 @@ pub fn abort_if_stale(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause>
     Ok(())
 }
 
-/// Mounts the volume, in place of a broken mount if there is one. Blocks while the servers do not respond.
+/// Mounts the volume, in place of a broken mount if there is one. Blocks while the file servers do
+/// not respond.
 ///
 /// # Errors
 /// The file system cannot be mounted, or lacks the volume's directory.
@@ -143,8 +150,8 @@ pub fn unmount(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     remove(home(target), mounter)
 }
 
-/// Aborts the clients of a pod whose processes were sent SIGKILL. This needs neither the daemon nor
-/// a server.
+/// Aborts the clients of a pod whose processes were sent SIGKILL. This works even if the node's
+/// daemon and the file server are down.
 ///
 /// # Errors
 /// One of the clients could not be aborted, and may still write. The other clients were aborted.
@@ -184,7 +191,7 @@ fn open_directory(root: &File, share: &Share, flags: OFlags) -> Result<OwnedFd, 
     })
 }
 
-/// Aborts the client and removes its home, without flushing.
+/// Aborts the client, so that its writes are not flushed, and removes its home.
 fn discard(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     mounter
         .clients()
@@ -202,7 +209,8 @@ fn remove(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
 }
 
 /// Unmounts everything at or below `path`, and removes the directory. Removing the mount point also
-/// detaches its copies in other mount namespaces, which would keep the client running.
+/// detaches the mount's copies in other mount namespaces. Those copies would keep the client
+/// running.
 fn detach(path: &Path, mounter: &dyn Mounter) -> io::Result<()> {
     for mounted in mounter.below(path)? {
         mounter.unmount_external(&mounted)?;

@@ -23,8 +23,8 @@ pub struct File {
 /// Files by their path inside the volume.
 pub type Files = BTreeMap<String, File>;
 
-/// The limit on the total size of a volume's files, in bytes. One key can be projected to many
-/// paths, and the memory is charged to the node's daemon and not to the pod.
+/// The limit on the total size of a volume's files, in bytes. A limit is needed because one key can
+/// be projected to many paths, and the memory is charged to the node's daemon and not to the pod.
 pub(crate) const MAX_BYTES: u64 = 128 << 20;
 const PAGE: u64 = 4096;
 
@@ -52,6 +52,10 @@ fn collect_within_limit(
 }
 
 /// Returns the volume's files, or `None` for a volume of another type.
+///
+/// `objects` has the ConfigMaps, Secrets and tokens that were fetched for the pod, and
+/// `Objects::check` fails if a fetch has failed. `facts` has the downward API values that come from
+/// the node, such as IPs.
 pub fn files(
     volume: &Volume,
     pod: &Pod,
@@ -445,6 +449,7 @@ mod tests {
         objects
             .tokens
             .insert(token_request(&source), Ok("x".into()));
+        // `expected` is the mode and the owner of the token's file.
         for (pod_context, second_container_user, expected) in [
             (json!({}), None, (0o644, None)),
             (json!({"runAsUser": 7}), None, (0o600, Some(7))),

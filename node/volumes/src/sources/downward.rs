@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector, ResourceRequirement
 use regex::Regex;
 use std::sync::LazyLock;
 
-/// The values that come from the node, because the Pod object does not have them, or not yet.
+/// The values that come from the node, because the Pod object does not have them, or does not have
+/// them yet.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
     /// The node's name.
@@ -61,7 +62,7 @@ pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, DownwardErr
             .cloned()
             .unwrap_or_default());
     }
-    let lines = |map: &Option<std::collections::BTreeMap<String, String>>| {
+    let format_map = |map: &Option<std::collections::BTreeMap<String, String>>| {
         map.iter()
             .flatten()
             .map(|(k, v)| format!("{k}={}", quoted(v)))
@@ -72,8 +73,8 @@ pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, DownwardErr
         "metadata.name" => meta.name().to_owned(),
         "metadata.namespace" => meta.namespace().to_owned(),
         "metadata.uid" => meta.uid().to_owned(),
-        "metadata.labels" => lines(&meta.labels),
-        "metadata.annotations" => lines(&meta.annotations),
+        "metadata.labels" => format_map(&meta.labels),
+        "metadata.annotations" => format_map(&meta.annotations),
         "spec.nodeName" => facts.node.clone(),
         "spec.serviceAccountName" => spec
             .and_then(|s| s.service_account_name.clone())
@@ -91,6 +92,7 @@ fn quoted(value: &str) -> String {
     let mut text = String::from('"');
     for character in value.chars() {
         let code = u32::from(character);
+        // These characters have a short escape, at the same index in the second string.
         if let Some(index) = "\x07\x08\t\n\x0b\x0c\r\"\\".find(character) {
             text.push('\\');
             text.push_str(&"abtnvfr\"\\"[index..=index]);
@@ -115,8 +117,8 @@ fn is_printable(character: char) -> bool {
     matches!(character, ' '..='~') || PRINTABLE.is_match(character.encode_utf8(&mut [0; 4]))
 }
 
-/// The value of a `resourceFieldRef`. `current_container` is the default for `containerName`. A
-/// volume has no such default.
+/// The value of a `resourceFieldRef`. `current_container` is the default for `containerName`. It
+/// is `None` for a volume, which belongs to no container.
 ///
 /// # Errors
 /// The container does not exist, or the resource is not supported.
@@ -152,7 +154,8 @@ pub fn resource(
     let pod_resources = spec
         .and_then(|spec| spec.resources.as_ref())
         .filter(|_| kind == "limits");
-    // As upstream, a limit of 0 counts as not set, except for huge pages.
+    // A container without a limit gets the pod-level limit. As in upstream, a limit of 0 counts as
+    // not set, except for huge pages.
     let is_set = |quantity: &Quantity| !quantity.is_zero() || resource.starts_with("hugepages-");
     let found = amount(container.resources.as_ref(), kind, resource)
         .filter(is_set)
@@ -278,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_of_zero_is_not_set_and_a_huge_one_does_not_overflow() {
+    fn a_zero_limit_counts_as_unset_and_a_huge_limit_does_not_overflow() {
         let facts = Facts {
             allocatable_memory: 1 << 30,
             ..Facts::default()

@@ -1,7 +1,7 @@
-//! Image volumes: an image's layers as one read-only overlay.
+//! Mounts image volumes. An image volume is a read-only overlay of an image's layers.
 //!
 //! The layers are listed in a file beside the mount, so that image garbage collection keeps them
-//! even if the image's tag has moved.
+//! even if the image's tag now refers to another image.
 
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
@@ -15,10 +15,11 @@ use crate::setup::create;
 
 const DIRECTORY: &str = "volumes/kubernetes.io~image";
 
-/// Returns the mount point if the volume is already mounted. A pod keeps the image that it got
-/// first.
+/// Returns the mount point if the volume is already mounted. The mount is reused, so a pod keeps
+/// the image that was mounted first.
 pub fn mounted(pod_dir: &Path, volume: &str, mounter: &dyn Mounter) -> Option<PathBuf> {
     let target = pod_dir.join(DIRECTORY).join(volume);
+    // `below` lists the mount points at or below a path.
     mounter
         .below(&target)
         .ok()?
@@ -42,7 +43,7 @@ pub fn mount(
     let lines = layers.iter().map(|layer| format!("{}\n", layer.display()));
     fs::write(&list, lines.collect::<String>()).map_err(io("write", &list))?;
     // An overlay without an upper directory needs at least two lower directories, and rejects
-    // duplicates. So add two empty ones, and skip repeated layers.
+    // duplicates. So add two empty directories, and skip repeated layers.
     let empty = ["empty-0", "empty-1"].map(|name| target.with_extension(name));
     empty.iter().try_for_each(|directory| create(directory))?;
     let mut lower: Vec<&PathBuf> = Vec::new();
@@ -51,7 +52,8 @@ pub fn mount(
             lower.push(layer);
         }
     }
-    // Mount options must fit in one page, so the layers are named by file descriptor, not by path.
+    // Mount options must fit in one memory page, so the layers are named by file descriptor, not by
+    // path.
     let open = |layer: &PathBuf| File::open(layer).map_err(io("open", layer));
     let lower: Vec<File> = lower.into_iter().map(open).collect::<Result<_, _>>()?;
     let names = lower
@@ -70,7 +72,8 @@ pub fn mount(
 /// The layers that the pod's image volumes use.
 pub fn layers(pod_dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(pod_dir.join(DIRECTORY)).into_iter().flatten();
-    // Every entry that can be read as a file is a list of layers. The others are directories.
+    // Every entry that can be read as a file is a list of layers. The other entries are
+    // directories.
     let lists = entries.filter_map(|entry| fs::read_to_string(entry.ok()?.path()).ok());
     (lists.flat_map(|list| Vec::from_iter(list.lines().map(PathBuf::from)))).collect()
 }
@@ -87,6 +90,7 @@ mod tests {
         let (twice, mounter) = ([layer.clone(), layer], FakeMounter::default());
         assert_eq!(mounted(&pod, "v", &mounter), None);
         let target = mount(&pod, "v", &twice, &mounter).unwrap();
+        // The lower directories are the layer and the two empty directories.
         assert_eq!(mounter.mounts()[&target].matches("/proc/").count(), 3);
         assert_eq!(mounted(&pod, "v", &mounter), Some(target));
         assert_eq!(layers(&pod), twice);

@@ -1,4 +1,5 @@
-//! `local` volumes in `Filesystem` mode: a directory is bind-mounted, a block device's file system is mounted.
+//! Mounts `local` volumes in `Filesystem` mode. A directory is bind-mounted. For a block device,
+//! the file system on it is mounted.
 //!
 //! Follows `pkg/volume/local`.
 
@@ -18,7 +19,7 @@ use crate::mounts::mount_options;
 use crate::mounts::mounter::Mounter;
 
 /// Mounts the volume at `target` and applies `fsGroup`, blocking until both are done. If the volume
-/// is a directory, only those `options` apply that are flags of a bind mount, such as `noexec`.
+/// is a directory, `options` are ignored except for the flags of a bind mount, such as `noexec`.
 pub(crate) fn mount(
     source: &LocalVolumeSource,
     options: &[String],
@@ -58,6 +59,7 @@ pub(crate) fn mount(
     }
     let (flags, _) = mount_options::split(options);
     if !is_device && !flags.is_empty() {
+        // `restrict` remounts the bind mount with these flags.
         (mounter.restrict(target, flags)).map_err(io("apply mountOptions to", target))?;
     }
     if read_only || flags.contains(MsFlags::MS_RDONLY) {

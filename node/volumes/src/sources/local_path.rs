@@ -1,11 +1,11 @@
-//! The directories of the built-in local-path provisioner. Each volume has one in a *root*: the
-//! directory `volumes` in the node's data directory or in a `nodePath`, the directory that a
-//! StorageClass names instead.
+//! The directories of the built-in local-path provisioner. Each volume has its own directory in a
+//! *root*, a directory named `volumes`. The root is in the node's data directory, unless the
+//! StorageClass names another place in its parameter `nodePath`.
 //!
 //! A directory is created before its PersistentVolume, and is never created again if it goes
 //! missing. Deletion has two steps. [`retire`] moves the directory aside before the
 //! PersistentVolume is deleted. [`purge`] then deletes each directory separately, so that a huge or
-//! undeletable one delays no other.
+//! undeletable directory does not delay the others.
 //!
 //! ```text
 //! volumes/pvc-1234          in use
@@ -24,7 +24,8 @@ use crate::mounts::mounter::Mounter;
 
 /// The last path component of every root.
 pub const DIRECTORY: &str = "volumes";
-/// Marks a root below a `nodePath` as the provisioner's. It is missing while the disk is not mounted.
+/// The file that marks a root below a `nodePath` as the provisioner's. The file is missing while
+/// the `nodePath`'s disk is not mounted.
 const MARKER: &str = ".local-path";
 /// Holds the retired directories, so that a long deletion can resume after a reboot.
 const RETIRED: &str = ".going";
@@ -60,8 +61,8 @@ pub fn make(
         Some(bytes) if fs::read_dir(&path)?.next().is_none() => {
             quota::assign(&directory, bytes).map(|()| true)?
         }
-        // A directory that already has files is never put into a new quota project, which would not
-        // count them. Only an existing limit is changed.
+        // A directory that already has files is never put into a new quota project, because the
+        // quota would not count those files. Only an existing limit is changed.
         Some(bytes) => quota::resize(&directory, Some(bytes))?,
     };
     parent.sync_all()?;
@@ -136,8 +137,8 @@ pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
 }
 
 fn delete(path: &Path) -> io::Result<()> {
-    // Lift the quota. That fails if quotas have been turned off, and the data must be deleted
-    // anyway.
+    // Remove the quota. This fails if quotas have been turned off. The error is ignored, because
+    // the data must be deleted anyway.
     let _ = File::open(path).and_then(|directory| quota::resize(&directory, None));
     caravel_tree::remove(path)
 }

@@ -1,7 +1,8 @@
 //! Sets up the PersistentVolume that a Pod's claim is bound to.
 //!
 //! Follows `getPVCExtractPV` of `pkg/kubelet/volumemanager` and the plugins for hostPath, local and
-//! NFS volumes. Other in-tree sources are rejected with an error that names them.
+//! NFS volumes. Other in-tree sources are rejected with an error that names them. `Objects` holds
+//! the claims and PersistentVolumes that the node has fetched for the pod.
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
@@ -68,8 +69,8 @@ pub(crate) fn setup(
 /// Returns the spec and the name of the PersistentVolume that the claim `name` is bound to.
 ///
 /// # Errors
-/// The claim is missing, unbound, being deleted or owned by another pod, or the Pod uses it in the
-/// wrong `volumeMode`.
+/// The claim is missing, unbound, being deleted or owned by another pod, or the Pod uses a block
+/// volume as a directory or the reverse.
 pub fn source(
     pod: &Pod,
     volume: &Volume,
@@ -154,6 +155,7 @@ fn uses(pod: &Pod, volume: &str) -> (bool, bool) {
     )
 }
 
+/// Names the source of an unsupported volume, for the error message.
 fn kind_name(spec: &PersistentVolumeSpec) -> &'static str {
     match spec {
         s if s.iscsi.is_some() => "iscsi",
@@ -215,6 +217,7 @@ mod tests {
         .unwrap();
         let volume = &pod.spec.as_ref().unwrap().volumes.as_ref().unwrap()[0];
         let claim_error = "Unable to attach or mount volumes: unmounted volumes=[v], unattached volumes=[], failed to process volumes=[v] : error processing PVC n/c: ";
+        // `want` is the end of the volume's path, or of the error message.
         for (objects, want) in [
             (
                 objects("Bound", json!({"local": {"path": data}})),

@@ -1,6 +1,6 @@
 //! Fake clients of a shared file system such as NFS, for tests. A real local directory stands in
-//! for the file system (the *share*). A *client* is one pod's connection to it, and is identified
-//! by its *home*, the local directory that holds its mounts.
+//! for the file system (the *share*). A *client* is one pod's connection to the share, and is
+//! identified by its *home*, the local directory that holds the client's mounts.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -38,6 +38,7 @@ impl Shares {
         state.filter(|state| **state == ShareState::Live)
     }
 
+    /// Simulates a reboot of the node, which aborts all clients.
     pub(super) fn reboot(&mut self) {
         for (id, _) in std::mem::take(&mut self.homes).into_values() {
             self.states.insert(id, ShareState::Aborted);
@@ -54,13 +55,14 @@ impl FakeMounter {
         mounter
     }
 
-    /// While the servers are unreachable, a client can neither connect nor flush.
+    /// While the file servers are unreachable, a client can neither connect nor flush.
     pub fn set_shares_reachable(&self, is_reachable: bool) {
         self.shares().is_reachable = is_reachable;
     }
 
-    /// The ID of the client that is mounted at `target`, and the directory that it shows.
+    /// The ID of the client that is mounted at `target`, and the real directory of its volume.
     pub fn share_at(&self, target: &Path) -> Option<(u64, PathBuf)> {
+        // Return `None` unless `target` is in the fake mount table.
         self.table().get(target)?;
         self.shares().homes.get(home(target)).cloned()
     }

@@ -4,7 +4,7 @@ use std::io::{self, Read, Write};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-/// A program's number and version.
+/// The number and version of an RPC *program*, which is a service such as NFS.
 pub(super) type Program = (u32, u32);
 
 pub(super) const NFS: Program = (100_003, 4);
@@ -16,16 +16,18 @@ const PORT_MAPPER: Program = (100_000, 2);
 const GETPORT: u32 = 3;
 const TCP: u32 = 6;
 const LAST_FRAGMENT: u32 = 1 << 31;
-const ID: u32 = 1;
+const TRANSACTION_ID: u32 = 1;
 const REPLY: u32 = 1;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Calls the NULL procedure. Any reply counts as success, even one that rejects this version.
 pub(super) fn ping(address: SocketAddr, program: Program, timeout: Duration) -> io::Result<()> {
+    // Procedure 0 is NULL. Three words of the reply show that the peer speaks RPC.
     call::<3>(address, program, 0, &[], timeout).map(drop)
 }
 
-/// Whether the program is registered with this port mapper and responds. A program that has crashed stays registered.
+/// Whether the program is registered with this port mapper and responds. Both are checked, because
+/// a program that has crashed stays registered.
 pub(super) fn is_running(port_mapper: SocketAddr, program: Program) -> bool {
     let arguments = [program.0, program.1, TCP, 0];
     let reply = call(
@@ -54,7 +56,19 @@ fn call<const WORDS: usize>(
 ) -> io::Result<[u32; WORDS]> {
     // The words are the record mark (set below), the ID, CALL (0), the RPC version (2), the
     // procedure to call, and empty credentials and an empty verifier of two words each.
-    let mut message = vec![0, ID, 0, 2, program, version, procedure, 0, 0, 0, 0];
+    let mut message = vec![
+        0,
+        TRANSACTION_ID,
+        0,
+        2,
+        program,
+        version,
+        procedure,
+        0,
+        0,
+        0,
+        0,
+    ];
     message.extend(arguments);
     message[0] = LAST_FRAGMENT | (4 * (message.len() as u32 - 1));
     let mut stream = caravel_host::net::connect_blocking(address, timeout)?;
@@ -66,7 +80,7 @@ fn call<const WORDS: usize>(
     let result = stream.read_exact(reply.as_flattened_mut());
     let reply = reply.map(u32::from_be_bytes);
     match result {
-        Ok(()) if reply[1..3] == [ID, REPLY] => Ok(reply),
+        Ok(()) if reply[1..3] == [TRANSACTION_ID, REPLY] => Ok(reply),
         Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
         _ => Err(io::Error::other(format!("{address} is not an NFS server"))),
     }
@@ -78,7 +92,8 @@ mod tests {
 
     use super::*;
 
-    /// Serves one call of `length` bytes.
+    /// Starts a server that answers one call of `length` bytes with `reply`. A NULL call has 40
+    /// bytes, and a GETPORT call has 56.
     fn server(length: usize, reply: Vec<u32>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
@@ -96,10 +111,10 @@ mod tests {
 
     #[test]
     fn a_program_runs_if_it_is_registered_and_responds() {
-        let running = server(40, vec![0, ID, REPLY]).port();
+        let running = server(40, vec![0, TRANSACTION_ID, REPLY]).port();
         let not_rpc = server(40, vec![0, 7, 7]).port();
         for (port, expected) in [(running, true), (not_rpc, false), (0, false)] {
-            let port_mapper = server(56, vec![0, ID, REPLY, 0, 0, 0, 0, port.into()]);
+            let port_mapper = server(56, vec![0, TRANSACTION_ID, REPLY, 0, 0, 0, 0, port.into()]);
             assert_eq!(is_running(port_mapper, STATUS), expected, "{port}");
         }
     }

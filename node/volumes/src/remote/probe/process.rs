@@ -1,5 +1,7 @@
-//! The probe process, `caravel probe-volume VOLUME [ROOT PATH]...`. It reads the volume and each
-//! `PATH` inside its `ROOT`, and prints a [`Reading`] as JSON. It is a separate process because a
+//! The process that probes whether a remote volume still works:
+//! `caravel probe-volume VOLUME [ROOT PATH]...`. `VOLUME` is the mount on the node. Each `ROOT` is
+//! a container's root directory, and `PATH` is where that container mounts the volume. The process
+//! accesses all these paths, and prints a [`Reading`] as JSON. It is a separate process because a
 //! read of a remote volume may block indefinitely.
 
 use std::ffi::OsString;
@@ -42,7 +44,7 @@ pub(crate) struct Access {
 impl Access {
     /// Whether the server has invalidated the mount: by a stale handle, a deleted directory, or
     /// Ceph's blocklist. A client that merely cannot reach its servers returns other errors, and
-    /// recovers when they return.
+    /// recovers when the servers are back.
     pub fn is_stale(self) -> bool {
         let errno = self.error.map(Errno::from_raw_os_error);
         matches!(errno, Some(Errno::STALE | Errno::NOENT | Errno::SHUTDOWN))
@@ -87,8 +89,8 @@ fn access(opened: Result<OwnedFd, Errno>) -> Access {
         // root directory.
         Err(_) => Ok(false),
     };
-    // `EACCES` is not a failure: a `root_squash` export may deny the node what it allows a
-    // container.
+    // `EACCES` is not a failure: a `root_squash` export may deny access to the node's root user,
+    // and still allow it to a container's user.
     let error = result.err().filter(|errno| *errno != Errno::ACCESS);
     Access {
         device,
@@ -97,8 +99,9 @@ fn access(opened: Result<OwnedFd, Errno>) -> Access {
     }
 }
 
-/// Forces a round trip to the server, and returns whether the file is on NFS. It lists no
-/// directory: on CephFS, that would invalidate other clients' caches of its files.
+/// Forces a round trip to the server, and returns whether the file is on NFS. Sets `device` if the
+/// file is a mount point. A directory is opened but not listed, because on CephFS a listing would
+/// invalidate other clients' caches of the directory's files.
 fn query_server(file: &OwnedFd, device: &mut Option<u64>) -> Result<bool, Errno> {
     let stat = |sync| {
         statx(
@@ -128,6 +131,7 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink("/proc", root.path().join("link")).unwrap();
         let inside = root.path().to_str().unwrap();
+        // These are three `ROOT PATH` pairs. The last two try to escape from their root.
         let places = ["/", "/proc", inside, "/link", inside, "../../../../proc"];
         let reading = read(root.path(), &places.map(OsString::from));
         assert!(reading.space.is_ok() && reading.places[0].device.is_some());

@@ -26,10 +26,11 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
         "--xlator-option=*-write-behind.flush-behind=off",
     ];
     let mut arguments = Vec::from(fixed.map(String::from));
-    // When a pod is fenced, its client is killed and its connections are reset, so that no write
-    // arrives after another node has taken over the volume. A connection that the client has
-    // already closed cannot be reset, so the kernel must give up on its unsent data within a few
-    // seconds. The timeout also limits how long a mount waits for a dead brick.
+    // A pod is *fenced* when its node can no longer renew its Lease: the pod's FUSE client is
+    // killed and the client's connections are reset, so that no write arrives after another node
+    // has taken over the volume. A connection that the client has already closed cannot be reset,
+    // so the kernel must give up on that connection's unsent data within a few seconds. The timeout
+    // also limits how long a mount waits for a dead brick (a Gluster storage server).
     if !options(share).any(|option| option.contains("tcp-user-timeout")) {
         arguments.push("--xlator-option=*-client-*.transport.tcp-user-timeout=5".into());
     }

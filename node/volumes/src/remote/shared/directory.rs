@@ -1,7 +1,8 @@
 //! Creates and deletes volumes' directories on a *share*, a remote file system with one directory
-//! for each volume. Each operation runs in the background, and the caller polls for the result. It
-//! mounts the share through its own *client*, a FUSE process or a kernel NFS mount, whose local
-//! directory is its *home*.
+//! for each volume. Each operation runs in the background, and the caller polls for the result.
+//!
+//! Each operation mounts the share through its own *client*: a FUSE process or a kernel NFS mount.
+//! A client keeps its mount point in a local directory, which is called the client's *home*.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -18,8 +19,8 @@ use crate::error::{Cause, io as failed};
 use crate::mounts::mounter::Mounter;
 
 /// The path, relative to the kubelet's directory, that holds the clients' homes as
-/// `<queue>/<volume>`. There is one queue for each share and kind of change, and each runs a
-/// limited number of clients.
+/// `<queue>/<volume>`. There is one queue for each share and kind of change. A queue runs at most
+/// `CLIENTS_PER_QUEUE` clients at a time.
 const QUEUES: &str = "plugins/caravel.io~shared-fs";
 const CLIENTS_PER_QUEUE: usize = 4;
 
@@ -32,7 +33,7 @@ pub enum Change {
 /// Starts the change in the background, or returns its result if it has finished.
 ///
 /// # Errors
-/// [`Cause::Blocked`] until it has finished.
+/// [`Cause::Blocked`] until the change has finished.
 pub fn poll(
     change: Change,
     share: Share,
@@ -50,6 +51,7 @@ pub fn poll(
         move || {
             let root = connect(&share, &secret, &home, &cgroup_parent, &*mounter);
             let changed = root.and_then(|root| apply(change, &root, &share));
+            // `remove` stops the client cleanly. If that fails, `discard` aborts the client.
             let removed = remove(&home, &*mounter);
             if removed.is_err() {
                 discard(&home, &*mounter)?;

@@ -1,5 +1,5 @@
-//! Runs a FUSE client (`ceph-fuse` or `glusterfs`) as a process that outlives the daemon. Its mount
-//! point, PID file and log are in a local directory, its *home*.
+//! Runs a FUSE client (`ceph-fuse` or `glusterfs`) as a process that outlives the daemon. The
+//! client's mount point (`ROOT`), PID file and log are in a local directory, the client's *home*.
 //!
 //! The client inherits a lock on its PID file. While that lock is held, the client is alive, so its
 //! PID cannot have been reused.
@@ -25,10 +25,11 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(40);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The shell script that starts a client. It first waits for a line on stdin, which the daemon
-/// sends after moving it into its cgroup. Its stdout is the locked PID file, which the client
-/// inherits as descriptor 9. The script records the client's PID even if the daemon dies, and
-/// leaves the client for init to reap.
+/// The shell script that starts a client. The shell first waits for a line on stdin, which the
+/// daemon sends after moving the shell into the client's cgroup. The shell's stdout is the locked
+/// PID file, which the client inherits as descriptor 9. The script records the client's PID even if
+/// the daemon dies, and leaves the client for init to reap. It exits with 127 if the program is
+/// missing.
 const LAUNCHER: &str =
     r#"read -r go || exit; command -v "$0" >/dev/null || exit 127; "$0" "$@" 9>&1 >&2 & echo $!"#;
 
@@ -52,6 +53,7 @@ pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) ->
     let is_in_time = Instant::now() < deadline;
     abort(home).map_err(failed("abort", home))?;
     let log = fs::read(home.join(LOG)).unwrap_or_default();
+    // After a timeout, the log's last line is not used as the reason.
     let reason = cause(&String::from_utf8_lossy(&log)).filter(|_| is_in_time);
     let reason = reason.unwrap_or_else(|| "its servers do not respond".into());
     Err(Cause::Client { program, reason })
@@ -93,8 +95,8 @@ fn launch(
     shell.wait()
 }
 
-/// Extracts the reason for a failure from the client's log. It drops the timestamp and source
-/// location, which would keep repeated Events from being aggregated.
+/// Extracts the reason for a failure from the client's log. The timestamp and source location are
+/// dropped, because they would keep repeated Events from being aggregated.
 pub(super) fn cause(log: &str) -> Option<String> {
     // Both clients print general advice after the line that rejects an option.
     let log = log.split("\nTry ").next()?;
@@ -126,6 +128,7 @@ pub(super) fn wait_for_exit(home: &Path) -> io::Result<()> {
 pub(super) fn abort(home: &Path) -> io::Result<()> {
     let deadline = Instant::now() + ABORT_TIMEOUT;
     let read_pid = || fs::read_to_string(home.join(PID)).ok()?.trim().parse().ok();
+    // A client that is just starting may not have its PID recorded yet.
     wait(deadline, || !is_running(home) || read_pid().is_some());
     if let Some(pid) = read_pid().filter(|_| is_running(home)) {
         reset::kill(pid)?;
@@ -136,7 +139,7 @@ pub(super) fn abort(home: &Path) -> io::Result<()> {
     Err(io::Error::other("the client has not exited"))
 }
 
-/// Empties the log of the client that serves the mount point `target` if it is too large.
+/// Empties the log of the client that serves the mount point `target`, if the log is too large.
 pub fn trim_log(target: &Path) {
     let path = home(target).join(LOG);
     if fs::metadata(&path).is_ok_and(|log| log.len() > MAX_LOG) {

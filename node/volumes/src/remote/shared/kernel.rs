@@ -1,7 +1,9 @@
-//! The real [`Clients`]: the kernel's NFS client, and FUSE programs for CephFS and GlusterFS.
+//! Mounts network file systems, with the kernel's client for NFS, and with FUSE programs for CephFS
+//! and GlusterFS. This is the real implementation of the trait [`Clients`].
 //!
 //! A *client* is one connection to a remote file system (a *share*), and its *home* is the local
-//! directory that holds its mount and its state. *Aborting* a client discards its pending writes.
+//! directory that holds its state and its mount point, `ROOT`. *Aborting* a client discards its
+//! pending writes.
 
 use std::fs::{self, File};
 use std::io;
@@ -49,7 +51,8 @@ impl Clients for KernelMounter {
             set_flags(share, &root).map_err(failed("apply mountOptions to", &root))?;
             File::create(home.join(LIVE)).map_err(failed("write in", home))?;
         }
-        // Read the mount in a child process first, because opening it here could block forever.
+        // Read the mount in a child process first, because opening it in this process could block
+        // forever.
         probe::read(&root, &[], probe::TIMEOUT, self).map_err(failed("read", &root))?;
         open_mount(&root).map_err(failed("open", &root))
     }
@@ -66,6 +69,7 @@ impl Clients for KernelMounter {
         nfs::flush(&home.join(ROOT))?;
         detach(&home.join(ROOT), self)?;
         fuse::wait_for_exit(home)?;
+        // Remove the cgroup in which the FUSE program ran.
         cgroup::remove(home);
         Ok(())
     }
@@ -77,8 +81,8 @@ impl Clients for KernelMounter {
     }
 }
 
-/// Returns the share's servers, starting with a reachable one. The Gluster client tries its servers
-/// in order, and waits up to two minutes for a dead one.
+/// Returns the share's servers, starting with a reachable server. The Gluster client tries its
+/// servers in order, and waits up to two minutes for a dead server.
 fn reachable_first(share: &Share) -> Vec<String> {
     let is_reachable = |server: &String| {
         let mut addresses = (server.as_str(), GLUSTERD_PORT)
@@ -93,7 +97,8 @@ fn reachable_first(share: &Share) -> Vec<String> {
     servers
 }
 
-/// Remounts `root` with the generic flags of `mountOptions`. The volume's bind mount inherits them.
+/// Remounts `root` with those `mountOptions` that are mount flags, such as `nosuid`. The volume's
+/// bind mount inherits the flags.
 fn set_flags(share: &Share, root: &Path) -> io::Result<()> {
     let (flags, _) = mount_options::split(&share.options);
     let flags = flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NODEV;

@@ -28,6 +28,7 @@ pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
         read_only: None,
     };
     let mut options = share.options.clone();
+    // This option gives the mount its own superblock.
     options.push("nosharecache".into());
     crate::remote::nfs::mount_blocking(source, &options, root, &KernelMounter)
 }
@@ -43,8 +44,8 @@ pub(super) fn server(root: &Path) -> io::Result<Option<SocketAddr>> {
     }))
 }
 
-/// Flushes pending writes before the unmount. If the flush hangs, the mount is thus still in the
-/// mount table, where an abort or a restarted daemon can find it.
+/// Flushes pending writes, as a separate step before the unmount. If the flush hangs, the mount is
+/// still in the mount table, where an abort or a restarted daemon can find it.
 pub(super) fn flush(root: &Path) -> io::Result<()> {
     if server(root)?.is_none() || remount_read_only(root).status()?.success() {
         return Ok(());
@@ -52,8 +53,8 @@ pub(super) fn flush(root: &Path) -> io::Result<()> {
     Err(io::ErrorKind::ResourceBusy.into())
 }
 
-/// Discards the dirty pages by flushing them while forcing every request to fail, and then resets
-/// the connection. Other mounts of the same server reconnect.
+/// Discards the dirty pages by flushing them while forcing every NFS request to fail, and then
+/// resets the TCP connection. Other mounts of the same server reconnect.
 pub(super) fn abort(root: &Path) -> io::Result<()> {
     let Some(server) = server(root)? else {
         return Ok(());
@@ -64,7 +65,7 @@ pub(super) fn abort(root: &Path) -> io::Result<()> {
     let is_clean = wait(Instant::now() + ABORT_TIMEOUT, || {
         let status = remount.try_wait().ok().flatten();
         let _ = umount2(root, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW);
-        // The remount fails until the killed processes have closed their files.
+        // Retry the remount, which fails until the pod's killed processes have closed their files.
         if status.is_some_and(|status| !status.success())
             && let Ok(again) = remount_read_only(root).spawn()
         {
@@ -72,8 +73,8 @@ pub(super) fn abort(root: &Path) -> io::Result<()> {
         }
         status.is_some_and(|status| status.success())
     });
-    // Succeed if there is no connection, or if `ss -K` lists one. It lists the connections that it
-    // has reset, and silently skips those that it cannot reset.
+    // Succeed if there is no connection, or if `ss -K` lists one. `ss -K` resets connections and
+    // lists them, but silently skips those that it cannot reset.
     let is_reset = !lists_connections(server, "-Htn")? || lists_connections(server, "-HtnK")?;
     if is_clean && is_reset {
         return Ok(());
@@ -92,8 +93,8 @@ fn lists_connections(server: SocketAddr, options: &str) -> io::Result<bool> {
 }
 
 /// Returns the command that remounts `root` read-only, which flushes it. The remount succeeds once
-/// no file is open for writing and no page is dirty, and needs the server only to flush. It runs as
-/// a process because it can block indefinitely.
+/// no file is open for writing and no page is dirty. It contacts the NFS server only if there is
+/// something to flush. It runs in a child process because it can block indefinitely.
 fn remount_read_only(root: &Path) -> Command {
     let mut command = Command::new("mount");
     command

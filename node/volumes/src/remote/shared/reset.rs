@@ -32,7 +32,8 @@ fn reset_on_close(pid: i32) -> io::Result<()> {
         let Ok(number) = entry?.file_name().to_string_lossy().parse::<RawFd>() else {
             continue;
         };
-        // SAFETY: as above.
+        // Duplicate the process's descriptor into this process. Both refer to the same socket.
+        // SAFETY: the call takes no pointer, and returns a new descriptor.
         let copy = unsafe {
             owned(libc::syscall(
                 libc::SYS_pidfd_getfd,
@@ -54,7 +55,7 @@ fn reset_on_close(pid: i32) -> io::Result<()> {
 }
 
 /// # Safety
-/// `result` is that of a system call which returns a new descriptor.
+/// `result` must be the return value of a system call that creates a new descriptor.
 unsafe fn owned(result: libc::c_long) -> nix::Result<OwnedFd> {
     let number = RawFd::try_from(Errno::result(result)?).map_err(|_| Errno::EOVERFLOW)?;
     // SAFETY: nothing else owns a new descriptor.

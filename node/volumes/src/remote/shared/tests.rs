@@ -1,6 +1,6 @@
-//! Tests volumes on shared file systems with fake clients, and the command lines and startup of the
-//! real FUSE clients. A *client* is one pod's connection to the file system, and *aborting* it
-//! discards its pending writes.
+//! Tests volumes on shared file systems (CephFS and GlusterFS) with fake clients. It also tests the
+//! command lines and the startup of the real FUSE clients. A *client* is one pod's connection to
+//! the file system, and *aborting* it discards its pending writes.
 //!
 //! Real file systems are mounted by `shared-fs.sh` and `cephfs.sh` in `tests/e2e/storage`.
 
@@ -30,6 +30,7 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     let data = backing.path().join("pvc-1");
     let target = target(node.path(), "pv");
     let mount = || mount(&share(), &Secret::new(), &target, "", &*mounter);
+    // Creates or deletes the volume's directory on the shared file system.
     let change = |change| {
         directory::poll(
             change,
@@ -41,6 +42,7 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
         )
     };
 
+    // Mounting fails while the volume's directory is missing, or is a symlink.
     assert!(matches!(mount(), Err(Cause::NoPath(_))));
     std::os::unix::fs::symlink(node.path(), &data).unwrap();
     assert!(mount().is_err() && change(Change::Create).is_err());
@@ -50,6 +52,7 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     mount().unwrap();
     let (first_client, _) = mounter.share_at(&target).unwrap();
 
+    // If only the mount disappears, mounting again reuses the client.
     mounter.unmount(&target).unwrap();
     assert!(!is_usable(&target, &*mounter));
     mount().unwrap();
@@ -58,6 +61,7 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
         Some((first_client, data.clone()))
     );
 
+    // After an abort, containers have lost their mounts, and mounting again starts a new client.
     abort(node.path(), &*mounter).unwrap();
     assert!(!is_usable(&target, &*mounter));
     let container = [crate::remote::health::ContainerMount {
@@ -70,6 +74,7 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     mount().unwrap();
     let (second_client, _) = mounter.share_at(&target).unwrap();
 
+    // Unmounting and deleting both fail until the servers are reachable again.
     mounter.set_shares_reachable(false);
     assert!(unmount(&target, &*mounter).is_err() && change(Change::Delete).is_err());
     mounter.set_shares_reachable(true);
@@ -82,7 +87,7 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
 }
 
 #[test]
-fn cephs_key_is_validated_and_stays_off_the_command_line() {
+fn the_ceph_key_is_validated_and_is_not_on_the_command_line() {
     let command = |key: &str| {
         let secret = [
             ("userID".into(), "u\n".into()),
@@ -104,7 +109,7 @@ fn cephs_key_is_validated_and_stays_off_the_command_line() {
 }
 
 #[test]
-fn mount_options_replace_glusters_tcp_timeout() {
+fn a_mount_option_overrides_the_default_gluster_tcp_timeout() {
     for (option, seconds) in [("acl", "5"), ("xlator-option=*.tcp-user-timeout=30", "30")] {
         let mut share = share();
         share.options = vec![option.into()];

@@ -1,9 +1,9 @@
 //! Finds local-path volumes after the node's data directory was moved. A PersistentVolume's path is
-//! immutable, so it still names the old location (ADR 54). A *root* is a directory that has one
-//! subdirectory for each volume.
+//! immutable, so the path still names the old location (ADR 54). A *root* is a directory that has
+//! one subdirectory for each volume.
 //!
-//! If a directory still exists at the PersistentVolume's path, that one is used. This module never
-//! creates a volume's directory.
+//! If a directory still exists at the PersistentVolume's path, that directory is used. This module
+//! never creates a volume's directory.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use super::{is_marked, volume_path};
 
-/// A file that lists the root's former paths, one per line.
+/// A file in the current root that lists the root's former paths, one per line.
 const MOVED_FROM: &str = ".moved-from";
 
 /// Returns the directory in `root` of a volume that was created at `path` and is no longer there.
@@ -34,9 +34,10 @@ pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
 
 /// Whether the volume `name` has moved from the root `former` to `root`.
 ///
-/// The first time that it finds a moved volume, it adds `former` to the file `MOVED_FROM`. A
-/// deletion that is retried finds the directory in neither root. Without that file, this would look
-/// as if the disk of `former` were not mounted.
+/// The first time that this function finds a moved volume, it adds `former` to the file
+/// `MOVED_FROM`. That is for a deletion that is retried, and finds the volume's directory in
+/// neither root. Without the file, the deletion could not tell this case from one where the disk of
+/// `former` is not mounted.
 ///
 /// # Errors
 /// `name` is not a valid volume name.
@@ -46,6 +47,7 @@ pub fn belongs_to(root: &Path, former: &Path, name: &str) -> io::Result<bool> {
     let known = fs::read_to_string(&record).unwrap_or_default();
     let is_known = known.lines().any(|line| Path::new(line) == former);
     if find(root, &path).is_none() {
+        // A marker file in `former` shows that this root is still in use, and so has not moved.
         return Ok(is_known && is_missing(&path) && !is_marked(former));
     }
     if !is_known {
