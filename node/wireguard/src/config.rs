@@ -22,6 +22,7 @@ pub struct Config {
     pub implementation: Implementation,
     /// The link's index, which changes if the link is created again.
     pub link: u32,
+    /// This node's public key.
     pub key: PublicKey,
     pub port: u16,
     /// Datagrams from these ranges are ignored, so that the tunnel never runs inside itself.
@@ -30,8 +31,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Whether both configurations differ only in their peers, so that the process need not
-    /// restart.
+    /// Whether the two configurations are equal apart from their peers, so that the WireGuard
+    /// process need not restart.
     pub(crate) fn has_device_of(&self, other: &Self) -> bool {
         let device = |config: &Self| (config.implementation, config.link, config.key, config.port);
         device(self) == device(other) && self.pod_ranges == other.pod_ranges
@@ -48,8 +49,8 @@ pub struct Peer {
     /// WireGuard's allowed IPs: the destinations routed to the peer, and the sources accepted from
     /// it.
     pub allowed_ips: Vec<IpNet>,
-    /// Whether the peer is a control-plane node. Those are preferred as relays, which forward for
-    /// nodes that cannot reach each other.
+    /// Whether the peer is a control-plane node. Such nodes are preferred as *relays*, which
+    /// forward traffic between nodes that cannot reach each other.
     pub is_server: bool,
 }
 
@@ -62,9 +63,10 @@ pub struct Status {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
     pub name: String,
+    /// How traffic currently reaches the peer.
     pub path: Option<Path>,
-    /// The peer's published endpoints at which it has answered a ping, unless another peer has
-    /// answered there since.
+    /// Those of the peer's `endpoints` at which the peer has answered a ping. An endpoint is
+    /// removed if another peer later answers at it.
     pub verified: BTreeSet<SocketAddr>,
 }
 

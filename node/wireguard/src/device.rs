@@ -1,7 +1,7 @@
 //! The interface that the kernel and user-space implementations of WireGuard share.
 //!
-//! A [`Hop`] says where to send a peer's datagrams: to the peer's own UDP endpoint, or to that of a
-//! node that relays them.
+//! A [`Hop`] says where to send a peer's datagrams: to the peer's own UDP endpoint, or to the
+//! endpoint of a node that relays them.
 
 use std::io;
 
@@ -20,7 +20,7 @@ pub(crate) struct Underlay {
 
 /// An implementation of WireGuard.
 pub(crate) trait Device: Send + Sync {
-    /// Replaces the set of peers. Those that remain keep their sessions.
+    /// Replaces the set of peers. Peers that remain in the set keep their sessions.
     fn configure(&self, peers: &[Peer]) -> io::Result<()>;
     /// Forgets a peer's sessions and the time of its last handshake.
     fn reset(&self, peer: NodeId) -> io::Result<()>;
@@ -30,10 +30,11 @@ pub(crate) trait Device: Send + Sync {
     }
     /// Runs the periodic work. `number` counts the calls, which are 250 ms apart.
     fn tick(&self, underlay: &Underlay, number: u64) -> io::Result<()>;
-    /// Sends the link's outgoing packets to the peers. Returns only on a fatal error.
+    /// Sends the outgoing packets of the tunnel's network interface to the peers. Returns only on a
+    /// fatal error.
     fn transmit(&self, underlay: &Underlay) -> io::Error;
-    /// Returns a handler for one receiving thread. It takes WireGuard messages, each with the hop
-    /// for replies.
+    /// Returns a handler for one receiving thread. The handler takes a batch of received WireGuard
+    /// messages, each with the hop to which a reply is sent.
     fn receiver<'a>(&'a self, underlay: &'a Underlay) -> Receiver<'a>;
 }
 

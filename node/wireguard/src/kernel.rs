@@ -1,14 +1,18 @@
 //! Configures the kernel's WireGuard. Traffic to a peer with a direct path never passes through
 //! this process.
 //!
-//! A peer without a direct path is reached through a *relay*, a third node that forwards for both.
-//! The kernel cannot do that itself. So such a peer gets its own loopback address as its endpoint,
-//! where this process receives the messages, wraps them in an *envelope* that names the peer, and
-//! sends them to the relay.
+//! A peer without a direct path is reached through a *relay*, a third node that forwards messages
+//! in both directions. The kernel cannot use a relay by itself, so the endpoint of such a peer is
+//! set to a loopback address that belongs to that peer alone. This process receives the kernel's
+//! messages at that address, wraps them in an *envelope* that names the peer, and sends them to the
+//! relay.
 //!
 //! ```text
 //! kernel WireGuard -> 127.67.0.1 -> this process -> relay node -> peer
 //! ```
+//!
+//! A `Hop` says where to send a message for a peer, and has an envelope only if it leads to a
+//! relay. The `Underlay` has the node's UDP port and the current hop for each peer.
 
 mod netlink;
 
@@ -29,6 +33,7 @@ use netlink::Netlink;
 /// The peers' loopback addresses count up from here.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 67, 0, 1);
 
+/// The kernel's endpoints are checked every five seconds, because a tick lasts 250 ms.
 const TICKS_BETWEEN_CHECKS: u64 = 20;
 
 struct Entry {
@@ -54,8 +59,9 @@ pub(crate) struct Kernel {
 }
 
 impl Kernel {
-    /// Configures the link, and removes the peers of an earlier process. Their sessions are
-    /// useless, because the other nodes discard theirs when they notice the restart.
+    /// Configures the link, and removes the peers of an earlier process. The kernel's sessions with
+    /// those peers are useless, because the other nodes discard their side of each session when
+    /// they notice the restart.
     pub fn open(config: &Config, key: &PrivateKey) -> io::Result<Self> {
         let mut netlink = Netlink::open(config.link)?;
         netlink.set(vec![
@@ -109,6 +115,7 @@ impl Device for Kernel {
         Ok(())
     }
 
+    /// Discards a peer's sessions, by removing the peer and adding it again.
     fn reset(&self, peer: NodeId) -> io::Result<()> {
         let (peers, mut netlink) = (self.peers.read(), self.netlink.lock());
         let Some(Entry {
@@ -136,8 +143,8 @@ impl Device for Kernel {
     }
 
     /// Undoes WireGuard's roaming. The kernel switches a peer's endpoint to the address from which
-    /// it last received. Only the chosen path is monitored by pings, so the endpoint is set back to
-    /// that.
+    /// it last received a message of that peer. But pings monitor only the path that this process
+    /// has chosen, so the endpoint is set back to the chosen path.
     fn tick(&self, _: &Underlay, number: u64) -> io::Result<()> {
         if !number.is_multiple_of(TICKS_BETWEEN_CHECKS) {
             return Ok(());
@@ -154,9 +161,9 @@ impl Device for Kernel {
         Ok(())
     }
 
-    /// Forwards what the kernel sends to the peers' loopback addresses. Because of roaming, the
-    /// kernel also sends there after a message has arrived through a relay, even if the peer's path
-    /// is direct.
+    /// Forwards what the kernel sends to the peers' loopback addresses. This can include messages
+    /// for a peer with a direct path: after one of that peer's messages has arrived through a
+    /// relay, roaming makes the kernel reply to the loopback address.
     fn transmit(&self, underlay: &Underlay) -> io::Error {
         let mut buffer = vec![0; BUFFER];
         loop {
@@ -168,6 +175,7 @@ impl Device for Kernel {
             let address = received.from.local;
             let peer = address.and_then(|ip| self.peers.read().by_address.get(&ip).copied());
             if let Some(hop) = peer.and_then(|peer| underlay.mesh.read().hop(peer)) {
+                // The kernel may have coalesced several messages of `received.size` bytes each.
                 for message in received.bytes.chunks(received.size) {
                     underlay.port.send_one(hop, message);
                 }
@@ -181,6 +189,7 @@ impl Device for Kernel {
         Box::new(move |messages| {
             for (message, reply_hop) in messages {
                 let address = |peer| Some(self.peers.read().by_id.get(&peer)?.address);
+                // A reply would go to the message's sender, so `envelope.to` is that sender.
                 if let local @ Some(_) =
                     reply_hop.envelope.and_then(|envelope| address(envelope.to))
                 {

@@ -41,7 +41,8 @@ impl PrivateKey {
 
     /// Derives the keys that authenticate the pings and pongs with which nodes test their paths:
     /// one for sending to `peer`, and one for receiving from it. Returns `None` for a low-order
-    /// public key, with which anybody could compute them.
+    /// public key, with which anybody could compute the derived keys. `own` is this node's public
+    /// key.
     pub(crate) fn probe_keys(&self, own: PublicKey, peer: PublicKey) -> Option<[hmac::Key; 2]> {
         let shared = self.0.diffie_hellman(&peer.0.into());
         let root = hmac::Key::new(hmac::HMAC_SHA256, shared.as_bytes());

@@ -1,13 +1,14 @@
-//! Finds and keeps a path to every peer, by authenticated pings on WireGuard's own port. Pure.
+//! Finds and keeps a path to every peer, by authenticated pings on WireGuard's own port. This
+//! module does no I/O.
 //!
 //! - A *route* is a way to reach a peer: directly at an endpoint, or through one *relay* node.
 //! - A peer's *path* is the route in use.
 //! - An *epoch* is a random number that a node has for each peer. It changes when the node loses
-//!   its WireGuard sessions with that peer, which then knows to discard its own.
+//!   its WireGuard sessions with that peer. The change tells the peer to discard its sessions too.
 //! - A *probe* is a ping or its answer, a pong.
 //!
 //! The pings also keep a NAT's mapping open, and reveal that mapping to the peer. So a direct path
-//! needs only one reachable end.
+//! works if just one of the two nodes is reachable.
 //!
 //! ```text
 //! a is public, and b and c are behind different NATs:
@@ -31,8 +32,8 @@ use crate::message::Envelope;
 use crate::socket::Endpoint;
 use path::{PathState, Relay, Route};
 
-/// The interval between pings on a working path. It grows with the cluster, but stays below the 30
-/// s after which a NAT may drop a mapping.
+/// The interval between pings on a working path. It grows with the cluster, but stays below 30
+/// seconds, after which a NAT may drop a mapping.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(20);
 const INTERVAL_PER_PEER: Duration = Duration::from_millis(20);
@@ -75,11 +76,11 @@ struct Peer {
     /// A pong may change `epoch` only if its ping was sent at this time or later, in milliseconds
     /// since this process started. That excludes late pongs of the peer's former process.
     new_epoch_from: u64,
-    /// The rate limit on the pings that this node sends in reaction to the peer's: the current
-    /// second, and their number in it.
+    /// Rate-limits the pings that this node sends in reaction to the peer's pings. It holds the
+    /// current second, and the number of such pings in that second.
     pings_back: (u64, u8),
-    /// The source addresses of the peer's latest probes. Only datagrams from these are relayed on
-    /// its behalf.
+    /// The source addresses of the peer's latest probes. Only datagrams from these addresses are
+    /// relayed on the peer's behalf.
     sources: VecDeque<SocketAddr>,
 }
 
@@ -87,7 +88,8 @@ pub(crate) struct Mesh {
     private_key: PrivateKey,
     public_key: PublicKey,
     pub id: NodeId,
-    /// The secret key of the tokens that bind each ping to its route.
+    /// The secret key of ping tokens. A pong repeats its ping's token, which proves that it answers
+    /// a ping on that route.
     token_key: hmac::Key,
     peers: HashMap<NodeId, Peer>,
 }
@@ -124,6 +126,7 @@ impl Mesh {
             if peer.path.endpoints != config.endpoints {
                 peer.path.endpoints = config.endpoints.clone();
                 (peer.path.verified).retain(|endpoint| config.endpoints.contains(endpoint));
+                // Ping the new endpoints at once.
                 (peer.path.due, peer.path.rounds) = (Duration::ZERO, 0);
             }
             peer.config = config.clone();
@@ -161,10 +164,12 @@ impl Mesh {
             let Some(path) = self.peers.get_mut(&id).map(|peer| &mut peer.path) else {
                 continue;
             };
-            // A path is *doubtful* if it has missed several pings, or does not exist. Then any
-            // relay is tried. Otherwise, only servers are, to replace a relay that is not one.
+            // A path is *doubtful* if it has missed several pings, or does not exist. Any relay is
+            // tried for such a path. A working path needs a relay only to replace one that is not a
+            // server, so only servers are tried for it.
             let (needs_relay, rotation) = (path.needs_relay(), path.rounds as usize);
             let is_doubtful = path.is_doubtful();
+            // `round` starts the next round of pings, and returns the routes to ping.
             let mut routes = path.round(now, interval);
             if needs_relay {
                 let relays = relays.get_or_insert_with(|| self.relays());
@@ -185,8 +190,8 @@ impl Mesh {
         pings
     }
 
-    /// Returns the possible relays: the peers with a working direct path. Servers come first, and
-    /// peers behind NAT last within each group.
+    /// Returns the possible relays: the peers with a working direct path. Servers come before other
+    /// nodes. Within each of those two groups, peers behind NAT come last.
     fn relays(&self) -> Vec<Relay> {
         let relay = |(id, peer): (&NodeId, &Peer)| match peer.path.active? {
             Route::Direct(endpoint) if !peer.path.is_doubtful() => {

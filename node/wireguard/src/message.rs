@@ -1,6 +1,7 @@
 //! Caravel's own datagrams on WireGuard's port. *Probes* are the pings and pongs with which nodes
 //! test their paths to each other. A *relay* datagram wraps a payload, so that a third node can
-//! forward it. Their first byte is at least [`FIRST_TYPE`], so WireGuard ignores them. Pure.
+//! forward it. The first byte of each datagram is its type. All these types are at least
+//! [`FIRST_TYPE`], so WireGuard ignores the datagrams.
 //!
 //! | Type | After the type byte |
 //! |---|---|
@@ -26,12 +27,13 @@ const PROBE_LENGTH: usize = SIGNED_LENGTH + 16;
 pub(crate) struct Probe {
     pub is_pong: bool,
     pub from: NodeId,
-    /// The sender's *epoch*: a random number that changes when it has lost its WireGuard sessions
-    /// with the receiver.
+    /// The sender's *epoch*: a random number that changes when the sender has lost its WireGuard
+    /// sessions with the receiver.
     pub epoch: u64,
     /// The receiver's epoch, as far as the sender knows.
     pub known_epoch: u64,
-    /// Milliseconds since the pinging process started. A pong repeats this field and the next two.
+    /// Milliseconds since the pinging process started. A pong copies `time`, `via` and `token` from
+    /// the ping.
     pub time: u64,
     /// The ID of the relay, or 0 on a direct route.
     pub via: NodeId,
@@ -59,8 +61,8 @@ impl Probe {
         bytes
     }
 
-    /// Parses and authenticates a probe. `key_of` returns the key of the node that it names as its
-    /// sender.
+    /// Parses and authenticates a probe. `key_of` returns the key of the node that the probe names
+    /// as its sender.
     pub fn verify<'a>(
         datagram: &[u8],
         key_of: impl FnOnce(NodeId) -> Option<&'a hmac::Key>,
@@ -114,8 +116,9 @@ impl Envelope {
         [&self.header(payload.len()), payload].concat()
     }
 
-    /// Returns the first relayed datagram in `bytes`, with its header. More may follow, because
-    /// receive offload coalesces datagrams, even on a raw socket.
+    /// Returns the envelope of the first relayed datagram in `bytes`, and that datagram including
+    /// its header. More datagrams may follow, because receive offload coalesces datagrams, even on
+    /// a raw socket.
     pub fn first(bytes: &[u8]) -> Option<(Self, &[u8])> {
         let header = bytes
             .get(..RELAY_HEADER)

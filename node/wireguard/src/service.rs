@@ -1,9 +1,10 @@
 //! The main loop of the WireGuard process. It connects the UDP port, a WireGuard device, and the
-//! *mesh*, which finds a path to each peer with *probes*: pings and pongs. It has one thread for
-//! each socket, one for outgoing packets, and one for the timers.
+//! *mesh*, which finds a path to each peer with *probes*: pings and pongs. The process has one
+//! thread for each socket, one for outgoing packets, and one for the timers.
 //!
 //! Two nodes that cannot reach each other send through a third, a *relay*. Such a datagram has an
-//! *envelope*, a header with its sender and its recipient.
+//! *envelope*, a header with its sender and its recipient. A *hop* says where to send a datagram
+//! for a peer: a UDP address, and an envelope if that address is a relay's.
 
 use std::io;
 use std::path::Path;
@@ -25,6 +26,7 @@ const TICK: Duration = Duration::from_millis(250);
 
 pub struct Service {
     config: Config,
+    /// The network beneath the tunnel: the UDP port and the mesh.
     underlay: Underlay,
     device: Box<dyn Device>,
     started: Instant,
@@ -49,7 +51,8 @@ impl Service {
     }
 
     /// Applies changes of the configuration file, and writes the status file. Returns when the
-    /// configuration is removed, or changes more than the peers, which needs a restart.
+    /// configuration is removed, or when anything other than the peers changes, because such a
+    /// change needs a restart.
     pub fn run(self, config_file: &Path, status_file: &Path) -> io::Result<()> {
         let (service, (failure_sender, failures)) = (Arc::new(self), mpsc::sync_channel(1));
         service.configure(&service.config)?;
@@ -69,6 +72,7 @@ impl Service {
         let (mut version, mut reported) = (None, None);
         for tick in 0_u64.. {
             match read_if_changed(config_file, &mut version) {
+                // Only the peers have changed.
                 Ok(Some(config)) if config.has_device_of(&service.config) => {
                     service.configure(&config)?
                 }
@@ -99,7 +103,8 @@ impl Service {
     }
 
     fn configure(&self, config: &Config) -> io::Result<()> {
-        // The lock is held throughout, so that no peer is rerouted before the device knows it.
+        // The lock is held throughout, so that no peer is rerouted before the device knows that
+        // peer.
         let mut mesh = self.underlay.mesh.write();
         self.device.configure(&mesh.configure(&config.peers))
     }
@@ -162,8 +167,8 @@ impl Service {
         while !rest.is_empty() {
             let (length, payload, envelope) = match Envelope::first(rest) {
                 Some((envelope, wrapped)) if envelope.to != own => {
-                    // The datagram is for another node. Relay it in one send with the following
-                    // ones that have the same envelope and length.
+                    // The datagram is for another node. Relay it in a single send, together with
+                    // the following datagrams that have the same envelope and length.
                     let same_envelope_and_size = rest.chunks(wrapped.len()).take_while(|next| {
                         Envelope::first(next).is_some_and(|parsed| parsed == (envelope, *next))
                     });
@@ -181,12 +186,15 @@ impl Service {
                     Some(envelope.reversed()),
                 ),
                 None => {
+                    // The kernel coalesces datagrams, each of `received.size` bytes except the
+                    // last.
                     let length = received.size.min(rest.len());
                     (length, &rest[..length], None)
                 }
             };
             rest = &rest[length..];
             let reply_hop = Hop { endpoint, envelope };
+            // A type of at least `FIRST_TYPE` marks a probe. Lower types are WireGuard's own.
             if payload.first().is_some_and(|kind| *kind >= FIRST_TYPE) {
                 let now = self.started.elapsed();
                 let effects = self.underlay.mesh.write().receive(now, payload, reply_hop);
@@ -199,8 +207,8 @@ impl Service {
     }
 }
 
-/// Reads the configuration if its inode or modification time differs from `version`. The daemon
-/// always replaces the file.
+/// Reads the configuration if its inode or modification time differs from `version`. This detects
+/// every change, because the daemon always replaces the file with a new one.
 fn read_if_changed(file: &Path, version: &mut Option<[i64; 3]>) -> io::Result<Option<Config>> {
     use std::os::unix::fs::MetadataExt as _;
     let metadata = std::fs::metadata(file)?;

@@ -81,8 +81,10 @@ impl Socket {
         let (mut remote, length): (SocketAddr, _) = (source.ok_or(Errno::EINVAL)?, message.bytes);
         let mut bytes = &buffer[..length];
         if self.raw_port.is_some() {
-            let words = bytes.first().filter(|_| remote.is_ipv4());
-            let ip_header = words.map_or(0, |first| usize::from(first & 0xf) * 4);
+            // A raw socket delivers the UDP header, and for IPv4 also the IP header, whose first
+            // byte gives its length in 4-byte words.
+            let ipv4_first_byte = bytes.first().filter(|_| remote.is_ipv4());
+            let ip_header = ipv4_first_byte.map_or(0, |first| usize::from(first & 0xf) * 4);
             let udp = bytes
                 .get(ip_header..ip_header + UDP_HEADER)
                 .ok_or(Errno::EINVAL)?;
@@ -117,7 +119,8 @@ impl Socket {
     fn send_once(&self, to: Endpoint, bytes: &[u8], size: Option<u16>) -> nix::Result<usize> {
         let (mut address, mut header) = (to.remote, Vec::new());
         if let Some(port) = self.raw_port {
-            // IPv4 needs no checksum, and the kernel fills in IPv6's.
+            // The UDP checksum is left at 0. It is optional over IPv4, and the kernel fills it in
+            // over IPv6.
             let fields = [port, address.port(), (UDP_HEADER + bytes.len()) as u16, 0];
             header.extend(fields.into_iter().flat_map(u16::to_be_bytes));
             address.set_port(0);

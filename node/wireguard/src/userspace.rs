@@ -2,6 +2,10 @@
 //!
 //! The device and the socket both use segmentation offload. So a *burst*, up to 64 KiB of one TCP
 //! stream, takes only a few system calls.
+//!
+//! The [`Underlay`] is the network beneath the tunnel: the UDP port, and the *hop* to which each
+//! peer's datagrams are sent. If the hop is a relay, each datagram gets an *envelope*, a header
+//! that names its sender and final recipient.
 
 mod peers;
 mod receiver;
@@ -38,7 +42,7 @@ const MAX_BURST: usize = 128;
 /// The size of the longest WireGuard control message. The overhead of a data message is smaller.
 const HANDSHAKE_SIZE: usize = 148;
 
-/// Creates a persistent TUN device. While no process serves it, it drops what is routed to it.
+/// Creates a persistent TUN device. While no process is attached, the device drops its packets.
 pub fn create_tun() -> io::Result<()> {
     attach()?.persist()
 }
@@ -92,7 +96,9 @@ impl UserSpace {
             .by_address(Tunn::dst_address(packets.first()?)?)?;
         let hop = underlay.mesh.read().hop(peer.id)?;
         let header = hop.envelope.map_or(0, |_| RELAY_HEADER);
-        let (mut tunnel, mut end, mut size) = (peer.tunnel.lock(), 0, None);
+        let mut tunnel = peer.tunnel.lock();
+        let mut end = 0;
+        let mut segment_size = None;
         for packet in packets {
             if let TunnResult::WriteToNetwork(message) =
                 tunnel.encapsulate(packet, &mut out[end + header..])
@@ -102,11 +108,11 @@ impl UserSpace {
                     out[end..end + header].copy_from_slice(&envelope.header(length));
                 }
                 end += header + length;
-                size.get_or_insert(end);
+                segment_size.get_or_insert(end);
             }
         }
         drop(tunnel);
-        underlay.port.send(hop.endpoint, &out[..end], size?);
+        underlay.port.send(hop.endpoint, &out[..end], segment_size?);
         Some(())
     }
 }

@@ -21,13 +21,15 @@ use netlink_sys::Socket;
 use crate::config::Peer;
 use crate::keys::PublicKey;
 
-/// The most allowed IPs in one message. It keeps them below netlink's limit of 64 KiB for an
-/// attribute.
+/// The most allowed IPs in one message. This keeps their list below netlink's limit of 64 KiB for
+/// one attribute.
 const RANGES_PER_MESSAGE: usize = 256;
 
 pub(super) struct Netlink {
     socket: Socket,
+    /// The ID of WireGuard's generic netlink family.
     family: u16,
+    /// The link's interface index.
     link: u32,
 }
 

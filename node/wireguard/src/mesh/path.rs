@@ -1,8 +1,8 @@
 //! Tracks the path to one WireGuard peer: which route is active, when it counts as lost, and which
-//! routes to ping in the next *round* of pings. Pure.
+//! routes to ping in the next *round* of pings. Does no I/O.
 //!
 //! A *route* is a way to reach the peer: directly at a UDP endpoint, or through a *relay* node. The
-//! *path* is the route in use.
+//! *path* is the state of all routes to the peer, and the *active* route is the one in use.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -17,7 +17,8 @@ const RETRY: Duration = Duration::from_millis(500);
 const DOUBTFUL: u32 = 5;
 /// After this many unanswered pings, the active route is reported as not working.
 const LOST: u32 = 10;
-/// One round in this many also pings the endpoints that would be better, or have never answered.
+/// One round in this many also pings the endpoints that would be better than the active route, or
+/// that have never answered.
 const UPGRADE_EVERY: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,8 +71,9 @@ impl PathState {
         self.active.is_none() || self.misses >= DOUBTFUL
     }
 
-    /// Ranks a route. Lower is better: published endpoints in their order, then an address from
-    /// which the peer's pings came through a NAT, then a server as relay, then any other relay.
+    /// Ranks a route. Lower is better: the published endpoints in their order, then an unpublished
+    /// address (the peer's pings came from it through a NAT), then a control-plane node as relay,
+    /// then any other relay.
     pub fn rank(&self, route: Route) -> usize {
         match route {
             Route::Direct(to) => (self
@@ -83,8 +85,8 @@ impl PathState {
         }
     }
 
-    /// Whether `route` would replace the active one if it answered. Of two addresses behind a NAT,
-    /// the newer wins, because the NAT has probably dropped the older mapping.
+    /// Whether `route` would replace the active one if it answered. Of two unpublished addresses,
+    /// `route` wins, because the NAT has probably dropped the active one's mapping.
     pub fn prefers(&self, route: Route) -> bool {
         let is_better = |active| match route {
             Route::Direct(_) => self.rank(route) <= self.rank(active),
@@ -95,8 +97,8 @@ impl PathState {
         })
     }
 
-    /// Whether the next round also tries relays: always if the path is doubtful, and now and then
-    /// if its relay is not a server.
+    /// Whether the next round also tries relays: always if the path is doubtful, and in one of
+    /// `UPGRADE_EVERY` rounds if the active relay is not a control-plane node.
     pub fn needs_relay(&self) -> bool {
         let has_untrusted_relay = self
             .active
@@ -104,7 +106,8 @@ impl PathState {
         self.is_doubtful() || has_untrusted_relay && self.rounds.is_multiple_of(UPGRADE_EVERY)
     }
 
-    /// Starts a round, and returns the routes to ping. The caller adds further relays.
+    /// Starts a round, and returns the routes to ping. The caller adds the relays to try.
+    /// `interval` is the time until the next round if the active route is lost.
     pub fn round(&mut self, now: Duration, interval: Duration) -> Vec<Route> {
         let is_upgrade_round = self.rounds.is_multiple_of(UPGRADE_EVERY);
         let published = self.endpoints.iter().filter_map(|remote| {

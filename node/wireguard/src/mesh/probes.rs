@@ -1,9 +1,11 @@
 //! Builds the pings with which a node tests its routes to WireGuard peers, and handles incoming
-//! pings and pongs. Both are *probes*. Pure.
+//! pings and pongs. Both are *probes*. `Mesh` holds this node's state for all its peers. It does no
+//! I/O, and returns `Effect`s for the caller to carry out.
 //!
-//! A *route* leads to a peer directly or through a relay, and a peer's *path* is the route in use.
-//! A node's *epoch* is a random number that changes when it loses its sessions with a peer, as in a
-//! restart. The peer then *resets*: it discards its own sessions with that node.
+//! A *route* leads to a peer directly or through a relay. A peer's `path` tracks its routes, and
+//! which of them is in use. A node's *epoch* is a random number that changes when the node loses
+//! its sessions with a peer, as in a restart. On seeing a new epoch, the peer *resets*: it discards
+//! its own sessions with that node.
 
 use std::time::Duration;
 
@@ -18,7 +20,7 @@ use crate::socket::Endpoint;
 /// The maximum age of the ping that a pong answers. Older pongs are ignored, because they may be
 /// replays.
 const MAX_PONG_AGE: Duration = Duration::from_secs(10);
-/// The minimum time between two resets of a peer, each of which takes the kernel milliseconds.
+/// The minimum time between two resets for the same peer. A reset takes milliseconds in the kernel.
 const MIN_RESET_INTERVAL: Duration = Duration::from_secs(1);
 /// The most pings per second that a peer's pings may trigger. Without a limit, two nodes that lose
 /// all pongs would keep pinging each other.
@@ -47,8 +49,9 @@ impl Mesh {
         ))
     }
 
-    /// Computes the token that binds a ping to its route. The pong must repeat it. The peer cannot
-    /// compute it, so it cannot answer for an address at which it does not receive.
+    /// Computes the token that binds a ping to its route. The pong must repeat the token. Only this
+    /// node can compute it, so a peer cannot answer for an address at which the peer does not
+    /// receive pings.
     fn token(&self, peer: NodeId, time: u64, route: Route) -> u64 {
         let text = match route {
             Route::Direct(endpoint) => format!("{peer} {time} {}", endpoint.remote),
@@ -58,7 +61,8 @@ impl Mesh {
         u64::from_be_bytes(tag.as_ref().first_chunk().copied().unwrap_or_default())
     }
 
-    /// Handles a probe. `reply_hop` is the hop for a reply to its sender.
+    /// Handles a probe. `reply_hop` says where to send a reply. It has an `envelope` only if the
+    /// probe came through a relay.
     pub fn receive(&mut self, now: Duration, datagram: &[u8], reply_hop: Hop) -> Vec<Effect> {
         let key_of = |id| Some(&self.peers.get(&id)?.receive_key);
         let effects = Probe::verify(datagram, key_of).and_then(|probe| {
@@ -75,8 +79,8 @@ impl Mesh {
         effects.unwrap_or_default()
     }
 
-    /// Answers a ping. A ping may be a replay, so it never changes the path. It can only trigger a
-    /// ping from this node on the same route, and the pong to that may change the path.
+    /// Answers a ping. A ping may be a replay, so it never changes the route in use. At most, this
+    /// node sends a ping of its own on the same route, whose pong may then change the route in use.
     fn on_ping(
         &mut self,
         now: Duration,
@@ -85,8 +89,8 @@ impl Mesh {
         reply_hop: Hop,
     ) -> Option<Vec<Effect>> {
         let peer = self.peers.get_mut(&ping.from)?;
-        let is_known = ping.epoch == peer.epoch;
-        if is_known && ping.time >= peer.latest_ping {
+        let is_known_epoch = ping.epoch == peer.epoch;
+        if is_known_epoch && ping.time >= peer.latest_ping {
             peer.latest_ping = ping.time;
             peer.record_source(route);
         }
@@ -98,7 +102,8 @@ impl Mesh {
             ..ping
         };
         let pong = Effect::Send(reply_hop, pong.sign(&peer.send_key));
-        let should_ping_back = (!is_known || peer.path.prefers(route)) && peer.may_ping_back(now);
+        let should_ping_back =
+            (!is_known_epoch || peer.path.prefers(route)) && peer.may_ping_back(now);
         let own_ping = should_ping_back.then(|| self.ping(now, ping.from, route));
         Some(std::iter::once(pong).chain(own_ping.flatten()).collect())
     }
@@ -108,16 +113,18 @@ impl Mesh {
         if age > MAX_PONG_AGE || pong.token != self.token(pong.from, pong.time, route) {
             return None;
         }
-        self.verify(pong.from, route);
+        self.mark_verified(pong.from, route);
         // Vary the interval by peer, so that the peers are not all pinged at the same moment.
         let next_round = now + self.interval() - self.interval() * (pong.from % 64) as u32 / 512;
         let mut effects = Vec::new();
         let peer = self.peers.get_mut(&pong.from)?;
         if pong.epoch != peer.epoch {
             // Ignore a late pong from the peer's former process, and resets that come too fast.
+            // `new_epoch_from` is the earliest ping time whose pong may change the epoch.
             if pong.time < peer.new_epoch_from {
                 return None;
             }
+            // An epoch of 0 means that the peer had never answered, so no reset is needed.
             effects.extend((peer.epoch != 0).then_some(Effect::Reset(pong.from)));
             (peer.epoch, peer.latest_ping) = (pong.epoch, 0);
             peer.new_epoch_from = (now + MIN_RESET_INTERVAL).as_millis() as u64;
@@ -125,16 +132,18 @@ impl Mesh {
         peer.new_epoch_from = peer.new_epoch_from.max(pong.time);
         peer.record_source(route);
         // Use the route only once the peer knows this node's epoch. The peer resets when it learns
-        // the epoch, which would destroy a session that began earlier.
+        // the epoch, which would destroy a session that began earlier. `answered` records the pong,
+        // and returns whether the route in use has changed.
         if pong.known_epoch == peer.own_epoch && peer.path.answered(route, next_round) {
             effects.push(Effect::Rerouted(pong.from));
         }
         Some(effects)
     }
 
-    /// Marks the route's endpoint as verified for this peer, and for no other: an address can move
-    /// to another machine, so the latest answer counts.
-    fn verify(&mut self, id: NodeId, route: Route) -> Option<()> {
+    /// Records that the peer has answered at the route's endpoint, if the peer publishes that
+    /// endpoint. All other peers lose the endpoint's verification, because an address can move to
+    /// another machine.
+    fn mark_verified(&mut self, id: NodeId, route: Route) -> Option<()> {
         let Route::Direct(Endpoint { remote, .. }) = route else {
             return None;
         };
@@ -159,6 +168,8 @@ impl Peer {
         *count <= PINGS_BACK_PER_SECOND
     }
 
+    /// Remembers the source address of a direct probe. Only datagrams from such addresses are
+    /// relayed for this peer.
     fn record_source(&mut self, route: Route) {
         let Route::Direct(endpoint) = route else {
             return;

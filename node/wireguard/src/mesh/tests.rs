@@ -1,6 +1,7 @@
 //! Tests how nodes find paths to their WireGuard peers, on a simulated network with NATs, delay and
 //! loss. Each host has a [`Mesh`], which pings its peers directly or through another host, a
-//! *relay*. It *resets* a peer, by discarding its sessions, when that peer has lost its own.
+//! *relay*. When a peer has lost its WireGuard sessions, as after a restart, the mesh *resets* that
+//! peer: it discards its own sessions with the peer.
 
 use std::collections::BTreeMap;
 
@@ -130,6 +131,7 @@ impl Network {
         let Some((index, host)) = self.hosts.iter_mut().enumerate().find(is_open) else {
             return;
         };
+        // A relayed datagram starts with an `Envelope`, which names its sender and its recipient.
         let (envelope, probe) = match Envelope::first(&datagram) {
             Some((envelope, _)) if envelope.to != host.mesh.id => {
                 if let Some(next) = host.mesh.forward(envelope, from) {
@@ -192,6 +194,7 @@ impl Network {
 
 #[test]
 fn a_path_is_direct_if_one_end_is_reachable() {
+    // `expected` has one word for each host, in the format of `Network::paths`.
     for (kinds, expected) in [
         ("pp", "d d"),
         ("pn", "d d"),
@@ -218,6 +221,7 @@ fn only_an_address_that_answers_is_verified() {
 fn a_dead_relay_is_replaced_and_a_new_nat_mapping_is_learned() {
     let mut network = Network::new("ppnn");
     network.run(3);
+    // Host 2's peers are 0, 1 and 3, so the third character is its path to host 3.
     let relay: usize = network.paths(2)[2..].parse().unwrap();
     network.hosts[relay].is_up = false;
     network.run(7);
@@ -276,7 +280,7 @@ fn a_deleted_node_is_neither_answered_nor_relayed() {
 }
 
 #[test]
-fn a_server_replaces_an_ordinary_node_as_relay() {
+fn a_control_plane_server_is_preferred_as_relay_once_it_is_up() {
     let mut network = Network::new("psnn");
     network.hosts[1].is_up = false;
     network.run(3);
@@ -315,6 +319,7 @@ fn a_replayed_pong_keeps_no_path_alive() {
 
 #[test]
 fn a_peer_with_a_low_order_key_is_rejected() {
+    // The all-zero key is a low-order point of Curve25519, which gives a predictable secret.
     let weak = config::Peer {
         name: "weak".into(),
         key: PublicKey([0; 32]),

@@ -1,5 +1,5 @@
-//! Opens the sockets on WireGuard's port. Raw ones and large buffers need privileges, so this
-//! happens before the process drops them.
+//! Opens the sockets on WireGuard's port. Raw sockets and large buffers need privileges, so the
+//! sockets are opened before the process drops its privileges.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,8 +13,8 @@ use crate::config::Implementation;
 use crate::mesh::Hop;
 use crate::message::FIRST_TYPE;
 
-/// The socket buffer size, about 30 ms of a gigabit link. With the kernel's default, packets are
-/// lost whenever the process waits for a CPU.
+/// The socket buffer size, which holds about 30 ms of traffic on a gigabit link. With the kernel's
+/// default, packets are lost whenever the process waits for a CPU.
 const QUEUE_BYTES: usize = 4 << 20;
 
 /// WireGuard's port, in both IP families.
@@ -93,9 +93,9 @@ fn raw(address: SocketAddr) -> io::Result<Socket> {
     } else {
         BPF_IMM
     };
-    // The filter accepts a datagram if it has this destination port, and its first byte is at least
-    // `FIRST_TYPE`. Each row is an opcode, the instructions to skip if its test fails, and an
-    // operand.
+    // The filter accepts a datagram if it has this destination port, and its payload's first byte
+    // is at least `FIRST_TYPE`, the lowest of Caravel's own message types. Each row is an opcode,
+    // the number of instructions to skip if its test fails, and an operand.
     let program = [
         (BPF_LDX | header, 0, 0),
         (BPF_LD | BPF_H | BPF_IND, 0, 2),

@@ -1,4 +1,5 @@
-//! The peers' WireGuard sessions, looked up by IP address, session index or node ID.
+//! The peers' WireGuard sessions, looked up by IP address, session index or node ID. A node ID is a
+//! short hash of the peer's public key.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -60,6 +61,7 @@ impl Peers {
         self.prefix_lengths = self.by_range.keys().map(IpNet::prefix_len).collect();
     }
 
+    /// Discards the peer's sessions, so that a new handshake is needed.
     pub fn reset(&mut self, id: NodeId) {
         if let Some(peer) = self.by_id.remove(&id) {
             self.by_index.remove(&peer.index);
@@ -103,10 +105,10 @@ impl Peers {
         let index = match message {
             Packet::HandshakeInit(initiation) => {
                 let (private, public) = (&self.private_key.0, self.public_key.0.into());
-                let half = parse_handshake_anon(private, &public, initiation).ok()?;
+                let handshake = parse_handshake_anon(private, &public, initiation).ok()?;
                 return self
                     .by_id
-                    .get(&PublicKey(half.peer_static_public).id())
+                    .get(&PublicKey(handshake.peer_static_public).id())
                     .cloned();
             }
             Packet::HandshakeResponse(response) => response.receiver_idx,

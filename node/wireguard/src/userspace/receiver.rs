@@ -38,6 +38,8 @@ impl<'a> Decrypter<'a> {
         }
     }
 
+    /// Decrypts the messages and writes their packets. Each `Hop` is the route for a reply to that
+    /// message, either direct or through a relay.
     pub fn deliver(&mut self, messages: &[(&[u8], Hop)]) {
         for batch in messages.chunks(BATCH) {
             for (message, reply_hop) in batch {
@@ -49,6 +51,8 @@ impl<'a> Decrypter<'a> {
         }
     }
 
+    /// Handles one message, and appends its IP packet, if any, to `packets`. The return type exists
+    /// only so that `?` can drop the message.
     fn decrypt(&mut self, message: &[u8], reply_hop: Hop) -> Option<()> {
         let (port, source) = (&self.underlay.port, Some(reply_hop.endpoint.remote.ip()));
         let parsed = match self
@@ -73,9 +77,9 @@ impl<'a> Decrypter<'a> {
             .tunnel
             .lock()
             .decapsulate(source, message, &mut self.scratch);
-        let (packet, sender): (_, IpAddr) = match result {
-            TunnResult::WriteToTunnelV4(packet, sender) => (packet, sender.into()),
-            TunnResult::WriteToTunnelV6(packet, sender) => (packet, sender.into()),
+        let (packet, inner_source): (_, IpAddr) = match result {
+            TunnResult::WriteToTunnelV4(packet, ip) => (packet, ip.into()),
+            TunnResult::WriteToTunnelV6(packet, ip) => (packet, ip.into()),
             TunnResult::WriteToNetwork(reply) => {
                 port.send_one(reply_hop, reply);
                 return self.send_queued(&peer);
@@ -86,7 +90,7 @@ impl<'a> Decrypter<'a> {
             TunnResult::Done | TunnResult::Err(_) => return None,
         };
         // The packet's source must be among the peer's allowed IPs.
-        if self.device.peers.read().owner(sender)? != peer.id {
+        if self.device.peers.read().owner(inner_source)? != peer.id {
             return None;
         }
         if self.count == self.packets.len() {
