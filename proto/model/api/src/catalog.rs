@@ -1,6 +1,6 @@
 //! The catalog: every resource type that is served at one revision, both built-in and custom.
 //!
-//! A catalog is immutable, so its user sees a consistent set of types. The router, discovery,
+//! A catalog is immutable, so a reader sees a consistent set of types. The router, discovery,
 //! OpenAPI, garbage collection and namespace deletion read it. A built-in type takes precedence
 //! over a CRD with the same name.
 
@@ -32,7 +32,8 @@ struct Kinds {
     crds: BTreeMap<String, ParsedCrd>,
 }
 
-/// A parsed CRD and the resource types that it serves, if any.
+/// A parsed CRD and the resource types that it serves, if any. `source` is the CRD's stored JSON
+/// with its revisions.
 #[derive(Clone, Debug)]
 struct ParsedCrd {
     definition: Arc<Definition>,
@@ -90,6 +91,7 @@ impl Catalog {
                 .then_with(version)
                 .then_with(|| a.plural.cmp(&b.plural))
         });
+        // `Made` is the variant for custom resources.
         resource_types.extend(
             custom
                 .into_iter()
@@ -268,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crd_has_no_objects_under_the_name_of_a_built_in_kind() {
+    fn a_crd_with_the_name_of_a_built_in_kind_is_not_served() {
         let (plural, group) = ("networkpolicies", "networking.k8s.io");
         let stub = definition(plural, group, &["v1", "v9"], 1);
         let catalog = catalog(&[("networkpolicies.networking.k8s.io", stub, 7)], None);
@@ -294,6 +296,7 @@ mod tests {
         ];
         let catalog = catalog(&stored, None);
         let found = catalog.by_resource("e.com", "v1", "xs").unwrap();
+        // This is the name of the type's OpenAPI definition.
         assert_eq!(found.definition, "com.e.v1.X");
         assert!(!found.is_storage_version());
         assert!(matches!(

@@ -93,7 +93,8 @@ pub struct Subresource {
 }
 
 impl Subresource {
-    /// The group, version and kind of the bodies when this is a subresource of `resource_type`.
+    /// The group, version and kind of the request and response bodies, given the parent
+    /// `resource_type`.
     pub fn kind_in<'a>(&'a self, resource_type: &'a ResourceType) -> (&'a str, &'a str, &'a str) {
         self.kind.unwrap_or((
             &resource_type.group,
@@ -126,7 +127,8 @@ impl PartialEq<(&str, &str)> for Storage {
     }
 }
 
-/// One kind in one API version. To hold one beyond a borrow, use a [`ResourceTypeRef`].
+/// One kind in one API version. To own a resource type instead of borrowing it, use a
+/// [`ResourceTypeRef`].
 #[derive(Debug)]
 pub struct ResourceType {
     pub group: Text,
@@ -181,8 +183,8 @@ impl ResourceType {
         !self.storage.group.is_empty()
     }
 
-    /// Whether objects are stored in this group and version. For example, Events of
-    /// `events.k8s.io/v1` are not: they are stored as `core/v1`.
+    /// Whether objects are stored in this group and version. For example, this is false for the
+    /// Events of `events.k8s.io/v1`, which are stored as `core/v1`.
     pub fn is_storage_version(&self) -> bool {
         if self.conversion.is_some() {
             return false;
@@ -213,7 +215,7 @@ impl ResourceType {
             .unwrap_or(self)
     }
 
-    /// The version whose Rust type and validation apply: the storage version if this one has a
+    /// The version whose Rust type and validation apply: the storage version if `self` has a
     /// `conversion`, otherwise `self`.
     pub fn typed_version(&self) -> &ResourceType {
         if self.conversion.is_some() {
@@ -261,7 +263,7 @@ fn join_group(name: &str, group: &str) -> String {
     }
 }
 
-/// A Rust type whose objects are stored, and its resource type.
+/// A Rust type whose objects are stored. The trait links the type to its [`ResourceType`].
 pub trait Kind:
     k8s_openapi::Resource
     + Metadata<Ty = ObjectMeta>
@@ -313,7 +315,7 @@ pub fn by_key(key: &Key) -> Option<&'static ResourceType> {
     })
 }
 
-/// `apps/v1` -> (`apps`, `v1`); `v1` -> (``, `v1`).
+/// Splits an `apiVersion` into its group and version. The group is empty for `v1`.
 pub fn split_api_version(api_version: &str) -> (&str, &str) {
     api_version.split_once('/').unwrap_or(("", api_version))
 }

@@ -86,7 +86,7 @@ impl ApiError {
         )
     }
 
-    /// Is this [`no_such_resource`](Self::no_such_resource)?
+    /// Whether this is the error of [`no_such_resource`](Self::no_such_resource).
     pub fn is_no_such_resource(&self) -> bool {
         self.code == 404 && self.details.is_none()
     }
@@ -309,8 +309,8 @@ impl ApiError {
         Self::new(503, "ServiceUnavailable", message).retry_after(1)
     }
 
-    /// A disk is full. Kubernetes returns etcd's "mvcc: database space exceeded" as a 500. Here,
-    /// `message` says which disk is full and what to do.
+    /// A disk is full. Kubernetes returns etcd's "mvcc: database space exceeded" as a 500. In
+    /// Caravel, `message` says which disk is full and what to do.
     pub fn insufficient_storage(message: impl Into<String>) -> Self {
         Self::new(507, "InsufficientStorage", message)
     }
@@ -380,7 +380,7 @@ mod tests {
     use crate::status::field::{FieldError, Path};
 
     #[test]
-    fn messages_are_upstreams() {
+    fn messages_match_upstream() {
         let pod = by_kind("", "v1", "Pod").unwrap();
         let deployment = by_kind("apps", "v1", "Deployment").unwrap();
         let errors = FieldErrors(vec![FieldError::required(

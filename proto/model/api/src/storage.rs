@@ -1,5 +1,5 @@
 //! The annotations and finalizers of PersistentVolumes, PersistentVolumeClaims and StorageClasses,
-//! with accessors. Also the settings of local-path, the built-in provisioner.
+//! with accessors. This module also has the settings of local-path, the built-in provisioner.
 //!
 //! Follows `k8s.io/component-helpers/storage/volume`. Binding itself is done by the controllers and
 //! the scheduler.
@@ -39,7 +39,8 @@ pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 /// name.
 pub const LOCAL_PATH: &str = "rancher.io/local-path";
 
-/// On a local-path volume: the `nodePath` of its class, if that had one.
+/// On a local-path volume: the parameter `nodePath` of its StorageClass, if the class had that
+/// parameter.
 pub const NODE_PATH: &str = "caravel.io/node-path";
 /// On a local-path volume: `true` if a file system project quota limits its size, else `false`.
 /// Volumes that earlier releases created lack this annotation.
@@ -79,8 +80,10 @@ pub struct BadParameter {
     why: &'static str,
 }
 
+/// Parses the class's `parameters`.
+///
 /// # Errors
-/// Names the parameter that is unknown or invalid.
+/// The error names the parameter that is unknown or invalid.
 pub fn local_path_parameters(class: &StorageClass) -> Result<LocalPathParameters, BadParameter> {
     let mut found = LocalPathParameters {
         node_path: String::new(),
@@ -133,7 +136,7 @@ pub fn annotation<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// The claim's StorageClass. Empty means that it binds only volumes without a class.
+/// The claim's StorageClass. An empty name means that the claim binds only volumes without a class.
 pub fn claim_class(claim: &PersistentVolumeClaim) -> &str {
     let from_spec = claim.spec.as_ref();
     let from_spec = from_spec.and_then(|spec| spec.storage_class_name.as_deref());
@@ -165,7 +168,8 @@ pub fn is_default(meta: &ObjectMeta) -> bool {
         .any(|name| annotation(meta, name) == Some("true"))
 }
 
-/// The default StorageClass. Of several, the newest wins, and then the first by name.
+/// The default StorageClass. If there are several, the newest wins. A tie goes to the first by
+/// name.
 pub fn default_class<'a>(
     classes: impl IntoIterator<Item = &'a StorageClass>,
 ) -> Option<&'a StorageClass> {
@@ -254,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claims_class() {
+    fn the_legacy_class_annotation_overrides_the_spec() {
         for (claim, class, is_specified) in [
             (json!({"spec": {}}), "", false),
             (json!({"spec": {"storageClassName": ""}}), "", true),

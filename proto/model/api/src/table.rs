@@ -13,7 +13,7 @@ pub use crate::table::printer::Column;
 use columns::PRINTERS;
 use printer::{AGE, CREATED_AT, NAME, Printer, age, created_at, name, number};
 
-/// The printer for kinds that have none of their own.
+/// The printer (columns, and a function for the cells) of the kinds that `PRINTERS` does not list.
 const DEFAULT: Printer = Printer {
     columns: &[NAME, CREATED_AT],
     cells: |object, _| vec![name(object), created_at(object)],

@@ -1,5 +1,6 @@
-//! The part of a CustomResourceDefinition (CRD) that the catalog needs: names, versions,
-//! subresources and printer columns. Schemas stay unparsed until they are first used.
+//! The part of a CustomResourceDefinition (CRD) that is needed to list its kind in the catalog of
+//! served resource types: names, versions, subresources and printer columns. Schemas stay unparsed
+//! until they are first used.
 //!
 //! Follows `k8s.io/apiextensions-apiserver/pkg/apiserver` (`customresource_handler.go`, `customresource_discovery_controller.go`).
 
@@ -164,7 +165,8 @@ impl Definition {
         self.spec.scope == "Namespaced"
     }
 
-    /// A resource type for each served version, in the CRD's order. Empty until it is established.
+    /// A resource type for each served version, in the CRD's order. Empty until the CRD is
+    /// established.
     pub(crate) fn resource_types(self: &Arc<Self>, source: &Source) -> Vec<Arc<ResourceType>> {
         if !self.has("Established") || !self.has_own_objects() {
             return Vec::new();
@@ -176,11 +178,11 @@ impl Definition {
             .collect()
     }
 
-    /// Whether the objects that are stored under this CRD's group and plural belong to it.
+    /// Whether the objects that are stored under this CRD's group and plural belong to the CRD.
     ///
-    /// They do not before its names are accepted. Nor do they if a built-in kind has the same group
-    /// and plural, as when the CRD was installed before Caravel served that kind. Deleting such a
-    /// CRD must not delete the built-in kind's objects.
+    /// This is false until the CRD's names are accepted. It is also false if a built-in kind has
+    /// the same group and plural, as when the CRD was installed before Caravel served that kind.
+    /// Deleting such a CRD must not delete the built-in kind's objects.
     fn has_own_objects(&self) -> bool {
         let (group, plural) = (&self.spec.group, &self.status.accepted_names.plural);
         let is_taken = |resource_type: &&ResourceType| {
@@ -206,6 +208,7 @@ impl Definition {
             &self.status.accepted_names,
             &self.spec.versions[version_index],
         );
+        // `Made` is the variant for a list that is built at run time.
         let name_list =
             |list: &Option<Vec<String>>| NameList::Made(list.clone().unwrap_or_default());
         let text = |text: &str| Text::from(text.to_owned());
@@ -269,8 +272,8 @@ const VERBS: &[&str] = &[
 /// The verbs in discovery while the CRD is being deleted.
 const TERMINATING_VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "watch"];
 /// The verbs that discovery shows for the old `extensions` group, whose kinds are also served in
-/// newer groups. `list` and `watch` work but are not shown, because a tool that lists every
-/// resource that it discovers would find each object twice.
+/// newer groups. `list` and `watch` work but are not shown. Otherwise a tool that lists every
+/// discovered resource would find each object twice.
 const SINGLE_OBJECT_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 
 const SUBRESOURCES: [Subresource; 2] = [
@@ -311,7 +314,7 @@ pub struct CustomResourceInfo {
     /// The index of this type's version in the CRD's `spec.versions`.
     pub version: usize,
     pub source: Source,
-    /// Each printer column's entry in `columnDefinitions`, and the path of its cell.
+    /// Each printer column's entry in `columnDefinitions`, and the JSONPath of its value.
     columns: Vec<(Value, JsonPath)>,
     /// Caches the compiled schema. Its type is erased because another crate defines it.
     rules: OnceLock<Box<dyn Any + Send + Sync>>,
@@ -407,8 +410,8 @@ impl ResourceType {
     }
 
     /// Whether an object that was stored at the revision `written` can be served without conversion
-    /// or defaulting. That requires this type to be the storage version and, for a custom resource,
-    /// the CRD's spec to be unchanged since the write.
+    /// or defaulting. This type must be the storage version. For a custom resource, the CRD's spec
+    /// must also be unchanged since the write.
     pub fn shows_as_it_lies(&self, written: Revision) -> bool {
         self.is_storage_version()
             && self
@@ -484,7 +487,7 @@ fn cell(kind: &str, value: &Value, now: Timestamp) -> Value {
 
 /// A sort key in Kubernetes' order of versions: `v2` > `v1` > `v1beta1` > `v1alpha1` > any other
 /// name. It consists of the stability (3 for GA, 2 for beta, 1 for alpha), the major number, the
-/// minor number and, for other names, the name.
+/// minor number and a name. Any other version has stability 0, and is ordered by that name.
 pub fn priority(version: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
     let other = || (0, 0, 0, std::cmp::Reverse(version.to_owned()));
     let Some(rest) = version.strip_prefix('v') else {
@@ -515,7 +518,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_have_an_order() {
+    fn versions_are_ordered_as_in_kubernetes() {
         let mut versions = [
             "v1alpha1",
             "foo1",

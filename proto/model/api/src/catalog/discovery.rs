@@ -56,7 +56,7 @@ pub fn versions<'a>(catalog: &'a Catalog, group: &str) -> Vec<&'a str> {
     versions
 }
 
-/// `/apis`
+/// The document at `/apis`.
 pub fn group_list(catalog: &Catalog) -> Value {
     let groups: Vec<Value> = groups(catalog)
         .into_iter()
@@ -66,7 +66,7 @@ pub fn group_list(catalog: &Catalog) -> Value {
     json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
 }
 
-/// `/apis/<group>`
+/// The document at `/apis/<group>`.
 pub fn group(catalog: &Catalog, group: &str) -> Option<Value> {
     if group.is_empty() || versions(catalog, group).is_empty() {
         return None;
@@ -92,7 +92,7 @@ fn group_members(catalog: &Catalog, group: &str) -> Map<String, Value> {
     members
 }
 
-/// `/api/v1`, `/apis/<group>/<version>`
+/// The document at `/api/v1` or `/apis/<group>/<version>`.
 pub fn resource_list(catalog: &Catalog, group: &str, version: &str) -> Option<Value> {
     let resource_types = resource_types(catalog, group, version);
     let first = resource_types.first()?;
@@ -148,7 +148,7 @@ fn resources(resource_type: &ResourceType) -> Vec<Value> {
     all
 }
 
-/// A hash that changes with the storage version, which tells a storage migrator to rewrite the
+/// A hash of the storage version. A change of the hash tells a storage migrator to rewrite the
 /// objects.
 fn storage_version_hash(resource_type: &ResourceType) -> String {
     let stored = resource_type.storage_type();
@@ -284,7 +284,9 @@ mod tests {
     }
 
     #[test]
-    fn each_stored_kind_is_discovered_for_listing_in_one_group() {
+    fn discovery_offers_list_for_each_stored_kind_in_only_one_group() {
+        // A kind that is also served in a second group must not offer `list` or `watch` there.
+        // Otherwise a client that lists every kind would see the same objects twice.
         let catalog = Catalog::built_in();
         let mut repeated = Vec::new();
         for served in catalog.resource_types().filter(|kind| kind.is_stored()) {

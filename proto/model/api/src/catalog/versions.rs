@@ -2,9 +2,9 @@
 //! converted on arrival and responses just before they are sent, so managed fields and the store
 //! see only the storage version.
 //!
-//! Fields that a conversion does not mention pass through. `kinds/older.rs` lists the versions
-//! without a Rust type; `events.k8s.io/v1` has a type and its own validation. Follows upstream's
-//! `pkg/apis/*/*/conversion.go`.
+//! Fields that a conversion does not mention pass through. Most converted versions have no Rust
+//! type of their own, and `kinds/older.rs` lists those. The exception is `events.k8s.io/v1`, which
+//! has a type and its own validation. Follows upstream's `pkg/apis/*/*/conversion.go`.
 
 use serde_json::{Map, Value};
 
@@ -19,7 +19,7 @@ pub mod ingress;
 /// Converts an object from `resource_type`'s version to the storage version.
 ///
 /// # Errors
-/// The object cannot be converted, such as for an annotation with malformed JSON.
+/// The object cannot be converted, for example because an annotation has malformed JSON.
 pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<(), ConversionError> {
     let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) else {
         return Ok(());
@@ -42,13 +42,14 @@ pub fn warning(resource_type: &ResourceType) -> Option<String> {
     if let Some(custom) = &resource_type.custom {
         return custom.warning();
     }
-    let (deprecated, dropped) = resource_type.conversion?.ended?;
+    // The Kubernetes releases that deprecated and removed this version.
+    let (deprecated, removed) = resource_type.conversion?.ended?;
     let (old, new) = (
         resource_type.api_version(),
         resource_type.storage_type().api_version(),
     );
     Some(format!(
-        "{old} {kind} is deprecated in v{deprecated}+, unavailable in v{dropped}+; use {new} {kind}",
+        "{old} {kind} is deprecated in v{deprecated}+, unavailable in v{removed}+; use {new} {kind}",
         kind = resource_type.kind
     ))
 }

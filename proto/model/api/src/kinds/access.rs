@@ -1,9 +1,15 @@
 //! Kinds for authentication, authorization, certificates and RBAC.
 //!
-//! Each block of `kinds!` is one API version. A `kind` gives its plural, singular, scope, short
-//! names, categories, verbs, the group and plural in its store keys, and its subresources. An `own`
-//! subresource has the object itself as its body. A `review` is a kind that can only be created and
-//! is never stored.
+//! Each block of `kinds!` is one API version, and begins with the module in `k8s_openapi`, the
+//! version and the API group. A `kind` line has this form:
+//!
+//! ```text
+//! kind Type "plural" "singular" Scope [short names] [categories] VERBS
+//!     stored("group in store keys", "plural in store keys") { subresources }
+//! ```
+//!
+//! `own` declares a subresource whose request body is the object itself. A `review` line declares a
+//! kind that can only be created, and is never stored.
 
 use super::line::*;
 use super::*;

@@ -1,14 +1,25 @@
 //! Most kinds of the core group, plus Events, Leases and EndpointSlices.
 //!
-//! Each block of `kinds!` is one API version. A `kind` gives its plural, singular, scope, short
-//! names, categories, verbs, the group and plural in its store keys, and its subresources. An `own`
-//! subresource has the object itself as its body, and an `other` has the kind after its verbs. A
-//! `review` is a kind that can only be created and is never stored.
+//! Each block of `kinds!` is one API version, and has this syntax:
+//!
+//! ```text
+//! k8s_openapi_module version "group" in "unused label" {
+//!     kind Name "plural" "singular" Scope [short names] [categories] VERBS stored(group, plural) {
+//!         own "subresource" VERBS
+//!         other "subresource" VERBS (group, version, kind);
+//!     }
+//!     review Name "plural" "singular" Scope
+//! }
+//! ```
+//!
+//! `stored` gives the group and plural in the datastore's keys. The body of an `own` subresource is
+//! the object itself, and the body of an `other` subresource has the given kind. A `review` is a
+//! kind that can only be created, and is never stored.
 
 use super::line::*;
 use super::*;
 
-/// Computed on request, never stored.
+/// ComponentStatus objects are computed on request, and are never stored.
 pub(super) const COMPONENT_STATUS: &[ResourceType] = &[ResourceType {
     group: Text::new(""),
     version: Text::new("v1"),

@@ -1,4 +1,5 @@
-//! CRDs, APIServices and PodPresets, whose Rust types are not under `k8s_openapi::api`.
+//! Declares the resource types of CRDs, APIServices and PodPresets, whose Rust types are not under
+//! `k8s_openapi::api`. A row's `definition` is the name of its OpenAPI schema.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;

@@ -16,8 +16,9 @@ pub enum ResourceTypeRef {
 }
 
 impl ResourceTypeRef {
-    /// The version of this kind that has a Rust type: the storage version for an older version that
-    /// is served by conversion, and otherwise `self`.
+    /// Returns the version of this kind that has a Rust struct. An older built-in version has none,
+    /// because it is served by conversion, so its storage version is returned. Any other type
+    /// returns itself.
     pub fn typed(&self) -> ResourceTypeRef {
         match self {
             ResourceTypeRef::BuiltIn(resource_type) => {

@@ -1,4 +1,4 @@
-//! The `kinds!` macro, which declares rows of the table of kinds, and the common sets of verbs.
+//! The `kinds!` macro, which declares the built-in API kinds, and the sets of verbs that they use.
 //!
 //! ```text
 //! apps v1 "apps" in "apps" {
@@ -14,8 +14,10 @@
 //! after `in` is not used.
 //!
 //! A `kind` gives its plural, singular, scope, short names, categories, verbs, storage and
-//! subresources. The body of an `own` subresource is the object itself, and that of an `other` is
-//! the given kind. A `review` can only be created, and is never stored.
+//! subresources. `stored` names the group and the plural in the kind's store keys. An `own`
+//! subresource has the object itself as its body. An `other` subresource has a body of the kind
+//! that follows its verbs. A `review`, such as TokenReview, can only be created and is never
+//! stored.
 
 pub(super) const ALL: &[&str] = &[
     "create",
@@ -45,9 +47,9 @@ pub(super) const SCALE: (&str, &str, &str) = ("autoscaling", "v1", "Scale");
 macro_rules! kinds {
     ($( $module:ident $version:ident $group:literal in $dir:literal {
         $( kind $Kind:ident $plural:literal $singular:literal $scope:ident [$($short:literal)*] [$($category:literal)*] $verbs:ident
-           stored($sdir:literal, $splural:literal)
+           stored($stored_group:literal, $stored_plural:literal)
            { $( own $own:literal $own_verbs:ident )* $( other $other:literal $other_verbs:ident $other_kind:expr ;)* } )*
-        $( review $Review:ident $rplural:literal $rsingular:literal $rscope:ident )*
+        $( review $Review:ident $review_plural:literal $review_singular:literal $review_scope:ident )*
     } )*) => {
         pub(super) const RESOURCE_TYPES: &[ResourceType] = &[$(
             $( ResourceType {
@@ -64,7 +66,7 @@ macro_rules! kinds {
                     $( Subresource { name: $other, verbs: $other_verbs, kind: Some($other_kind) }, )*
                     $( Subresource { name: $own, verbs: $own_verbs, kind: None }, )*
                 ],
-                storage: Storage::new($sdir, $splural),
+                storage: Storage::new($stored_group, $stored_plural),
                 definition: Text::new(concat!("io.k8s.api.", stringify!($module), ".", stringify!($version), ".", stringify!($Kind))),
                 conversion: None,
                 custom: None,
@@ -73,11 +75,11 @@ macro_rules! kinds {
                 group: Text::new($group),
                 version: Text::new(stringify!($version)),
                 kind: Text::new(stringify!($Review)),
-                plural: Text::new($rplural),
-                singular: Text::new($rsingular),
+                plural: Text::new($review_plural),
+                singular: Text::new($review_singular),
                 short_names: NameList::Fixed(&[]),
                 categories: NameList::Fixed(&[]),
-                scope: Scope::$rscope,
+                scope: Scope::$review_scope,
                 verbs: CREATE,
                 subresources: &[],
                 storage: Storage::new("", ""),

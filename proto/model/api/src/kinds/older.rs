@@ -1,12 +1,13 @@
 //! Older API versions that are served by conversion and have no Rust type, newest first.
 //!
-//! Each block of `older!` names a kind and the file in `kinds/` that declares its storage version.
-//! Each line of the block gives the group's name in OpenAPI schema names, the older version, its
-//! API group and the conversion (see `versions/`). The plural, scope, verbs and so on are copied
-//! from the storage version. The schemas are in `caravel_schema`'s `data/older.tsv`, unless
-//! `k8s-openapi` has them.
+//! Each block of `older!` starts with the module of `kinds/` that declares the kind's storage
+//! version, and the kind. Each line of the block has four columns: the group as OpenAPI schema
+//! names spell it, the older version, the API group, and the conversion (see `versions/`). The
+//! plural, scope, verbs and so on are copied from the storage version. The schemas are in
+//! `caravel_schema`'s `data/older.tsv`, unless `k8s-openapi` has them.
 //!
-//! A kind's former groups, such as `extensions`, come last so that clients prefer the current one.
+//! A kind's former groups, such as `extensions`, come last, so that clients prefer its current
+//! group.
 
 use super::{NameList, ResourceType, Storage, Text};
 use crate::catalog::conversion::Conversion;
@@ -87,6 +88,8 @@ older! {
 }
 
 impl ResourceType {
+    /// Copies this resource type for an older version. `definition` is the name of its OpenAPI
+    /// schema. `fixed()` returns a field's value at compile time.
     const fn older(
         &self,
         group: &'static str,
@@ -94,8 +97,8 @@ impl ResourceType {
         definition: &'static str,
         conversion: &'static Conversion,
     ) -> ResourceType {
-        // In a second group, short names would be ambiguous and categories would list objects
-        // twice.
+        // A former group gets no short names or categories: the short names would be ambiguous, and
+        // the categories would list objects twice.
         let (short_names, categories): (&[_], &[_]) = if str_eq(group, self.group.fixed()) {
             (self.short_names.fixed(), self.categories.fixed())
         } else {

@@ -1,8 +1,11 @@
 //! Kinds for quotas, disruption budgets, priorities, runtimes, admission and flow control.
 //!
-//! Each block of `kinds!` is one API version. A `kind` gives its plural, singular, scope, short
-//! names, categories, verbs, the group and plural in its store keys, and its subresources. An `own`
-//! subresource has the object itself as its body.
+//! Each block of `kinds!` is one API version. It starts with the module in `k8s_openapi::api`, the
+//! version and the API group. The name after `in` is not used.
+//!
+//! A `kind` gives its plural, singular, scope, short names, categories and verbs. `stored` has the
+//! group and plural in the kind's datastore keys, and the braces list its subresources with their
+//! verbs. The body of an `own` subresource is the object itself.
 
 use super::line::*;
 use super::*;

@@ -1,8 +1,11 @@
 //! Kinds for persistent volumes, CSI, storage migration and dynamic resource allocation.
 //!
-//! Each block of `kinds!` is one API version. A `kind` gives its plural, singular, scope, short
-//! names, categories, verbs, the group and plural in its store keys, and its subresources. An `own`
-//! subresource has the object itself as its body.
+//! Each block of `kinds!` is one API version. It starts with the module in `k8s_openapi::api`, the
+//! version and the API group. The name after `in` is not used.
+//!
+//! A `kind` gives its plural, singular, scope, short names, categories, verbs, the group and plural
+//! in its store keys, and its subresources. `own` declares a subresource whose request and response
+//! body is the object itself.
 
 use super::line::*;
 use super::*;

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_object_can_have_events() {
+    fn an_event_name_is_valid_for_any_object_name() {
         assert_eq!(event_name("web", 255), "web.ff");
         for object in ["", "system:node", &"x".repeat(253)] {
             let problems = crate::values::names::dns_subdomain(&event_name(object, 255));
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn names_fit_and_hold_no_vowels() {
+    fn generated_names_fit_in_63_characters_and_have_no_vowels() {
         assert!(name("web-").starts_with("web-") && name("web-").len() == 9);
         assert_eq!(name(&"x".repeat(80)).len(), 63);
         assert_eq!(name(&"é".repeat(40)).chars().count(), 29 + 5);

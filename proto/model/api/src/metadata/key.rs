@@ -72,7 +72,7 @@ impl Key {
         }
     }
 
-    /// Namespace (empty for cluster-scoped kinds) and name, read off the end of the key.
+    /// Parses the object's namespace and name. The namespace is empty for cluster-scoped kinds.
     pub fn object(&self) -> ObjectName {
         let rest = &self.0[self.kind_prefix().len()..];
         match rest.split_once('/') {
@@ -94,8 +94,8 @@ impl KeyRange {
     pub fn prefix(prefix: &str) -> Self {
         let mut end = prefix.to_owned();
         match end.pop() {
-            // Incrementing the last byte gives the first key after the prefix. For the usual `/`,
-            // that is `0`.
+            // Incrementing the last byte gives the first key after the prefix. Usually the last
+            // byte is `/`, which becomes `0`.
             Some(last) if last.is_ascii() && last < '\x7f' => end.push((last as u8 + 1) as char),
             _ => end = "\u{10ffff}".to_owned(),
         }
@@ -161,12 +161,11 @@ impl fmt::Display for ObjectName {
     }
 }
 
-/// A point in the cluster's history; `resourceVersion` on the wire. Zero is "before everything".
+/// The number of a write in the cluster's history, which the API shows as `resourceVersion`. Zero
+/// precedes the first write.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-/// The number of a write in the cluster's history, which the API shows as `resourceVersion`. Zero
-/// precedes the first write.
 #[serde(transparent)]
 pub struct Revision(pub u64);
 

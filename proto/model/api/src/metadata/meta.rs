@@ -1,4 +1,5 @@
-//! Parses the metadata that selectors, garbage collection and indexes need from any object's JSON.
+//! Extracts from any object's JSON the metadata that is needed for selectors, garbage collection
+//! and indexes.
 //!
 //! It also finds the *slot*: the bytes between the quotes of `metadata.resourceVersion`. The
 //! revision is only known at commit, and is then spliced into the slot without parsing again:
@@ -7,8 +8,8 @@
 //! {"metadata":{"resourceVersion":""}}  ->  {"metadata":{"resourceVersion":"42"}}
 //! ```
 //!
-//! Never decodes a whole object and never panics on what it is given: bad JSON, or JSON nested deeper than
-//! serde_json's limit (128), is an error.
+//! The parser never decodes a whole object, and no input makes it panic. It returns an error for
+//! invalid JSON, and for JSON that is nested deeper than serde_json's limit of 128.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -46,12 +47,13 @@ pub struct Meta {
     pub created: Option<Timestamp>,
     /// `metadata.deletionTimestamp`.
     pub deletion: Option<Timestamp>,
-    /// `spec.nodeName`, where it is a string.
+    /// `spec.nodeName`, if it is a string.
     pub node: Option<String>,
 }
 
 impl Meta {
-    /// Reads the JSON of `metadata` alone, as [`Encoded::new`] would.
+    /// Parses the JSON of an object's `metadata` field, without the rest of the object. `node` is
+    /// the object's `spec.nodeName`.
     pub fn from_metadata(metadata: &str, node: Option<String>) -> Result<Meta, MetaError> {
         Ok(serde_json::from_str::<RawMetadata>(metadata)?.into_meta(node))
     }
@@ -133,7 +135,7 @@ impl Encoded {
         Bytes::from(json)
     }
 
-    /// A copy at `revision`, with the slot resized to match.
+    /// Like [`Self::at`], but returns a whole `Encoded`, whose slot covers the new digits.
     pub fn stamped(&self, revision: Revision) -> Encoded {
         let json = self.at(revision);
         let end = self.slot.start + json.len() - (self.json.len() - self.slot.len());
@@ -157,6 +159,7 @@ enum VersionSlot {
 }
 
 fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
+    // Tests count how often an object is parsed.
     caravel_codec::passes::count(caravel_codec::passes::Pass::Parse);
     let mut deserializer = serde_json::Deserializer::from_slice(json);
     let top_level = TopLevel::deserialize(&mut deserializer)?;
@@ -164,9 +167,9 @@ fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
     let metadata = top_level.metadata.ok_or(MetaError::NoMetadata)?;
     // `RawMetadata` skips unknown fields without a depth limit, so enforce serde_json's limit first.
     let _: Skip = serde_json::from_str(metadata.get())?;
-    let wire: RawMetadata = serde_json::from_str(metadata.get())?;
+    let raw_metadata: RawMetadata = serde_json::from_str(metadata.get())?;
     let offset = |raw: &RawValue| raw.get().as_ptr() as usize - json.as_ptr() as usize;
-    let version_slot = match wire.resource_version {
+    let version_slot = match raw_metadata.resource_version {
         Some(raw) => {
             let (start, length) = (offset(raw), raw.get().len());
             if raw.get().starts_with('"') && length >= 2 {
@@ -180,7 +183,7 @@ fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
             empty: metadata.get()[1..].trim_start().starts_with('}'),
         },
     };
-    Ok((wire.into_meta(top_level.node), version_slot))
+    Ok((raw_metadata.into_meta(top_level.node), version_slot))
 }
 
 #[derive(serde::Deserialize)]
@@ -316,14 +319,15 @@ impl<'de> Deserialize<'de> for MemberName {
 /// Walks over a value without keeping it. Unlike `IgnoredAny` it recurses, so serde_json's depth limit holds.
 struct Skip;
 
-/// A value that is kept only where it is a string.
+/// Any JSON value. It is `Some` only for a string.
 struct MaybeText(Option<String>);
 
 /// `spec.nodeName`, or `None` if `spec` is not an object.
 struct NodeOfSpec(Option<String>);
 
-/// Implements `Deserialize` for a type that accepts any JSON value. `$text` builds it from a
-/// string, `$map` builds it from an object's `nodeName`, and all other values give `$nothing`.
+/// Implements `Deserialize` for a type that accepts any JSON value. `$text` builds the type from a
+/// string, `$map` builds it from an object's `nodeName` member, and all other values give
+/// `$nothing`.
 macro_rules! any_value {
     ($Target:ident, $nothing:expr, text: $text:expr, map: $map:expr) => {
         impl<'de> Deserialize<'de> for $Target {
@@ -475,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn json_that_is_not_an_object_is_rejected() {
+    fn malformed_or_too_deeply_nested_json_is_rejected() {
         let deep = |open: &str, close: &str| {
             format!(
                 r#"{{"metadata":{{}},"spec":{}{}}}"#,

@@ -11,8 +11,8 @@ use serde_json::Value;
 /// The most errors that are kept for one object. A request body can cause a million errors, and the
 /// first few suffice.
 const MAX_ERRORS: usize = 500;
-/// The length in bytes beyond which a map key or a path is truncated in messages. Every error in
-/// the value of a key repeats that key, so a huge key would make a huge response.
+/// The length in bytes beyond which a map key or a path is truncated in messages. The path of
+/// every error below a map key repeats that key, so a huge key would make a huge response.
 const MAX_SHOWN: usize = 1024;
 
 /// `text`, cut short if it is too long to repeat in messages.
@@ -98,7 +98,7 @@ impl FieldErrorKind {
         }
     }
 
-    /// The `reason` of the cause in a Status.
+    /// The `reason` that an entry of a Status's `details.causes` has for this kind of error.
     pub fn cause(self) -> &'static str {
         match self {
             Self::NotFound => "FieldValueNotFound",
@@ -221,7 +221,7 @@ impl FieldError {
         Self::new(FieldErrorKind::Internal, path, None, detail)
     }
 
-    /// The message without the path, as in a cause of a Status.
+    /// The message without the path, as it appears in a Status's `details.causes`.
     pub fn body(&self) -> String {
         let mut text = self.kind.text().to_owned();
         if self.kind.shows_value()
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_upstreams() {
+    fn messages_match_those_of_upstream() {
         let path = Path::new("spec").child("x").index(0).child("y");
         for (error, text) in [
             (

@@ -14,7 +14,7 @@ pub struct Column {
     pub kind: &'static str,
     pub format: &'static str,
     pub description: &'static str,
-    /// 0 is always shown, 1 only with `-o wide`.
+    /// A column of priority 0 is always shown, and one of priority 1 only with `-o wide`.
     pub priority: i32,
 }
 
@@ -84,7 +84,8 @@ pub(crate) struct Printer {
     pub cells: fn(&Value, Timestamp) -> Vec<Value>,
 }
 
-/// A list of API group, kind and printer. Each file in `columns/` has one.
+/// Each entry is an API group, a kind, and the kind's printer. Each file in `columns/` has such a
+/// list.
 pub(crate) type Printers = &'static [(&'static str, &'static str, &'static Printer)];
 
 /// The value at a dotted path, or null.
@@ -114,7 +115,7 @@ pub(crate) fn selector(value: &Value) -> Value {
     )
 }
 
-/// The condition of this type in the list at `path`; null if there is none.
+/// The condition of the type `kind` in the list at `path`; null if there is none.
 pub(crate) fn condition<'a>(object: &'a Value, path: &str, kind: &str) -> &'a Value {
     let mut conditions = list(object, path).iter();
     conditions
@@ -142,12 +143,13 @@ pub(crate) fn age(object: &Value, now: Timestamp) -> Value {
     Value::from(since(text(object, "metadata.creationTimestamp"), now))
 }
 
+/// Formats the time from the timestamp `at` until `now`.
 pub(crate) fn since(at: &str, now: Timestamp) -> String {
     at.parse()
         .map_or_else(|_| "<unknown>".to_owned(), |at| time::since(at, now))
 }
 
-/// `a=b,c=d`, or `<none>`.
+/// Formats a map as `a=b,c=d`, or as `<none>` if it is empty.
 pub(crate) fn labels(map: &Value) -> String {
     let pairs: Vec<String> = map
         .as_object()
@@ -162,8 +164,8 @@ pub(crate) fn labels(map: &Value) -> String {
     }
 }
 
-/// Checks cases of printer, object and expected cells. Each object is first given the name `a` and
-/// an age of one minute.
+/// Checks test cases, each of which has a printer, an object and the expected cells. Each object is
+/// first given the name `a` and an age of one minute.
 #[cfg(test)]
 pub(crate) fn assert_cells(cases: &[(&Printer, Value, Value)]) {
     let now = "2026-01-01T00:01:00Z".parse().unwrap();

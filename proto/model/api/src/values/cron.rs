@@ -12,8 +12,9 @@ use crate::values::{duration, time};
 
 /// How many years ahead to search. A schedule with no match by then never runs.
 const YEARS: i16 = 5;
-/// The bit that is set in a field that was written as `*`. If the day of the month or the day of
-/// the week has it, a date must match both fields. Otherwise it must match either.
+/// The bit that is set in a field that was written as `*`. If this bit is set in the day of the
+/// month or in the day of the week, a date must match both fields. Otherwise matching one of them
+/// is enough.
 const STAR: u64 = 1 << 63;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -74,13 +75,14 @@ impl Schedule {
 
     /// The first run after `after`, or `None` if there is none within five years.
     ///
-    /// A time that a daylight saving change skips does not run that day. A repeated time runs
-    /// twice.
+    /// If a daylight saving change skips a scheduled time, there is no run at that time. If the
+    /// change repeats the time, there are two runs.
     pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
         let fields = match &self.times {
             Times::Every(seconds) => return Some(time::after(time::seconds(after), *seconds)),
             Times::Fields(fields) => fields,
         };
+        // Start at the next whole second.
         let mut from = time::after(time::seconds(after), 1);
         let last_year = self.zone.to_datetime(from).year().saturating_add(YEARS);
         // The UTC offset is constant up to the next transition, so search one such span at a time.
@@ -99,7 +101,7 @@ impl Schedule {
         }
     }
 
-    /// The last run after `after` and not after `until`.
+    /// The last run that is later than `after` and no later than `until`.
     pub fn latest(&self, after: Timestamp, until: Timestamp) -> Option<Timestamp> {
         let Times::Every(seconds) = self.times else {
             return latest_by(|at| self.next(at), after, until);
@@ -110,7 +112,8 @@ impl Schedule {
     }
 }
 
-/// The last run after `after` and not after `until`, by binary search. `next` gives the first run after a time.
+/// Finds the last run that is later than `after` and no later than `until`, by binary search.
+/// `next` gives the first run after a time.
 pub fn latest_by(
     next: impl Fn(Timestamp) -> Option<Timestamp>,
     after: Timestamp,

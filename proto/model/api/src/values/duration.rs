@@ -1,4 +1,5 @@
-//! Parses durations in Go's syntax, such as `1h30m`, `1.5h` and `-300ms`, with the messages of `time.ParseDuration`.
+//! Parses durations in Go's syntax, such as `1h30m`, `1.5h` and `-300ms`, with the error messages
+//! of Go's `time.ParseDuration`.
 
 use jiff::SignedDuration;
 
@@ -19,7 +20,7 @@ pub fn parse(text: &str) -> Result<SignedDuration, DurationError<'_>> {
 }
 
 /// Like [`parse`], but returns nanoseconds. `other_unit` is called for a unit that Go does not
-/// have, and returns its length in nanoseconds.
+/// have, and returns that unit's length in nanoseconds.
 pub fn nanoseconds(
     text: &str,
     other_unit: fn(&str) -> Option<i64>,

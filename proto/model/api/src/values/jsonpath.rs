@@ -64,7 +64,7 @@ impl JsonPath {
             .strip_prefix('{')
             .and_then(|inner| inner.strip_suffix('}'))
             .unwrap_or(text);
-        steps(inner.strip_prefix('$').unwrap_or(inner))
+        parse_segments(inner.strip_prefix('$').unwrap_or(inner))
             .map(JsonPath)
             .ok_or_else(|| BadPath(text.to_owned()))
     }
@@ -72,11 +72,11 @@ impl JsonPath {
     /// All matches, in order.
     pub fn find<'v>(&self, value: &'v Value) -> Vec<&'v Value> {
         let mut found = vec![value];
-        for step in &self.0 {
+        for segment in &self.0 {
             let mut next = Vec::new();
             for value in found {
                 if next.len() < MAX_FOUND {
-                    step.select(value, &mut next);
+                    segment.select(value, &mut next);
                 }
             }
             next.truncate(MAX_FOUND);
@@ -138,7 +138,8 @@ fn collect_descendants<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
     }
 }
 
-/// Resolves an index. A negative one counts from the end.
+/// Resolves an index. A negative index counts from the end. The result may equal `length`, which is
+/// valid as the bound of a slice.
 fn resolve_index(at: i64, length: usize) -> Option<usize> {
     let length = i64::try_from(length).ok()?;
     let at = if at < 0 { at + length } else { at };
@@ -171,36 +172,36 @@ impl Filter {
     }
 }
 
-fn steps(mut text: &str) -> Option<Vec<Segment>> {
-    let mut steps = Vec::new();
+fn parse_segments(mut text: &str) -> Option<Vec<Segment>> {
+    let mut segments = Vec::new();
     while let Some(first) = text.chars().next() {
         if let Some(rest) = text.strip_prefix("..") {
-            steps.push(Segment::Descendants);
-            // What follows is a field or a bracket without another dot.
+            segments.push(Segment::Descendants);
+            // A field name or a bracket follows `..` directly, without a third dot.
             text = rest;
             if !text.starts_with('[') {
-                text = field(text, &mut steps)?;
+                text = field(text, &mut segments)?;
             }
             continue;
         }
         text = match first {
             '.' if text.len() == 1 => "",
             '.' if text[1..].starts_with('[') => &text[1..],
-            '.' => field(&text[1..], &mut steps)?,
+            '.' => field(&text[1..], &mut segments)?,
             '[' => {
                 let end = closing_bracket(text)?;
-                steps.push(bracket(text[1..end].trim())?);
+                segments.push(bracket(text[1..end].trim())?);
                 &text[end + 1..]
             }
-            _ if steps.is_empty() => field(text, &mut steps)?,
+            _ if segments.is_empty() => field(text, &mut segments)?,
             _ => return None,
         };
     }
-    Some(steps)
+    Some(segments)
 }
 
 /// Parses a field name, in which `\.` is a literal dot, and returns the remaining text.
-fn field<'t>(text: &'t str, steps: &mut Vec<Segment>) -> Option<&'t str> {
+fn field<'t>(text: &'t str, segments: &mut Vec<Segment>) -> Option<&'t str> {
     let (mut name, mut escaped) = (String::new(), false);
     let mut end = text.len();
     for (at, character) in text.char_indices() {
@@ -221,7 +222,7 @@ fn field<'t>(text: &'t str, steps: &mut Vec<Segment>) -> Option<&'t str> {
     if name.is_empty() || escaped {
         return None;
     }
-    steps.push(if name == "*" {
+    segments.push(if name == "*" {
         Segment::All
     } else {
         Segment::Field(name)
@@ -251,6 +252,7 @@ fn closing_bracket(text: &str) -> Option<usize> {
     None
 }
 
+/// Parses the text between `[` and `]`.
 fn bracket(text: &str) -> Option<Segment> {
     if let Some(filter) = text
         .strip_prefix("?(")
@@ -287,7 +289,7 @@ fn filter(text: &str) -> Option<Filter> {
             Some((compare, literal(rest[at + length..].trim())?)),
         ),
     };
-    let path = JsonPath(steps(path.trim())?);
+    let path = JsonPath(parse_segments(path.trim())?);
     Some(Filter { path, comparison })
 }
 

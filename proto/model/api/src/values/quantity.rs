@@ -132,8 +132,8 @@ impl Quantity {
         }
     }
 
-    /// The form in which the Kubernetes API server returns it: `0.5` becomes `500m`, and `1024Mi`
-    /// becomes `1Gi`.
+    /// The form in which the Kubernetes API server returns the quantity: `0.5` becomes `500m`, and
+    /// `1024Mi` becomes `1Gi`.
     pub fn canonical(&self) -> String {
         if self.nanos == 0 {
             return "0".to_owned();
@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn canonical_forms_are_upstreams() {
+    fn canonical_forms_match_upstream() {
         for (text, canonical, value, milli) in [
             ("0.5", "500m", 1, 500),
             ("1024Mi", "1Gi", 1 << 30, (1 << 30) * 1000),

@@ -1,6 +1,7 @@
 //! Label selectors, in string and structured form, and field selectors.
 //!
-//! Follows `k8s.io/apimachinery/pkg/labels` and `pkg/fields`: `a in (x,y),!b`; an absent key satisfies `!=` and `notin`.
+//! Follows `k8s.io/apimachinery/pkg/labels` and `pkg/fields`. An example of the string form is `a
+//! in (x,y),!b`. An object that lacks a label satisfies `!=` and `notin` for that label.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -82,8 +83,8 @@ impl fmt::Display for Requirement {
     }
 }
 
-/// A label selector, which matches if all its requirements do. The empty one selects everything,
-/// and [`Selector::nothing`] selects nothing.
+/// A label selector, which matches if all its requirements do. The empty selector selects
+/// everything, and [`Selector::nothing`] selects nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Selector {
     pub requirements: Vec<Requirement>,
@@ -102,7 +103,7 @@ impl Selector {
         }
     }
 
-    /// The query parameter `labelSelector`.
+    /// Parses the query parameter `labelSelector`.
     pub fn parse(text: &str) -> Result<Self, BadSelector> {
         let mut requirements = Vec::new();
         let mut rest = text.trim();
@@ -211,7 +212,7 @@ impl Selector {
                 .all(|requirement| requirement.matches(labels))
     }
 
-    /// Whether it selects everything.
+    /// Whether the selector selects everything.
     pub fn is_empty(&self) -> bool {
         !self.nothing && self.requirements.is_empty()
     }
@@ -254,6 +255,7 @@ fn split_word(text: &str) -> (&str, &str) {
     (word, rest.trim_start())
 }
 
+/// Parses the requirement at the start of `text`, and returns it with the remaining text.
 fn parse_one(text: &str) -> Result<(Requirement, &str), String> {
     let (negated, text) = match text.strip_prefix('!') {
         Some(rest) => (true, rest),
@@ -346,7 +348,8 @@ pub struct FieldRequirement {
     pub value: String,
 }
 
-/// The query parameter `fieldSelector`: `status.phase=Running,metadata.name!=x`; `\` escapes `\`, `,` and `=`.
+/// Parses the query parameter `fieldSelector`, such as `status.phase=Running,metadata.name!=x`. A
+/// backslash escapes a backslash, a comma or an equals sign.
 pub fn parse_fields(text: &str) -> Result<Vec<FieldRequirement>, BadSelector> {
     let mut requirements = Vec::new();
     for term in split_unescaped(text) {
@@ -444,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn label_selectors_match_as_upstreams() {
+    fn label_selectors_match_as_in_kubernetes() {
         for (selector, object_labels, matches) in [
             ("", "a=1", true),
             ("a=1", "a=1 b=2", true),
@@ -522,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn field_selectors_are_read_as_upstreams() {
+    fn field_selectors_are_parsed_as_in_kubernetes() {
         let requirement = |path: &str, equal, value: &str| FieldRequirement {
             path: path.to_owned(),
             equal,

@@ -1,9 +1,10 @@
-//! Time as the API writes it: whole seconds (`metav1.Time`) or microseconds (`metav1.MicroTime`), always UTC.
+//! Time as the API writes it: whole seconds (`metav1.Time`) or microseconds (`metav1.MicroTime`),
+//! always UTC.
 //!
-//! Control plane code reads [`now`]. If a server finds that its machine's [`clock`] is wrong, that
-//! time is corrected to agree with the other servers. Node code reads the uncorrected [`local`] and
-//! [`now_micro`], even when it runs in a server's process. It compares them with timestamps from
-//! container shims, which are separate processes that read the machine's clock.
+//! Control plane code reads [`now`]. If a server finds that its machine's [`clock`] is wrong,
+//! [`now`] is corrected to agree with the other servers. Node code reads the uncorrected [`local`]
+//! and [`now_micro`], even in a server's process. That is because node code compares times with
+//! timestamps from container shims, which are separate processes that read the machine's clock.
 
 use crate::clock;
 use jiff::{SignedDuration, Timestamp};
@@ -54,7 +55,8 @@ pub fn after(at: Timestamp, seconds: i64) -> Timestamp {
         .unwrap_or(Timestamp::MAX)
 }
 
-/// A duration as kubectl's AGE column shows it. Follows `k8s.io/apimachinery/pkg/util/duration.HumanDuration`.
+/// A duration as kubectl's AGE column shows it. Follows
+/// `k8s.io/apimachinery/pkg/util/duration.HumanDuration`.
 pub fn human(seconds: i64) -> String {
     let (minutes, hours) = (seconds / 60, seconds / 3600);
     let days = hours / 24;
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_read_as_upstreams() {
+    fn ages_are_formatted_as_upstream_does() {
         for (seconds, text) in [
             (-5, "<invalid>"),
             (-1, "0s"),
@@ -115,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_written_as_upstreams() {
+    fn timestamps_are_formatted_as_upstream_does() {
         let at: Timestamp = "2026-01-02T03:04:05.123456789Z".parse().unwrap();
         assert_eq!(rfc3339(at), "2026-01-02T03:04:05Z");
         assert_eq!(rfc3339_micro(at), "2026-01-02T03:04:05.123456Z");

@@ -9,8 +9,11 @@ use serde_json::{Map, Value, json};
 
 use crate::catalog::conversion::{Conversion, ConversionError};
 
+/// The members of a JSON object.
 type Members = Map<String, Value>;
 
+// The storage version is v2. `ended` has the Kubernetes releases that deprecated and removed a
+// version.
 pub const V1: Conversion = Conversion {
     to_storage: v1_to_storage,
     from_storage: v1_from_storage,
@@ -77,8 +80,8 @@ const RESOURCE: &[(&str, &str)] = &[
 ];
 
 const STATUS: Moves = &[
-    ("resource", CURRENT),
-    ("containerResource", CURRENT),
+    ("resource", CURRENT_RESOURCE),
+    ("containerResource", CURRENT_RESOURCE),
     (
         "pods",
         &[
@@ -107,7 +110,7 @@ const STATUS: Moves = &[
         ],
     ),
 ];
-const CURRENT: &[(&str, &str)] = &[
+const CURRENT_RESOURCE: &[(&str, &str)] = &[
     ("current.averageUtilization", "currentAverageUtilization"),
     ("current.averageValue", "currentAverageValue"),
 ];
@@ -245,8 +248,8 @@ fn annotate(hpa: &mut Members, annotation: &str, value: &Value) {
     }
 }
 
-/// Moves the behavior annotation into the spec. Upstream writes its keys capitalized, as in its
-/// internal type, and accepts either case.
+/// Moves the behavior annotation into the spec. Upstream capitalizes the keys in the annotation's
+/// JSON, like the fields of its internal Go type, and accepts either case.
 fn behavior_from_annotation(hpa: &mut Members) -> Result<(), ConversionError> {
     let mut behavior = take_annotation(hpa, BEHAVIOR)?;
     if let Some(behavior) = &mut behavior {
@@ -316,8 +319,8 @@ fn set_target_type(source: &str, target: &mut Members) {
         "external" if has("value") => "Value",
         _ => "AverageValue",
     };
-    // In the older versions, an `object` metric always has a target value. It is a placeholder of
-    // zero if the target is the average.
+    // In the older versions, an `object` metric always has a target value. If the target is an
+    // average, that value is only a placeholder of zero.
     if source == "object" && kind == "AverageValue" {
         target.remove("value");
     }

@@ -1,5 +1,6 @@
 //! Conversions for beta API versions that differ from the storage version only in their defaults,
-//! or not at all. Only PodDisruptionBudgets also differ in the meaning of a field.
+//! or not at all. The exception is the PodDisruptionBudget, whose empty selector changed its
+//! meaning.
 
 use serde_json::{Map, Value, json};
 
@@ -7,18 +8,19 @@ use crate::catalog::conversion::{Conversion, ConversionError};
 
 type Members = Map<String, Value>;
 
-/// A conversion that changes nothing, for a version that these Kubernetes releases deprecated and
-/// removed.
-const fn unchanged(deprecated: &'static str, dropped: &'static str) -> Conversion {
+/// A conversion that changes nothing. The arguments are the Kubernetes releases that deprecated and
+/// removed the API version.
+const fn unchanged(deprecated: &'static str, removed: &'static str) -> Conversion {
     Conversion {
         to_storage: |_| Ok(()),
         from_storage: |_| {},
-        ended: Some((deprecated, dropped)),
+        ended: Some((deprecated, removed)),
     }
 }
 
 pub const CRON_JOB: Conversion = unchanged("1.21", "1.25");
 pub const RBAC: Conversion = unchanged("1.17", "1.22");
+/// For PriorityClasses.
 pub const PRIORITY: Conversion = unchanged("1.14", "1.22");
 /// For StorageClasses and APIServices.
 pub const UNTIL_1_22: Conversion = unchanged("1.19", "1.22");
@@ -26,6 +28,7 @@ pub const APPS_V1BETA2: Conversion = Conversion {
     to_storage: |object| default_workload(object, &json!({})),
     ..unchanged("1.9", "1.16")
 };
+/// For ControllerRevisions.
 pub const REVISION: Conversion = unchanged("1.9", "1.16");
 pub const REPLICA_SET: Conversion = Conversion {
     to_storage: |object| default_workload(object, &json!({})),
@@ -55,8 +58,9 @@ pub const EXTENSIONS_DEPLOYMENT: Conversion = Conversion {
     ..REPLICA_SET
 };
 
-/// An empty selector matches no pods in `policy/v1beta1`, but all pods in `policy/v1`. Conversion
-/// keeps the meaning with `Exists` or `DoesNotExist` on a label that no pod has.
+/// For PodDisruptionBudgets. An empty selector matches no pods in `policy/v1beta1`, but all pods in
+/// `policy/v1`. The conversion keeps the meaning by selecting on a label that no pod has: `Exists`
+/// then matches no pods, and `DoesNotExist` matches all pods.
 pub const BUDGET: Conversion = Conversion {
     to_storage: |object| {
         convert_empty_selector(object, "Exists", "DoesNotExist");
@@ -94,8 +98,9 @@ fn convert_empty_selector(
     }
 }
 
-/// Applies `defaults`, and defaults a missing selector to the template's labels. A partial object
-/// without template labels is left alone.
+/// Applies `defaults`, and defaults a missing selector to the template's labels. An object without
+/// template labels, such as a partial one, is left alone. The removed field `rollbackTo` is
+/// refused.
 fn default_workload(object: &mut Members, defaults: &Value) -> Result<(), ConversionError> {
     let Some(spec) = object.get_mut("spec") else {
         return Ok(());

@@ -1,4 +1,4 @@
-//! Converts Events between `events.k8s.io/v1` and `core/v1`, in which they are stored.
+//! Converts Events between `events.k8s.io/v1` and `core/v1`, the version in which they are stored.
 
 use serde_json::{Map, Value};
 
@@ -16,6 +16,7 @@ pub(super) const V1: Conversion = Conversion {
             rename(event, core_name, events_name);
         }
     },
+    // Kubernetes has not deprecated or removed this version.
     ended: None,
 };
 

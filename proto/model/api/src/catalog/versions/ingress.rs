@@ -19,6 +19,7 @@ pub const V1BETA1: Conversion = Conversion {
         for_each_backend(object, flatten);
         rename(object, "defaultBackend", "backend");
     },
+    // The Kubernetes releases that deprecated and removed these versions.
     ended: Some(("1.19", "1.22")),
 };
 
@@ -85,9 +86,9 @@ mod tests {
 
     #[test]
     fn backends_survive_a_round_trip() {
-        let ingress = |default: &str, first: Value, second: Value| {
-            let path = json!({"pathType": "Exact", "backend": second});
-            let object = json!({"spec": {default: first, "rules": [{"http": {"paths": [path]}}]}});
+        let ingress = |default_key: &str, default_backend: Value, path_backend: Value| {
+            let path = json!({"pathType": "Exact", "backend": path_backend});
+            let object = json!({"spec": {default_key: default_backend, "rules": [{"http": {"paths": [path]}}]}});
             object.as_object().unwrap().clone()
         };
         let old = ingress(

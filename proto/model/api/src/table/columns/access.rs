@@ -1,4 +1,4 @@
-//! Columns of ConfigMaps, Secrets, ServiceAccounts and role bindings.
+//! The columns that `kubectl get` shows for ConfigMaps, Secrets, ServiceAccounts and role bindings.
 
 use serde_json::Value;
 

@@ -195,7 +195,9 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn cells_are_upstreams() {
+    fn cells_match_upstream() {
+        // Each case has a printer, an object, and the expected cells. `assert_cells` gives the
+        // object the name `a` and an age of 60 seconds.
         #[rustfmt::skip]
         crate::table::printer::assert_cells(&[
             (&VALIDATING, json!({"spec": {"validations": [{}], "paramKind": {"apiVersion": "v1", "kind": "ConfigMap"}}}), json!(["a", 1, "v1/ConfigMap", "60s"])),

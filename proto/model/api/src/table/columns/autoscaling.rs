@@ -9,7 +9,7 @@ use crate::table::printer::{
 
 pub(crate) const PRINTERS: Printers = &[("autoscaling", "HorizontalPodAutoscaler", &AUTOSCALER)];
 
-/// How many metrics are written out before `+ N more...`.
+/// How many metrics are shown before `+ N more...`.
 const SHOWN: usize = 2;
 
 const AUTOSCALER: Printer = Printer {
@@ -80,7 +80,7 @@ fn metric(spec: &Value, status: &Value) -> String {
         _ => return "<unknown type>".to_owned(),
     };
     let (target, current) = (&spec[source]["target"], &status[source]["current"]);
-    // This matches `resource` and `containerResource`.
+    // The suffix omits the `r`, so that it matches both `resource` and `containerResource`.
     let is_resource = source.ends_with("esource");
     let current_and_target = |field: &str| {
         let amount = |value: &Value, missing: &str| match value {
@@ -95,8 +95,8 @@ fn metric(spec: &Value, status: &Value) -> String {
             amount(target, "<auto>")
         )
     };
-    let average = !target["averageValue"].is_null();
-    match (is_resource, average) {
+    let has_average_value = !target["averageValue"].is_null();
+    match (is_resource, has_average_value) {
         (true, true) => format!(
             "{}: {}",
             text(&spec[source], "name"),
@@ -119,7 +119,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn targets_read_as_upstreams() {
+    fn the_targets_column_is_formatted_as_in_upstream() {
         let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"averageUtilization": 50}}});
         let memory = json!({"type": "Resource", "resource": {"name": "memory", "target": {"averageValue": "200Mi"}}});
         let pods = json!({"type": "Pods", "pods": {"target": {"averageValue": "1k"}}});

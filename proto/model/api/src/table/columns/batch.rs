@@ -1,4 +1,4 @@
-//! Columns of Jobs and CronJobs.
+//! The columns that `kubectl get` prints for Jobs and CronJobs.
 
 use jiff::Timestamp;
 use serde_json::Value;

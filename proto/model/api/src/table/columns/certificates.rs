@@ -1,4 +1,4 @@
-//! Columns of certificate requests and trust bundles.
+//! The `kubectl get` columns of certificate requests and trust bundles.
 
 use crate::table::printer::{
     AGE, Column, NAME, Printer, Printers, age, at, condition, labels, name, or_none, text,
@@ -90,7 +90,9 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn cells_are_upstreams() {
+    fn the_cells_match_upstream() {
+        // Each case has a printer, an object and the expected cells. `assert_cells` gives every
+        // object the name `a` and an age of 60 seconds.
         #[rustfmt::skip]
         crate::table::printer::assert_cells(&[
             (&SIGNING_REQUEST, json!({"spec": {"signerName": "e.com/s", "username": "u"}}), json!(["a", "60s", "e.com/s", "u", "<none>", "Pending"])),

@@ -1,4 +1,5 @@
-//! Columns of Nodes, Namespaces, Events and Leases.
+//! The columns that `kubectl get` prints for Nodes, Namespaces, Events and Leases. The helpers
+//! `at`, `text` and `list` read an object's field by its dotted path.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -238,6 +239,7 @@ mod tests {
             "30s", "Normal", "R", "pod/p", "", "c, h", "m", "60s", 2, "e"
         ]);
         assert_eq!(Value::from((EVENT.cells)(&core, now)), expected);
+        // The same Event in the group `events.k8s.io` gives the same cells.
         let mut events = core.clone();
         crate::catalog::versions::from_storage(
             crate::kinds::by_kind("events.k8s.io", "v1", "Event").unwrap(),

@@ -1,4 +1,4 @@
-//! Columns of ComponentStatuses and StorageVersionMigrations.
+//! The columns that `kubectl get` shows for ComponentStatuses and StorageVersionMigrations.
 
 use crate::table::printer::{Column, NAME, Printer, Printers, condition, name, text};
 
@@ -63,7 +63,8 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn cells_are_upstreams() {
+    fn cells_match_upstream() {
+        // Each case has the printer, an object that is given the name `a`, and the expected cells.
         #[rustfmt::skip]
         crate::table::printer::assert_cells(&[
             (&COMPONENT, json!({"conditions": [{"type": "Healthy", "status": "True", "message": "ok"}]}), json!(["a", "Healthy", "ok", ""])),

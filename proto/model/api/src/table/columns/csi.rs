@@ -136,7 +136,9 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn cells_are_upstreams() {
+    fn cells_match_upstream() {
+        // Columns: the printer, the object, and the expected cells. Every object is named `a`, and
+        // is a minute old.
         #[rustfmt::skip]
         crate::table::printer::assert_cells(&[
             (&DRIVER, json!({"spec": {"storageCapacity": true, "volumeLifecycleModes": ["Persistent", "Ephemeral"]}}), json!(["a", true, false, true, "<unset>", false, "Persistent,Ephemeral", "60s"])),

@@ -1,4 +1,4 @@
-//! Columns of the kinds of dynamic resource allocation.
+//! The columns that `kubectl get` shows for the kinds of Dynamic Resource Allocation (DRA).
 
 use crate::table::printer::{
     AGE, Column, NAME, Printer, Printers, age, at, list, name, since, text,
@@ -96,6 +96,8 @@ mod tests {
     use super::*;
     use serde_json::json;
 
+    /// The cells are the same as in Kubernetes. Each case has a printer, an object and the expected
+    /// cells. `assert_cells` gives the object the name `a` and an age of one minute.
     #[test]
     fn cells_are_upstreams() {
         #[rustfmt::skip]

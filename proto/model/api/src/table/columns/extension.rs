@@ -1,19 +1,15 @@
-//! Columns of CustomResourceDefinitions and APIServices.
+//! The columns that `kubectl get` shows for CustomResourceDefinitions and APIServices.
 
 use crate::table::printer::{
     AGE, CREATED_AT, Column, NAME, Printer, Printers, age, created_at, list, name, or_none, text,
 };
 
 pub(crate) const PRINTERS: Printers = &[
-    (
-        "apiextensions.k8s.io",
-        "CustomResourceDefinition",
-        &DEFINITION,
-    ),
+    ("apiextensions.k8s.io", "CustomResourceDefinition", &CRD),
     ("apiregistration.k8s.io", "APIService", &API_SERVICE),
 ];
 
-const DEFINITION: Printer = Printer {
+const CRD: Printer = Printer {
     columns: &[
         NAME,
         Column::text("Scope", "Whether its objects are namespaced."),
@@ -28,8 +24,8 @@ const DEFINITION: Printer = Printer {
         .wide(),
         Column::text("Established", "Whether the kind is served.").wide(),
     ],
-    cells: |definition, _| {
-        let served = list(definition, "spec.versions")
+    cells: |crd, _| {
+        let served = list(crd, "spec.versions")
             .iter()
             .filter(|version| version["served"] == true);
         let versions: Vec<String> = served
@@ -38,20 +34,20 @@ const DEFINITION: Printer = Printer {
                 false => text(version, "name").to_owned(),
             })
             .collect();
-        let short_names = list(definition, "spec.names.shortNames").iter();
+        let short_names = list(crd, "spec.names.shortNames").iter();
         let short_names: Vec<&str> = short_names
             .filter_map(|short_name| short_name.as_str())
             .collect();
-        let established = list(definition, "status.conditions")
+        let established = list(crd, "status.conditions")
             .iter()
             .any(|condition| condition["type"] == "Established" && condition["status"] == "True");
         vec![
-            name(definition),
-            text(definition, "spec.scope").into(),
+            name(crd),
+            text(crd, "spec.scope").into(),
             or_none(&versions.join(",")),
-            created_at(definition),
-            text(definition, "spec.group").into(),
-            text(definition, "spec.names.kind").into(),
+            created_at(crd),
+            text(crd, "spec.group").into(),
+            text(crd, "spec.names.kind").into(),
             or_none(&short_names.join(",")),
             established.to_string().into(),
         ]

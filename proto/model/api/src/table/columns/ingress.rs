@@ -1,4 +1,4 @@
-//! Columns of Ingresses and their classes.
+//! The columns that `kubectl get` prints for Ingresses and IngressClasses.
 
 use serde_json::Value;
 

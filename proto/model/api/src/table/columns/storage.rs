@@ -1,4 +1,7 @@
-//! Columns of PersistentVolumes, PersistentVolumeClaims and StorageClasses.
+//! The `kubectl get` columns of PersistentVolumes, PersistentVolumeClaims and StorageClasses.
+//!
+//! The helpers `at`, `text` and `list` read a field by its dotted path: as JSON, as a string and as
+//! an array.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -14,9 +17,10 @@ pub(crate) const PRINTERS: Printers = &[
     ("storage.k8s.io", "StorageClass", &CLASS),
 ];
 
-const MODES: &str = "accessModes contains all ways the volume can be mounted. More info: https://kubernetes.io/docs/concepts/storage/persistent-volumes#access-modes";
-const VOLUME_MODE: &str = "volumeMode defines if a volume is intended to be used with a formatted filesystem or to remain in raw block state. Value of Filesystem is implied when not included in spec.";
-const ATTRIBUTES: &str = "Name of the VolumeAttributesClass that the volume belongs to.";
+const MODES_DESCRIPTION: &str = "accessModes contains all ways the volume can be mounted. More info: https://kubernetes.io/docs/concepts/storage/persistent-volumes#access-modes";
+const VOLUME_MODE_DESCRIPTION: &str = "volumeMode defines if a volume is intended to be used with a formatted filesystem or to remain in raw block state. Value of Filesystem is implied when not included in spec.";
+const ATTRIBUTES_DESCRIPTION: &str =
+    "Name of the VolumeAttributesClass that the volume belongs to.";
 
 const VOLUME: Printer = Printer {
     columns: &[
@@ -25,7 +29,7 @@ const VOLUME: Printer = Printer {
             "Capacity",
             "capacity is the description of the persistent volume's resources and capacity. More info: https://kubernetes.io/docs/concepts/storage/persistent-volumes#capacity",
         ),
-        Column::text("Access Modes", MODES),
+        Column::text("Access Modes", MODES_DESCRIPTION),
         Column::text(
             "Reclaim Policy",
             "persistentVolumeReclaimPolicy defines what happens to a persistent volume when released from its claim.",
@@ -39,13 +43,13 @@ const VOLUME: Printer = Printer {
             "claimRef is part of a bi-directional binding between PersistentVolume and PersistentVolumeClaim. Expected to be non-nil when bound.",
         ),
         Column::text("StorageClass", "StorageClass of the pv"),
-        Column::text("VolumeAttributesClass", ATTRIBUTES),
+        Column::text("VolumeAttributesClass", ATTRIBUTES_DESCRIPTION),
         Column::text(
             "Reason",
             "reason is a brief CamelCase string that describes any failure and is meant for machine parsing and tidy display in the CLI.",
         ),
         AGE,
-        Column::text("VolumeMode", VOLUME_MODE).wide(),
+        Column::text("VolumeMode", VOLUME_MODE_DESCRIPTION).wide(),
     ],
     cells: volume,
 };
@@ -65,11 +69,11 @@ const CLAIM: Printer = Printer {
             "Capacity",
             "capacity represents the actual resources of the underlying volume.",
         ),
-        Column::text("Access Modes", MODES),
+        Column::text("Access Modes", MODES_DESCRIPTION),
         Column::text("StorageClass", "StorageClass of the pvc"),
-        Column::text("VolumeAttributesClass", ATTRIBUTES),
+        Column::text("VolumeAttributesClass", ATTRIBUTES_DESCRIPTION),
         AGE,
-        Column::text("VolumeMode", VOLUME_MODE).wide(),
+        Column::text("VolumeMode", VOLUME_MODE_DESCRIPTION).wide(),
     ],
     cells: claim,
 };
@@ -209,6 +213,7 @@ fn modes(modes: &[Value]) -> Value {
     shown.join(",").into()
 }
 
+/// The storage class. The deprecated beta annotation takes precedence over the field.
 fn storage_class(object: &Value) -> Value {
     match &at(object, "metadata.annotations")[OLD_CLASS] {
         Value::String(class) => class.as_str().into(),

@@ -1,4 +1,5 @@
-//! Columns of the workload kinds, PodTemplates and ControllerRevisions.
+//! The columns that `kubectl get` prints for the workload kinds, PodTemplates and
+//! ControllerRevisions.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -196,6 +197,7 @@ fn controller(object: &Value) -> String {
 const POD_TEMPLATE: Printer = Printer {
     columns: &[
         NAME,
+        // Priority 0 shows these columns even without `-o wide`.
         Column {
             priority: 0,
             ..CONTAINERS
