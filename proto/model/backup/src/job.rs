@@ -1,11 +1,11 @@
 //! The jobs that the Raft leader sends to a node to back up, restore or move a local volume.
-//! Each can be repeated, and is cancelled when its connection closes.
+//! Each job can safely be repeated, and is cancelled when its connection closes.
 //!
 //! Nodes make backups with restic, which stores data in *pack* files in a repository. A move
 //! exports the volume from one node as a tar archive, and imports it on another.
 //!
 //! A request's body is one [`Job`] on a line, followed by the archive for an import. The response
-//! is a [`Report`] on each line, or the archive for an export.
+//! has one [`Report`] on each line, except that the response to an export is the archive.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::retention::Retention;
 
 pub const PATH: &str = "/volumeJobs";
-/// The limit for a line, in bytes.
+/// The limit for a line of a request or response, in bytes.
 pub const MAX_LINE: usize = 1 << 20;
 /// The most backups that [`Work::List`] returns. It returns the newest.
 pub const MAX_LISTED: usize = 800;
@@ -40,6 +40,7 @@ pub struct Volume {
     /// The name of the PersistentVolume.
     pub name: String,
     pub path: String,
+    /// The parameter `nodePath` of the volume's StorageClass, if it had one.
     pub node_path: Option<String>,
     pub capacity: u64,
     /// The name of the directory that a restore or an import creates.
@@ -61,11 +62,11 @@ pub enum Work {
         /// empty repository means that backups were lost, which is reported.
         #[serde(default)]
         has_backups: bool,
-        /// A part of the repository's packs to read and verify. Damage that a new backup can repair
-        /// is repaired.
+        /// A subset of the repository's packs to read and verify. If the node finds damage that a
+        /// new backup can fix, it repairs the repository.
         #[serde(default)]
         read_data: Option<Subset>,
-        /// Forces a new backup that reads every file, because the last one cannot be trusted.
+        /// Forces a new backup that reads every file, because the last backup cannot be trusted.
         #[serde(default)]
         saves_all_files: bool,
     },
@@ -77,16 +78,16 @@ pub enum Work {
         backup: String,
     },
     /// Restores a backup to a scratch directory, and deletes that directory again. If the volume
-    /// has not changed since the backup, the two are compared.
+    /// has not changed since the backup, the restored files are compared with the volume.
     Verify {
         repository: Repository,
-        /// The default is the volume's newest backup.
+        /// `None` selects the volume's newest backup.
         #[serde(default)]
         backup: Option<String>,
     },
     /// Checks that the volume's directory exists.
     Find,
-    /// Deletes the directory that a restore has replaced, and fails if it is not empty.
+    /// Deletes the old directory that a restore has replaced. Fails if that directory is not empty.
     RemoveEmpty,
     /// Checks that the volume can be exported, and returns its size.
     CheckSource,
@@ -105,8 +106,8 @@ pub enum Work {
 
 impl Work {
     /// Whether the leader that sent this job can parse [`Report::Damaged`] and
-    /// [`Outcome::Current`]. A leader of release 0.5.0 cannot, and it never sets these fields or
-    /// sends `Verify`.
+    /// [`Outcome::Current`]. A leader of release 0.5.0 cannot parse them. Such a leader is
+    /// recognized because it never sets `has_backups` or `read_data`, and never sends `Verify`.
     pub fn expects_checks(&self) -> bool {
         match self {
             Self::Backup {
@@ -144,8 +145,8 @@ pub struct Repository {
 pub enum Report {
     Progress(String),
     Done(Outcome),
-    /// Precedes a `Failed` whose cause is that existing backups cannot be restored. It is only sent
-    /// if [`Work::expects_checks`].
+    /// Sent before `Failed` if the job fails because existing backups cannot be restored. It is
+    /// only sent if [`Work::expects_checks`] is true.
     Damaged,
     Failed(String),
 }
@@ -163,17 +164,19 @@ pub enum Outcome {
         #[serde(default)]
         checked: bool,
     },
-    /// No backup was made, because this earlier one has the volume's present content.
+    /// No backup was made, because the given earlier backup already has the volume's current
+    /// content.
     Unchanged(Backup),
     /// Like `Unchanged`, but the node has also checked that all packs of the backup exist. It is
-    /// only sent if [`Work::expects_checks`].
+    /// only sent if [`Work::expects_checks`] is true.
     Current {
         backup: Backup,
         warning: Option<String>,
     },
     Verified {
         backup: Backup,
-        /// The volume was unchanged since the backup, and the restored files are equal to it.
+        /// Whether the restored files were compared with the volume and found equal. That is done
+        /// only if the volume is unchanged since the backup.
         was_compared: bool,
     },
     Listed(Vec<Backup>),
@@ -192,11 +195,12 @@ pub enum Outcome {
 pub struct Backup {
     /// restic's short ID of the snapshot.
     pub id: String,
-    /// The name of the PersistentVolume that was backed up. A claim that was recreated has another
-    /// volume now.
+    /// The name of the PersistentVolume that was backed up. If the claim was recreated since then,
+    /// its current volume has another name.
     pub volume: String,
     pub time: Timestamp,
     pub bytes: u64,
+    /// How long the volume's pods were frozen for the backup.
     pub pause_ms: u64,
     /// The volume's capacity in bytes. Backups from release 0.5.0 lack this field and the next two.
     #[serde(default, skip_serializing_if = "Option::is_none")]

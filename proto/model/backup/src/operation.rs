@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::job::{Backup, VerifiedCopy};
 
-/// The annotation for the running or last operation, except a listing.
+/// The annotation for the current or most recent operation that is not a listing.
 pub const OPERATION: &str = "caravel.io/volume-operation";
 /// The annotation for a listing of backups, which may run at the same time as another operation.
 pub const LISTING: &str = "caravel.io/backup-listing";
@@ -45,8 +45,8 @@ pub struct Operation {
 pub enum Request {
     Backup,
     List,
-    /// Restores a backup to a scratch directory on the operation's node. The default is the
-    /// volume's newest backup.
+    /// Restores a backup to a scratch directory on the operation's node. If `backup` is `None`, the
+    /// volume's newest backup is used.
     Verify {
         backup: Option<String>,
     },
@@ -76,11 +76,11 @@ impl Request {
     }
 }
 
-/// The phases in order. A backup, a listing and a verification finish after the first, and a
+/// The phases in order. A backup, a listing and a verification finish after `Running`, and a
 /// restore skips `Copying`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// The work that is possible while the pods run.
+    /// The operation does the work that is possible while the volume's pods still run.
     Running,
     /// The pods that use the volume are being stopped.
     Stopping,
@@ -109,7 +109,7 @@ impl Operation {
         }
     }
 
-    /// `key` is [`OPERATION`] or [`LISTING`].
+    /// Reads the operation from the annotation `key`, which is [`OPERATION`] or [`LISTING`].
     pub fn of(volume: &PersistentVolume, key: &str) -> Option<Self> {
         let operation: Self = serde_json::from_str(annotation(&volume.metadata, key)?).ok()?;
         (operation.request.annotation() == key).then_some(operation)

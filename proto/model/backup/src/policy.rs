@@ -38,8 +38,8 @@ pub struct Policy {
     pub retention: Retention,
     /// The longest time for which a volume's pods may be frozen to get a consistent backup.
     pub max_pause: Duration,
-    /// Backups also read and verify a part of the repository's data, so that all of it is read once
-    /// in this period. Zero turns that off.
+    /// Each backup also reads and verifies a part of the repository's data, so that all the data is
+    /// verified once in this period. Zero disables the verification.
     pub read_period: Duration,
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invalid_annotation_is_named() {
+    fn the_error_names_the_invalid_annotation() {
         for (name, value, is_valid) in [
             (REPOSITORY, "/mnt/my backups/", true),
             (REPOSITORY, "s3:https://s3.example/bucket/folder", true),

@@ -1,5 +1,5 @@
 //! Decides which backups of a volume are kept. It counts backups instead of limiting their age, so
-//! that the old ones do not expire while new backups keep failing.
+//! that old backups do not expire while new backups keep failing.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 pub struct Retention {
     /// The number of newest backups that are kept.
     pub last: usize,
-    /// The number of days, in UTC, whose newest backup is kept too.
+    /// The number of most recent days with a backup, in UTC, for each of which the newest backup is
+    /// kept too.
     pub daily: usize,
 }
 

@@ -1,6 +1,6 @@
 //! The status of a volume's backups, which the Raft leader keeps in an annotation of the
-//! PersistentVolume. Unlike the record of a single backup or restore, it is not replaced by the
-//! next one.
+//! PersistentVolume. The status spans all backups, unlike the record of a single backup or restore,
+//! which the next operation replaces.
 //!
 //! Backups are made with restic, which stores data in *pack* files in a repository.
 
@@ -30,8 +30,8 @@ pub struct Status {
     /// Set while backups are failing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
-    /// Whether a backup or a verification has failed since the last backup was checked, so that the
-    /// last backup may be unusable.
+    /// Whether the last backup may be unusable, because a later backup or a verification has
+    /// failed.
     pub is_in_doubt: bool,
     /// Why existing backups cannot be restored.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -89,13 +89,14 @@ impl Status {
         status
     }
 
+    /// Writes the status into the volume's annotation.
     pub fn record(&self, volume: &mut PersistentVolume) {
         let text = serde_json::to_string(self).unwrap_or_default();
         let annotations = volume.metadata.annotations.get_or_insert_default();
         annotations.insert(STATUS.to_owned(), text);
     }
 
-    /// The repository of the last backup, if it is known not to be `repository`.
+    /// The repository of the last backup, if that is known and differs from `repository`.
     pub fn other_repository(&self, repository: &str) -> Option<&str> {
         let last = self.last.as_ref()?;
         (last.repository != repository).then_some(&last.repository)
@@ -110,7 +111,7 @@ pub fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
 }
 
 /// A digest that changes with the repository's password. It also depends on the Secret's UID, so
-/// that someone who can only read PersistentVolumes cannot use it to test password guesses.
+/// that someone who can only read PersistentVolumes cannot use the digest to test password guesses.
 pub fn password_digest(secret: &Secret) -> Option<String> {
     let password = secret_value(secret, "password")?;
     let key = hmac::Key::new(hmac::HMAC_SHA256, password.as_bytes());
