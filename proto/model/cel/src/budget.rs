@@ -2,8 +2,8 @@
 //!
 //! Work is counted in *ticks*. Ten ticks make one unit of Kubernetes' CEL cost, and reading or
 //! writing a byte costs one tick. There is a limit for each evaluation of an expression, which
-//! Kubernetes terms a *call*, and another for all expressions that run on one object. A time limit
-//! also catches work whose cost is underestimated.
+//! Kubernetes refers to as a *call*. A second limit applies to all expressions that run on one
+//! object. A time limit also catches work whose cost is underestimated.
 
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,8 @@ const CLOCK_EVERY: usize = 100_000;
 pub enum Failure {
     #[error("{0}")]
     Error(String),
-    /// Evaluating one of an admission policy's `variables` failed. If they refer to each other, the
-    /// message names the innermost one.
+    /// Evaluating one of an admission policy's `variables` failed. If one variable refers to
+    /// another, the message names the innermost variable that failed.
     #[error("{0}")]
     Variable(Box<str>),
     #[error("no such overload")]
@@ -60,15 +60,16 @@ pub struct Budget {
     /// The ticks of the current expression.
     call: usize,
     total: usize,
-    /// The time limit. If the caller gave none, it is set when the clock is first read.
+    /// The end of the time limit. If the caller gave no deadline, it is set when the clock is first
+    /// read.
     deadline: Option<Instant>,
     /// The `total` at which the clock is read again.
     next_reading: usize,
     /// Whether compiling literal regular expressions is charged too. That is the case in device
     /// selectors, which ordinary users can write.
     pub(crate) charges_literals: bool,
-    /// The regular expressions used so far, for limiting their total size. This must also be done
-    /// during evaluation, because an expression can take a pattern from the object.
+    /// The regular expressions used so far, for limiting their total size. The limit must be
+    /// enforced during evaluation too, because an expression can take a pattern from the object.
     pub(crate) patterns: crate::pattern::Patterns,
 }
 
@@ -76,6 +77,7 @@ impl Budget {
     /// A budget of `cost` units, capped at the default.
     pub fn of(cost: usize) -> Budget {
         Budget {
+            // Start as if all but `cost` had been spent.
             total: PER_OBJECT.saturating_sub(cost * COST_UNIT),
             ..Budget::default()
         }
@@ -89,8 +91,8 @@ impl Budget {
         }
     }
 
-    /// Runs `work`, which evaluates another expression in the middle of the current one. Each has
-    /// its own call limit, and both count towards the total.
+    /// Runs `work`, which evaluates another expression in the middle of the current one. Each
+    /// expression has its own call limit, and both count towards the total.
     pub(crate) fn nested<T>(&mut self, work: impl FnOnce(&mut Budget) -> T) -> T {
         let outer = self.call;
         let result = work(self);

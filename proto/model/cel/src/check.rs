@@ -1,11 +1,14 @@
-//! Type-checks an expression, and estimates its cost for the largest values that its variables can
-//! have.
+//! Type-checks a CEL expression, and estimates its cost for the largest values that its variables
+//! can have.
 //!
-//! The estimate follows that of Kubernetes and errs low, so that every expression that Kubernetes
-//! accepts is accepted. The real work is limited by the budget during evaluation.
+//! The estimate follows that of Kubernetes. Where the two differ, this one is lower, so that every
+//! expression that Kubernetes accepts is accepted. A budget limits the real work during evaluation.
 //!
 //! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
 //! whose receiver is the first argument.
+//!
+//! The number in a [`Type`] is the maximum size of its values. `Type::join` returns the common
+//! supertype, and `may_be` is true for the named type and for `dyn`.
 
 use crate::budget::Budget;
 use crate::host::{AUTHORIZER, RESOURCE_CHECK};
@@ -41,15 +44,15 @@ struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    /// Returns the type of `node`, and adds its cost to `cost`.
+    /// Checks a subexpression. Returns the type of `node`, and adds its cost to `cost`.
     fn part(&mut self, node: &'a Node, cost: &mut u64) -> Result<Type, String> {
         let checked = self.node(node)?;
         *cost = cost.saturating_add(checked.cost);
         Ok(checked.result)
     }
 
-    /// The common type of the elements of a list or map literal. An element's flag says that it is
-    /// optional, as in `[?x]`.
+    /// The common type of the elements of a list or map literal. The `bool` says that an element
+    /// is optional, as in `[?x]`.
     fn common(
         &mut self,
         parts: impl Iterator<Item = (&'a Node, bool)>,
@@ -67,6 +70,7 @@ impl<'a> Checker<'a> {
     }
 
     fn node(&mut self, node: &'a Node) -> Result<Checked, String> {
+        // Reading a variable or a field costs 1.
         let mut cost = u64::from(matches!(
             node,
             Node::Variable(_) | Node::Select(_, _, Access::Plain)
@@ -144,8 +148,8 @@ impl<'a> Checker<'a> {
             }
         };
         let outer = self.variables.len();
-        // With one loop variable, a map binds its key. Anything else binds its element, so the key
-        // is skipped.
+        // Two loop variables get the key and the element. A single variable gets the key if the
+        // range is a map, and otherwise the element.
         let skipped = usize::from(comprehension.names.len() == 1 && range.name() != "map");
         let bound = [key.clone(), range.element()].into_iter().skip(skipped);
         self.variables
@@ -198,6 +202,7 @@ impl<'a> Checker<'a> {
         })?;
         let invalid =
             |why: String| format!("invalid {} argument: {why}", name.trim_start_matches('.'));
+        // Validate literal regular expressions, durations and timestamps at compile time.
         match arguments {
             [_, Node::Literal(Value::Text(text)), ..] if takes_pattern(name) => {
                 self.patterns
@@ -249,7 +254,8 @@ fn select(operand: &Type, field: &str, access: Access) -> Result<Type, String> {
 }
 
 /// The result type of a call, or `None` if no overload matches. In a signature, `same` means the
-/// type of the first argument, `element` means its element type, and `?` makes either optional.
+/// type of the first argument, `element` means its element type, and a leading `?` means an
+/// optional of that type.
 fn result(name: &str, types: &[Type]) -> Option<Type> {
     match (name, types) {
         ("_==_" | "_!=_", [a, b]) => return a.join(b).map(|_| Type::BOOL),
@@ -281,6 +287,7 @@ fn result(name: &str, types: &[Type]) -> Option<Type> {
 /// The cost of a call itself, without that of its arguments.
 fn own_cost(name: &str, types: &[Type]) -> u64 {
     let size = |at: usize| types.get(at).map_or(0, Type::size);
+    // Scanning a string costs 1 for every 10 characters.
     let scan = |at| size(at).div_ceil(10);
     match name {
         _ if takes_pattern(name) => scan(0).saturating_mul(size(1).div_ceil(4)),

@@ -1,7 +1,8 @@
 //! Evaluates the CEL device selectors of DeviceClasses and ResourceClaims. Follows
 //! `k8s.io/dynamic-resource-allocation/cel`.
 //!
-//! Work is charged to a [`Budget`] in ticks, of which `COST_UNIT` make one unit of CEL cost.
+//! Work is charged to a [`Budget`], which counts in *ticks*. One unit of CEL cost is `COST_UNIT`
+//! ticks.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, LazyLock};
@@ -25,7 +26,7 @@ pub enum SelectorError {
     Runtime(Failure),
 }
 
-/// The variable `device`.
+/// The value of the CEL variable `device`.
 #[derive(Clone, Debug)]
 pub struct Device(Value);
 
@@ -73,11 +74,13 @@ pub fn matches(
     device: &Device,
     budget: &mut Budget,
 ) -> Result<bool, SelectorError> {
-    // The message of `OutOfBudget` speaks of validation rules, so report it as the cost limit.
+    // The message of `OutOfBudget` mentions validation rules, which would mislead in a selector.
+    // Report it as `CallLimit`, whose message mentions only the cost limit.
     let runtime = |failure| match failure {
         Failure::OutOfBudget => SelectorError::Runtime(Failure::CallLimit),
         other => SelectorError::Runtime(other),
     };
+    // Ordinary users write selectors, so charge for compiling literal regular expressions too.
     budget.charges_literals = true;
     let program = cached(expression, budget)
         .map_err(runtime)?
@@ -96,6 +99,8 @@ pub fn matches(
 
 type Compiled = Result<Arc<Program>, String>;
 
+/// Compiles an expression, or takes it from the cache. Both are charged by the expression's length.
+/// The outer error is from the budget, and the inner one from the compiler.
 fn cached(expression: &str, budget: &mut Budget) -> Result<Compiled, Failure> {
     static CACHE: LazyLock<Mutex<HashMap<String, Compiled>>> = LazyLock::new(Mutex::default);
     budget.begin_call();
@@ -114,6 +119,7 @@ fn cached(expression: &str, budget: &mut Budget) -> Result<Compiled, Failure> {
 }
 
 fn compile(expression: &str) -> Compiled {
+    // The numbers in the types are maximum sizes.
     let map = |values: Type| Type::Map("string", values.into(), MAX_ENTRIES);
     let fields = [
         ("driver", Type::Simple("string", 63)),
@@ -126,6 +132,7 @@ fn compile(expression: &str) -> Compiled {
     );
     let failed = |why| format!("compilation failed: {why}");
     let program = Program::parse(expression).map_err(failed)?;
+    // Regular expressions are not compiled now, but during evaluation, where they are charged.
     let checked = program.check(&[("device", device)], &mut Patterns::deferred());
     match checked.map_err(failed)?.result {
         result if result.may_be("bool") => Ok(Arc::new(program)),
@@ -153,6 +160,7 @@ mod tests {
             (0..100).map(|number| matches(&selector(number), &plain_device(), &mut budget));
         let accepted = results.take_while(Result::is_ok).count();
         assert!((1..=4).contains(&accepted), "{accepted}");
+        // Regular expressions that are never evaluated are not compiled.
         let unused = format!(
             "true || {}",
             Vec::from_iter((4..100).map(selector)).join(" || ")

@@ -1,9 +1,10 @@
-//! Evaluates an expression tree, and charges the budget for each node before evaluating it.
+//! Evaluates a CEL expression tree, and charges the budget for each node before evaluating it.
 //!
 //! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
 //! whose receiver is the first argument. The [`Host`] is the API server, which supplies the
-//! variables of an admission policy. `Value::Domains` is a device's attributes or capacities by
-//! domain, in which a missing domain is an empty map.
+//! variables of an admission policy. `Value::Domains` holds the attributes or capacities of a DRA
+//! device, by domain. Looking up a missing domain gives an empty map. `Failure::Overload` is CEL's
+//! type error, "no such overload".
 
 use std::collections::BTreeMap;
 
@@ -59,6 +60,7 @@ impl<'a> Evaluator<'a> {
             },
             Node::Select(operand, field, access) => match self.host_of_variables(operand) {
                 Some(host) => {
+                    // This is `variables.NAME`, for which the host evaluates another expression.
                     let value = self.budget.nested(|budget| host.composed(field, budget))?;
                     Ok(match access {
                         Access::Plain => value,
@@ -96,15 +98,16 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Returns the host if `operand` is a policy's `variables`, and no loop variable shadows that
-    /// name.
+    /// Returns the host if `operand` is the name `variables` in an admission policy, and no loop
+    /// variable shadows that name.
     fn host_of_variables(&self, operand: &Node) -> Option<&'a dyn Host> {
         let is_variables = matches!(operand, Node::Variable(name) if name == "variables");
         self.host
             .filter(|_| is_variables && self.variables.iter().all(|(name, _)| *name != "variables"))
     }
 
-    /// Evaluates an element of a literal. An `optional` one is unwrapped, and may be absent.
+    /// Evaluates an element of a list, map or struct literal. An `optional` element, as in `[?x]`,
+    /// is unwrapped, and gives `None` if it is absent.
     fn entry(&mut self, node: &'a Node, optional: bool) -> Result<Option<Value>, Failure> {
         match self.node(node)? {
             value if !optional => Ok(Some(value)),
@@ -154,7 +157,8 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// Evaluates a loop's body for one element. Returns `None` if the filter rejects the element.
+    /// Evaluates a loop's body for one element. `bound` has the values of the loop variables.
+    /// Returns `None` if the filter rejects the element.
     fn iteration(
         &mut self,
         comprehension: &'a Loop,
@@ -182,6 +186,7 @@ impl<'a> Evaluator<'a> {
     fn evaluate_loop(&mut self, comprehension: &'a Loop) -> Evaluated {
         let range = self.node(&comprehension.range)?;
         let optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
+        // Each pair is an index or key, and a value.
         let pairs: Box<dyn Iterator<Item = [Value; 2]>> = match (&range, optional) {
             (Value::List(items, _), false) => Box::new(
                 (0..)
@@ -199,7 +204,8 @@ impl<'a> Evaluator<'a> {
             ),
             _ => return Err(Failure::Overload),
         };
-        // A single variable is a map's key, but a list's item.
+        // `first` is where the loop variables start in each pair. A loop with one variable binds
+        // the key for a map, but the value for anything else.
         let first = usize::from(
             comprehension.names.len() == 1
                 && !matches!(range, Value::Map(_) | Value::Object(_) | Value::Domains(_)),
@@ -256,8 +262,8 @@ fn merge_maps(maps: Vec<Value>, budget: &mut Budget) -> Evaluated {
     Ok(Value::Map(all.into()))
 }
 
-/// Evaluates `||` (`decisive` is true) or `&&` (false). An operand equal to `decisive` overrides
-/// the non-fatal errors of the others.
+/// Evaluates `||` (`decisive` is true) or `&&` (false). If any operand equals `decisive`, that is
+/// the result, even if other operands have non-fatal errors.
 fn short_circuit(decisive: bool, operands: impl Iterator<Item = Evaluated>) -> Evaluated {
     let mut result = Ok(Value::Bool(!decisive));
     for operand in operands {
@@ -271,6 +277,8 @@ fn short_circuit(decisive: bool, operands: impl Iterator<Item = Evaluated>) -> E
     result
 }
 
+/// Selects a field. The access is `Plain` for `a.b`, `Optional` for `a.?b`, and `Test` for
+/// `has(a.b)`.
 fn select(operand: &Value, field: &str, access: Access) -> Evaluated {
     let access = match (operand, access) {
         (Value::Optional(_), Access::Plain) => Access::Optional,
@@ -288,7 +296,7 @@ fn select(operand: &Value, field: &str, access: Access) -> Evaluated {
         {
             return Ok(authorization.request_resource());
         }
-        // A field that is null counts as absent.
+        // For `has` and `.?`, a field that is null counts as absent.
         Value::Object(_) => operand
             .member(&unescape(field))
             .filter(|member_value| access == Access::Plain || !matches!(member_value, Value::Null)),

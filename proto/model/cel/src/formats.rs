@@ -1,5 +1,5 @@
-//! Validates the string formats of OpenAPI schemas that Kubernetes checks, and ignores all others.
-//! Both CRD validation and the CEL library `format` use this.
+//! Validates strings against the `format` of an OpenAPI schema. Only the formats that Kubernetes
+//! checks are validated. Both CRD validation and the CEL library `format` use this module.
 //!
 //! Follows `k8s.io/kube-openapi/pkg/validation/strfmt` and `apiextensions-apiserver/pkg/apiserver/validation/formats.go`.
 
@@ -80,12 +80,14 @@ pub fn holds(format: &str, text: &str) -> bool {
         "ipv4" => text.parse::<Ipv4Addr>().is_ok(),
         "ipv6" => text.parse::<Ipv6Addr>().is_ok(),
         "cidr" => text.split_once('/').is_some_and(|(address, length)| {
-            let most = match address.parse::<IpAddr>() {
+            let max_length = match address.parse::<IpAddr>() {
                 Ok(IpAddr::V4(_)) => 32,
                 Ok(IpAddr::V6(_)) => 128,
                 Err(_) => return false,
             };
-            length.parse::<u8>().is_ok_and(|length| length <= most)
+            length
+                .parse::<u8>()
+                .is_ok_and(|length| length <= max_length)
         }),
         "mac" => is_mac(text),
         "uuid" => matches_regex(&UUID),
@@ -117,7 +119,7 @@ pub fn holds(format: &str, text: &str) -> bool {
     }
 }
 
-/// As Go's `url.ParseRequestURI`: absolute, or a path from the root.
+/// Whether `text` is an absolute URI or an absolute path, as Go's `url.ParseRequestURI` requires.
 fn is_uri(text: &str) -> bool {
     let plain = !text
         .bytes()
@@ -209,9 +211,10 @@ fn luhn(digits: &str) -> bool {
 
 fn is_date_time(text: &str) -> bool {
     let bytes = text.as_bytes();
-    let shaped = bytes.len() >= 19 && matches!(bytes[10], b'T' | b't') && bytes[13] == b':';
+    let has_time_of_day =
+        bytes.len() >= 19 && matches!(bytes[10], b'T' | b't') && bytes[13] == b':';
     // As in go-openapi, the time zone may be missing.
-    shaped
+    has_time_of_day
         && (text.parse::<jiff::Timestamp>().is_ok()
             || text.parse::<jiff::civil::DateTime>().is_ok())
 }

@@ -1,5 +1,8 @@
 //! The [`Host`] trait, through which the API server gives admission expressions their variables and
 //! an authorizer. Also implements CEL's `authorizer` library.
+//!
+//! An `Authorization` is the value at any step of a chain such as
+//! `authorizer.group('').resource('pods').check('get')`. Its `type_name` says which step that is.
 
 use std::sync::Arc;
 
@@ -28,7 +31,8 @@ pub trait Host {
 }
 
 impl Value {
-    /// The variable `authorizer`; `request` becomes `authorizer.requestResource`.
+    /// Builds the variable `authorizer`. `request` has the attributes of the request that is being
+    /// admitted, which `authorizer.requestResource` returns.
     pub fn authorizer(request: AccessCheck) -> Value {
         Value::Authorization(Arc::new(Authorization {
             type_name: AUTHORIZER,
@@ -69,7 +73,7 @@ impl Authorization {
         let mut next = self.clone();
         let check = &mut next.check;
         // The `authorizer` variable holds the request's attributes for `requestResource`. A new
-        // check starts without them.
+        // check starts without those attributes.
         if self.type_name == AUTHORIZER && name != ".serviceAccount" {
             *check = AccessCheck {
                 service_account: check.service_account.take(),

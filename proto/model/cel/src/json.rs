@@ -1,4 +1,4 @@
-//! Converts between JSON without a schema and CEL values.
+//! Converts between schemaless JSON and CEL values (`Value`).
 
 use std::sync::Arc;
 
@@ -33,13 +33,13 @@ impl Value {
     }
 
     /// Converts to JSON. A CEL value can refer to one large part many times, and the JSON needs a
-    /// copy for each. The size of the result is therefore charged to `budget`, as part of the
-    /// expression that was evaluated last.
+    /// copy for each reference. The size of the result is therefore charged to the cost `budget`,
+    /// and counts towards the limit of the expression that was evaluated last.
     pub fn to_json(&self, budget: &mut Budget) -> Result<Json, Failure> {
-        self.json_at(0, budget)
+        self.to_json_at_depth(0, budget)
     }
 
-    fn json_at(&self, depth: usize, budget: &mut Budget) -> Result<Json, Failure> {
+    fn to_json_at_depth(&self, depth: usize, budget: &mut Budget) -> Result<Json, Failure> {
         budget.spend(4 * COST_UNIT + self.byte_length())?;
         if depth > MAX_DEPTH {
             return Err(Failure::of("the result is nested too deeply"));
@@ -53,7 +53,9 @@ impl Value {
             Value::Text(inner) => inner.as_str().into(),
             Value::Bytes(inner) => STANDARD.encode(&**inner).into(),
             Value::List(items, _) => {
-                let items = items.iter().map(|item| item.json_at(depth + 1, budget));
+                let items = items
+                    .iter()
+                    .map(|item| item.to_json_at_depth(depth + 1, budget));
                 Json::Array(items.collect::<Result<_, _>>()?)
             }
             Value::Map(members) | Value::Object(members) => {
@@ -62,7 +64,7 @@ impl Value {
                         return Err(Failure::of(format!("map key {key} is not a string")));
                     };
                     budget.spend(20 * COST_UNIT + key.len())?;
-                    Ok((key.to_string(), value.json_at(depth + 1, budget)?))
+                    Ok((key.to_string(), value.to_json_at_depth(depth + 1, budget)?))
                 });
                 Json::Object(members.collect::<Result<_, _>>()?)
             }

@@ -1,8 +1,8 @@
 //! Kubernetes' dialect of CEL: parsing, type checking, and evaluation within a cost budget.
 //!
-//! The `cel` crate parses, and supplies arithmetic, conversions and the functions on strings and
-//! times. It has no type checker, and its evaluator cannot be metered or stopped, so this crate
-//! checks and evaluates the syntax tree itself.
+//! The third-party crate `cel` supplies the parser, arithmetic, conversions and the functions on
+//! strings and times. `cel` has no type checker, and its evaluator cannot be metered or stopped, so
+//! this crate checks and evaluates the syntax tree itself.
 
 mod budget;
 mod check;

@@ -1,6 +1,6 @@
-//! CEL's operators and functions, applied to evaluated arguments. Each charges the budget before it
-//! does its work or allocates its result. The budget counts *ticks*, each a tenth of a unit of CEL
-//! cost.
+//! CEL's operators and functions, applied to evaluated arguments. Each one spends from the cost
+//! budget before it does its work or allocates its result. The budget counts *ticks*. A tick is a
+//! tenth of a unit of CEL cost.
 //!
 //! Operators have the parser's names, such as `_+_`. A name that starts with a dot is a method,
 //! whose receiver is the first argument.
@@ -96,9 +96,9 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
 
 fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) -> Evaluated {
     let empty;
-    // `Domains` are a device's attributes or capacities by domain. A missing domain is an empty
-    // map, so that lookup never fails.
-    let (found, missing) = match (container, key) {
+    // `Domains` holds the attributes or capacities of a DRA device, by domain. A missing domain
+    // reads as an empty map, so indexing it never fails and needs no error message.
+    let (found, message) = match (container, key) {
         (Value::Domains(map), _) => {
             empty = Value::Map(Default::default());
             (map.get(&key.key(budget)?).or(Some(&empty)), "")
@@ -119,7 +119,7 @@ fn index(container: &Value, key: &Value, optional: bool, budget: &mut Budget) ->
     match found.cloned() {
         found if optional => Ok(Value::optional(found)),
         Some(found) => Ok(found),
-        None => Err(Failure::of(format!("{missing}: {}", key.key(budget)?))),
+        None => Err(Failure::of(format!("{message}: {}", key.key(budget)?))),
     }
 }
 

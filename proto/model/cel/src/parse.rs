@@ -22,6 +22,7 @@ pub(crate) fn parse(source: &str) -> Result<Node, String> {
         return Err(format!("expression is longer than {MAX_BYTES} bytes"));
     }
     let parsed = std::panic::catch_unwind(|| {
+        // Rewrite the non-standard syntax that earlier releases accepted into standard CEL.
         let source = &lenient::standard(source);
         check_depth(source)?;
         let parser = PrattParser::new().enable_optional_syntax(true);
@@ -67,8 +68,10 @@ fn check_depth(source: &str) -> Result<(), String> {
                 group.chain = group.chain.max(inner.depth) + 1;
             }
             TokComma => (group.chain, group.conditionals) = (0, 0),
-            // The parser balances chains of `&&` and `||`.
+            // The parser builds a balanced tree for a chain of `&&` or `||`, so these add little
+            // depth.
             TokLogicalAnd | TokLogicalOr | TokColon => group.chain = 0,
+            // `.?` is an optional field selection, not a conditional.
             TokQuestion if previous != TokDot => group.conditionals += 1,
             TokQuestion | TokIdent | TokInt | TokUint | TokFloat | TokString | TokBytes => {}
             _ => group.chain += 1,
@@ -82,7 +85,7 @@ fn check_depth(source: &str) -> Result<(), String> {
     Err(format!("expression has more than {MAX_TOKENS} tokens"))
 }
 
-/// The dotted name, such as `a.b.c`, if the expression is only that.
+/// Returns the expression as a dotted name, such as `a.b.c`, if it consists of nothing else.
 fn dotted(expression: &IdedExpr) -> Option<String> {
     match &expression.expr {
         Expr::Ident(name) => Some(name.clone()),
@@ -93,7 +96,8 @@ fn dotted(expression: &IdedExpr) -> Option<String> {
     }
 }
 
-/// The type that a name stands for where no variable has that name.
+/// Returns the built-in type with this name, such as `int`. An identifier means that type only if
+/// no variable has the name.
 pub(crate) fn named_type(name: &str) -> Option<Value> {
     TYPE_NAMES
         .split(' ')
@@ -116,6 +120,7 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
         Expr::Select(select) => match dotted(expression).and_then(|name| named_type(&name)) {
             Some(named) => Node::Literal(named),
             None => {
+                // `test` marks the presence test `has(a.b)`.
                 let access = if select.test {
                     Access::Test
                 } else {
@@ -171,8 +176,9 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
     })
 }
 
-/// The parser expands macros such as `all` and `map` into a generic loop. This recognizes the macro
-/// by the loop's step, and returns how its results are combined, its filter and its body.
+/// The parser expands macros such as `all` and `map` into a generic loop. This function recognizes
+/// the macro by the loop's step expression. It returns how the macro combines its results, the
+/// macro's filter, and its body.
 fn standard_macro(
     comprehension: &ComprehensionExpr,
 ) -> Option<(Fold, Option<&IdedExpr>, &IdedExpr)> {
@@ -188,12 +194,16 @@ fn standard_macro(
         ("_?_:_", [filter, addition, _]) => (Some(filter), addition),
         _ => (None, &comprehension.loop_step),
     };
+    // `map` and `filter` add a one-element list to the result. `exists_one` adds 1 to a counter,
+    // and its body is the condition for doing so.
     match &parts(addition)?.1.last()?.expr {
         Expr::List(added) => Some((Fold::List, filter, added.elements.first()?)),
         _ => Some((Fold::ExistsOne, None, filter?)),
     }
 }
 
+/// Lowers a call of a function, a method or a macro. A method gets a name that starts with `.`, and
+/// its receiver becomes the first argument.
 fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
     let lower_child = |expression| lower(expression, depth + 1);
     let (name, arguments) = (call.func_name.as_str(), call.args.as_slice());
@@ -229,7 +239,8 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
         }));
         return Ok(Node::Call(".value".to_owned(), vec![bound]));
     }
-    let (fold, variables) = match (name, arguments.len()) {
+    // These macros are not expanded by the parser. Their first arguments name the loop variables.
+    let (fold, variable_count) = match (name, arguments.len()) {
         ("all", 3) => (Fold::All, 2),
         ("exists", 3) => (Fold::Exists, 2),
         ("existsOne" | "exists_one", 3) => (Fold::ExistsOne, 2),
@@ -242,7 +253,7 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
         _ => {
             let qualified = dotted(target).map(|library| format!("{library}.{name}"));
             // `ip.f()` can call the library function `ip.f`, or the method `f` of a variable named
-            // `ip`. It is the library function only if that has a signature with this many
+            // `ip`. The library function is chosen only if it has a signature with this many
             // arguments.
             return match qualified.filter(|name| {
                 signatures::of(name)
@@ -254,7 +265,7 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
             };
         }
     };
-    let (names, rest) = arguments.split_at(variables);
+    let (names, rest) = arguments.split_at(variable_count);
     let names = names.iter().map(|name| match &name.expr {
         Expr::Ident(name) => Ok(name.clone()),
         _ => Err("argument must be a simple name"),

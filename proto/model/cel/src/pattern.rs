@@ -13,20 +13,20 @@ use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 
 const MAX_TEXT: usize = 32 << 10;
-/// The size limit of a compiled expression. A CRD with a larger one is rejected. The limit is high
-/// because a class such as `\p{L}` takes about 50 KB for each repetition, and `\p{L}{1,256}` is
-/// common.
+/// The size limit of a compiled expression. A CRD with a larger expression is rejected. The limit
+/// is high because a class such as `\p{L}` takes about 50 KB for each repetition, and
+/// `\p{L}{1,256}` is common.
 const MAX_COMPILED: usize = 16 << 20;
 /// The size limit of all distinct expressions of one CRD.
 const MAX_TOTAL: usize = 64 << 20;
 /// The cache size above which all tenants' expressions are evicted. If administrators' expressions
-/// still fill three quarters of it, they are evicted too.
+/// still fill three quarters of this size, they are evicted too.
 const MAX_CACHED: usize = 128 << 20;
 /// The memory allowed for each expression's lazy DFA.
 const SEARCH_MEMORY: usize = 64 << 10;
 
-/// Compiled expressions by their text. Schemas hold only the text, so this cache bounds the
-/// process's memory for them.
+/// Compiled expressions by their text. Schemas hold only the text, so this cache's limit bounds the
+/// memory of all compiled expressions.
 static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
@@ -47,6 +47,7 @@ enum Author {
 impl Cache {
     fn insert(&mut self, text: &str, compiled: Arc<Compiled>, author: Author) {
         let size = |text: &str, compiled: &Compiled| text.len() + compiled.size + SEARCH_MEMORY;
+        // Tenants' expressions also have their own limit, a share of the process's memory.
         if self.size > MAX_CACHED || self.tenant_size > memory::REGULAR_EXPRESSIONS.bytes() {
             self.tenant_size = 0;
             self.by_text
@@ -114,7 +115,8 @@ pub struct Patterns {
 }
 
 impl Patterns {
-    /// A tracker that compiles nothing, and leaves that to evaluation and its budget.
+    /// Returns a tracker that accepts every expression without compiling it. Each expression is
+    /// then compiled when it is evaluated, and is charged to the evaluation's cost budget.
     pub(crate) fn deferred() -> Patterns {
         Patterns {
             is_deferred: true,
@@ -122,6 +124,7 @@ impl Patterns {
         }
     }
 
+    /// Compiles an expression, and adds its size to the total.
     pub fn add(&mut self, text: &str) -> Result<(), BadPattern> {
         if self.is_deferred {
             return Ok(());
@@ -212,6 +215,7 @@ fn translated(text: &str) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 8);
+    // `class` is `Some` inside a character class, such as `[a-z]`.
     let (mut rest, mut class) = (text, None::<usize>);
     while let Some(character) = rest.chars().next() {
         let mut consumed = character.len_utf8();
@@ -294,7 +298,7 @@ mod tests {
 
     #[test]
     fn go_syntax_is_accepted() {
-        for (pattern, yes, no) in [
+        for (pattern, matching, not_matching) in [
             ("^[a-z]{2,3}$", "abc", "abcd"),
             ("^{{.+}}$", "{{x}}", "{}"),
             ("^[[]x[]]$", "[x]", "x"),
@@ -305,7 +309,10 @@ mod tests {
             (r"^(\d+(\.\d+)?)\/x$", "1.5/x", "1./x"),
         ] {
             let pattern = Pattern::new(pattern);
-            assert!(pattern.matches(yes) && !pattern.matches(no), "{pattern:?}");
+            assert!(
+                pattern.matches(matching) && !pattern.matches(not_matching),
+                "{pattern:?}"
+            );
         }
         assert_eq!(
             Pattern::check("[a").unwrap_err().to_string(),
@@ -314,6 +321,7 @@ mod tests {
         assert!(Pattern::check("((((.{1000}){1000}){1000}){1000})").is_err());
     }
 
+    /// Many patterns from tenants do not evict the pattern of a CRD, called a definition here.
     #[test]
     fn a_tenants_patterns_do_not_evict_those_of_definitions() {
         let mut cache = Cache::default();

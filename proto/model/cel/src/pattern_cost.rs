@@ -1,7 +1,8 @@
 //! Charges the CEL budget for compiling a regular expression that an ordinary user (a *tenant*)
-//! supplies. Parsing is charged in advance from the text, and the automaton afterwards by its size.
+//! supplies. Parsing is charged in advance, by an estimate from the pattern's text. The automaton
+//! is charged after it is built, by its size.
 //!
-//! Costs are in *ticks*, of which [`COST_UNIT`] make one unit of CEL cost.
+//! Costs are in *ticks*, and one unit of CEL cost is [`COST_UNIT`] ticks.
 
 use std::convert::Infallible;
 
@@ -27,11 +28,14 @@ pub(crate) fn charge(text: &str, is_literal: bool, budget: &mut Budget) -> Resul
     if (is_literal && !budget.charges_literals) || budget.patterns.contains(text) {
         return Ok(());
     }
+    // `spend` counts against both the current expression's limit and the total for the object.
+    // `spend_of_total` counts only against the total.
     let spend = if is_literal {
         Budget::spend_of_total
     } else {
         Budget::spend
     };
+    // Fail if the patterns that were used so far are already too large in total.
     budget.patterns.fit().map_err(Failure::of)?;
     spend(budget, text.len() * PER_BYTE)?;
     let classes = count(text, &[r"\p", r"\P"]);
@@ -58,6 +62,7 @@ pub fn folded_classes(text: &str, also_wide: &[&str]) -> usize {
     if !ignores_case {
         return 0;
     }
+    // A range that ends in a non-ASCII character, such as `a-é`, counts as wide.
     let range_ends = text.split('-').skip(1);
     let literal_ranges =
         range_ends.filter(|end| !end.trim_start().bytes().take(2).all(|byte| byte.is_ascii()));

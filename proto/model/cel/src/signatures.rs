@@ -4,7 +4,8 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 /// Each line is `names : parameters : result`. A name that starts with a dot is a method, whose
-/// receiver is the first parameter. `|` separates the types that a parameter accepts.
+/// receiver is the first parameter. In an operator's name, `_` stands for an operand. `|` separates
+/// the types that a parameter accepts, and `dyn` is any type.
 ///
 /// The result `same` is the type of the first argument, and `element` is its element type. `?same`
 /// and `?element` are optionals of those, and `strings` is a list of strings.

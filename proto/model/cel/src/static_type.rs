@@ -1,11 +1,13 @@
-//! The type checker's types. Each carries the maximum size of its values, for the cost estimate.
+//! The types that the CEL type checker infers. A type carries the maximum size of its values, for
+//! the cost estimate.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 #[derive(Clone, Debug)]
 pub enum Type {
-    /// A scalar or opaque type: its name in `signatures`, and its maximum size.
+    /// A scalar or opaque type: its name as the module `signatures` spells it, and its maximum
+    /// size.
     Simple(&'static str, u64),
     /// The type of the items, and their maximum number.
     List(Rc<Type>, u64),
@@ -33,7 +35,7 @@ impl Type {
         }
     }
 
-    /// Whether a value of this type can be of the named one.
+    /// Whether a value of this type may have the type `name` at run time. `dyn` matches every type.
     pub fn may_be(&self, name: &str) -> bool {
         name == "dyn" || self.name() == "dyn" || self.name() == name
     }
@@ -45,7 +47,7 @@ impl Type {
         }
     }
 
-    /// The type of what a container holds.
+    /// The type of a list's items, a map's values or an optional's content. Otherwise it is `dyn`.
     pub(crate) fn element(&self) -> Type {
         match self {
             Type::List(inner, _) | Type::Map(_, inner, _) | Type::Optional(inner) => {

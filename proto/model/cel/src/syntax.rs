@@ -1,4 +1,4 @@
-//! The syntax tree of an expression, and the unescaping of field names.
+//! The syntax tree of a CEL expression, and the unescaping of field names.
 
 use std::borrow::Cow;
 
@@ -11,11 +11,12 @@ pub(crate) enum Node {
     Select(Box<Node>, String, Access),
     /// Operators have the parser's names (`_+_`). A method's name starts with a dot, and its receiver is the first argument.
     Call(String, Vec<Node>),
-    /// The flag marks `?item`.
+    /// A list literal. The `bool` marks an optional item, as in `[?item]`.
     List(Vec<(Node, bool)>),
-    /// The flag marks `?key: value`.
+    /// A map literal. The `bool` marks an optional entry, as in `{?key: value}`.
     Map(Vec<(Node, Node, bool)>),
-    /// `Object{a: 1}`: the type's name and the fields. The flag marks `?field: value`.
+    /// An object literal such as `Object{a: 1}`, with the type's name and the fields. The `bool`
+    /// marks an optional field, as in `Object{?a: value}`.
     Struct(String, Vec<(String, Node, bool)>),
     Loop(Box<Loop>),
 }
@@ -45,11 +46,14 @@ pub(crate) enum Fold {
     All,
     Exists,
     ExistsOne,
+    /// Collects a list, for `map`, `filter` and `transformList`.
     List,
+    /// Collects a map, for `transformMap`.
     Map,
-    /// Merges maps, which must not have a key in common.
+    /// Merges the maps that the body of `transformMapEntry` returns. They must not share a key.
     MapEntries,
     SortBy,
+    /// `optMap` and `optFlatMap` run their body on the value of an optional, if it has one.
     OptMap,
     OptFlatMap,
 }
@@ -89,7 +93,8 @@ const ESCAPES: [(&str, &str); 4] = [
     ("__slash__", "/"),
 ];
 
-/// The property that a field's name stands for: `a__dash__b` is `a-b`, `__if__` is `if`.
+/// Converts a field's name in CEL to the JSON property's name. For example, `a__dash__b` becomes
+/// `a-b`, and `__if__` becomes `if`.
 pub(crate) fn unescape(field: &str) -> Cow<'_, str> {
     if !field.contains("__") {
         return field.into();

@@ -15,6 +15,7 @@ fn run(source: &str) -> Result<bool, String> {
 
 #[test]
 fn true_expressions_evaluate_to_true() {
+    // Each line is one expression.
     let all = r#"1 + 2 * 3 == 7 && 7 % 4 == 3 && -(1 + 1) < 1.5 && 2u > 1 && 'a' + 'b' == 'ab' && size('é') == 1
         (1 / 0 == 1 || true) && ![0, 1].all(x, 1 / x == 5) && [0, 1].exists(x, 1 / x == 1)
         [1, 2].exists_one(x, x > 1) && ![2, 2].exists_one(x, x > 1) && {'a': 1}.all(k, k == 'a')
@@ -76,6 +77,7 @@ fn bad_expressions_fail() {
         ("[1].transformMapEntry(i, v, v)", "expected type 'map'"),
         ("semver('1').major()", "unexpected end of input"),
         ("[1][-1]", "index out of bounds: -1"),
+        // The message may have `Overflow` or `overflow`.
         ("9223372036854775807 + 1", "verflow"),
         ("duration('2000000h') + duration('2000000h')", "overflow"),
         (
@@ -92,6 +94,7 @@ fn bad_expressions_fail() {
 
 #[test]
 fn depth_is_bounded() {
+    // Each case is the text before and after an expression that nests it one level deeper.
     for (before, after) in [
         ("(", ")"),
         ("[", "]"),

@@ -1,5 +1,8 @@
 //! The runtime values of CEL. Cloning one is cheap, because clones share their contents. The budget
 //! is therefore charged when contents are visited, and not when they are cloned.
+//!
+//! The budget counts *ticks*, each a tenth of a unit of CEL cost. `Failure::Overload` is CEL's
+//! error "no such overload": an operation does not apply to the types of its operands.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -19,8 +22,7 @@ pub use authorization::{AccessCheck, Authorization};
 
 pub(crate) type Evaluated = Result<Value, Failure>;
 
-/// How many bytes can be compared for one tick of the budget, which is a tenth of a unit of CEL
-/// cost.
+/// How many bytes can be compared for one tick of the budget.
 pub(crate) const COMPARED_BYTES_PER_TICK: usize = 16;
 
 #[derive(Clone, Debug)]
@@ -52,11 +54,13 @@ pub enum Value {
     Authorization(Arc<Authorization>),
 }
 
-/// `x-kubernetes-list-type`. Sets and maps are equal in any order, and `+` merges them.
+/// `x-kubernetes-list-type`. Lists of the types `Set` and `Map` are compared without regard to
+/// order, and `+` merges them.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ListKind {
     Atomic,
     Set,
+    /// Holds the names of the key fields, `x-kubernetes-list-map-keys`.
     Map(Arc<Vec<Box<str>>>),
 }
 
@@ -77,14 +81,15 @@ impl Value {
         Some(Value::Semver(semver::Version::parse(text).ok()?.into()))
     }
 
-    /// A time in RFC 3339.
+    /// Parses a time in RFC 3339.
     pub fn timestamp(text: &str) -> Option<Value> {
         DateTime::parse_from_rfc3339(text)
             .ok()
             .map(Value::Timestamp)
     }
 
-    /// A duration such as `1h30m`; `unit` gives the nanoseconds of units that Go does not have.
+    /// Parses a duration such as `1h30m`. For a unit that Go's syntax lacks, `unit` returns its
+    /// length in nanoseconds.
     pub fn duration(text: &str, unit: fn(&str) -> Option<i64>) -> Option<Value> {
         let nanos = caravel_api::duration::nanoseconds(text, unit).ok()?;
         Some(Value::Duration(TimeDelta::nanoseconds(nanos)))
@@ -124,6 +129,7 @@ impl Value {
         }
     }
 
+    /// Converts the value to a map key.
     pub(crate) fn key(&self, budget: &mut Budget) -> Result<Key, Failure> {
         budget.spend(self.byte_length())?;
         Ok(match self {

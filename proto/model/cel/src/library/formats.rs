@@ -1,4 +1,4 @@
-//! The library for named formats: `format.dns1123Label().validate(text)`.
+//! The CEL library for named formats, as in `format.dns1123Label().validate(text)`.
 
 use caravel_api::names;
 
@@ -15,6 +15,7 @@ pub(super) fn call(
 ) -> Result<Option<Value>, Failure> {
     use Value::*;
     Ok(match (name, arguments) {
+        // Validating the empty string shows whether the format exists.
         ("format.named", [Text(format)]) => Some(Value::optional(
             problems(format, "").map(|_| Format(format.as_str().into())),
         )),
@@ -34,7 +35,9 @@ pub(super) fn call(
 
 /// The validation errors of `text`, or `None` if there is no such format.
 fn problems(format: &str, text: &str) -> Option<Vec<String>> {
-    let unless = |holds: bool, problem: &str| Vec::from_iter((!holds).then(|| problem.to_owned()));
+    // `holds` checks `text` against an OpenAPI string format.
+    let unless =
+        |is_valid: bool, problem: &str| Vec::from_iter((!is_valid).then(|| problem.to_owned()));
     // A prefix may end in a dash, since a suffix is appended to it.
     let with_suffix = || match text.strip_suffix('-') {
         Some(start) if !start.is_empty() => format!("{start}a"),

@@ -1,4 +1,5 @@
-//! The libraries for lists and sets.
+//! The CEL libraries for lists and sets. Each function charges its work to a `Budget`, which limits
+//! the cost of an evaluation. The budget counts ticks, and one unit of cost is `COST_UNIT` ticks.
 
 use std::cmp::Ordering;
 
@@ -138,6 +139,7 @@ fn merge(
                 )
             }
         };
+        // Only the items of `more` are checked for duplicates.
         if merged.len() >= items.len()
             && let Some(at) = identity.position(identities.iter(), budget)?
         {

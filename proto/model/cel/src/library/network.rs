@@ -1,4 +1,4 @@
-//! The libraries for IP addresses and CIDR ranges.
+//! Kubernetes' CEL libraries for IP addresses and CIDR ranges.
 
 use std::net::{IpAddr, Ipv4Addr};
 

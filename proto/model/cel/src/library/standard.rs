@@ -1,7 +1,8 @@
-//! Delegates to the `cel` crate for arithmetic, conversions, times and its strings extension.
+//! Evaluates the CEL functions that the `cel` crate implements: arithmetic, conversions, times and
+//! the strings extension.
 //!
-//! A name that starts with a dot is a method, whose receiver is the first argument. The budget is
-//! charged in *ticks*, of which [`COST_UNIT`] make one unit of CEL cost.
+//! A function name that starts with a dot is a method, whose receiver is the first argument. The
+//! cost budget is counted in *ticks*. One unit of CEL cost equals [`COST_UNIT`] ticks.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, LazyLock};
@@ -21,7 +22,7 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
 
 pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Evaluated {
     // Earlier releases let a rule add a map to a list, which appends the map's keys. Stored rules
-    // may rely on that, but the `cel` crate rejects it.
+    // may rely on that, but the `cel` crate rejects it. `Object` and `Domains` are kinds of maps.
     if let ("_+_", [list @ Value::List(..), other]) = (name, arguments)
         && let Value::Map(members) | Value::Object(members) | Value::Domains(members) = other
     {
@@ -32,6 +33,7 @@ pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
     // Setting up a call into the crate takes as long as evaluating several syntax nodes.
     budget.spend(8 * COST_UNIT)?;
     budget.spend(surcharge(name, arguments))?;
+    // The crate evaluates only expressions, so build a call whose arguments are variables.
     let node = |expr| IdedExpr { id: 0, expr };
     let mut context = Context::with_env(ENV.clone());
     let mut args = Vec::new();

@@ -27,6 +27,7 @@ pub(super) fn call(
         (_, [Text(text), Text(pattern)]) if takes_pattern(name) => {
             search(name, text, pattern, usize::MAX, budget)?
         }
+        // The closure would define units beyond those of Go's durations. There are none.
         ("duration", [Text(text)]) => Value::duration(text, |_| None).ok_or_else(|| {
             Failure::of("type conversion error from 'string' to 'google.protobuf.Duration'")
         })?,
@@ -39,6 +40,7 @@ pub(super) fn call(
 }
 
 fn search(name: &str, text: &str, pattern: &str, limit: usize, budget: &mut Budget) -> Evaluated {
+    // Count the pattern against the limit on the total size of compiled patterns.
     budget.patterns.add(pattern).map_err(Failure::of)?;
     let compiled = pattern::compiled(pattern);
     let regex = compiled.regex.as_ref().map_err(Failure::of)?;
@@ -51,7 +53,8 @@ fn search(name: &str, text: &str, pattern: &str, limit: usize, budget: &mut Budg
         ".findAll" => {
             let mut all = Vec::new();
             for found in regex.find_iter(text).take(limit) {
-                // Each search may read on to the end of the text.
+                // The search for each match may scan the whole rest of the text, so charge for
+                // that.
                 budget.spend(
                     2 * COST_UNIT + (text.len() - found.end()) * per_byte / COMPARED_BYTES_PER_TICK,
                 )?;

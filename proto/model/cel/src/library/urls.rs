@@ -60,6 +60,7 @@ pub(super) fn call(
 #[derive(Default)]
 struct Parts<'a> {
     scheme: &'a str,
+    /// The host with its port, whereas `hostname` has neither the port nor IPv6 brackets.
     host: &'a str,
     hostname: &'a str,
     port: &'a str,
@@ -72,9 +73,10 @@ fn split(text: &str) -> Option<Parts<'_>> {
     let mut parts = Parts::default();
     let mut rest = text.split('#').next()?;
     (rest, parts.query) = rest.split_once('?').unwrap_or((rest, ""));
-    let escaped = |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
-    let mut valid =
-        !text.bytes().any(|byte| byte.is_ascii_control()) && rest.split('%').skip(1).all(escaped);
+    let starts_with_hex_byte =
+        |after: &str| after.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    let mut valid = !text.bytes().any(|byte| byte.is_ascii_control())
+        && rest.split('%').skip(1).all(starts_with_hex_byte);
     if !rest.starts_with('/') {
         (parts.scheme, rest) = rest.split_once(':')?;
         valid &= parts

@@ -1,4 +1,4 @@
-//! The library for semantic versions.
+//! The CEL functions for semantic versions, such as `semver("1.2.3").major()`.
 
 use semver::Version;
 
@@ -16,6 +16,7 @@ pub(super) fn call(
     let number = |number: u64| i64::try_from(number).map(Int).map_err(Failure::of);
     Ok(Some(match (name, arguments) {
         ("semver" | "isSemver", [Text(text), rest @ ..]) => {
+            // An optional second argument requests normalization.
             let version = match rest {
                 [] | [Bool(false)] => Version::parse(text),
                 [Bool(true)] => Version::parse(&normalized(text)),

@@ -1,6 +1,6 @@
-//! Rewrites CEL syntax that Caravel 0.5 and earlier accepted and that today's parser rejects,
-//! because stored rules may still use it: line breaks in quotes, vertical tabs, `(Name){}` and
-//! `!-x`.
+//! Rewrites CEL syntax that Caravel 0.5 and earlier accepted and that today's parser rejects.
+//! Stored rules may still use that syntax, namely line breaks in quotes, vertical tabs, `(Name){}`
+//! and `!-x`.
 
 use cel::parser::pratt_parser::Lexer;
 use cel::parser::pratt_parser::TokenKind::{self, *};
@@ -8,7 +8,7 @@ use cel::parser::pratt_parser::TokenKind::{self, *};
 struct Token {
     kind: TokenKind,
     text: String,
-    /// The whitespace and comments that follow it.
+    /// The whitespace and comments that follow the token.
     trailing: String,
 }
 
@@ -24,7 +24,7 @@ pub(super) fn standard(source: &str) -> String {
 }
 
 /// Splits the source into tokens. An empty dummy token comes first, to hold leading whitespace. The
-/// last is `TokEnd`, which holds any remaining text that the lexer rejected.
+/// last token is `TokEnd`, which holds any remaining text that the lexer rejected.
 fn tokens(source: &str) -> Vec<Token> {
     let token = |kind, text| Token {
         kind,
@@ -35,8 +35,8 @@ fn tokens(source: &str) -> Vec<Token> {
     let mut tokens = vec![token(TokComma, String::new())];
     let mut rest = source;
     loop {
-        // Scan a copy without line breaks, so that the lexer accepts them in quotes. A comment is
-        // scanned in the original, because it ends at a line break.
+        // Scan a copy without line breaks, so that the lexer accepts a quoted string that has line
+        // breaks. A comment is scanned in the original, because it ends at a line break.
         let scanned = if rest.starts_with("//") {
             rest
         } else {
@@ -89,7 +89,8 @@ fn unwrap_type_names(tokens: &mut [Token]) {
 
 /// Rewrites `!-x` as `!(-x)`, and `-!x` as `-(!x)`.
 fn nest_unary_operators(tokens: &mut [Token]) {
-    // The depth in brackets of each added parenthesis that is still open.
+    // For each added parenthesis that is not closed yet, the bracket nesting depth at which it was
+    // opened.
     let mut open = Vec::new();
     let mut depth = 0;
     let mut previous_unary = None;
