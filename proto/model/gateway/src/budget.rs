@@ -1,12 +1,13 @@
 //! The memory budget for the Gateways and routes of one namespace (`docs/project/pools.md`). Costs
-//! are upper estimates of the bytes that a proxy uses.
+//! are upper estimates of the bytes that a proxy uses. A *config* is the resolved form of one
+//! Gateway or route, as the proxies receive it.
 
 use crate::config::{Config, Match, Path, Port, Route};
 use crate::pattern;
 
 pub const BUDGET: usize = 16 << 20;
-/// A separate budget for [closed routes](Route::closed). A closed route is what remains of a route
-/// that was not accepted: only its rules that block requests.
+/// A separate budget for [closed routes](Route::closed). If a route is not accepted, only its
+/// rules that block requests remain in effect, and they form the closed route.
 pub const CLOSED_BUDGET: usize = 4 << 20;
 /// The size limit of one config, which must fit into a ConfigMap.
 pub const MAX_JSON: usize = 900 << 10;
@@ -17,10 +18,12 @@ const OBJECT: usize = 1024;
 const JSON_BYTE: usize = 4;
 /// The cost of one match, for one listener and one hostname.
 const ENTRY: usize = 384;
+/// The cost of each Service that a route refers to.
 const SERVICE: usize = 512;
+/// The cost of a compiled regular expression.
 const REGEX: usize = 2 * pattern::MAX_SIZE;
-/// The cost of a Secret. It is chosen so that a namespace's Gateways can have as many Secrets as
-/// its Ingresses.
+/// The cost of a Secret. It is chosen so that a namespace's Gateways can use as many Secrets as
+/// that namespace's Ingresses can.
 const SECRET: usize = 32 << 10;
 /// The cost of a listening socket, with its cache of TLS sessions.
 const PORT: usize = 128 << 10;

@@ -1,13 +1,14 @@
-//! Reads the server name from a TLS ClientHello, without validating the rest (RFC 8446, 4.1.2;
-//! RFC 6066, 3). With TLS passthrough, only the backend decides which versions and algorithms are
-//! acceptable.
+//! Reads the server name from a TLS ClientHello, without validating the rest (RFC 8446, 4.1.2; RFC
+//! 6066, 3). The rest is not validated because, with TLS passthrough, only the backend decides
+//! which versions and algorithms are acceptable.
 
 const HANDSHAKE_RECORD: u8 = 22;
 const CLIENT_HELLO: u8 = 1;
 const SERVER_NAME: [u8; 2] = [0, 0];
 const HOST_NAME: u8 = 0;
 
-/// The server name in lower case, which is empty if there is none. `None` unless `bytes` start with a whole ClientHello.
+/// Returns the server name (SNI) in lower case, or an empty string if the ClientHello has no name.
+/// Returns `None` unless `bytes` start with a whole ClientHello.
 pub fn server_name(mut bytes: &[u8]) -> Option<String> {
     let mut messages = Vec::new();
     while let Some([HANDSHAKE_RECORD, _, _]) = take(&mut bytes, 3)

@@ -1,7 +1,9 @@
-//! The resolved config of one Gateway or route, which the proxies serve. It is stored as JSON in a
-//! ConfigMap; `tests/upgrade/gateway` has samples.
+//! The config of one Gateway or route, with all its references resolved. The Gateway controller
+//! stores it as JSON in a ConfigMap, from which the nodes' proxies read it. `tests/upgrade/gateway`
+//! has samples.
 //!
-//! Unknown fields are refused: a proxy of an earlier release must not serve a route without a filter that it does not know.
+//! Unknown fields are refused. Otherwise, a proxy of an earlier release could ignore a filter that
+//! it does not know, and serve the route unfiltered.
 
 use caravel_api::ObjectName;
 use serde::{Deserialize, Serialize};
@@ -48,8 +50,8 @@ pub struct Listener {
     /// The listener's hostname. If it is empty, the listener matches any host.
     pub hostname: String,
     pub mode: Mode,
-    /// The TLS Secrets. A TLS listener without any refuses connections for its hosts, so that they
-    /// do not fall through to a listener with a wildcard or no hostname.
+    /// The TLS Secrets. A TLS listener without a Secret refuses connections for its hosts, so that
+    /// those connections do not fall through to a listener with a wildcard or no hostname.
     pub certificates: Vec<ObjectName>,
 }
 
@@ -59,7 +61,9 @@ pub enum Mode {
     #[default]
     Http,
     Https,
+    /// A TLS listener that forwards the connection without decrypting it.
     Passthrough,
+    /// A TLS listener that decrypts the connection, and forwards the plain stream.
     Terminate,
 }
 
@@ -149,7 +153,7 @@ pub struct Service {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct BackendTls {
-    /// The name that is sent as SNI. The backend's certificate must be valid for it, unless
+    /// The name that is sent as SNI. The backend's certificate must be valid for this name, unless
     /// `dns_names` or `uris` list the acceptable names instead.
     pub hostname: String,
     /// A CA bundle, as PEM. `None` means the machine's CAs.
@@ -189,6 +193,7 @@ impl Route {
         let guards = self.rules.iter().filter(|rule| rule.is_guard());
         let rule = Rule {
             matches: guards.flat_map(|rule| rule.matches.clone()).collect(),
+            // This filter makes every request fail.
             filters: vec![Filter::Unsupported],
             ..Rule::default()
         };
@@ -202,7 +207,8 @@ impl Route {
 }
 
 impl Rule {
-    /// Whether this rule is a *guard*: it sends no request to any backend, as when it hides a path.
+    /// Whether this rule is a *guard*: it sends no request to any backend. Such a rule can be used
+    /// to hide a path.
     pub fn is_guard(&self) -> bool {
         let responds = |filters: &[Filter]| {
             filters
@@ -217,7 +223,7 @@ impl Rule {
 }
 
 impl Port {
-    /// The most specific listener for a host. Only its routes serve that host.
+    /// The most specific listener for a host. Only that listener's routes serve the host.
     pub fn listener(&self, host: &str) -> Option<&Listener> {
         let listeners = self.listeners.iter();
         let matching = listeners.filter(|listener| hostname::matches(&listener.hostname, host));

@@ -56,6 +56,7 @@ impl Cors {
         let mut headers = HeaderMap::new();
         headers.insert(header::VARY, HeaderValue::from_static("Origin"));
         let any = HeaderValue::from_static("*");
+        // `one_label` selects ingress-nginx's behaviour, in which `*` is returned literally.
         let is_for_any = self.one_label && self.allow_origins == ["*"];
         let origin = is_for_any.then_some(&any).or(request.get(header::ORIGIN));
         let Some(origin) =
@@ -68,7 +69,8 @@ impl Cors {
             let yes = HeaderValue::from_static("true");
             headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, yes);
         }
-        // Browsers take `*` literally in a request with credentials, so it is replaced by what was requested.
+        // Browsers take `*` literally in a request with credentials, so an allowed `*` is replaced
+        // by the method or the headers that the preflight requested.
         let mut list = |name: HeaderName, values: &[String], requested: Option<HeaderName>| {
             let value = match requested {
                 Some(requested) if values.iter().any(|allowed| allowed == "*") => {
@@ -122,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_origin_needs_the_scheme_host_and_port() {
+    fn an_origin_must_match_in_scheme_host_and_port() {
         for (allowed, origin, expected) in [
             ("*", "https://a.test", true),
             ("https://a.test:443", "https://a.test", true),

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::cors::Cors;
 
 /// Headers that routes must not modify, because they frame a message or belong to one connection.
-/// Setting them could smuggle requests on a backend's shared connection.
+/// A route that set them could smuggle requests onto a shared connection to a backend.
 const RESERVED: &[&str] = &[
     "connection",
     "content-length",
@@ -26,8 +26,8 @@ pub enum Filter {
     Redirect(Redirect),
     Rewrite(Rewrite),
     Cors(Cors),
-    /// Copies a fraction of the requests to one of the route's Services. `share` is the numerator
-    /// and the denominator of that fraction.
+    /// Copies a fraction of the requests to the route's Service with the index `service`. `share`
+    /// is the numerator and the denominator of that fraction.
     Mirror {
         service: usize,
         share: [u32; 2],
@@ -216,7 +216,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn redirects_keep_what_they_do_not_replace() {
+    fn a_redirect_keeps_the_parts_of_the_url_that_it_does_not_set() {
         let prefix =
             |text| json!({"path": {"type": "ReplacePrefixMatch", "replacePrefixMatch": text}});
         let full = json!({"path": {"type": "ReplaceFullPath", "replaceFullPath": "/new"}});

@@ -1,5 +1,6 @@
 //! Matches the hostnames of Gateway listeners and routes. A wildcard matches one or more DNS
-//! labels, whereas that of an Ingress matches exactly one. The empty hostname matches any host.
+//! labels, whereas a wildcard in an Ingress matches exactly one. The empty hostname matches any
+//! host.
 
 /// The length limit of a DNS name. A longer host matches only the empty hostname.
 const MAX_LENGTH: usize = 253;
@@ -10,7 +11,7 @@ pub fn is_address(host: &str) -> bool {
     host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok()
 }
 
-/// Whether the hostname `pattern` matches `host`, which may be a wildcard itself.
+/// Whether the hostname `pattern` matches `host`. `host` may itself be a wildcard.
 pub fn matches(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix('*') {
         Some(suffix) => host.len() > suffix.len() && host.ends_with(suffix) && !is_address(host),
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wildcard_needs_a_label() {
+    fn a_wildcard_matches_one_or_more_labels_but_no_ip_address() {
         for (pattern, host, expected) in [
             ("", "a.test", true),
             ("a.test", "a.test", true),

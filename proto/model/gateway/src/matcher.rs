@@ -3,8 +3,8 @@
 //! because the routing table looks them up. Matching is charged in *steps* to the request's CPU
 //! allowance, [`Work`].
 //!
-//! A *closed* route is one that was not accepted, and of which only the rules that block requests
-//! are kept. Its regular expressions may be invalid or too costly, so they are not compiled. Each
+//! A *closed* route is a route that was not accepted. Only its rules that block requests are kept.
+//! Its regular expressions may be invalid or too costly, so they are not compiled. Each expression
 //! is replaced by its literal prefix, which blocks at least the same requests: `/admin/(?!public)`
 //! becomes `/admin/`.
 
@@ -16,7 +16,7 @@ use crate::filters::BadHeaderName;
 use crate::path::normal;
 use crate::pattern::{Pattern, PatternError, TooCostly, Work, literal_start, respelled};
 
-/// The fixed cost of trying a match, in steps. The bytes that it reads cost extra.
+/// The fixed cost of trying a match, in steps. The bytes that the match reads cost extra.
 const STEPS: usize = 32;
 
 #[derive(Clone, Copy)]
@@ -61,7 +61,7 @@ pub enum MatchError {
 
 impl Matcher {
     pub fn new(given: &Match, is_closed: bool) -> Result<Self, MatchError> {
-        let start = |expression: &str| {
+        let literal_prefix = |expression: &str| {
             literal_start(
                 expression
                     .trim_start_matches("(?i)")
@@ -71,7 +71,7 @@ impl Matcher {
         };
         let expected = |parameter: &Parameter| {
             if parameter.is_regex && is_closed {
-                Ok(Expected::Prefix(start(&parameter.value)))
+                Ok(Expected::Prefix(literal_prefix(&parameter.value)))
             } else if parameter.is_regex {
                 Pattern::new(&parameter.value).map(Expected::Regex)
             } else {
@@ -91,14 +91,14 @@ impl Matcher {
         }
         if let Path::Regex(expression) = &given.path {
             let expected = if is_closed {
-                Expected::Prefix(normal(&start(expression)).into())
+                Expected::Prefix(normal(&literal_prefix(expression)).into())
             } else {
-                // The expression is matched against the normalized path, so its percent escapes and
-                // non-ASCII characters are normalized too.
-                let for_normal = respelled(expression, |text| normal(text).as_bytes().into());
+                // The expression is matched against the normalized path, so the expression's
+                // percent escapes and non-ASCII characters are normalized too.
+                let normalized = respelled(expression, |text| normal(text).as_bytes().into());
                 // If the result does not compile, try the original, so that the error quotes the
                 // user's own text.
-                Expected::Regex(Pattern::new(&for_normal).or_else(|_| Pattern::new(expression))?)
+                Expected::Regex(Pattern::new(&normalized).or_else(|_| Pattern::new(expression))?)
             };
             conditions.push((Subject::Path, expected));
         }

@@ -6,8 +6,8 @@
 //! - The [`resolved`] path has no `.` or `..` segments. The backend gets it.
 //! - The [`normal`] form also has merged slashes and canonical percent-encoding. Rules are matched
 //!   against it.
-//! - The [`other_readings`] are further ways in which a backend might interpret it. Rules that
-//!   block a path are matched against these too, so that an odd spelling cannot bypass them.
+//! - The [`other_readings`] are further ways in which a backend might interpret the path. Rules
+//!   that block a path are matched against these too, so that an odd spelling cannot bypass them.
 //!
 //! ```text
 //! sent       /a/./b/..//%63;x
@@ -41,7 +41,7 @@ impl PathError {
 /// The path as sent, without the segments `.` and `..`.
 ///
 /// # Errors
-/// The path leaves the root, or has a dot segment that only some backends see, such as `..;`.
+/// The path leaves the root, or has a dot segment that only some backends recognize, such as `..;`.
 pub fn resolved(sent: &str) -> Result<Cow<'_, str>, PathError> {
     let is_suspect = |pair: &[u8]| matches!(pair, [b'/' | b'\\', b'.'] | [b'%', _]);
     if !sent.as_bytes().windows(2).any(is_suspect) || !has_dot_segment(sent) {
@@ -147,6 +147,7 @@ pub fn other_readings(path: &str) -> Vec<String> {
     if !path.bytes().any(|byte| matches!(byte, b';' | b'\\')) && !path.contains("%2F") {
         return Vec::new();
     }
+    // A backend may strip the parameters before or after it converts to slashes.
     let steps: [fn(&str) -> String; 4] = [
         without_parameters,
         |path| path.replace("%2F", "/"),
@@ -173,7 +174,8 @@ fn without_parameters(path: &str) -> String {
 }
 
 /// The length of the part of `resolved` that corresponds to `normal_prefix`. That prefix consists
-/// of whole segments and has matched the normalized path, which may be spelled differently.
+/// of whole segments, and has matched the normal form of the path. In `resolved`, the same segments
+/// may be spelled differently.
 pub fn prefix_len(resolved: &str, normal_prefix: &str) -> usize {
     let mut rest = resolved;
     for _ in normal_prefix.matches('/') {

@@ -1,8 +1,8 @@
 //! Matches tenants' regular expressions, in RE2's syntax, with a limit on CPU time.
 //!
 //! The time is counted in *steps*, each roughly one state of the automaton at one byte of the text.
-//! A match takes at most the pattern's size times the text's length, and keeps no cache. Both the
-//! size of a pattern and the steps for one request are limited.
+//! The steps of a match are at most the pattern's size times the text's length. Matching keeps no
+//! cache. Both the size of a pattern and the steps for one HTTP request are limited.
 //!
 //! Several namespaces can have rules for the same host, and a request may be matched against all of
 //! them. Each namespace then gets its own allowance of steps, so that one namespace's costly
@@ -24,8 +24,8 @@ pub use text::{is_literal, literal_start, respelled};
 pub(crate) const MAX_SIZE: usize = 16 << 10;
 /// The steps allowed for routing one request, which take a few milliseconds.
 const MAX_WORK: usize = 1_000_000;
-/// Once all namespaces together have spent this many steps on one request, each may spend at most
-/// [`MIN_SHARE`] more.
+/// Once all namespaces together have spent this many steps on one request, each namespace may spend
+/// at most [`MIN_SHARE`] more.
 const MAX_SHARED_WORK: usize = 4 * MAX_WORK;
 const MIN_SHARE: usize = MAX_WORK / 10;
 
@@ -43,7 +43,7 @@ pub struct Pattern {
     machine: PikeVM,
     /// The literal prefix of every match.
     prefix: Vec<u8>,
-    /// The longest further literal that every match contains.
+    /// The longest literal that every match contains after its start.
     infix: String,
 }
 
@@ -101,7 +101,8 @@ impl Pattern {
         let dialect = syntax::Config::new().unicode(false).utf8(false);
         builder.syntax(dialect);
         builder.thompson(limits);
-        // Compile it on its own first, because `a)|(b` would be valid inside the group.
+        // The expression is wrapped in a group, to anchor its end. Compile it without the group
+        // first, because an invalid expression such as `a)|(b` would be valid inside the group.
         let built = match builder.build(expression) {
             Ok(_) => builder.build(&format!("(?:{expression})$")),
             invalid => invalid,
@@ -121,10 +122,10 @@ impl Pattern {
         })
     }
 
-    /// Whether it matches all of `text`.
+    /// Whether the pattern matches all of `text`.
     ///
     /// # Errors
-    /// The request has no steps left for it.
+    /// The request has too few steps left for the match.
     pub fn matches(&self, text: &[u8], work: &mut Work) -> Result<bool, TooCostly> {
         work.spend(self.prefix.len())?;
         if !text.starts_with(&self.prefix) {

@@ -4,7 +4,8 @@
 //! and path. A request tries the buckets from the most specific to the least. Precedence follows
 //! the Gateway API: hostname, path, method, headers, query, age, name, and the order of the rules.
 //!
-//! An update costs in proportion to the route that changed, and clones share memory.
+//! The cost of an update depends only on the size of the changed route. Clones of the table share
+//! memory.
 //!
 //! Two kinds of rules get special treatment, so that a request cannot bypass them:
 //!
@@ -32,7 +33,7 @@ use crate::pattern::{Shares, TooCostly, Work};
 /// The CRDs' limit for a path.
 const MAX_PATH: usize = 1024;
 
-/// A route that is ready to be matched. `T` is what the proxy keeps with it.
+/// A route that is ready to be matched. `T` is the proxy's own data for the route.
 pub struct Compiled<T> {
     pub route: Route,
     pub targets: T,
@@ -47,6 +48,7 @@ pub struct Table<T> {
     hosts: imbl::HashMap<Key, usize>,
 }
 
+/// The rule that matches a request, and its route.
 pub struct Found<'a, T> {
     pub compiled: &'a Compiled<T>,
     pub rule: &'a Rule,
@@ -61,7 +63,7 @@ struct Candidate<T> {
     position: usize,
 }
 
-/// A hash with a secret key, so that no tenant can make two collide.
+/// A hash with a secret key, so that no tenant can cause a collision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Key(u64);
 
@@ -85,7 +87,7 @@ impl<T> Compiled<T> {
         let of_rule = |rule: &Rule| {
             rule.matches
                 .iter()
-                .map(|given| Matcher::new(given, route.is_closed))
+                .map(|route_match| Matcher::new(route_match, route.is_closed))
                 .collect()
         };
         Ok(Self {
@@ -101,8 +103,8 @@ impl<T> Compiled<T> {
         let hostnames = Some(&self.route.hostnames[..]).filter(|all| !all.is_empty());
         let mut entries = Vec::new();
         for parent in &self.route.parents {
-            // The Gateway API forbids an IP address as a hostname. It is tolerated only in routes
-            // of the Gateway's own namespace.
+            // The Gateway API forbids an IP address as a hostname. This table accepts an address,
+            // but only in routes of the Gateway's own namespace.
             let is_own = parent.gateway.namespace == self.route.name.namespace;
             let names = hostnames.unwrap_or(&any).iter();
             for name in names.filter(|name| is_own || !hostname::is_address(name)) {
@@ -112,8 +114,8 @@ impl<T> Compiled<T> {
                     name.trim_start_matches('*'),
                 ));
                 for (number, rule) in self.route.rules.iter().enumerate() {
-                    for (position, given) in rule.matches.iter().enumerate() {
-                        let bucket = match &given.path {
+                    for (position, route_match) in rule.matches.iter().enumerate() {
+                        let bucket = match &route_match.path {
                             Path::Exact(path) => key((host, PathKey::Exact(&normal(path)))),
                             Path::Prefix(path) => key((host, PathKey::Prefix(&normal(path)))),
                             Path::Regex(_) => key((host, PathKey::Regex)),
@@ -128,16 +130,17 @@ impl<T> Compiled<T> {
 }
 
 impl<T> Candidate<T> {
-    fn given(&self) -> &Match {
+    fn route_match(&self) -> &Match {
         &self.compiled.route.rules[self.rule].matches[self.position]
     }
 
+    /// The sort key within a bucket. The lowest key has the highest precedence.
     fn rank(&self) -> impl Ord {
-        let (given, route) = (self.given(), &self.compiled.route);
+        let (route_match, route) = (self.route_match(), &self.compiled.route);
         let conditions = (
-            given.method.is_some(),
-            given.headers.len(),
-            given.query.len(),
+            route_match.method.is_some(),
+            route_match.headers.len(),
+            route_match.query.len(),
         );
         (
             Reverse(conditions),
@@ -196,6 +199,8 @@ impl<T> Table<T> {
         request: Request<'_>,
     ) -> Result<Option<Found<'_, T>>, TooCostly> {
         let (path, mut work) = (request.path, Work::default());
+        // `work` limits the cost of looking up buckets, and `shares` holds each namespace's
+        // allowance for evaluating matches.
         let mut shares = Shares::default();
         // For each namespace, the first closed route that matched or the first match that was too
         // costly. If a less specific rule of that namespace matches later, this entry is returned
@@ -203,6 +208,8 @@ impl<T> Table<T> {
         let mut blocked = BTreeMap::new();
         let hosts = hostname::candidates(host).map(|name| key((uid, listener, name)));
         for host in hosts.filter(|host| self.hosts.contains_key(host)) {
+            // Try the exact path, then regular expressions, then each prefix from the longest to
+            // the shortest.
             let slashes = path.bytes().enumerate().take(MAX_PATH + 1).rev();
             let ends = slashes.filter_map(|(index, byte)| (byte == b'/').then_some(index));
             let lengths = std::iter::once(path.len()).chain(ends);
@@ -221,7 +228,7 @@ impl<T> Table<T> {
                         Ok(true)
                     } else {
                         // A namespace's guards have a separate allowance, so that its other rules
-                        // cannot use it up before the guards are evaluated.
+                        // cannot exhaust the allowance before the guards are evaluated.
                         let allowance_key = (namespace, !is_closed && rule.is_guard());
                         shares.charge(allowance_key, |work| matcher.matches(request, work))
                     };
@@ -236,14 +243,14 @@ impl<T> Table<T> {
                             return blocked.remove(namespace).unwrap_or(Ok(found)).map(Some);
                         }
                         // A guard may hide a path that another namespace serves, so a request must
-                        // not bypass it by being too costly to match.
+                        // not bypass the guard by being too costly to match.
                         Err(TooCostly) if !is_closed && rule.is_guard() => return Err(TooCostly),
                         _ => _ = blocked.entry(namespace).or_insert(matches.map(|_| found)),
                     }
                 }
             }
-            // Do not fall through to a less specific hostname after a match was too costly. Its
-            // route would receive the cookies of this host.
+            // Do not fall through to a less specific hostname after a match was too costly. That
+            // hostname's route would receive the cookies that are meant for this host.
             if blocked.values().any(Result::is_err) {
                 return Err(TooCostly);
             }

@@ -35,27 +35,34 @@ fn a_path_has_one_normal_form_and_few_other_readings() {
 }
 
 #[test]
-fn every_short_path_keeps_its_meaning() {
+fn normalization_preserves_the_meaning_of_every_short_path() {
     let pieces = ["/", ".", "%2e", "%2f", "\\", ";", "%", "é"];
     // Try every sequence of five pieces. Each group of three bits selects one piece.
     for number in 0..1_usize << 15 {
         let chosen = (0..5).map(|position| pieces[(number >> (3 * position)) & 7]);
         let sent = format!("/a/{}", String::from_iter(chosen));
         let Ok(path) = resolved(&sent) else { continue };
-        let form = normal(&path);
-        assert_eq!(decoded(&form), decoded(&path), "{sent}");
-        for reading in other_readings(&form)
+        let normal_path = normal(&path);
+        // Both spellings are equal after percent-decoding.
+        assert_eq!(decoded(&normal_path), decoded(&path), "{sent}");
+        // Every reading is already normalized, and has no dot segments.
+        for reading in other_readings(&normal_path)
             .iter()
             .map(String::as_str)
-            .chain([&*form])
+            .chain([&*normal_path])
         {
             assert_eq!(normal(reading), reading, "{sent}");
             assert!(matches!(resolved(reading), Ok(Cow::Borrowed(_))), "{sent}");
         }
-        for (end, _) in form.match_indices('/').chain([(form.len(), "")]) {
+        // `prefix_len` finds where a prefix of the normal form ends in `path`. What follows must
+        // normalize to the rest of the normal form.
+        for (end, _) in normal_path
+            .match_indices('/')
+            .chain([(normal_path.len(), "")])
+        {
             assert_eq!(
-                normal(&path[prefix_len(&path, &form[..end])..]),
-                form[end..],
+                normal(&path[prefix_len(&path, &normal_path[..end])..]),
+                normal_path[end..],
                 "{sent}"
             );
         }

@@ -5,10 +5,11 @@ use regex_automata::util::syntax;
 
 use super::{MAX_SIZE, TooCostly, Work};
 
-/// The limit on capture groups, because each state of a search holds a copy of them.
+/// The limit on capture groups, because a search stores the position of every group for each NFA
+/// state.
 const MAX_GROUPS: usize = 16;
 
-/// Why an expression is refused. The message follows the text of the expression.
+/// Why an expression is refused. Each message continues a sentence that starts with the expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", self.message())]
 pub enum SearchError {
@@ -33,7 +34,7 @@ impl SearchError {
 pub struct Search {
     expression: Box<str>,
     machine: PikeVM,
-    /// The literal prefix of every matching text, ignoring case.
+    /// The bytes that every matching text starts with, ignoring case.
     prefix: Vec<u8>,
 }
 
@@ -46,8 +47,7 @@ impl PartialEq for Search {
 impl Eq for Search {}
 
 impl Search {
-    /// # Errors
-    /// What is wrong with the expression, to follow its text in a message.
+    /// # Errors The expression is invalid, is too costly, or has too many groups.
     pub fn new(expression: &str) -> Result<Self, SearchError> {
         let limits = thompson::Config::new()
             .utf8(false)
@@ -59,6 +59,7 @@ impl Search {
             Some(_) => SearchError::TooCostly,
             None => SearchError::Syntax,
         })?;
+        // The count includes group 0, which is the whole match.
         if machine.get_nfa().group_info().all_group_len() > MAX_GROUPS + 1 {
             return Err(SearchError::TooManyGroups);
         }
@@ -69,7 +70,7 @@ impl Search {
         })
     }
 
-    /// The first match and its groups. A group that took no part in it is empty.
+    /// The first match and its groups. A group that did not participate in the match is empty.
     ///
     /// # Errors
     /// The search would exceed `work`, the request's remaining allowance of CPU time.
@@ -95,6 +96,8 @@ impl Search {
     }
 }
 
+/// Follows the NFA from its start for as long as only one byte can come next, ignoring case. The
+/// prefix is empty unless the expression is anchored at the start.
 fn literal_prefix(nfa: &NFA) -> Vec<u8> {
     let (mut prefix, mut state) = (Vec::new(), nfa.start_anchored());
     if !nfa.is_always_start_anchored() {
@@ -111,12 +114,12 @@ fn literal_prefix(nfa: &NFA) -> Vec<u8> {
             _ => break,
         };
         let Some(first) = ranges.first() else { break };
-        let is_same = |range: &thompson::Transition| {
+        let is_same_byte = |range: &thompson::Transition| {
             range.start == range.end
                 && range.start.eq_ignore_ascii_case(&first.start)
                 && range.next == first.next
         };
-        if !ranges.iter().all(is_same) {
+        if !ranges.iter().all(is_same_byte) {
             break;
         }
         prefix.push(first.start);

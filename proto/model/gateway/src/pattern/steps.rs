@@ -1,8 +1,8 @@
-//! Runs the automaton of a regular expression, and charges the request's CPU allowance (`Work`) for
-//! each state that the text reaches.
+//! Runs the automaton of a regular expression, and charges the request one step for each state that
+//! the text reaches. `Work` is the number of steps that the request has left.
 //!
-//! The library's own search cannot be interrupted, so its worst case would have to be charged in
-//! advance: every state at every byte.
+//! The search of `regex_automata` itself cannot be interrupted, so its worst case would have to be
+//! charged in advance: every state at every byte.
 
 use regex_automata::nfa::thompson::{NFA, State};
 
@@ -10,6 +10,7 @@ use super::{TooCostly, Work};
 
 /// Whether the automaton matches from the start of `text`.
 pub(super) fn is_match(nfa: &NFA, text: &[u8], work: &mut Work) -> Result<bool, TooCostly> {
+    // Charge for initializing `reached`.
     work.spend(nfa.states().len() / 8)?;
     // The position at which each state was last reached.
     let mut reached = vec![usize::MAX; nfa.states().len()];

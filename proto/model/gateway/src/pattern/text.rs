@@ -12,6 +12,7 @@ pub fn is_literal(expression: &str) -> bool {
 
 /// The literal prefix of every match.
 pub fn literal_start(expression: &str) -> &str {
+    // With an alternation outside all parentheses, matches need not share a prefix.
     let mut depth = 0;
     for byte in expression.bytes() {
         match byte {
@@ -22,6 +23,7 @@ pub fn literal_start(expression: &str) -> &str {
         }
     }
     let (literal, rest) = expression.split_at(expression.find(SPECIAL).unwrap_or(expression.len()));
+    // These quantifiers can make the last literal character optional, so drop it.
     if rest.starts_with(['?', '*', '{']) {
         literal.strip_suffix(|_| true).unwrap_or_default()
     } else {
@@ -29,9 +31,9 @@ pub fn literal_start(expression: &str) -> &str {
     }
 }
 
-/// Rewrites an expression for paths so that it matches another encoding of them, such as decoded
-/// paths. Outside character classes, each percent escape and each non-ASCII character is replaced
-/// by the bytes that `spell` returns for it.
+/// Rewrites an expression for percent-encoded paths so that it matches paths in another encoding,
+/// such as decoded paths. Outside character classes, each percent escape and each non-ASCII
+/// character is replaced by the bytes that `spell` returns for it.
 pub fn respelled(expression: &str, spell: fn(&str) -> Vec<u8>) -> String {
     let mut result = String::new();
     let mut rest = expression;

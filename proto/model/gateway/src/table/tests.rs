@@ -1,14 +1,15 @@
 //! Tests which Gateway API route a request matches.
 //!
-//! A *guard* is a rule without backends, which blocks the requests that it matches. A *closed*
-//! route is what remains of a route that was not accepted: only its guards. *Steps* measure the CPU
-//! time for matching a request, of which each namespace has its own allowance.
+//! A *guard* is a rule without backends, which blocks the requests that it matches. A route that
+//! was not accepted is *closed*, which means that only its guards remain. The CPU time for matching
+//! a request is counted in *steps*, and each namespace has its own allowance of steps.
 
 use serde_json::{Value, from_value, json};
 
 use super::*;
 
-/// A route in the namespace `a` with one match.
+/// A route in the namespace `a` with the single match `given`. The route's target is its own name,
+/// so that `find` can return the name.
 fn route(name: &'static str, hostnames: &[&str], given: Value) -> Arc<Compiled<&'static str>> {
     let route = json!({
         "name": {"namespace": "a", "name": name}, "parents": [{"uid": "g", "listener": "l"}],
@@ -17,8 +18,8 @@ fn route(name: &'static str, hostnames: &[&str], given: Value) -> Arc<Compiled<&
     Arc::new(Compiled::new(from_value(route).unwrap(), |_| name).unwrap())
 }
 
-/// The name of the route for a request. `line` is the method, the host and the target, followed by
-/// any values of the header `version`.
+/// The name of the route that a request matches. `line` is the method, the host and the path with
+/// its query, followed by any values of the header `version`.
 fn find(table: &Table<&'static str>, line: &str) -> Result<Option<&'static str>, TooCostly> {
     let words = Vec::from_iter(line.split(' '));
     let (path, query) = words[2].split_once('?').unwrap_or((words[2], ""));
@@ -29,12 +30,13 @@ fn find(table: &Table<&'static str>, line: &str) -> Result<Option<&'static str>,
         query,
         headers: &words[3..].iter().map(header).collect(),
     };
+    // The request arrives at the listener `l` of the Gateway `g`.
     let found = table.route(("g", "l"), words[1], request)?;
     Ok(found.map(|found| found.compiled.targets))
 }
 
 #[test]
-fn the_most_specific_match_wins_in_any_order() {
+fn the_most_specific_match_wins_whatever_the_insertion_order() {
     let version = json!([{"name": "Version", "value": "2"}]);
     let mut routes = vec![
         route("root", &[], json!({})),
@@ -112,8 +114,8 @@ fn a_rule_matches_every_spelling_of_its_path() {
     }
 }
 
-/// A route that takes precedence over those of `route`, with eight copies of one expression.
-/// Without `backends`, its rule is a guard.
+/// A route with eight matches of the same regular expression. It is older than the routes that
+/// `route` builds, and so takes precedence. Without `backends`, its rule is a guard.
 fn regex_route(namespace: &str, expression: &str, backends: Value) -> Route {
     let route = json!({
         "name": {"namespace": namespace, "name": "first"}, "parents": [{"uid": "g", "listener": "l"}], "created": -1,
@@ -154,7 +156,8 @@ fn guards_that_do_not_match_block_no_request_of_another_namespace() {
         let mut table = Table::default();
         table.insert(&route("own", &[], json!({})));
         let mut others = vec![regex_route("b", expression, json!([])); 50];
-        // These rules are not guards. They use up their own allowance before the guards are tried.
+        // These rules are not guards. They use up the allowance of their namespace before the
+        // guards are tried.
         others.push(Route {
             created: -2,
             ..regex_route("b", "(.*){100}[A-Z]", service.clone())
@@ -171,6 +174,8 @@ fn guards_that_do_not_match_block_no_request_of_another_namespace() {
 fn a_route_that_is_not_accepted_keeps_its_guards_in_its_namespace() {
     for (namespace, expected) in [("a", "closed"), ("b", "open")] {
         let mut table = Table::default();
+        // This expression is invalid, because lookahead is unsupported. The closed route blocks by
+        // the expression's literal prefix instead.
         let closed = regex_route(namespace, "(?i)^/Admin/(?!public)", json!([])).closed();
         table.insert(&Arc::new(
             Compiled::new(closed.unwrap(), |_| "closed").unwrap(),
