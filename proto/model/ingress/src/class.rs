@@ -1,7 +1,7 @@
 //! The built-in IngressClass, and which Ingresses belong to it.
 //!
-//! An *alias* is another class name whose Ingresses the built-in controller also serves, such as an
-//! IngressClass `nginx` whose `spec.controller` names the built-in controller.
+//! An *alias* is another class name whose Ingresses the built-in controller also serves. An example
+//! is an IngressClass `nginx` whose `spec.controller` names the built-in controller.
 
 use std::sync::Arc;
 
@@ -16,9 +16,9 @@ pub const CONTROLLER: &str = "caravel.io/ingress";
 pub const NODE_SELECTOR: &str = "ingress.caravel.io/node-selector";
 /// The class of k3s's bundled controller.
 pub const TRAEFIK: &str = "traefik";
-/// An annotation of the built-in class. If it is `true`, [`TRAEFIK`] is an alias as long as no
-/// IngressClass has that name. No such IngressClass is created for the alias, because Traefik's
-/// Helm chart could then not be installed.
+/// An annotation of the built-in class. If its value is `true`, [`TRAEFIK`] is an alias as long as
+/// no IngressClass has that name. Caravel does not create an IngressClass `traefik`, because it
+/// would conflict with the one in Traefik's Helm chart.
 pub const SERVE_TRAEFIK: &str = "ingress.caravel.io/serve-traefik-class";
 
 /// An annotation of an Ingress whose class is an alias, with the name of that class. Only the API
@@ -38,8 +38,8 @@ pub fn is_ours(ingress: &Ingress) -> bool {
     class_name(ingress).is_some_and(|name| name == CLASS || Some(name) == alias)
 }
 
-/// Writes the alias annotation, overwriting what the client sent. `is_alias` tells whether a class
-/// [`is_served`].
+/// Writes the alias annotation, overwriting what the client sent. `is_alias` tells whether the
+/// built-in controller serves a class name, as [`is_served`] does.
 pub fn record_alias(ingress: &mut Ingress, is_alias: impl FnOnce(&str) -> bool) {
     let alias = class_name(ingress).filter(|name| *name != CLASS && is_alias(name));
     if let Some(alias) = alias.map(str::to_owned) {
@@ -62,10 +62,10 @@ pub fn is_served<E>(
     Ok(name == TRAEFIK && find(CLASS)?.is_some_and(|class| stands_in_for(&class, name)))
 }
 
-/// Whether `class` also serves the Ingresses with the class name `undefined`, for which no
-/// IngressClass exists.
-pub fn stands_in_for(class: &IngressClass, undefined: &str) -> bool {
-    undefined == TRAEFIK
+/// Whether `class` also serves the Ingresses that name `missing_class`, for which no IngressClass
+/// exists.
+pub fn stands_in_for(class: &IngressClass, missing_class: &str) -> bool {
+    missing_class == TRAEFIK
         && is_built_in(class)
         && annotation(&class.metadata, SERVE_TRAEFIK).map(str::trim) == Some("true")
 }
@@ -75,7 +75,7 @@ pub fn has_our_controller(class: &IngressClass) -> bool {
     spec.and_then(|spec| spec.controller.as_deref()) == Some(CONTROLLER)
 }
 
-/// Whether this is the built-in class. Without it, nothing is served.
+/// Whether this is the built-in class. If that class does not exist, no Ingress is served.
 pub fn is_built_in(class: &IngressClass) -> bool {
     class.metadata.name.as_deref() == Some(CLASS) && has_our_controller(class)
 }
@@ -92,6 +92,7 @@ mod tests {
 
     #[test]
     fn a_recorded_alias_holds_only_for_the_class_that_it_names() {
+        // This Ingress has the class `nginx`, which is recorded as an alias.
         let stored = include_str!("../../../../tests/upgrade/ingress-claims/alias.json");
         let mut ingress: Ingress = serde_json::from_str(stored).unwrap();
         assert!(is_ours(&ingress));

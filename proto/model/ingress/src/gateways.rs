@@ -1,6 +1,6 @@
-//! The ConfigMaps in which the leader publishes each Gateway and each route for the proxies
-//! (ADR 59). This module has their labels and keys, and `proto/model/gateway` has the format of the
-//! config itself.
+//! The ConfigMaps in which the control plane's leader publishes each Gateway and each route for the
+//! nodes' Ingress proxies (ADR 59). This module defines the labels and data keys of those
+//! ConfigMaps. `proto/model/gateway` defines the format of the configuration in them.
 
 use std::collections::BTreeMap;
 
@@ -32,11 +32,13 @@ pub fn is_gateway_config(config_map: &Meta) -> bool {
     is_config(config_map) && config_map.labels[LABEL] == kind(true)
 }
 
+/// Reads [`SOURCE`] from a ConfigMap's data. The name in the result is `KIND/NAME`.
 pub fn source(data: &BTreeMap<String, String>) -> Option<ObjectName> {
     let (namespace, name) = data.get(SOURCE)?.split_once('/')?;
     Some(ObjectName::new(namespace, name))
 }
 
+/// Whether `class` is the built-in IngressClass and says that there are Gateways to serve.
 pub fn are_in_use(class: &IngressClass) -> bool {
     crate::is_built_in(class) && annotation(&class.metadata, IN_USE).is_some()
 }

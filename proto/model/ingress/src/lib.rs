@@ -1,14 +1,14 @@
-//! The meaning of Ingresses of the built-in class: which backend serves a request, with which
-//! certificate and limits.
+//! Interprets the Ingresses of the built-in class. It decides which backend serves a request, with
+//! which certificate and limits.
 //!
-//! There is no I/O here. The nodes' proxies route by this crate and the leader reports its
-//! problems, so both agree on who owns a host.
+//! The crate does no I/O. The nodes' proxies use it to route requests, and the leader uses it to
+//! report the problems of Ingresses, so both agree on which namespace owns a host.
 //!
 //! # Terms
 //!
 //! - A *hostless* rule is one without a host.
-//! - A *claim* is a host or a hostless path, which only one namespace can own. The claim with the
-//!   lowest *rank*, the earliest, wins: see [`tenancy::claims`].
+//! - A *claim* is a host, or the path of a hostless rule. Only one namespace can own it. A claim's
+//!   *rank* says when it was made, and the earliest claim wins: see [`tenancy::claims`].
 //! - A *guard* is an annotation that restricts access, such as authentication or an allowlist.
 //! - A *closed* Ingress has a guard that cannot be enforced, so its requests get 403.
 //! - An *alias* is a further host from `server-alias` or `from-to-www-redirect`.

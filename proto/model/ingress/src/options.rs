@@ -70,6 +70,7 @@ pub struct Options {
     /// The allowed client addresses. If empty, all that are not denied are allowed.
     pub allowed: Vec<IpNet>,
     pub denied: Vec<IpNet>,
+    /// The optional features, such as authentication, redirects and snippets.
     pub features: Option<Box<Features>>,
     pub cors: Option<Arc<Cors>>,
     /// Whether a request body of unknown length is buffered before the backend gets it.
@@ -107,9 +108,9 @@ impl Default for Options {
     }
 }
 
-/// The value of `shared-with`: `*` or a comma-separated list of namespaces. They may add rules to
-/// the Ingress's hosts, and below its wildcards and path prefixes, which would otherwise be
-/// reserved for its own namespace.
+/// The value of `shared-with`: `*` or a comma-separated list of namespaces. Ingresses in those
+/// namespaces may add rules to this Ingress's hosts, and below its wildcards and path prefixes.
+/// Without the annotation, these are reserved for this Ingress's namespace.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct SharedWith(String);
 
@@ -141,13 +142,14 @@ impl Options {
         options
     }
 
+    /// Whether the Ingress is not closed, and its address lists allow the client.
     pub fn admits(&self, client: IpAddr) -> bool {
         let is_in = |ranges: &[IpNet]| ranges.iter().any(|range| range.contains(&client));
         !self.is_closed && !is_in(&self.denied) && (self.allowed.is_empty() || is_in(&self.allowed))
     }
 
-    /// Whether a request from this address may still be admitted. With `satisfy: any`, a client
-    /// whose address is not allowed is admitted if it authenticates.
+    /// Like [`Self::admits`], but also true if authentication could still admit the client. With
+    /// `satisfy: any`, a client whose address is not allowed is admitted if it authenticates.
     pub fn may_admit(&self, client: IpAddr) -> bool {
         let is_enough = |features: &Features| features.satisfy_any && features.authenticates();
         self.admits(client) || !self.is_closed && self.features.as_deref().is_some_and(is_enough)
@@ -159,7 +161,7 @@ impl Options {
             .is_some_and(Features::authenticates)
     }
 
-    /// Whether the Ingress checks more of a request than its client's address.
+    /// Whether the Ingress has any check besides the address lists.
     pub fn checks_requests(&self) -> bool {
         self.authenticates()
             || self.guarding_snippet().is_some()
@@ -193,7 +195,8 @@ impl Options {
             .filter(|snippet| snippet.restricts)
     }
 
-    /// The `server-snippet`, unless this is a canary, for which ingress-nginx ignores it.
+    /// The `server-snippet`. It is `None` for a canary Ingress, because ingress-nginx ignores a
+    /// canary's snippet.
     pub(crate) fn host_snippet(&self) -> Option<&Snippet> {
         self.features
             .as_ref()?
@@ -228,7 +231,7 @@ impl Options {
             || self.redirect().is_some()
     }
 
-    /// Whether both have exactly the same guards.
+    /// Whether `self` and `other` have exactly the same guards.
     pub(crate) fn has_guards_of(&self, other: &Self) -> bool {
         fn guards(options: &Options) -> impl PartialEq {
             let features = options

@@ -2,9 +2,9 @@
 //! any other Ingress.
 //!
 //! - An *item* is one thing that the Ingress contributes on one host, such as a path, a default
-//!   backend, a certificate, or its claim to the host itself.
-//! - A *claim* is a host, or a path in a rule without a host, which only one namespace can own. Its
-//!   *rank* says when it was made, and the lowest rank wins.
+//!   backend, a certificate, or the claim to the host itself.
+//! - A *claim* is something that only one namespace can own: a host, or a path in a rule without a
+//!   host. A claim's *rank* says when the claim was made, and the lowest rank wins.
 //! - A *guard* is an annotation that restricts access, such as authentication or an allowlist.
 //! - An *alias* is a further host from `server-alias` or `from-to-www-redirect`.
 //! - The *served* rules are those that fit into the namespace's memory budget.
@@ -33,7 +33,7 @@ use crate::tenancy::served;
 use crate::tenancy::{budget, extras};
 use left_out::LeftOut;
 
-/// The host of the rules that have none.
+/// The host name that stands for rules without a host.
 pub(crate) const ANY: &str = "";
 /// The length limit of a rule's path, which bounds the work of routing one request.
 pub(crate) const MAX_PATH: usize = 1024;
@@ -46,7 +46,7 @@ pub(crate) const NO_SERVICE: usize = usize::MAX;
 pub enum Port {
     Number(i32),
     Name(String),
-    /// The Service's first port, for `default-backend`.
+    /// The Service's first port, for the annotation `default-backend`.
     First,
 }
 
@@ -57,7 +57,7 @@ pub struct Backend {
     pub service: String,
     pub port: Port,
     pub options: Arc<Options>,
-    /// Its position in [`Rules::backends`].
+    /// This backend's index in [`Rules::backends`].
     pub index: usize,
 }
 
@@ -79,28 +79,30 @@ pub struct Rules {
     pub secrets: Vec<ObjectName>,
     /// The bytes that the Ingress uses of its namespace's budget.
     pub cost: usize,
-    /// The bytes that it uses of the separate budget for nginx snippets and aliases.
+    /// The bytes that the Ingress uses of the separate budget for nginx snippets and aliases.
     pub extras: usize,
     /// A placeholder backend for requests to which the proxy itself responds.
     pub(crate) no_service: Option<Box<Backend>>,
     pub(crate) created: Rank,
+    /// The other namespaces that may add rules to this Ingress's hosts.
     pub(crate) shared_with: SharedWith,
     pub(crate) items: Vec<Item>,
     pub(crate) problems: Vec<Problem>,
-    /// All its paths if the Ingress has a guard, and otherwise none.
+    /// All the paths of the Ingress if it has a guard. Otherwise the list is empty.
     pub(crate) guarded: Vec<Guarded>,
     /// The hosts on which this Ingress makes ingress-nginx treat every path as a regular
     /// expression.
     pub(crate) regex_hosts: Vec<Arc<str>>,
 }
 
-/// A guarded path, with the details that decide what it would cover in ingress-nginx.
+/// A guarded path, with the details that decide which requests the path would match in
+/// ingress-nginx.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Guarded {
-    /// Its position in [`Rules::items`].
+    /// The index of the path's item in [`Rules::items`].
     pub item: usize,
     pub is_implementation_specific: bool,
-    /// Whether the prefix had a trailing slash, which its item has dropped.
+    /// Whether the prefix had a trailing slash. The item stores the prefix without it.
     pub has_last_slash: bool,
 }
 
@@ -117,14 +119,15 @@ pub(crate) struct Item {
 /// [`Rules::secrets`]. Paths are normalized.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
+    /// The claim to the host itself.
     Host,
     Exact(Box<str>, usize),
     /// A prefix without its trailing slash.
     Prefix(Box<str>, usize),
     Pattern(Box<PathPattern>, usize),
     Default(usize),
-    /// A canary's exact path, prefix or default backend, which refers to the same rule of the main
-    /// Ingress.
+    /// An exact path, prefix or default backend of a canary Ingress. It takes a part of the traffic
+    /// from the equal rule of the main Ingress.
     Canary(Box<Kind>),
     Certificate(usize),
     Alias(Box<Alias>),
@@ -195,6 +198,7 @@ impl Kind {
 
 struct Compiler<'a> {
     rules: Rules,
+    /// The rank of each claim of the Ingress.
     ranks: BTreeMap<Claim<'a>, Rank>,
     backends: HashMap<(&'a str, Port), usize>,
     secrets: HashMap<&'a str, usize>,
@@ -205,14 +209,14 @@ struct Compiler<'a> {
 }
 
 impl Rules {
-    /// `None` for an Ingress of another class.
+    /// Compiles an Ingress. Returns `None` for an Ingress of another class.
     pub fn of(ingress: &Ingress) -> Option<Self> {
         if !is_ours(ingress) {
             return None;
         }
         let meta = &ingress.metadata;
-        let part = served::part(ingress);
-        let (options, shared_with, ignored) =
+        let served_part = served::part(ingress);
+        let (options, shared_with, option_problems) =
             Options::parse(meta.namespace(), meta.annotations.as_ref());
         let options = Arc::new(options);
         let aliases = claims::served_aliases(ingress);
@@ -221,14 +225,14 @@ impl Rules {
                 name: ObjectName::new(meta.namespace(), meta.name()).into(),
                 // An Ingress that is not served at all keeps no options, since their memory would
                 // not be charged to any budget.
-                options: part.map(|_| options.clone()).unwrap_or_default(),
+                options: served_part.map(|_| options.clone()).unwrap_or_default(),
                 no_service: None,
                 backends: Vec::new(),
                 secrets: Vec::new(),
                 cost: budget::cost(ingress),
                 extras: extras::cost(ingress),
                 created: claims::created(ingress),
-                shared_with: part.map(|_| shared_with).unwrap_or_default(),
+                shared_with: served_part.map(|_| shared_with).unwrap_or_default(),
                 items: Vec::new(),
                 problems: Vec::new(),
                 guarded: Vec::new(),
@@ -243,11 +247,13 @@ impl Rules {
         if let Some(message) = served::problem(ingress) {
             compiler.report("BudgetExceeded", message);
         }
-        let Some((spec, rules)) = part else {
+        let Some((spec, rules)) = served_part else {
+            // No rule is served. Requests for the guarded ones must still get 403, so add `LeftOut`
+            // items.
             compiler.keep_guards(ingress, &options, None);
             return Some(compiler.rules);
         };
-        for problem in ignored {
+        for problem in option_problems {
             compiler.report(problem.reason, problem.message);
         }
         let default = spec.default_backend.as_ref();
@@ -256,6 +262,7 @@ impl Rules {
             [] => _ = compiler.host(ANY, true),
             rules => rules.iter().for_each(|rule| compiler.rule(rule)),
         }
+        // `fallback` is the Service that the annotation `default-backend` names.
         if let Some(service) = options
             .features
             .as_ref()
@@ -263,7 +270,7 @@ impl Rules {
         {
             compiler.service(service, Port::First);
         }
-        compiler.add_roots();
+        compiler.add_app_root_paths();
         compiler.add_unmatched(rules);
         compiler.add_aliases(&aliases, &claims::alias_ranks(ingress));
         compiler.keep_guards(ingress, &options, Some(rules.len()));
@@ -302,8 +309,8 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Records the items from `first` on, which belong to `path`, as guarded if the Ingress has a
-    /// guard.
+    /// If the Ingress has a guard, records the items of `path` as guarded. They are the items from
+    /// the index `first` on.
     fn note_guarded(&mut self, path: &HTTPIngressPath, first: usize) {
         let rules = &mut self.rules;
         if !rules.options.is_guarded() || rules.options.canary().is_some() {
@@ -347,9 +354,9 @@ impl<'a> Compiler<'a> {
             if !looks_like_regex(text) || is_exact && !options.is_guarded() {
                 return;
             }
-            // The path looks like a regular expression. ingress-nginx treats it as one if any
-            // Ingress of the host enables expressions. So a guarded path is also added as a
-            // pattern, to protect everything that it would protect there.
+            // The path looks like a regular expression. ingress-nginx treats the path as such if
+            // any Ingress of the host enables regular expressions. So a guarded path is also added
+            // as a pattern, to protect every request that ingress-nginx would protect.
             if !options.is_guarded() {
                 let message = format!(
                     "path {:?} is compared literally; for a regular expression, set {NGINX}use-regex",
@@ -373,15 +380,16 @@ impl<'a> Compiler<'a> {
                 if !options.is_guarded() {
                     return;
                 }
+                // A closed pattern refuses the requests that the invalid path might match.
                 PathPattern::closed(text, is_exact)
             }
         };
         self.add(host, claim, Kind::Pattern(pattern.into(), backend));
     }
 
-    /// Adds the exact path `/` to each host that has no rule for it, if `app-root` is set. That
-    /// annotation redirects `/` even if the Ingress does not serve it.
-    fn add_roots(&mut self) {
+    /// Adds the exact path `/` to each host that has no rule for `/`, if `app-root` is set. That
+    /// annotation redirects `/` even if the Ingress does not serve that path.
+    fn add_app_root_paths(&mut self) {
         let features = self.rules.options.features.as_ref();
         if features.is_none_or(|enabled| enabled.app_root.is_none() || enabled.canary.is_some()) {
             return;
@@ -442,7 +450,7 @@ impl<'a> Compiler<'a> {
         self.rules.backends.shrink_to_fit();
     }
 
-    /// Registers a host, and adds the item that claims it when it is first seen.
+    /// Registers a host, and on the first call for that host adds the item that claims it.
     fn host(&mut self, name: &'a str, has_rule: bool) -> Arc<str> {
         if let Some((host, _)) = self.hosts.get(name) {
             return host.clone();
@@ -456,7 +464,8 @@ impl<'a> Compiler<'a> {
         host
     }
 
-    /// Adds an item. If `host` is [`ANY`], the item gets the rank of the claim `hostless`.
+    /// Adds an item. If `host` is [`ANY`], the item is itself a claim, `hostless`, and gets that
+    /// claim's rank.
     fn add(&mut self, host: &Arc<str>, hostless: Claim<'a>, kind: Kind) {
         let is_canary = self.rules.options.canary().is_some() && kind.backend().is_some();
         let kind = if is_canary {
@@ -512,8 +521,9 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// The first few problems with the annotations of an Ingress: those that have no effect or make it
-/// refuse requests, and the regular expressions that they enable but that are invalid.
+/// Returns the first few problems with the annotations of an Ingress. An annotation may have no
+/// effect, make the proxy refuse requests, or turn a path into a regular expression that is
+/// invalid.
 pub fn annotation_problems(ingress: &Ingress) -> Vec<Problem> {
     let meta = &ingress.metadata;
     let (options, _, mut problems) = Options::parse(meta.namespace(), meta.annotations.as_ref());
@@ -528,7 +538,8 @@ pub fn annotation_problems(ingress: &Ingress) -> Vec<Problem> {
     problems
 }
 
-/// The Secret with the users of an Ingress's basic authentication.
+/// Returns the format and the name of the Secret that holds the users for an Ingress's basic
+/// authentication.
 pub fn auth_users(ingress: &Ingress) -> Option<(Layout, ObjectName)> {
     let meta = &ingress.metadata;
     Layout::of_feed_name(

@@ -1,10 +1,13 @@
 //! Decides whether a Gateway or the Ingresses serve a host on ports 80 and 443, which they share
 //! (ADR 81).
 //!
-//! A *claim* is a hostname that an Ingress, a Gateway or a route asks for. Its *rank* is usually
-//! the revision at which it was made, and the earlier claim gets the whole host. A *hostless* claim
-//! comes from a rule or route that names no host, and so matches any. The claims of a Gateway or
-//! route are stored as a [`Record`] in the ConfigMap that publishes it to the proxies.
+//! A *claim* is a hostname that an Ingress, a Gateway or a route asks for. The claim with the
+//! earliest *rank* gets the whole host. The rank is usually the datastore revision at which the
+//! claim was made. A *hostless* claim comes from a rule or route that names no host, and so matches
+//! any host.
+//!
+//! Each Gateway and route has a ConfigMap, from which the proxies read it. Its claims are stored
+//! there as a [`Record`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +23,11 @@ use crate::tenancy::claims::Rank;
 /// The data key of the [`Record`] in the ConfigMap of a Gateway or route. Proxies of release 0.4.0
 /// ignore it.
 pub const KEY: &str = "shared";
-/// The entry in a Node's `declaredFeatures` that says that its proxy reads the records.
+/// A Node lists this in its `declaredFeatures` if its proxy reads the records.
 pub const NODE_FEATURE: &str = "SharedIngressPorts";
-/// The revision of the claims that release 0.4.0 already served, which precede all others. Even a
-/// hostless claim with this revision wins against the Ingresses of other namespaces, so that an
-/// upgrade takes no host from it.
+/// The revision that is given to claims that release 0.4.0 already served, so that they precede all
+/// others. Even a hostless claim with this revision wins against the Ingresses of other namespaces,
+/// so that an upgrade takes no host away from a Gateway.
 pub const FIRST: u64 = 0;
 /// An offset that is added to the revision of a wildcard claim that must not reserve its whole
 /// domain, such as `*.com`. The claim then loses to every Ingress that names a matching host, and
@@ -61,7 +64,7 @@ pub enum Owner<'a> {
 pub struct SharedPorts {
     /// Each record with its Gateway or route, by the name of its ConfigMap.
     records: HashMap<String, (Arc<ObjectName>, Arc<Record>)>,
-    /// A port, its node port, and its Gateway.
+    /// Each shared port, with its node port and its Gateway.
     ports: OrdSet<(u16, u16, Arc<ObjectName>)>,
     /// The claims by hostname. Wildcards are stored without their `*`.
     claims: HashMap<String, OrdSet<HostClaim>>,
@@ -122,36 +125,40 @@ impl SharedPorts {
         claims.into_iter().flatten()
     }
 
-    /// Who serves `host`. A claim that names the host or a wildcard takes precedence over hostless
-    /// ones.
+    /// Decides who serves `host`. A claim to the host itself or to a matching wildcard takes
+    /// precedence over hostless claims.
     pub fn owner(&self, ingresses: &Table, host: &str) -> Owner<'_> {
-        let first = |key: &str| self.claims.get(key)?.get_min();
+        let earliest = |key: &str| self.claims.get(key)?.get_min();
         let is_name = |name: &&str| !name.is_empty() && !hostname::is_address(name);
+        // `candidates` yields the host, its wildcards, and the empty name of hostless claims.
         let names = hostname::candidates(host).filter(is_name);
-        let named = names.filter_map(first).min();
+        let named = names.filter_map(earliest).min();
+        // `ingress` is the rank and the namespace of the Ingress that claims the host.
         let Some(ingress) = ingresses.host_claim(host) else {
             return match (named, ingresses.hostless_claim()) {
                 (Some(claim), Some((rank, _))) if claim.yields_to_hostless(rank) => Owner::Ingress,
                 (Some(claim), _) => Owner::Gateway(claim),
-                (None, hostless) => earlier(first(""), hostless),
+                (None, hostless) => earlier(earliest(""), hostless),
             };
         };
         if let owner @ Owner::Gateway(_) = earlier(named, Some(ingress)) {
             return owner;
         }
-        // An Ingress has the earlier claim, with two exceptions. If it has only a wildcard, a route
-        // for this exact host wins, provided that an Ingress in the route's namespace could take
-        // the host too. And a hostless claim from release 0.4.0 wins against other namespaces.
+        // The Ingress wins, with two exceptions. If the Ingress claims the host only through a
+        // wildcard, a route for this exact host wins, provided that the wildcard belongs to the
+        // route's namespace or is shared with it. And a hostless claim from release 0.4.0 wins if
+        // the Ingress is in another namespace.
         let is_route = |claim: &&HostClaim| !claim.source.name.starts_with("Gateway/");
         let route = self.claims(host).find(is_route);
         let route = route.filter(|claim| ingresses.wildcard_admits(host, &claim.source.namespace));
-        let upgraded = first("")
+        let upgraded = earliest("")
             .filter(|claim| claim.revision == FIRST && claim.source.namespace != ingress.1);
         route.or(upgraded).map_or(Owner::Ingress, Owner::Gateway)
     }
 }
 
 impl HostClaim {
+    /// Whether this is a [`YIELDING`] wildcard that loses to a hostless Ingress rule of this rank.
     fn yields_to_hostless(&self, rank: Rank) -> bool {
         let revision = self.revision.checked_sub(YIELDING);
         revision.is_some_and(|revision| rank < Rank::Revision(revision))
@@ -172,9 +179,10 @@ fn claims_of<'a>(
     })
 }
 
-/// The owner of the earlier claim. On a tie within one namespace the Ingress wins. Such a tie
-/// arises when a site moves to a route, which inherits the rank of the Ingress. The Ingress then
-/// keeps the host until it is deleted.
+/// The owner of the earlier claim. `ingress` is the rank and the namespace of the Ingress's claim.
+/// On a tie within one namespace the Ingress wins. Such a tie arises when a user replaces an
+/// Ingress with a route, which inherits the rank of the Ingress. The host then stays with the
+/// Ingress until the Ingress is deleted.
 fn earlier<'a>(gateway: Option<&'a HostClaim>, ingress: Option<(Rank, &str)>) -> Owner<'a> {
     let Some((rank, namespace)) = ingress else {
         return gateway.map_or(Owner::Nobody, Owner::Gateway);

@@ -1,15 +1,15 @@
-//! The routing table of all Ingresses. An update costs in proportion to the Ingress that changed,
-//! and clones share memory.
+//! The routing table of all Ingresses. The time for an update depends only on the size of the
+//! Ingress that changed. Clones of the table share memory.
 //!
-//! The *owner* of a host is the namespace with the earliest *claim* to it: the one that named it
-//! first in an Ingress. The *rank* of a claim says when it was made. The owner can share the host
-//! with other namespaces, whose rules are then served too. Owners are derived from the ranks for
-//! each request, so the order of updates does not matter.
+//! The *owner* of a host is the namespace with the earliest *claim* to it: the namespace that first
+//! named the host in an Ingress. A claim's *rank* says when the claim was made. The owner can share
+//! the host with other namespaces, whose rules are then served too. Each request derives the owners
+//! from the ranks, so the order of updates does not matter.
 //!
-//! The table is an [`Index`]. A *slot* in it is something that Ingresses compete for, such as a
-//! host or one path on it, and a *claimant* is one Ingress's entry in a slot. A *scope* is a host
-//! within one namespace. *Hostless* rules name no host. A *guard* is an annotation that restricts
-//! access, and an *alias* is a further host from an annotation.
+//! The rules are stored in an [`Index`] by *slot*: something that Ingresses compete for, such as a
+//! host, or one path on a host. A *claimant* is one Ingress's entry in a slot, and `Index::first`
+//! returns the earliest claimant. Slots for paths belong to a *scope*, which is a host within one
+//! namespace. Rules that name no host are *hostless*.
 
 mod annotated;
 mod canaries;
@@ -39,13 +39,14 @@ pub use route::Route;
 pub struct Table {
     ingresses: OrdMap<Arc<ObjectName>, Arc<Rules>>,
     index: Index,
-    /// How much each namespace uses of its two memory budgets: the sums of [`Rules::cost`] and of
-    /// [`Rules::extras`].
+    /// How much each namespace uses of its two memory budgets. The first is for rules
+    /// ([`Rules::cost`]), and the second for nginx snippets and host aliases ([`Rules::extras`]).
     costs: OrdMap<String, (usize, usize)>,
     /// How many Ingresses use each feature. Requests skip the lookups for a feature whose count is
     /// zero.
     with_patterns: usize,
     with_canaries: usize,
+    /// A *guard* is an annotation that restricts access.
     with_guards: usize,
     with_wildcards: usize,
     with_passthrough: usize,
@@ -138,6 +139,7 @@ impl Table {
     /// Finds the rule for a request. `host` is in lower case and has no port. `path` must be
     /// [normalized](caravel_gateway::path::normal).
     pub fn find(&self, host: &str, path: &str) -> Option<Route<'_>> {
+        // `shortcut` is a fast path that gives the same result as `matched`, where it applies.
         let found = self
             .shortcut(host, path)
             .or_else(|| self.matched(host, path))?;
@@ -148,14 +150,15 @@ impl Table {
         Some(self.apply_guards(found, host, path))
     }
 
-    /// Finds the matching rule, before guards are applied. A host without any route falls back to
-    /// its wildcard, and then to the hostless rules. At each level, only the rules of the host's
-    /// owner and of the namespaces that it shares the host with are considered, because the request
-    /// carries the host's cookies.
+    /// Finds the matching rule, before guards are applied. There are three levels: a host without
+    /// any route falls back to its wildcard, and then to the hostless rules. The request carries
+    /// the host's cookies, so at each level it may reach only the host's owner and the namespaces
+    /// that the owner shares the host with.
     fn matched(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let mut closest = None;
         for claimant in self.host_owners(host) {
-            // `claimant` owns the current level, and `owner` the most specific one.
+            // `claimant` owns the host or wildcard of this level. `owner` is the claimant of the
+            // first level that has one, and `named` is its host or wildcard.
             let owner = *closest.get_or_insert(claimant);
             let (host, named) = (&*claimant.item.host, &*owner.item.host);
             let admits = |namespace: &str| self.is_open_to(&owner, namespace);
@@ -172,12 +175,14 @@ impl Table {
             if let Some(route) = self.match_path(namespaces, host, path) {
                 return Some(Route { named, ..route });
             }
+            // An annotation can make this host an alias, which is routed by another host's rules.
             let alias = self.alias(claimant);
             if let Some(alias) = alias.filter(|alias| admits(alias.namespace())) {
                 return self
                     .follow(alias, path)
                     .filter(|route| host == named || admits(&route.backend.ingress.namespace));
             }
+            // If the host has routes but none matched, do not fall back to the next level.
             if namespaces.iter().any(|namespace| {
                 self.index
                     .first(Slot::Routed(Scope::new(namespace, host)))
@@ -193,9 +198,9 @@ impl Table {
         Some(Route { named, ..route })
     }
 
-    /// Matches the hostless rules. `owner` is the owner of the request's host, if it has one. A
-    /// winning rule is then used only if the host is shared with that rule's namespace. Otherwise
-    /// the owner's own rule for the same path is used, if there is one.
+    /// Matches the hostless rules. `owner` is the owner of the request's host, if it has one. In
+    /// that case, the rule that wins a slot is used only if the host is shared with that rule's
+    /// namespace. Otherwise the owner's own rule for the same path is used, if there is one.
     fn match_hostless<'a>(&'a self, owner: Option<Claimant<'a>>, path: &str) -> Option<Route<'a>> {
         let select = |slot: Key, winner: Option<Claimant<'a>>| {
             let Some(owner) = owner else {
@@ -216,8 +221,8 @@ impl Table {
                 prefixes.extend(select(slot, winner.copied()));
             }
         }
-        let covers = exact.into_iter().chain(prefixes.into_iter().rev());
-        self.search_hostless(covers, path).or_else(|| {
+        let candidates = exact.into_iter().chain(prefixes.into_iter().rev());
+        self.search_hostless(candidates, path).or_else(|| {
             let slot = Key::from(Slot::Default(Scope::HOSTLESS));
             select(slot, self.index.first(slot))?.route(self)
         })
@@ -243,6 +248,8 @@ impl Table {
     /// host's owner.
     fn default_of(&self, namespaces: &[&str], host: &str) -> Option<Route<'_>> {
         let owner = *namespaces.first()?;
+        // `Slot::Unmatched` holds the host's catch-all entries. `has_paths` says whether the
+        // entry's Ingress also has paths on this host.
         let unmatched = |has_paths| {
             self.index
                 .first(Slot::Unmatched(Scope::new(owner, host), has_paths))
@@ -264,7 +271,7 @@ impl Table {
             .route(self)
     }
 
-    /// The TLS Secret that the host's owner gave for it.
+    /// The TLS Secret that the host's owner has configured for the host or for its wildcard.
     pub fn secret(&self, host: &str) -> Option<&ObjectName> {
         let mut named = self.host_owners(host).peekable();
         let namespace = named.peek()?.namespace();
@@ -272,7 +279,8 @@ impl Table {
         own.find_map(|owner| self.secret_in(Scope::new(namespace, &owner.item.host)))
     }
 
-    /// Whether a request that `namespace` serves is for a host with a TLS Secret. For an IP address, only its own Secrets count.
+    /// Whether a request that `namespace` serves is for a host with a TLS Secret. If the host is an
+    /// IP address, only the Secrets of `namespace` count.
     pub fn has_secret(&self, namespace: &str, host: &str) -> bool {
         if is_address(host) {
             return self.secret_in(Scope::new(namespace, host)).is_some();
@@ -294,7 +302,8 @@ impl Table {
         owner.into_iter().chain(wildcard.flatten())
     }
 
-    /// The exact match or else the longest prefix. Of equal matches, the earlier scope wins.
+    /// Finds the exact match for `path`, or else the longest prefix. If scopes match equally well,
+    /// the first of them wins.
     fn route_in<'a>(
         &self,
         scopes: &(impl DoubleEndedIterator<Item = Scope<'a>> + Clone),
@@ -312,8 +321,8 @@ impl Table {
     fn secret_in(&self, scope: Scope<'_>) -> Option<&ObjectName> {
         let first = self.index.first(Slot::Certificate(scope))?;
         match first.item.kind {
-            // The last rank marks the certificate of an alias. An alias is ignored on a host that
-            // has rules of its own, and so is its certificate.
+            // `Rank::LAST` marks the certificate of a host alias. An alias is ignored on a host
+            // that has rules of its own, and so is the alias's certificate.
             _ if first.rank == Rank::LAST && self.has_own_rules(scope) => None,
             Kind::Certificate(index) => first.rules.secrets.get(index),
             _ => None,

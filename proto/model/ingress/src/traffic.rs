@@ -13,10 +13,12 @@ pub const SOCKET: &str = "ingress.sock";
 /// after [`LOAD_PERIOD`].
 pub const LOAD_SOCKET: &str = "ingress.load.sock";
 pub const LOAD_PERIOD: Duration = Duration::from_secs(5);
-/// A directory with an empty file for each listening socket of a proxy, named after its inode.
+/// A directory with an empty file for each listening socket of a proxy, named after the socket's
+/// inode number.
 pub const LISTENERS: &str = "ingress.listeners";
 
-/// The requests that an Ingress or a Gateway's route has passed to one Service since the proxy started.
+/// The counters of the requests that an Ingress or a Gateway's route has passed to one Service
+/// since the proxy started.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
@@ -34,7 +36,8 @@ pub struct Traffic {
     pub requests: [u64; 5],
     /// The sum of the times from each request's arrival until its response headers, in seconds.
     pub seconds: f64,
-    /// The requests in flight, integrated over time. A request counts until its response or its WebSocket has ended.
+    /// The requests in flight, integrated over time. A request counts until its response or its
+    /// WebSocket has ended.
     pub in_flight_seconds: f64,
 }
 
@@ -48,11 +51,11 @@ pub struct Route {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Load {
-    /// The Services that can scale to zero and have had a request since about the last scrape. The
-    /// flag says whether requests are waiting for a pod.
+    /// The Services that can scale to zero and have had a request since about the last scrape. Each
+    /// has a flag that says whether requests are waiting for the Service to get a pod.
     pub in_use: Vec<(ObjectName, bool)>,
     /// The Services whose traffic has risen sharply since the last report.
     pub risen: Vec<ObjectName>,
-    /// The pods that have open requests.
+    /// The IPs of the pods that have open requests.
     pub busy: Vec<IpAddr>,
 }

@@ -1,4 +1,6 @@
-//! The annotations that request a certificate, and the HTTP-01 challenges that the leader publishes for the proxies (ADR 61).
+//! The annotations that request an ACME certificate, and the format of HTTP-01 challenges. The
+//! leader publishes the challenges in ConfigMaps, and the nodes' Ingress proxies serve them
+//! (ADR 61).
 
 use std::collections::BTreeSet;
 
@@ -6,18 +8,18 @@ use serde::{Deserialize, Serialize};
 
 /// Set to `true` on an Ingress or a Gateway to request certificates for it.
 pub const ANNOTATION: &str = "caravel.io/acme";
-/// Changing this annotation's value resets the back-off after a failed order.
+/// Changing this annotation's value resets the back-off after a failed ACME order.
 pub const RETRY: &str = "caravel.io/acme-retry";
 
 /// The namespace of the ConfigMaps with the challenges.
 pub const NAMESPACE: &str = "kube-system";
 /// The label of a ConfigMap with challenges. Its value is the namespace that placed the order.
 pub const CHALLENGES: &str = "acme.caravel.io/challenges";
-/// The key in such a ConfigMap's data, which holds a JSON list of [`Challenge`].
+/// The data key in such a ConfigMap. Its value is a JSON list of [`Challenge`].
 pub const KEY: &str = "json";
 
-/// The path prefix of challenges. CAs fetch it over plain HTTP, even before the host has a
-/// certificate.
+/// The URL path prefix of challenges. A CA fetches a challenge over plain HTTP, even before the
+/// host has a certificate.
 pub const PATH: &str = "/.well-known/acme-challenge/";
 
 /// The reasons of the Events about the certificates of an Ingress or a Gateway.
@@ -43,7 +45,8 @@ pub mod reason {
     ];
 }
 
-/// The listeners on which a challenge may be served.
+/// A set of listeners on which a challenge may be served: those of all Ingresses, or those of one
+/// Gateway.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Frontend {

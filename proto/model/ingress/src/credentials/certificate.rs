@@ -11,7 +11,8 @@ use x509_parser::extensions::GeneralName;
 /// The size limit of each PEM field. A real chain is a few KiB.
 const MAX_PEM: usize = 32 << 10;
 
-/// Why a Secret cannot be used. The PEM parser's errors are left out, because they may quote the Secret.
+/// Why a Secret cannot be used. The PEM parser's errors are left out, because they may quote the
+/// Secret.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     #[error("{0} is missing")]
@@ -36,7 +37,7 @@ pub struct Certificate {
 /// The PEM of the certificate chain and of the key.
 ///
 /// # Errors
-/// Why the Secret cannot be used, for an event. It never quotes the Secret.
+/// A field is missing or too large. The message never quotes the Secret.
 pub fn pem(secret: &Secret) -> Result<[&[u8]; 2], SecretError> {
     let field = |name: &'static str| match secret.data.as_ref().and_then(|data| data.get(name)) {
         Some(pem) if pem.0.len() <= MAX_PEM => Ok(&pem.0[..]),
@@ -46,8 +47,10 @@ pub fn pem(secret: &Secret) -> Result<[&[u8]; 2], SecretError> {
     Ok([field("tls.crt")?, field("tls.key")?])
 }
 
+/// Parses a certificate chain and its private key.
+///
 /// # Errors
-/// As [`pem`].
+/// Either one is invalid, or the key does not match. The message never quotes them.
 pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, SecretError> {
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(chain).collect();
     let chain = chain.unwrap_or_default();
@@ -60,8 +63,8 @@ pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, SecretError> {
     let provider = caravel_tls::provider();
     let key = provider.key_provider.load_private_key(key);
     let key = key.map_err(SecretError::UnsupportedKey)?;
-    // Compare the public keys here instead of in rustls. rustls parses only X.509 version 3, but it
-    // can serve older certificates, because a server need not parse its own.
+    // Compare the public keys here, because rustls's own comparison parses only X.509 version 3.
+    // rustls can still serve an older certificate, since a server need not parse its certificate.
     if key
         .public_key()
         .is_some_and(|own| *own != *leaf.public_key().raw)

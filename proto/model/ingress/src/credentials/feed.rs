@@ -17,14 +17,15 @@ pub const HEARTBEAT: Duration = Duration::from_secs(5);
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Update {
-    /// A Secret's `chain` and `key` as PEM, or empty if it has nothing usable.
+    /// A Secret's `chain` and `key` as PEM. Both are empty if the Secret has no usable certificate.
     Secret {
         name: ObjectName,
         chain: String,
         key: String,
-        /// The htpasswd lines for basic authentication, in place of a certificate. `name` is then a
-        /// special name from `Layout::feed_name`. This is a field rather than a variant of its own,
-        /// because older nodes cannot skip an unknown variant.
+        /// The htpasswd lines for basic authentication, in place of a certificate. `name` then has
+        /// a suffix that says how the Secret stores its users, as in `NAME/auth-file` (see
+        /// `Layout::feed_name`). This is a field rather than a variant of its own, because older
+        /// nodes cannot skip an unknown variant.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         users: Option<String>,
     },
@@ -35,8 +36,8 @@ pub enum Update {
 }
 
 impl Update {
-    /// The update with only the part of the Secret that `name` refers to: its certificate or its
-    /// users.
+    /// Builds the update for one part of the Secret: its users if `name` has a suffix such as
+    /// `/auth-file`, and otherwise its certificate.
     pub fn of(name: ObjectName, secret: &Secret) -> Self {
         let users = Layout::of_feed_name(&name).map(|(layout, _)| htpasswd::read(secret, layout).0);
         let pem = certificate::pem(secret).ok().filter(|_| users.is_none());
@@ -72,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_key_or_the_users_and_the_fields_that_older_nodes_need() {
+    fn an_update_has_either_a_certificate_or_users_and_always_the_fields_chain_and_key() {
         let data = [("tls.crt", "c"), ("tls.key", "k"), ("auth", "u:{SHA}h")];
         let data = Some(
             data.map(|(key, value)| (key.to_owned(), ByteString(value.into())))

@@ -1,12 +1,14 @@
-//! Parses the users of basic authentication from a Secret. Only the usable lines are sent to nodes.
+//! Parses the users of basic authentication from a Secret. Only the *usable* lines, those with a
+//! supported password hash, are sent to nodes.
 
 use caravel_api::ObjectName;
 use k8s_openapi::api::core::v1::Secret;
 
 /// The size limit of the usable lines, the same as for a certificate.
 const MAX_BYTES: usize = 32 << 10;
-/// The highest bcrypt cost, at which an attempt takes about a quarter of a second.
+/// The highest bcrypt cost, at which one login attempt takes about a quarter of a second.
 const MAX_BCRYPT_COST: u32 = 12;
+/// The highest and the default number of rounds of SHA-crypt.
 const MAX_ROUNDS: u32 = 100_000;
 const DEFAULT_ROUNDS: u32 = 5000;
 
@@ -33,9 +35,10 @@ impl Layout {
         }
     }
 
-    /// The name under which a Secret's users are sent to nodes, such as `NAME/auth-file`. They
-    /// share a stream with the TLS certificates. No real Secret can have this name, so referring to
-    /// a Secret's users never sends its TLS key.
+    /// The name under which a Secret's users are sent to nodes, such as `NAME/auth-file`. The users
+    /// travel in the same stream (the *feed*) as the TLS certificates, which are sent under their
+    /// Secret's plain name. No real Secret can have a name with `/`, so an Ingress that refers to a
+    /// Secret's users never causes that Secret's TLS key to be sent.
     pub fn feed_name(self, secret: &ObjectName) -> ObjectName {
         ObjectName::new(
             &secret.namespace,
@@ -56,7 +59,7 @@ impl Layout {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hash<'a> {
     Plain(&'a str),
-    /// Base64 of the digest and the salt, if there is one.
+    /// The Base64 encoding of the SHA-1 digest, followed by the salt if the hash is salted.
     Sha1(&'a str),
     /// A bcrypt hash. `digest` begins with the salt.
     Bcrypt {
@@ -128,8 +131,8 @@ impl<'a> Hash<'a> {
     }
 }
 
-/// The usable lines of a Secret, as `user:hash`, and the first problem. The problem never quotes
-/// the Secret.
+/// Returns the usable lines of a Secret, as `user:hash`, and a message about the first problem. The
+/// message never quotes the Secret.
 pub fn read(secret: &Secret, layout: Layout) -> (String, Option<String>) {
     let mut data = secret.data.iter().flatten();
     let file = match layout {

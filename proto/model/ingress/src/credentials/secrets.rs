@@ -1,5 +1,6 @@
 //! Chooses which of the Secrets that Ingresses refer to are sent to nodes. If there are too many,
-//! the namespaces with the most Secrets lose those of their newest Ingresses.
+//! Secrets are dropped from the namespaces that have the most, starting with their newest
+//! Ingresses.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -10,17 +11,20 @@ use imbl::OrdMap;
 use crate::rules::Rules;
 use crate::tenancy::claims::Rank;
 
-/// The total limit, since every node that serves Ingresses holds them all.
+/// The limit for the whole cluster. Every node that serves Ingresses holds all these Secrets.
 pub const MAX_SECRETS: usize = 8192;
 pub const MAX_SECRETS_OF_NAMESPACE: usize = 512;
 
-/// The creation time and the Secrets of each Ingress that has any. Clones share their memory.
+/// The creation time (as a `Rank`) and the Secrets of each Ingress that refers to Secrets. Clones
+/// share their memory.
 #[derive(Clone, Default)]
 pub struct SecretNames(OrdMap<ObjectName, (Rank, Arc<[ObjectName]>)>);
 
 impl SecretNames {
     /// Adds, replaces or removes an Ingress. Returns whether that changed anything.
     pub fn set(&mut self, ingress: &ObjectName, rules: Option<&Rules>) -> bool {
+        // An Ingress has TLS Secrets, and may have a Secret with the users for basic
+        // authentication.
         let secrets = |rules: &Rules| {
             Arc::from_iter(rules.secrets.iter().chain(rules.options.users()).cloned())
         };
@@ -60,7 +64,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// Namespaces with many Secrets do not displace those of a small namespace.
+    /// A namespace that is added after the total limit is reached still gets its few Secrets.
     #[test]
     fn namespaces_with_many_secrets_displace_none_of_a_newer_one() {
         let mut names = SecretNames::default();

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::networking::v1::{Ingress, IngressSpec};
 
-/// The Secrets, in its own namespace, that hold an Ingress's certificates.
+/// The names of the Secrets that hold an Ingress's certificates. They are in the Ingress's
+/// namespace.
 pub fn secret_names(ingress: &Ingress) -> impl Iterator<Item = &str> {
     let tls = ingress
         .spec
@@ -14,7 +15,8 @@ pub fn secret_names(ingress: &Ingress) -> impl Iterator<Item = &str> {
         .filter(|name| !name.is_empty())
 }
 
-/// The first Secret for each host under `tls`. The empty host stands for an entry without hosts.
+/// Maps each host under `tls` to the Secret of the first entry that lists the host. An entry
+/// without hosts is stored under the empty string.
 pub(crate) fn certificates(spec: &IngressSpec) -> BTreeMap<&str, &str> {
     let mut secrets = BTreeMap::new();
     for tls in spec.tls.iter().flatten() {
@@ -22,8 +24,8 @@ pub(crate) fn certificates(spec: &IngressSpec) -> BTreeMap<&str, &str> {
             continue;
         };
         let hosts = tls.hosts.as_deref().unwrap_or_default();
-        let all = hosts.is_empty().then_some("");
-        for host in hosts.iter().map(String::as_str).chain(all) {
+        let no_host = hosts.is_empty().then_some("");
+        for host in hosts.iter().map(String::as_str).chain(no_host) {
             secrets.entry(host).or_insert(secret);
         }
     }

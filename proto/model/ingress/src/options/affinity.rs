@@ -1,5 +1,5 @@
-//! Cookie affinity and `upstream-hash-by`. Both choose a pod by hashes that every node computes
-//! alike, so no state is stored.
+//! Implements ingress-nginx's cookie affinity and `upstream-hash-by`. Both choose a pod by hashes
+//! that are the same on every node, so no state is stored.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -12,6 +12,7 @@ use crate::options::template::Variables;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Affinity {
+    /// The cookie's name.
     name: Box<str>,
     path: Option<Box<str>>,
     /// The cookie's other attributes, each preceded by `; `.
@@ -24,10 +25,13 @@ pub struct Affinity {
 }
 
 impl Affinity {
+    /// Parses an Ingress's annotations, which `given` holds. Returns `None` unless cookie affinity
+    /// is on.
     pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
         let is_on = given.read("affinity", |kind| {
             one_of(kind, &["cookie"], "is not cookie")
         });
+        // The next two annotations are only validated.
         given.read("affinity-mode", |mode| {
             one_of(
                 mode,
@@ -123,8 +127,8 @@ impl Affinity {
     }
 }
 
-/// Chooses a pod by rendezvous hashing, so that adding or removing a pod moves only that pod's
-/// keys.
+/// Chooses the pod for `key`, a request's value of `upstream-hash-by`. Rendezvous hashing ensures
+/// that adding or removing a pod moves only that pod's keys.
 pub fn pod_for(key: &str, pods: &[SocketAddr]) -> Option<SocketAddr> {
     let key = hash(0, key.as_bytes());
     pods.iter().copied().max_by_key(|pod| pod_key(key, *pod))
@@ -161,7 +165,8 @@ fn pod_key(seed: u64, pod: SocketAddr) -> u64 {
     hash(seed, &ip.octets())
 }
 
-/// FNV-1a with `SplitMix64`'s last step. Clients keep its results in cookies, so it must not change.
+/// FNV-1a, followed by `SplitMix64`'s finalizer. Clients keep the hashes in cookies, so this
+/// function must not change.
 fn hash(seed: u64, bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     let hash = bytes.iter().fold(seed ^ 0xcbf2_9ce4_8422_2325, step);

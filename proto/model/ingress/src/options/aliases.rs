@@ -1,4 +1,5 @@
-//! The aliases of an Ingress: the further hosts from `server-alias` and `from-to-www-redirect`.
+//! The aliases of an Ingress: the additional hosts from the annotations `server-alias` and
+//! `from-to-www-redirect`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +9,8 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 use super::given::{Given, Parsed};
 
 /// The most aliases from each of the two annotations. The limit is needed because the API server
-/// adds an entry for every alias to the annotation that records who had a host first.
+/// records in another annotation when the Ingress first claimed each of its hosts, including every
+/// alias.
 const MAX_ALIASES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,11 +38,11 @@ fn is_name(host: &str) -> bool {
     names::dns_subdomain(host).is_empty() && host.parse::<std::net::IpAddr>().is_err()
 }
 
-/// The Ingress's aliases, except those that are hosts in `rules`. The API server stores an entry
-/// for each alias in this order, so the order must not change.
+/// The Ingress's aliases, except those that are hosts in `rules`. The API server's record of claims
+/// lists the aliases in the order of this map, so that order must not change.
 pub(crate) fn of(ingress: &Ingress, rules: &[IngressRule]) -> BTreeMap<String, Alias> {
     let mut aliases = BTreeMap::new();
-    let Some(mut given) = ingress.metadata.annotations.as_ref().map(Given::new) else {
+    let Some(mut annotations) = ingress.metadata.annotations.as_ref().map(Given::new) else {
         return aliases;
     };
     let hosts = || {
@@ -49,13 +51,14 @@ pub(crate) fn of(ingress: &Ingress, rules: &[IngressRule]) -> BTreeMap<String, A
             .filter_map(|rule| rule.host.as_deref())
             .filter(|host| !host.is_empty())
     };
+    // A canary Ingress has no aliases. `server-alias` applies to the first host.
     let Some(first) = hosts()
         .next()
-        .filter(|_| given.flag("canary") != Some(true))
+        .filter(|_| annotations.flag("canary") != Some(true))
     else {
         return aliases;
     };
-    for name in given.read("server-alias", parse).unwrap_or_default() {
+    for name in annotations.read("server-alias", parse).unwrap_or_default() {
         aliases.insert(
             name,
             Alias {
@@ -64,7 +67,7 @@ pub(crate) fn of(ingress: &Ingress, rules: &[IngressRule]) -> BTreeMap<String, A
             },
         );
     }
-    if given.flag("from-to-www-redirect") == Some(true) {
+    if annotations.flag("from-to-www-redirect") == Some(true) {
         for host in BTreeSet::from_iter(hosts()).into_iter().take(MAX_ALIASES) {
             let name = host
                 .strip_prefix("www.")

@@ -1,5 +1,9 @@
-//! Parses ingress-nginx's annotations for basic and external authentication. If one is rejected
-//! here, the Ingress responds to every request with 403 instead of serving it unprotected.
+//! Parses ingress-nginx's annotations for basic and external authentication. If one of them is
+//! rejected, every request to the Ingress gets 403, so that the backend is never served
+//! unprotected.
+//!
+//! `Given` holds an Ingress's annotations. Its `read` parses one of them, and records a rejection
+//! if the value is invalid. A `Template` is text with nginx variables.
 
 use caravel_api::{ObjectName, names};
 use http::uri::Authority;
@@ -15,8 +19,8 @@ const MAX_REQUEST_HEADERS: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Basic {
-    /// The Secret with the users, under the name by which nodes receive it: see
-    /// [`Layout::feed_name`].
+    /// The Secret with the users and their password hashes. Nodes receive it under its name plus
+    /// its format, such as `NAME/auth-file`: see [`Layout::feed_name`].
     pub users: ObjectName,
     /// The value of `WWW-Authenticate`.
     pub challenge: HeaderValue,
@@ -78,6 +82,7 @@ impl Basic {
     }
 }
 
+/// Parses `NAME` or `NAMESPACE/NAME`. The Secret must be in `own`, the Ingress's namespace.
 fn own_secret(text: &str, own: &str) -> Parsed<ObjectName> {
     let (namespace, name) = text.split_once('/').unwrap_or((own, text));
     if namespace != own {
@@ -187,7 +192,7 @@ fn authority(text: &str) -> Parsed<Authority> {
 
 /// Whether the proxy may connect to an address on behalf of a tenant. Loopback, link-local,
 /// multicast and similar addresses are refused. The proxy runs in the node's network namespace, so
-/// they would reach services of the node that a pod cannot reach.
+/// at those addresses a tenant could reach services of the node that a pod cannot reach.
 pub fn is_routable(ip: std::net::IpAddr) -> bool {
     let ip = ip.to_canonical();
     let is_local = match ip {
@@ -197,8 +202,8 @@ pub fn is_routable(ip: std::net::IpAddr) -> bool {
     !is_local && !ip.is_loopback() && !ip.is_multicast()
 }
 
-/// Parses the sign-in URL. Unless its query already has `parameter`, that parameter is added with
-/// the URL of the original request, to which the client returns after signing in.
+/// Parses the sign-in URL. Unless its query already has `parameter`, that parameter is added. Its
+/// value is the URL of the original request, to which the client returns after signing in.
 fn signin(url: &str, parameter: &str) -> Parsed<Template> {
     let query = url.split_once('?').map(|(_, query)| query);
     let mut pairs = query.into_iter().flat_map(|query| query.split('&'));

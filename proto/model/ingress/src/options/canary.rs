@@ -20,6 +20,8 @@ pub struct Canary {
 }
 
 impl Canary {
+    /// Parses the annotations in `given`, which also collects their errors. Returns `None` if the
+    /// Ingress is not a canary.
     pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
         if given.flag("canary") != Some(true) {
             let names = [
@@ -30,6 +32,7 @@ impl Canary {
                 "canary-weight",
                 "canary-weight-total",
             ];
+            // Report any of these annotations that is set although the Ingress is not a canary.
             given.reject_dependents(&names, "needs canary: \"true\"");
             return None;
         }
@@ -81,8 +84,9 @@ mod tests {
 
     #[test]
     fn the_header_decides_first_then_the_cookie_then_the_weight() {
-        // Columns: the name and the value of a further annotation, the request's header, its
-        // cookie, and how many of 1,000 requests the canary gets.
+        // The canary has a header, a cookie and a weight of 20. Columns: the name (after `canary-`)
+        // and the value of one more annotation, the request's header, the request's cookie, and how
+        // many of 1,000 requests the canary gets.
         for (name, value, header, cookie, expected) in [
             ("weight-total", "", "", "", 200),
             ("weight-total", "1000", "other", "c=other", 20),

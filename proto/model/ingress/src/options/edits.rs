@@ -1,5 +1,5 @@
 //! The header edits that annotations apply to a request and its response. No edit changes how a
-//! message is framed.
+//! message is framed (its length or transfer encoding).
 
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -12,7 +12,7 @@ const MAX_SIZE: usize = 64 << 10;
 const MAX_EDITS: usize = 128;
 /// The length limit of a replacement, which is copied into each cookie of a response.
 const MAX_REPLACEMENT: usize = 1024;
-/// Headers that cannot be edited, because they frame or route a message.
+/// Headers that an annotation cannot name for editing, because they frame or route a message.
 const RESERVED: &[&str] = &[
     "connection",
     "content-length",
@@ -34,7 +34,7 @@ pub(crate) enum Edit<T> {
     Request(HeaderName, T),
     /// Removes a header from the backend's response, before the other edits.
     Hide(HeaderName),
-    /// Replaces the first value by the second in a field of the response.
+    /// Replaces the first text with the second in a [`Field`] of the response.
     Replace(Field, T, T),
     /// Adds a response header. The flag is nginx's `always`: error responses get it too.
     Add(HeaderName, T, bool),
@@ -98,8 +98,8 @@ impl Edits {
         edits.collect::<Result<_, _>>().map(Self)
     }
 
-    /// Appends the edits of an inner block. As in nginx, a block with `add_header` inherits no
-    /// outer `add_header`.
+    /// Appends the edits of an inner block of an nginx snippet. As in nginx, a block with
+    /// `add_header` inherits no outer `add_header`.
     pub(crate) fn nest(&mut self, inner: Self) -> Result<(), Refusal> {
         if inner.0.iter().any(|edit| matches!(edit, Edit::Add(..))) {
             self.0.retain(|edit| !matches!(edit, Edit::Add(..)));
@@ -137,7 +137,8 @@ impl Edits {
             .sum()
     }
 
-    /// Applies the edits to a request's headers. `Host` is only set to a valid authority.
+    /// Applies the edits to a request's headers. An edit of `Host` is skipped unless its value is a
+    /// valid authority without user information.
     pub fn request(&self, headers: &mut HeaderMap) {
         for edit in &self.0 {
             let Edit::Request(name, value) = edit else {
@@ -149,7 +150,8 @@ impl Edits {
             {
                 continue;
             }
-            // CGI and similar interfaces would read a client's `X_User` as `X-User`, so remove it.
+            // Remove variants of the header's name with underscores. CGI and similar interfaces
+            // would read a client's `X_User` as the `X-User` that is set here.
             let is_alike = |other: &&HeaderName| {
                 other.as_str().contains('_')
                     && other
@@ -177,6 +179,7 @@ impl Edits {
                 }
             }
         }
+        // nginx applies `add_header` without `always` only to these statuses.
         let is_success = matches!(
             status.as_u16(),
             200 | 201 | 204 | 206 | 301..=304 | 307 | 308

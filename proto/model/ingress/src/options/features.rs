@@ -1,5 +1,5 @@
-//! The less common features of ingress-nginx. An Ingress that uses none has no [`Features`], so its
-//! requests skip them.
+//! The less common features of ingress-nginx. An Ingress that uses none of them has no
+//! [`Features`], so the proxy skips all their steps for its requests.
 
 use std::sync::Arc;
 
@@ -24,10 +24,12 @@ pub struct Features {
     /// Where `/` is redirected.
     pub app_root: Option<Box<str>>,
     pub redirect: Option<Redirect>,
+    /// Basic authentication.
     pub basic: Option<Basic>,
+    /// External authentication (`auth-url`).
     pub external: Option<External>,
-    /// Whether `satisfy: any` is set. A request then needs to pass only one of the address list,
-    /// basic authentication and external authentication.
+    /// Whether `satisfy: any` is set. A request then needs to pass only one of three checks: the
+    /// list of allowed source addresses, basic authentication, or external authentication.
     pub satisfy_any: bool,
     pub limits: Option<Limits>,
     pub affinity: Option<Affinity>,
@@ -47,6 +49,8 @@ pub struct Features {
 }
 
 impl Features {
+    /// Parses the features from `given`, the Ingress's annotations. `given` records each invalid
+    /// value, and returns `None` for it. The snippets are filled in later.
     pub(super) fn read(given: &mut Given<'_>, namespace: &str) -> Option<Box<Self>> {
         let features = Self {
             use_regex: given.flag("use-regex").unwrap_or_default(),
@@ -90,6 +94,7 @@ impl Features {
 
 fn rewrite(given: &mut Given<'_>) -> Option<Rewrite> {
     let Some(mut rewrite) = given.read("rewrite-target", |text| Rewrite::parse(text, &[])) else {
+        // `x-forwarded-prefix` has no meaning without a rewrite, so report it if it is set.
         given.reject_dependents(&["x-forwarded-prefix"], "needs rewrite-target");
         return None;
     };

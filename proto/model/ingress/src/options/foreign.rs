@@ -1,5 +1,5 @@
-//! Handles the annotations of other Ingress controllers. Those of ingress-nginx and Traefik that
-//! the proxy supports become options, and any other is reported.
+//! Handles the annotations of other Ingress controllers. The supported annotations of ingress-nginx
+//! and Traefik become options of Caravel's proxy. Any other annotation is reported as a problem.
 //!
 //! A *guard* is an annotation that may restrict access. Ignoring an unsupported guard would open
 //! the application to everybody, so the Ingress is *closed* instead: every request gets 403.
@@ -52,7 +52,7 @@ const GUARDS: &[&str] = &[
     "permanent-redirect",
     "temporal-redirect",
 ];
-/// Prefixes of the names of guards that apply to every Ingress of a host.
+/// The name prefixes of the guards that apply to every Ingress with the same host.
 const HOST_GUARDS: &[&str] = &["auth-tls-", "server-snippet"];
 /// Annotations that match `GUARDS` but restrict nothing.
 const HARMLESS: &[&str] = &[
@@ -96,18 +96,20 @@ pub(super) fn apply(
 ) -> Vec<Problem> {
     let (mut problems, mut given) = (Vec::new(), Given::new(annotations));
     if annotations.keys().any(|key| key.starts_with(NGINX)) {
+        // This parses the annotations of larger features, such as authentication. `given.outcomes`
+        // records whether each annotation that it read was valid.
         options.features = Features::read(&mut given, namespace);
     }
     for (key, value) in annotations.iter().filter(|(key, _)| is_foreign(key)) {
         if let Some(is_tls_only) = traefik_ports(key, value) {
-            // The keys of ingress-nginx sort before Traefik's, so `ssl-redirect: "false"` has
-            // already been applied.
+            // `ssl-redirect: "false"` prevents this redirect. That annotation has already been
+            // applied, because the keys of ingress-nginx sort before Traefik's.
             options.force_ssl_redirect |= is_tls_only && options.ssl_redirect;
             continue;
         }
         let name = key.strip_prefix(NGINX);
-        let read = name.and_then(|name| given.outcomes.get(name).copied());
-        let result = read.or_else(|| set(options, name?, value.trim(), annotations));
+        let feature_outcome = name.and_then(|name| given.outcomes.get(name).copied());
+        let result = feature_outcome.or_else(|| set(options, name?, value.trim(), annotations));
         let why = match result {
             Some(Ok(())) => continue,
             Some(Err(why)) => format!("{:?} {why}", abbreviated(value)),
@@ -124,8 +126,9 @@ pub(super) fn apply(
         };
         let is_misspelt = name.is_some_and(|name| MISSPELT.contains(&name));
         let name = key.rsplit('/').next().unwrap_or_default();
-        let is_off =
-            matches!(value.trim(), "" | "false" | "off") && name != ALLOWLIST && read.is_none();
+        let is_off = matches!(value.trim(), "" | "false" | "off")
+            && name != ALLOWLIST
+            && feature_outcome.is_none();
         // Traefik's entry points `web` and `websecure` are the public ones, so selecting them
         // restricts nothing.
         let is_public = name.ends_with("entrypoints")
@@ -174,6 +177,8 @@ fn traefik_ports(key: &str, value: &str) -> Option<bool> {
     }
 }
 
+/// Parses a snippet of nginx configuration into `options`. Returns a problem if one of its
+/// directives is ignored, and an error if the whole snippet is not supported.
 fn add_snippet(options: &mut Options, key: &str, text: &str) -> Result<Option<Problem>, String> {
     let is_for_host = key.ends_with("server-snippet");
     let mut snippet = Snippet::parse(text, is_for_host)?;
@@ -214,6 +219,7 @@ fn set(
 ) -> Option<Result<(), &'static str>> {
     let flag = || boolean(value).ok_or("is not true or false");
     Some(match name {
+        // The API server sets this annotation on an Ingress that exceeds the budget.
         "configuration-snippet" | "server-snippet" | "server-alias" | "from-to-www-redirect"
             if all.contains_key(served::EXTRAS_DISABLED) =>
         {
@@ -254,6 +260,7 @@ fn set(
                 .ok_or("is not a host")
         }
         "enable-cors" => flag().map(|is_on| options.cors = is_on.then(|| cors(all).into())),
+        // `cors` reads these.
         "cors-allow-origin"
         | "cors-allow-methods"
         | "cors-allow-headers"
@@ -296,6 +303,7 @@ fn cors(all: &BTreeMap<String, String>) -> Cors {
         )
     };
     let mut allow_origins = list("allow-origin", "*");
+    // A wildcard is valid only as the whole origin, or as the first label of the host.
     allow_origins
         .retain(|origin| origin == "*" || !origin.replacen("://*.", "://", 1).contains('*'));
     let headers = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
@@ -304,6 +312,7 @@ fn cors(all: &BTreeMap<String, String>) -> Cors {
         allow_credentials: text("allow-credentials").and_then(boolean) != Some(false)
             && !allow_origins.iter().any(|origin| origin == "*"),
         allow_origins,
+        // A wildcard matches exactly one DNS label.
         one_label: true,
         allow_methods: list("allow-methods", "GET,PUT,POST,DELETE,PATCH,OPTIONS"),
         allow_headers: list("allow-headers", headers),
@@ -443,8 +452,8 @@ mod tests {
             ("auth-url", "http://sso.b.svc:4180/auth"),
             ("auth-method", "GET"),
         ];
-        // Columns: the base annotations, the name and the value of a further one, and a part of the
-        // problem's message. If that is empty, the Ingress stays open.
+        // Columns: the base annotations, the name and the value of one more annotation, and a part
+        // of the problem's message. An empty message means that the Ingress stays open.
         #[rustfmt::skip] // a table
         let cases = [
             (basic, "auth-secret", "a/users", ""),

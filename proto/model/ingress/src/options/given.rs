@@ -8,7 +8,7 @@ pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 /// message.
 pub(super) type Parsed<T> = Result<T, &'static str>;
 
-/// The annotations that an Ingress was given.
+/// The annotations of one Ingress.
 pub(super) struct Given<'a> {
     all: &'a BTreeMap<String, String>,
     /// The result for each annotation that was read, by its name without the prefix.
@@ -54,8 +54,8 @@ impl<'a> Given<'a> {
         self.outcomes.insert(name, Err(why));
     }
 
-    /// Rejects the annotations in `names` that are set. Call it when an annotation that they depend
-    /// on is missing. One that is set to `off` or false is still accepted.
+    /// Rejects each annotation in `names` that is set, unless its value is `off` or false. Call
+    /// this when these annotations depend on another one that is missing.
     pub fn reject_dependents(&mut self, names: &[&'static str], why: &'static str) {
         for name in names {
             self.read(name, |value| {
@@ -75,6 +75,7 @@ pub(super) fn boolean(value: &str) -> Option<bool> {
     }
 }
 
+/// Parses a comma-separated list of IP addresses and CIDRs.
 pub(super) fn ranges(value: &str) -> Parsed<Vec<ipnet::IpNet>> {
     const MAX_RANGES: usize = 4096;
     let range = |text: &str| {

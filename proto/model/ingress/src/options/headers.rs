@@ -1,4 +1,9 @@
-//! The annotations that change headers: `proxy-redirect-*`, `proxy-cookie-*`, and an `upstream-vhost` with variables.
+//! Turns the ingress-nginx annotations that change headers into header edits: `proxy-redirect-*`,
+//! `proxy-cookie-*`, and an `upstream-vhost` with variables.
+//!
+//! `Given` holds an Ingress's annotations. `given.read(name, parse)` returns `None` if the
+//! annotation is absent, empty or invalid. An error is a phrase that follows the annotation's value
+//! in a message.
 
 use super::given::{Given, Parsed};
 use crate::options::edits::{Edit, Field};
@@ -34,6 +39,7 @@ pub(super) fn read(given: &mut Given<'_>) -> Vec<Edit<Template>> {
     edits
 }
 
+/// Parses a value of the form `OLD NEW`, or `off`.
 fn pair(field: Field, text: &str) -> Parsed<Option<Edit<Template>>> {
     if text == "off" {
         return Ok(None);
@@ -44,6 +50,7 @@ fn pair(field: Field, text: &str) -> Parsed<Option<Edit<Template>>> {
     replacing(field, from, to)
 }
 
+/// Returns the edit that replaces `from` with `to` in one field of a response header.
 fn replacing(field: Field, from: &str, to: &str) -> Parsed<Option<Edit<Template>>> {
     let [from, to] = [from, to].map(|text| text.trim().trim_matches(['"', '\'']));
     if from.contains(char::is_control) || to.contains(char::is_control) {

@@ -14,10 +14,12 @@ pub struct Limits {
     pub connections: u32,
     /// The size of a burst, as a multiple of `per_second` or `per_minute`.
     pub burst_multiplier: u32,
+    /// The client addresses to which no limit applies.
     pub exempt: Vec<IpNet>,
 }
 
 impl Limits {
+    /// Reads the limits from `given`, the annotations of an Ingress. Returns `None` if none is set.
     pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
         let whitelist = given.read("limit-whitelist", ranges);
         let limits = Self {

@@ -13,11 +13,12 @@ use caravel_gateway::pattern::{
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PathPattern {
     pub text: Box<str>,
-    /// Whether the rule's `pathType` is `Exact`. A canary applies to this rule only if it agrees.
+    /// Whether the rule's `pathType` is `Exact`. A canary Ingress applies to this rule only if its
+    /// own rule has the same value.
     pub is_exact: bool,
     matcher: Matcher,
-    /// The normalized `text` and the normalized [`PathPattern::segments`]. It is `None` if
-    /// normalizing does not change the text.
+    /// `text` and [`PathPattern::segments`], both with canonical percent-encoding. It is `None` if
+    /// `text` is already canonical.
     normal: Option<Box<[String; 2]>>,
 }
 
@@ -33,7 +34,8 @@ enum Matcher {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     TooCostly,
-    /// The text has a line break, for which backends disagree on the meaning of `.` and `$`.
+    /// The request's path, or another matched value, has a line break. Backends disagree on how `.`
+    /// and `$` treat one.
     LineBreak,
     Closed,
 }
@@ -54,6 +56,7 @@ impl PathPattern {
         let matcher = if is_literal(text) {
             Matcher::Literal
         } else {
+            // The expression is matched against decoded paths, so decode its percent escapes.
             let for_decoded = respelled(text, |piece| decoded(piece).into());
             Matcher::Regex(
                 Search::new(&format!("(?i)^{for_decoded}"))
@@ -77,7 +80,8 @@ impl PathPattern {
         }
     }
 
-    /// Matches a decoded path, and returns the capture groups, starting with `$0`.
+    /// Matches a decoded path, and returns the capture groups, starting with `$0`. `work` is the
+    /// request's remaining budget for regular expressions.
     pub fn captures<'a>(
         &self,
         path: &'a [u8],

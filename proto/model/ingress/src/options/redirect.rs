@@ -1,5 +1,5 @@
-//! Parses ingress-nginx's annotations `permanent-redirect` and `temporal-redirect`. A redirect also
-//! keeps requests from the backend, so the proxy treats it as an access restriction.
+//! Parses ingress-nginx's annotations `permanent-redirect` and `temporal-redirect`. A redirected
+//! request never reaches the backend, so the proxy treats a redirect as an access restriction.
 
 use http::StatusCode;
 
@@ -13,11 +13,14 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// If both are set, the temporal redirect wins.
+    /// Reads the redirect from `given`, the Ingress's annotations. If both redirects are set, the
+    /// temporal redirect wins.
     pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
-        let mut read = |name, code, default| {
-            let status = given.read(code, status).unwrap_or(default);
-            given.read(name, url).map(|url| Self { status, url })
+        let mut read = |url_annotation, code_annotation, default| {
+            let status = given.read(code_annotation, parse_status).unwrap_or(default);
+            given
+                .read(url_annotation, parse_url)
+                .map(|url| Self { status, url })
         };
         let temporal = read(
             "temporal-redirect",
@@ -33,14 +36,14 @@ impl Redirect {
     }
 }
 
-fn status(text: &str) -> Parsed<StatusCode> {
+fn parse_status(text: &str) -> Parsed<StatusCode> {
     let status = text.parse::<StatusCode>().ok();
     status
         .filter(|status| (300..=308).contains(&status.as_u16()))
         .ok_or("is not a status from 300 to 308")
 }
 
-fn url(text: &str) -> Parsed<Template> {
+fn parse_url(text: &str) -> Parsed<Template> {
     let starts = ["http://", "https://", "$scheme://", "/"];
     if !starts.iter().any(|start| text.starts_with(start)) {
         return Err("is not a URL or a path");

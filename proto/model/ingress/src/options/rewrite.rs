@@ -15,6 +15,7 @@ const QUERY: &AsciiSet = &PATH.add(b'&').add(b'+').add(b';');
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rewrite {
+    /// The whole template, as it was written.
     pub(crate) text: Box<str>,
     path: Template,
     query: Option<Template>,
@@ -41,6 +42,7 @@ fn escaped(groups: &[&[u8]], set: &'static AsciiSet) -> Vec<String> {
 }
 
 impl Rewrite {
+    /// Parses a template. `variables` are the names of the variables that an nginx snippet defines.
     pub(crate) fn parse(text: &str, variables: &[String]) -> Result<Self, &'static str> {
         if text.contains([' ', '"', '<', '>']) || text.contains(char::is_control) {
             return Err("is not a path or a URL");
@@ -65,7 +67,8 @@ impl Rewrite {
     }
 
     /// Builds the new target, or returns `None` if it is too long. As in nginx, the request's query
-    /// is appended to that of the template, unless the template ends in `?`.
+    /// is appended to the template's query, unless the template ends in `?`. `groups` are the
+    /// capture groups, and `variables` are the values of the snippet's variables.
     pub(crate) fn apply(
         &self,
         request: &Variables<'_>,
@@ -73,6 +76,7 @@ impl Rewrite {
         query: &str,
         variables: &[String],
     ) -> Option<Rewritten> {
+        // A template expects the values of `$0` to `$9` (`GROUPS` values), and then the variables.
         let values = |set: &'static AsciiSet| {
             let mut values = escaped(groups, set);
             if !variables.is_empty() {

@@ -1,5 +1,5 @@
-//! The settings for all proxies, which an administrator puts in annotations of the built-in
-//! IngressClass.
+//! The settings for all built-in Ingress proxies, which an administrator puts in annotations of the
+//! built-in IngressClass.
 
 use std::net::IpAddr;
 
@@ -12,7 +12,8 @@ const TRUSTED_PROXIES: &str = "ingress.caravel.io/trusted-proxies";
 const PROXY_PROTOCOL: &str = "ingress.caravel.io/proxy-protocol";
 const EXTERNAL_NAMES: &str = "ingress.caravel.io/allow-external-name";
 const ADDRESS: &str = "ingress.caravel.io/address";
-/// The known annotations. The leader writes the last three.
+/// The known annotations. The last three are written by the leader's controllers, not by an
+/// administrator.
 const KNOWN: [&str; 8] = [
     TRUSTED_PROXIES,
     PROXY_PROTOCOL,
@@ -32,8 +33,8 @@ pub struct Settings {
     /// The peers whose connections start with a PROXY protocol header.
     pub proxy_protocol: Ranges,
     pub allows_external_names: bool,
-    /// The addresses of a load balancer for the Ingresses, if they are to have one. An empty list
-    /// stands for `auto`, which takes any address from the load balancer pool.
+    /// The addresses of a load balancer for the Ingresses, or `None` for no load balancer. An empty
+    /// list stands for `auto`, which takes any address from the load balancer pool.
     pub address: Option<Vec<IpAddr>>,
 }
 
@@ -88,6 +89,7 @@ impl Settings {
             allows_external_names: reader.read(EXTERNAL_NAMES, boolean),
             address: reader.read(ADDRESS, address),
         };
+        // This annotation is used elsewhere. It is read here only to report a malformed value.
         reader.read(crate::class::SERVE_TRAEFIK, boolean);
         let keys = class.metadata.annotations.iter().flat_map(|all| all.keys());
         let own = keys.filter(|key| key.starts_with("ingress.caravel.io/"));
@@ -98,7 +100,7 @@ impl Settings {
     }
 }
 
-/// Reads the annotations of a class, and collects a message for each that it ignores.
+/// Reads the annotations of a class, and collects a message for each annotation that is ignored.
 struct Reader<'a>(&'a IngressClass, Vec<String>);
 
 impl Reader<'_> {

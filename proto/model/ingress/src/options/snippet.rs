@@ -3,7 +3,7 @@
 //! headers, and `return`, `rewrite`, `deny`, `if` and `location`.
 //!
 //! A snippet cannot reach a file, a socket or another namespace. An unknown directive is an error,
-//! since it may restrict access.
+//! since it may be meant to restrict access, and ignoring it would be unsafe.
 
 mod compile;
 mod headers;
@@ -23,10 +23,12 @@ use crate::options::template::Template;
 pub(crate) use run::{Flow, Run, Values};
 pub(crate) use tuning::size;
 
+/// The most bytes in a snippet.
 pub(crate) const MAX_TEXT: usize = 16 << 10;
+/// The most regular expressions in a snippet.
 pub(crate) const MAX_EXPRESSIONS: usize = 32;
-/// The built-in variables that describe the matched rule and the request. The variables that `set`
-/// defines are numbered after these.
+/// The built-in variables that describe the matched Ingress rule and the request. The variables
+/// that `set` defines are numbered after these.
 pub(crate) const RULE_VARIABLES: [&str; 7] = [
     "namespace",
     "ingress_name",
@@ -37,7 +39,8 @@ pub(crate) const RULE_VARIABLES: [&str; 7] = [
     "server_name",
 ];
 
-/// The error is a phrase that follows the annotation's value in a message.
+/// The result of parsing. The error is a phrase, which the message to the user puts after the
+/// annotation's value.
 type Parsed<T> = Result<T, &'static str>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -49,15 +52,16 @@ pub(crate) struct Snippet {
     pub uses_request_id: bool,
     pub timeout: Option<Duration>,
     pub max_body: Option<u64>,
-    /// The first directive that is ignored because it is unsupported but restricts nothing.
+    /// The first directive that was ignored. A directive is ignored if it is unsupported but known
+    /// not to restrict access.
     pub ignored: Option<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Block {
     steps: Vec<Step>,
-    /// The `allow` (true) and `deny` (false) directives, with `None` for `all`. The first match
-    /// decides.
+    /// The `allow` (true) and `deny` (false) directives, each with its address range, or `None` for
+    /// `all`. The first match decides.
     access: Vec<(bool, Option<IpNet>)>,
     headers: Vec<Edit<Template>>,
     locations: Vec<(Location, Block)>,
@@ -66,15 +70,16 @@ struct Block {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// `return`, with the URL of a redirect or else the body.
+    /// `return`. The template is the URL for a redirect, and otherwise the response body.
     Return(StatusCode, Template),
+    /// `rewrite`, with its regular expression and its replacement.
     Rewrite(Box<(Search, Rewrite)>, Flag),
     /// `set`, with the index of the variable.
     Set(usize, Template),
     If(Box<(Condition, Block)>),
 }
 
-/// The flag of a `rewrite` directive. `Continue` means that it has none.
+/// The flag of a `rewrite` directive. `Continue` means that the directive has no flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Flag {
     Continue,

@@ -9,11 +9,12 @@ use http::{HeaderName, header};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 const MAX_TEXT: usize = 4096;
-/// `$0` to `$9`.
+/// The number of capture groups of a regular expression that a template can use: `$0` to `$9`.
 pub(crate) const GROUPS: usize = 10;
 const MAX_VARIABLES: usize = 16;
 /// The size limit of an expansion, the same as that of a request's head.
 const MAX_EXPANDED: usize = 64 << 10;
+/// The characters that are percent-encoded in a URL component.
 const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
     .remove(b'.')
@@ -33,6 +34,7 @@ enum Part {
     Port,
     Scheme,
     Method,
+    /// The request's path and query.
     Target,
     EscapedTarget,
     Path,
@@ -57,8 +59,8 @@ pub struct Variables<'a> {
 }
 
 impl Template {
-    /// # Errors
-    /// What is wrong with the text, as a phrase that follows it in a message.
+    /// The error is a phrase such as "has a control character", which completes a message about the
+    /// text.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         if text.contains(char::is_control) {
             return Err("has a control character");
@@ -66,8 +68,9 @@ impl Template {
         Self::with_variables(text, &[""; 0])
     }
 
-    /// Parses a text that may span several lines, and may use the additional `variables`. To expand
-    /// it, pass their values in `captures`, after the [`GROUPS`] capture groups.
+    /// Parses a text that may span several lines, and may use the additional `variables`. When the
+    /// template is expanded, the values of those variables must be in `captures`, after the
+    /// [`GROUPS`] capture groups.
     pub(crate) fn with_variables(
         text: &str,
         variables: &[impl AsRef<str>],

@@ -2,8 +2,9 @@
 //! because they are invalid or exceed the namespace's memory budget.
 //!
 //! If a protected `/admin` were simply dropped, an unprotected `/` would serve its requests. With
-//! this summary they get 403 instead. The summary is not charged to the budget, so its size is
-//! fixed. When entries have to be merged, the result refuses more requests, never fewer.
+//! this summary they get 403 instead. The summary is not charged to the budget, so it has a fixed
+//! maximum size. It has one *entry* for each left-out rule. When entries have to be merged, the
+//! merged entry refuses more requests, never fewer.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::literal_start;
@@ -13,15 +14,17 @@ use crate::options::path_pattern::looks_like_regex;
 
 /// The most entries of one Ingress. Beyond that, they are merged into one.
 const MAX_ENTRIES: usize = 8;
+/// The most bytes of a path prefix that an entry keeps.
 const MAX_START: usize = 128;
 /// The host of an entry that was merged from entries for different hosts.
 pub(crate) const SEVERAL_HOSTS: &str = "*";
 
+/// One entry, which describes the requests to refuse.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LeftOut {
-    /// The suffix of the hosts that it covers.
+    /// The suffix of the hosts that the entry covers.
     pub host_end: Vec<u8>,
-    /// The prefix of the decoded paths that it covers, ignoring case.
+    /// The prefix of the decoded paths that the entry covers, ignoring case.
     pub start: Vec<u8>,
     /// The length of the left-out rule's path. A served rule with a longer path is not affected,
     /// because it would have taken precedence anyway.
@@ -36,6 +39,7 @@ impl<'a> Entries<'a> {
     pub fn add_path(&mut self, host: &'a str, path: &HTTPIngressPath) {
         let text = path.path.as_deref().unwrap_or("/");
         let start = if looks_like_regex(text) {
+            // Use the literal text with which the regular expression starts.
             literal_start(text)
         } else {
             text.trim_end_matches('/')

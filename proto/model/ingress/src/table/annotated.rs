@@ -1,9 +1,14 @@
-//! Applies ingress-nginx's annotations to a request that has matched a rule. They can yield a
-//! response from the proxy itself, a new path, and header edits.
+//! Applies ingress-nginx's annotations to a request that has matched a `Route`, which is one rule
+//! of an Ingress. The annotations can yield a response from the proxy itself, a new path, and
+//! header edits.
 //!
-//! They run in nginx's order: the host's `server-snippet`s, the rule's `configuration-snippet`,
-//! `app-root` and redirects, and then `rewrite-target`. A *snippet* is nginx configuration in an
-//! annotation, and a *guard* is an annotation that restricts access.
+//! The annotations run in nginx's order: the host's `server-snippet`s, the rule's
+//! `configuration-snippet`, `app-root` and redirects, and then `rewrite-target`.
+//!
+//! A *snippet* is nginx configuration in an annotation, and a *guard* is an annotation that
+//! restricts access. A *target* is a request's path and query. `Variables` is the request, from
+//! which nginx's variables get their values. A backend with the index `NO_SERVICE` has no Service,
+//! so the proxy itself responds to all its requests.
 
 use std::hash::{BuildHasher as _, RandomState};
 
@@ -21,18 +26,20 @@ use crate::rules::{Backend, Kind, NO_SERVICE, Port};
 
 /// The limit on internal redirects, as in nginx.
 const MAX_REROUTES: usize = 10;
-/// The part of a request's CPU allowance (`Work`) that is charged for routing a rewritten path.
-/// Each lookup in the table starts with a fresh allowance of its own, so this high charge limits a
-/// request to a few lookups.
+/// The part of a request's CPU allowance (`Work`) that is charged for routing a rewritten path. The
+/// work inside a routing lookup does not count against that allowance, so this charge is high
+/// enough to limit a request to a few lookups.
 const LOOKUP_COST: usize = 80_000;
 const MAX_REQUEST_ID: usize = 256;
 static REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// The result of running the snippets.
 struct Outcome<'a> {
+    /// How the snippets ended, for example with a response.
     flow: Flow,
-    /// The rule for `target`.
+    /// The rule that serves the request after any rewrite.
     route: Route<'a>,
+    /// The rewritten target, if a snippet has rewritten it.
     target: Option<String>,
     edits: Edits,
     content_type: Option<HeaderValue>,
@@ -52,9 +59,8 @@ impl<'a> Route<'a> {
 
     /// The proxy's own response, if any. The request must then not reach a backend.
     ///
-    /// # Errors
-    /// Matching takes too long, an expanded text is too large, or a snippet rewrites the path to
-    /// that of a rule with different guards.
+    /// Matching takes too long, an expanded text is too large, or a snippet rewrites the request to
+    /// a path whose rule has different guards.
     pub fn answer(&self, request: &Variables<'_>) -> Result<Option<Response<String>>, Refusal> {
         if self.has_snippets() {
             let mut work = Work::default();
@@ -84,6 +90,7 @@ impl<'a> Route<'a> {
         request: &Variables<'_>,
     ) -> Result<Option<(StatusCode, String)>, Refusal> {
         let scheme = request.scheme();
+        // The matched item is an alias host, which redirects to the main host `alias.of`.
         if let Kind::Alias(alias) = &self.item.kind {
             let port = request
                 .port()
@@ -140,7 +147,7 @@ impl<'a> Route<'a> {
         Ok(further.or(target.map(|target| Rewritten::Target(target, None))))
     }
 
-    /// The rule's backend, or that of the path to which a snippet rewrites the request.
+    /// The rule's backend. If a snippet rewrites the request, this is the backend of the new path.
     pub fn destination(&self, request: &Variables<'_>) -> &'a Backend {
         let outcome = self
             .has_snippets()
@@ -173,12 +180,14 @@ impl<'a> Route<'a> {
     /// The backend from the annotation `default-backend`, which is used when the rule's Service has
     /// no endpoints.
     pub fn fallback(&self) -> Option<&'a Backend> {
+        // That backend is stored last, and is recognized by `Port::First`.
         self.rules
             .backends
             .last()
             .filter(|backend| backend.port == Port::First)
     }
 
+    /// The capture groups of the rule's regular expression in `path`. A literal rule has none.
     fn groups<'p>(&self, path: &'p [u8]) -> Result<Vec<&'p [u8]>, Refusal> {
         match &self.item.kind {
             Kind::Pattern(pattern, _) => Ok(pattern
@@ -199,6 +208,7 @@ impl<'a> Route<'a> {
             &self.item.kind,
         ) {
             (Some(rewrite), Kind::Pattern(pattern, _)) if rewrite.text != pattern.text => rewrite,
+            // `Unmatched` catches the requests that no other rule of the host matches.
             (Some(rewrite), Kind::Unmatched { .. }) => rewrite,
             _ => return Ok(None),
         };
@@ -221,6 +231,7 @@ impl<'a> Route<'a> {
             .filter(|_| !matches!(self.item.kind, Kind::Alias(_)))
     }
 
+    /// Runs the snippets and the header annotations for `target`.
     fn run(
         &self,
         request: &Variables<'_>,
@@ -263,6 +274,9 @@ impl<'a> Route<'a> {
         })
     }
 
+    /// Runs the host's snippets, and then the rule's snippet. After each rewrite, the new path is
+    /// routed again, and the snippet of its rule runs. Returns how the snippets ended, and the last
+    /// rule.
     fn run_snippets(
         &self,
         host_snippets: &[&Snippet],
@@ -291,6 +305,8 @@ impl<'a> Route<'a> {
             if run.target == before || matches!(flow, Flow::Break | Flow::Respond(..)) {
                 return Ok((flow, route));
             }
+            // The path was rewritten. Drop the header edits of the previous rule, and run the
+            // `location` blocks of the host's snippets for the new path.
             run.edits.clone_from(&inherited);
             for snippet in host_snippets {
                 if let Some(response @ Flow::Respond(..)) = run.locations(snippet, "")? {
@@ -305,7 +321,7 @@ impl<'a> Route<'a> {
     }
 
     /// Routes a rewritten path. The caller enforces only the original rule's guards, limits and
-    /// protocol, so a new rule with different ones is refused.
+    /// protocol, so the new rule is refused if it differs in those settings.
     fn reroute(&self, host: &str, run: &mut Run<'_>) -> Result<Self, Refusal> {
         let is_compatible = |other: &Self| {
             let options = &other.backend.options;
@@ -322,6 +338,8 @@ impl<'a> Route<'a> {
                 && (!options.is_guarded() || options.has_guards_of(&self.backend.options))
         };
         let path = normal(run.url().0).into_owned();
+        // The rules for the other ways in which a backend might interpret the path must be
+        // compatible too.
         let others = other_readings(&path);
         run.spend(LOOKUP_COST * (1 + others.len()))?;
         let are_compatible = others
@@ -336,8 +354,10 @@ impl<'a> Route<'a> {
             .ok_or(Refusal::Closed)
     }
 
-    /// The values of the built-in variables of snippets, such as `$namespace`.
+    /// The values of the built-in variables of snippets, such as `$namespace`, in the order of
+    /// `RULE_VARIABLES`. `id` is the request ID, which two of the variables hold.
     fn values(&self, host: &str, id: String) -> Values {
+        // `named` is the host, as an Ingress names it, that the request was matched to.
         let is_exact = !self.named.is_empty() && !self.named.starts_with('*');
         let server_name = if is_exact { self.named } else { host };
         let Backend {
@@ -364,7 +384,7 @@ impl<'a> Route<'a> {
 }
 
 /// The request's target, followed by the other ways in which a backend might interpret its path.
-/// Snippets run for each, so that an odd spelling cannot bypass them.
+/// Snippets run for each interpretation, so that an odd spelling of the path cannot bypass them.
 fn readings(request: &Variables<'_>) -> Vec<String> {
     let sent = request.head.uri.path();
     let query = request.target().get(sent.len()..).unwrap_or_default();

@@ -1,7 +1,8 @@
 //! Tests routing with the annotations of ingress-nginx: regular expressions, rewrites and canaries.
 //!
 //! A *guard* is an annotation that restricts access, and a rule without one is *open*. URLs are
-//! written without a scheme, so `a/x` is the path `/x` on the host `a`.
+//! written without a scheme, so `a/x` is the path `/x` on the host `a`. A request's *target* is its
+//! path and query.
 
 use super::*;
 use crate::options::rewrite::Rewritten;
@@ -12,6 +13,7 @@ use serde_json::{Map, json};
 /// Builds an Ingress. `name` is `NAMESPACE/NUMBER`, and a lower number makes it older. Each
 /// annotation is `NAME=VALUE`, and each rule is a URL and a Service.
 pub(super) fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) -> Ingress {
+    // The number is both the Ingress's name and the day of the month on which it was created.
     let (namespace, day) = name.split_once('/').unwrap();
     let rules = rules.iter().map(|(url, service)| {
         let (host, path) = url.split_at(url.find('/').unwrap());
@@ -27,7 +29,8 @@ pub(super) fn ingress(name: &str, annotations: &[&str], rules: &[(&str, &str)]) 
 }
 
 /// Checks pairs of a URL and its result: the Service, `404`, or the reason for a refusal, such as
-/// `Closed` for a 403.
+/// `Closed` for a 403, `LineBreak` for a path with a line break, or `TooCostly` for a match that
+/// takes too much work.
 pub(super) fn check(table: &Table, cases: &[(&str, &str)]) {
     for (url, expected) in cases {
         let (host, path) = url.split_at(url.find('/').unwrap());
@@ -41,6 +44,7 @@ pub(super) fn check(table: &Table, cases: &[(&str, &str)]) {
     }
 }
 
+/// Returns the problems that are reported for an Ingress, one `REASON: MESSAGE` on each line.
 pub(super) fn problems(table: &Table, name: &str) -> String {
     let (namespace, name) = name.split_once('/').unwrap();
     let all = table.problems(&ObjectName::new(namespace, name));
@@ -101,6 +105,7 @@ fn expressions_that_differ_by_a_last_slash_conflict_only_if_one_gets_no_requests
 
 #[test]
 fn a_guarded_prefix_is_also_read_as_an_expression() {
+    // Neither Ingress enables regular expressions. The open path `/x/*` is only compared literally.
     let mut guarded = ingress("n/1", &[GUARD], &[("a/v[0-9]", "private")]);
     let rules = guarded.spec.as_mut().unwrap().rules.as_mut().unwrap();
     rules[0].http.as_mut().unwrap().paths[0].path_type = "Prefix".into();
@@ -145,7 +150,8 @@ fn an_invalid_or_costly_expression_does_not_expose_a_guarded_path() {
     }
 }
 
-/// Between namespaces an expression counts only as its literal prefix.
+/// A greedy expression cannot capture another namespace's paths. When it competes with them, an
+/// expression counts only as its literal prefix.
 #[test]
 fn an_expression_takes_only_its_literal_segments_from_other_namespaces() {
     for host in ["", "a"] {
@@ -241,7 +247,7 @@ fn a_redirected_request_reaches_no_backend() {
 }
 
 #[test]
-fn a_canary_needs_a_main_ingress_in_its_namespace_with_its_guards() {
+fn a_canary_needs_a_main_ingress_in_the_same_namespace_and_no_different_guard() {
     const CANARY: &str = "canary=true";
     for host in ["", "a"] {
         let urls = ["/p", "/r/.*", "/alone"].map(|path| format!("{host}{path}"));
@@ -272,6 +278,7 @@ fn a_canary_needs_a_main_ingress_in_its_namespace_with_its_guards() {
                 );
             }
             let problems = problems(&table, name);
+            // The host `a` belongs to the namespace `n`, so `m` gets a different problem.
             if name == "m/3" && host == "a" {
                 assert!(problems.starts_with("HostConflict"), "{problems}");
                 continue;

@@ -1,5 +1,9 @@
-//! Finds the canary for a rule. A rule of a canary Ingress routes nothing by itself. It offers a
-//! second backend to the rule with the same host and path in a *main* Ingress of its namespace.
+//! The part of the routing `Table` that finds a rule's canary. A rule of a canary Ingress routes
+//! nothing by itself. It offers a second backend to the rule with the same host and path in another
+//! Ingress of its namespace, the *main* Ingress.
+//!
+//! In the table's index, rules with the same host and path share a `Slot`, in which the oldest is
+//! first.
 
 use super::Table;
 use super::index::{Scope, Slot};
@@ -8,9 +12,9 @@ use crate::problem::Problem;
 use crate::rules::{Backend, Item, Rules};
 
 impl Table {
-    /// The backend of a rule's oldest canary. Its requests get the options of the main Ingress. So
-    /// a canary with different *guards* (access restrictions) is not used, because they would not
-    /// be enforced.
+    /// Returns the backend of the route's oldest canary. Requests to a canary are handled with the
+    /// options of the main Ingress. A canary with *guards* (access restrictions) that differ from
+    /// the main Ingress's is therefore not used, because its guards would not be enforced.
     pub fn canary(&self, route: &Route<'_>) -> Option<&Backend> {
         if self.with_canaries == 0 {
             return None;
@@ -25,17 +29,20 @@ impl Table {
         (!options.is_guarded() || options.has_guards_of(&route.backend.options)).then_some(canary)
     }
 
-    /// Explains why `item`, a rule of the canary Ingress `rules`, gets no requests, if that is so.
+    /// If a canary rule gets no requests, returns the reason. `item` is the rule, and `rules` is
+    /// its compiled Ingress.
     pub(super) fn canary_problem(&self, rules: &Rules, item: &Item) -> Option<Problem> {
         let (namespace, rule) = (&rules.name.namespace, item.kind.rule()?);
-        let first = self.index.first(item.slot(namespace))?;
-        let main = Slot::rivals(Scope::new(namespace, &item.host), rule);
-        let mut mains = main.into_iter().flat_map(|slot| self.index.all(slot));
+        let oldest_canary = self.index.first(item.slot(namespace))?;
+        // `rivals` lists every slot that could hold the main rule, as a literal or as an
+        // expression.
+        let main_slots = Slot::rivals(Scope::new(namespace, &item.host), rule);
+        let mut mains = main_slots.into_iter().flat_map(|slot| self.index.all(slot));
         let main =
             mains.find(|main| main.namespace() == namespace && main.item.kind.rule() == Some(rule));
         let why = match main.and_then(|main| main.route(self)) {
             None => "no other Ingress of this namespace has that rule",
-            Some(_) if !std::ptr::eq(first.item, item) => "an older canary has it",
+            Some(_) if !std::ptr::eq(oldest_canary.item, item) => "an older canary has it",
             Some(main) if self.canary(&main).is_none() => {
                 "its access rules differ from the main Ingress's"
             }

@@ -1,9 +1,11 @@
-//! Reports the rules of an Ingress that lose to others, and finds the Ingresses whose conflicts a
-//! change may affect.
+//! Reports the rules of an Ingress that are not served because they conflict with other rules, and
+//! finds the Ingresses whose conflicts a change may affect.
 //!
-//! An *item* is one part of an Ingress on one host, such as a path. Items compete in the *slots* of
-//! the index, and a *claimant* is an item in a slot. The lowest *rank*, which is the earliest,
-//! wins. A *guard* is an annotation that restricts access.
+//! The `Table` is the routing table of all Ingresses, and `Rules` is one compiled Ingress. An
+//! *item* is one part of an Ingress on one host, such as a path. Items that want the same host or
+//! path compete in one *slot* of the table's index, where each is a *claimant*. The claimant with
+//! the lowest *rank*, which is the earliest, wins. A *hostless* rule has the host `ANY`. A *guard*
+//! is an annotation that restricts access.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -15,15 +17,15 @@ use crate::problem::Problem;
 use crate::rules::{ANY, Item, Kind, MAX_PROBLEMS, Rules, wildcard_of};
 
 impl Table {
-    /// The first few parts of an Ingress that have no effect. No message reveals the name of
-    /// another namespace.
+    /// Returns a problem for each part of an Ingress that has no effect, up to `MAX_PROBLEMS`. No
+    /// message reveals the name of another namespace.
     pub fn problems(&self, ingress: &ObjectName) -> Vec<Problem> {
         let Some(rules) = self.get(ingress) else {
             return Vec::new();
         };
-        let mut namespaces = HashMap::new();
+        let mut namespaces_by_host = HashMap::new();
         let conflicts = rules.items.iter().filter_map(|item| {
-            let namespaces = namespaces.entry(&item.host).or_insert_with(|| {
+            let namespaces = namespaces_by_host.entry(&item.host).or_insert_with(|| {
                 let owner = self.owner(&item.host);
                 owner
                     .map(|owner| self.served_namespaces(owner))
@@ -31,6 +33,8 @@ impl Table {
             });
             self.conflict(rules, item, namespaces)
         });
+        // A host is closed, and responds with 403, if another Ingress has a guard for the whole
+        // host that the proxy cannot enforce.
         let all = self
             .closed_hosts(rules)
             .chain(self.host_problems(rules))
@@ -38,12 +42,12 @@ impl Table {
         all.chain(conflicts).take(MAX_PROBLEMS).collect()
     }
 
-    /// The problem of an item that loses to another. `namespaces` are those whose rules are served
-    /// on its host.
+    /// Returns the problem of `item` if it loses to another item. `namespaces` lists the namespaces
+    /// whose rules are served on the item's host.
     fn conflict(&self, rules: &Rules, item: &Item, namespaces: &[&str]) -> Option<Problem> {
         let (namespace, host) = (rules.name.namespace.as_str(), &*item.host);
-        let has_host = host == ANY || namespaces.contains(&namespace);
-        if item.kind == Kind::Host && !has_host {
+        let may_use_host = host == ANY || namespaces.contains(&namespace);
+        if item.kind == Kind::Host && !may_use_host {
             return Some(Problem {
                 reason: Problem::HOST_CONFLICT,
                 message: format!(
@@ -51,10 +55,11 @@ impl Table {
                 ),
             });
         }
-        if has_host && matches!(item.kind, Kind::Canary(_)) {
+        if may_use_host && matches!(item.kind, Kind::Canary(_)) {
             return self.canary_problem(rules, item);
         }
-        let path = item.path().filter(|_| has_host)?;
+        let path = item.path().filter(|_| may_use_host)?;
+        // A hostless path can also be blocked by another namespace's earlier prefix of that path.
         let winner = if host == ANY {
             self.winner(item.slot(namespace), &self.prefixes(path))
         } else {
@@ -89,10 +94,14 @@ impl Table {
     pub fn affected(&self, rules: &Rules) -> BTreeSet<ObjectName> {
         let namespace = &rules.name.namespace;
         let mut slots = HashSet::new();
+        // `with_passthrough` counts the Ingresses with TLS passthrough, which a guard on their host
+        // can turn off.
         let may_end_passthrough = self.with_passthrough > 0 && rules.has_guards();
+        // For each path, the best claimant from another Ingress, which may win or lose the path.
         let mut next_in_line = Vec::new();
         for item in &rules.items {
             slots.extend(self.contested(namespace, item));
+            // `Slot::Routed` lists all of the namespace's Ingresses that have routes on the host.
             if rules.options.closes_hosts || may_end_passthrough {
                 slots.insert(Slot::Routed(Scope::own(namespace, &item.host)).into());
             }
@@ -117,31 +126,34 @@ impl Table {
         names.into_iter().cloned().collect()
     }
 
-    /// The slot in which this item can change which namespace wins, if any.
+    /// Returns the slot in which adding or removing `item` can change which namespace wins, if
+    /// there is such a slot.
     fn contested(&self, namespace: &str, item: &Item) -> Option<Key> {
         let is_foreign = |other: Claimant<'_>| other.namespace() != namespace;
         let has_foreign = |slot: Key| self.index.contenders(slot).any(is_foreign);
-        // A wildcard or the hostless prefix `/`, the `catch_all`, reserves the hosts or paths below
-        // it only if its namespace was the first among them. The slot `space` lists all Ingresses
-        // with such hosts or paths. They are all affected if this item is the catch-all or the
-        // first.
-        let decides = |space: Slot<'_>, catch_all: Key| {
-            let is_first = (self.index.first(space)).is_none_or(|first| item.rank <= first.rank);
+        // `catch_all` is the slot of a wildcard host or of the hostless prefix `/`. The slot
+        // `covered` lists all Ingresses with a host or a path that the catch-all matches. The
+        // catch-all reserves those hosts or paths only if its namespace was the first in `covered`.
+        // So all of these Ingresses are affected if `item` is the catch-all, or if a catch-all
+        // exists and `item` ranks first in `covered`.
+        let affects_all = |covered: Slot<'_>, catch_all: Key| {
+            let is_first = (self.index.first(covered)).is_none_or(|first| item.rank <= first.rank);
             item.slot(namespace) == catch_all || is_first && self.index.first(catch_all).is_some()
         };
         if item.kind == Kind::Host {
             let wildcard = wildcard_of(&item.host).unwrap_or_default();
             let (domain, catch_all) = (Slot::Domain(&wildcard), Slot::host(&wildcard).into());
-            if decides(domain, catch_all) {
+            if affects_all(domain, catch_all) {
                 return Some(domain.into());
             }
             let host = item.slot(namespace);
             return (has_foreign(host) || has_foreign(catch_all)).then_some(host);
         }
         let path = item.path().filter(|_| *item.host == *ANY)?;
-        if decides(Slot::Hostless, Scope::HOSTLESS.prefix("")) {
+        if affects_all(Slot::Hostless, Scope::HOSTLESS.prefix("")) {
             return Some(Slot::Hostless.into());
         }
+        // This slot lists the Ingresses whose hostless paths have the same first segment.
         Some(segment_of(path).into())
     }
 }
@@ -161,7 +173,7 @@ fn are_distinct(winner: Claimant<'_>, rules: &Rules, item: &Item) -> bool {
         (false, true) => (rules, winner.rules),
         _ => return false,
     };
-    // The rule without the slash also matches the other's requests. It takes them only if it has a
-    // guard and the other has none.
+    // The `wide` rule, without the slash, also matches the requests of the `narrow` rule. The wide
+    // rule takes those requests only if it has a guard and the narrow rule has none.
     narrow.options.is_guarded() || !wide.options.is_guarded()
 }

@@ -1,9 +1,11 @@
 //! Tests that a *guard*, an annotation that restricts access, protects at least the requests that
-//! it would protect in ingress-nginx.
+//! it would protect in ingress-nginx. That can be more requests than the rule's path matches under
+//! the Ingress specification.
 //!
-//! A rule without a guard is *open*. The result `Closed` means that the request gets 403. Ingresses
-//! are named `NAMESPACE/NUMBER`, and a lower number is older. The URL `a/x` is the path `/x` on the
-//! host `a`.
+//! A rule without a guard is *open*. `ingress` takes a name, annotations, and pairs of a URL and a
+//! Service. `check` takes pairs of a URL and its result: a Service, `404`, or `Closed` for a 403.
+//! Ingresses are named `NAMESPACE/NUMBER`, and a lower number is older. The URL `a/x` is the path
+//! `/x` on the host `a`.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -22,8 +24,9 @@ fn with_path_type(path_type: &str, mut ingress: Ingress) -> Ingress {
 
 #[test]
 fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
-    // Columns: the guarded rule's path type and path, the open Ingress's annotation, the path that
-    // it serves in addition to `/`, the request's path, and the Service that gets it.
+    // Columns: the guarded rule's path type, its path, the open Ingress's annotation, the path that
+    // the open Ingress serves in addition to `/`, the request's path, and the Service that gets the
+    // request.
     #[rustfmt::skip] // a table
     let cases = [
         (SPECIFIC, "/admin", "", "/x", "/admin.php", "guarded"),
@@ -47,6 +50,7 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
     ];
     let mut wrong = Vec::new();
     for case @ (path_type, path, annotation, other, sent, expected) in cases {
+        // A redirect counts as a guard too, because it keeps requests from the backend.
         for (host, guard) in [("a", GUARD), ("", GUARD), ("a", "temporal-redirect=/")] {
             let [path, root, other] = [path, "/", other].map(|path| format!("{host}{path}"));
             let table = Table::build(&[
@@ -62,7 +66,7 @@ fn a_request_that_ingress_nginx_would_guard_does_not_reach_an_open_rule() {
 }
 
 #[test]
-fn only_a_guard_widens_a_rule_and_only_in_its_namespace() {
+fn only_a_guarded_rule_matches_extra_paths_and_only_those_of_its_namespace() {
     let table = Table::build(&[
         ingress("m/1", &[GUARD], &[("/s", "theirs")]),
         ingress("n/2", &[], &[("/", "open"), ("/a", "plain")]),
@@ -74,7 +78,7 @@ fn only_a_guard_widens_a_rule_and_only_in_its_namespace() {
 }
 
 #[test]
-fn a_guard_of_a_whole_host_closes_the_namespace_s_other_rules_there() {
+fn an_unsupported_host_wide_guard_closes_the_other_rules_of_its_namespace_on_that_host() {
     // Columns: an annotation that the proxy may not support, and the result for the other rules of
     // its namespace on that host.
     for (annotation, expected) in [
@@ -95,6 +99,7 @@ fn a_guard_of_a_whole_host_closes_the_namespace_s_other_rules_there() {
         let events = problems(&table, "n/1").matches("IngressClosed").count();
         assert_eq!(events, usize::from(expected == "Closed"), "{annotation}");
 
+        // Removing the guarded Ingress opens the rules again, and the Events of `n/1` are updated.
         let closed = Rules::of(&closed).unwrap();
         table.set(&closed.name, None);
         check(&table, &[("a/", "open")]);
@@ -104,7 +109,7 @@ fn a_guard_of_a_whole_host_closes_the_namespace_s_other_rules_there() {
 }
 
 #[test]
-fn a_guard_holds_however_its_rule_is_spelled() {
+fn a_guard_applies_however_the_path_is_percent_encoded() {
     for annotation in ["", REGEX] {
         let rules = [
             ("a/my%20files", "guarded"),
@@ -136,6 +141,8 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
         ("m/2", GUARD, "open"),
     ] {
         let with = |url: &str| ingress(name, &[guard], &[("b.u/", "first"), (url, "admin")]);
+        // Marks the Ingress as over its namespace's budget of rules, so that only `limit` of its
+        // rules are served.
         let limited = |mut ingress, limit| {
             crate::tenancy::served::record(&mut ingress, Some(limit));
             ingress
@@ -149,9 +156,9 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
             &[guard],
             &Vec::from_iter(urls.iter().map(|url| (&**url, "admin"))),
         );
-        // Columns: an Ingress whose rule for a.t/admin is not served, and whether it still owns the
-        // host. The first three exceed the budget, the fourth has too long a path, and the fifth
-        // has a backend that is not a Service.
+        // Columns: an Ingress whose rule for a.t/admin is not served, and whether that Ingress
+        // still owns the host. The first three exceed the budget, the fourth has too long a path,
+        // and the fifth has a backend that is not a Service.
         for (left_out, claims_host) in [
             (limited(with("a.t/admin"), 0), false),
             (limited(with("a.t/adm.*"), 1), false),
@@ -165,9 +172,10 @@ fn a_guarded_rule_that_is_not_served_still_blocks_requests_in_its_namespace() {
                     &ingress("n/1", &[], &[(wider, "open"), ("c.u/", "other")]),
                     &left_out,
                 ]);
-                // These Ingresses have no recorded ranks, so a wildcard or `/` does not reserve a.t
-                // for the namespace `n`. If the namespace `m` owns a.t, its requests do not fall
-                // back to those rules, and get 404.
+                // A rule for `*.t` or without a host does not reserve a.t for the namespace `n`,
+                // because these Ingresses lack the API server's record of who claimed a host first.
+                // So the namespace `m` can own a.t. Requests for a.t then get 404, and do not fall
+                // back to the rules of `n`.
                 let is_taken = claims_host && name == "m/2" && wider != "a.t/";
                 check(
                     &table,

@@ -1,17 +1,20 @@
-//! Keeps requests from bypassing a *guard*, an annotation that restricts access, through a less
-//! specific rule without one. In ingress-nginx a guarded rule often matches more than the Ingress
-//! API requires, and those requests must stay guarded here:
+//! A *guard* is an Ingress annotation that restricts access. This part of the routing `Table` keeps
+//! requests from bypassing a guard through a less specific, unguarded rule. In ingress-nginx a
+//! guarded rule often matches more requests than the Ingress API requires. Those requests must stay
+//! guarded after a migration:
 //!
 //! ```text
 //! /admin (guarded, ImplementationSpecific) and / (unguarded): /administrator goes to /admin
 //! ```
 //!
-//! A request is refused with `Closed` (403) in two further cases. Its host may have a guard that
-//! the proxy cannot enforce. Or it may match a guarded rule that is *left out*: not served, because
-//! it is invalid or exceeds the namespace's budget.
+//! A request is refused with `Closed` (403) in two cases:
+//! - Its host has a guard that the proxy cannot enforce.
+//! - It could match a guarded rule that is *left out* of the table, because the rule is invalid or
+//!   exceeds the namespace's memory budget.
 //!
-//! Only rules of one namespace are compared, so a guard never affects another tenant. The lookups
-//! use the table's index, in which a `Slot` lists the Ingresses with some property.
+//! Only rules of one namespace are compared, so a guard never affects another tenant. In the
+//! table's index, a `Slot` lists the Ingresses with some property. Each result has a compiled
+//! Ingress (`rules`) and one of its rules (`item`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -34,7 +37,8 @@ const MAX_LEFT_OUT: usize = 1024;
 
 impl Table {
     /// The final route for a request that has matched `found`: that rule, a narrower guarded one,
-    /// or a refusal.
+    /// or a refusal. `found.named` is the host as the Ingresses name it, which differs from the
+    /// request's `host` for a wildcard or an alias.
     pub(super) fn apply_guards<'a>(
         &'a self,
         found: Route<'a>,
@@ -80,7 +84,8 @@ impl Table {
         }
         let path = path.map(decoded);
         let wildcard = wildcard_of(host);
-        // The hosts to check, from the most specific to that of `found`.
+        // Check every host that is at least as specific as the host of `found`. Left-out rules that
+        // were merged across hosts are under `SEVERAL_HOSTS`, and rules without a host under `ANY`.
         let mut hosts = vec![SEVERAL_HOSTS, host];
         hosts.extend(wildcard.as_deref().filter(|_| *found.item.host != *host));
         hosts.extend((!found.has_host()).then_some(ANY));
@@ -91,6 +96,9 @@ impl Table {
             let Kind::LeftOut(rule) = &claimant.item.kind else {
                 return false;
             };
+            // `rule` covers the hosts that end with `host_end` and the paths that begin with
+            // `start`. It wins if its host is more specific than that of `found`, or its path is
+            // not shorter.
             let is_closer_host = *found.item.host != *host && found.item.host != claimant.item.host;
             let covers = |path: &[u8]| {
                 path.get(..rule.start.len())
@@ -101,8 +109,8 @@ impl Table {
                             .max(usize::from(found.item.path().is_some()))
                             <= rule.length)
             };
-            // Ignore the left-out rules of the Ingress that `found` belongs to, because `found` has
-            // the same guards.
+            // Beyond the limit, assume a match. Ignore the left-out rules of the Ingress that
+            // `found` belongs to, because `found` has the same guards.
             number >= MAX_LEFT_OUT
                 || claimant.rules.name != found.rules.name
                     && host.as_bytes().ends_with(&rule.host_end)
@@ -110,15 +118,16 @@ impl Table {
         })
     }
 
-    /// Replaces `found` by the guarded rule that ingress-nginx would choose, if its guards differ.
+    /// Replaces `found` by the guarded rule that ingress-nginx would choose, if the two rules have
+    /// different guards.
     fn preferred<'a>(&'a self, found: Route<'a>, path: &str) -> Route<'a> {
         if found.refusal.is_some() {
             return found;
         }
         let namespace = &found.backend.ingress.namespace;
         let (named, host) = (found.named, &*found.item.host);
-        // The default backend of the rules without a host also serves named hosts. In that case,
-        // look for guarded rules on the request's host.
+        // `found` may be a default backend without a host, although the request's host has rules.
+        // In that case, look for guarded rules on the request's host.
         let is_default = matches!(found.item.kind, Kind::Default(_));
         let is_routed = || {
             self.index
@@ -144,21 +153,22 @@ impl Table {
         found: &Route<'_>,
         scope: Scope<'_>,
         host: &str,
-        sent: &str,
+        raw_path: &str,
     ) -> Option<Route<'_>> {
         self.index.first(Slot::Guarded(scope))?;
         let is_regex_host = self.index.first(Slot::RegexHost(scope)).is_some();
-        let (path, mut work) = (decoded(sent), Work::default());
-        let (mut best, mut to_beat) = (None::<Route<'_>>, order(found.item));
+        // `work` limits the steps that regular expressions may take for this request.
+        let (path, mut work) = (decoded(raw_path), Work::default());
+        let (mut best, mut to_beat) = (None::<Route<'_>>, precedence(found.item));
         for claimant in self.index.all(Slot::Guarded(scope)) {
             for guarded in &claimant.rules.guarded {
                 let item = &claimant.rules.items[guarded.item];
-                let is_same = item.kind.rule() == found.item.kind.rule();
+                let is_same_path = item.kind.rule() == found.item.kind.rule();
                 let competes = || {
-                    if is_same {
+                    if is_same_path {
                         best.is_none() && !found.backend.options.is_guarded()
                     } else {
-                        order(item) >= to_beat && !matches!(found.item.kind, Kind::Exact(..))
+                        precedence(item) >= to_beat && !matches!(found.item.kind, Kind::Exact(..))
                     }
                 };
                 if *item.host != *host || !competes() {
@@ -168,13 +178,14 @@ impl Table {
                     Kind::Pattern(pattern, _) => pattern
                         .captures(&path, &mut work)
                         .map(|groups| groups.is_some()),
-                    _ => Ok(is_same || guarded.covers(item, &path, is_regex_host)),
+                    _ => Ok(is_same_path || guarded.covers(item, &path, is_regex_host)),
                 };
+                // If the expression cannot be evaluated, the rule counts as matched and refuses.
                 if matches != Ok(false) {
                     let refusal = matches.err();
                     best = Route::new(self, claimant.rules, item)
                         .map(|route| Route { refusal, ..route });
-                    to_beat = order(item);
+                    to_beat = precedence(item);
                 }
             }
         }
@@ -186,8 +197,8 @@ impl Table {
         self.index.first(slot).is_some()
     }
 
-    /// A problem for each host on which these rules get 403, because another Ingress has a guard
-    /// for the whole host that the proxy cannot enforce.
+    /// Reports each host on which the requests for this Ingress get 403, because another Ingress
+    /// has a guard for the whole host that the proxy cannot enforce.
     pub(super) fn closed_hosts<'a>(&'a self, rules: &'a Rules) -> impl Iterator<Item = Problem> {
         let may_be_closed = self.with_guards > 0 && !rules.options.is_closed;
         let routed = rules
@@ -208,9 +219,9 @@ impl Table {
 }
 
 impl Guarded {
-    /// Whether ingress-nginx would match `path` with this rule. It treats an
-    /// `ImplementationSpecific` path as a string prefix, and on a host with an expression it treats
-    /// every path as a case-insensitive expression.
+    /// Whether ingress-nginx would match `path` with this rule. ingress-nginx treats an
+    /// `ImplementationSpecific` path as a string prefix. If any rule of a host uses regular
+    /// expressions (`is_regex_host`), it treats every path of that host as a case-insensitive one.
     fn covers(&self, item: &Item, path: &[u8], is_regex_host: bool) -> bool {
         let text = decoded(item.path().unwrap_or_default());
         let mut expected = text
@@ -228,7 +239,7 @@ impl Guarded {
 }
 
 /// The precedence of a rule in ingress-nginx: a longer path wins, and then the older rule.
-fn order(item: &Item) -> (usize, Reverse<Rank>) {
+fn precedence(item: &Item) -> (usize, Reverse<Rank>) {
     let length = match &item.kind {
         Kind::Pattern(pattern, _) => decoded(&pattern.text).len(),
         Kind::Exact(text, _) | Kind::Prefix(text, _) => decoded(text).len().max(1),

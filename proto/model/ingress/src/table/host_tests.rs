@@ -1,16 +1,23 @@
 //! Tests the annotations that apply to a whole host, such as `server-alias`, `server-snippet` and
 //! `ssl-passthrough`.
 //!
-//! A *guard* is an annotation that restricts access. The URL `a/x` is the path `/x` on the host
-//! `a`. An outcome is the Service and the target that it gets, the proxy's own response, or
-//! `Closed` if a guard refuses the request. The *solver* is cert-manager's Service for ACME
+//! `ingress` takes a name `NAMESPACE/NUMBER`, annotations, and pairs of a URL and a Service. A
+//! lower number makes an older Ingress. The URL `a/x` is the path `/x` on the host `a`. A *guard*
+//! is an annotation that restricts access, and `solver` is cert-manager's Service for ACME
 //! challenges.
+//!
+//! `outcome` describes how a request is handled:
+//!
+//! - `web /x`: it is forwarded to the Service `web`, with the path `/x`.
+//! - `403` or `308 URL`: the proxy itself responds with that status.
+//! - `Closed`: a guard refuses it, or the host has a guard that the proxy cannot enforce.
+//! - `no rule`: no rule matches.
 
 use super::annotation_tests::{GUARD, ingress, problems};
 use super::snippet_tests::outcome;
 use super::*;
 
-const TOKEN: &str = "/.well-known/acme-challenge/t0k-en";
+const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/t0k-en";
 
 #[test]
 fn an_alias_has_the_rules_and_the_guards_of_its_host() {
@@ -28,13 +35,13 @@ fn an_alias_has_the_rules_and_the_guards_of_its_host() {
         ingress(
             "n/3",
             &[],
-            &[(&format!("b{TOKEN}"), "solver"), ("own/p", "own")],
+            &[(&format!("b{CHALLENGE_PATH}"), "solver"), ("own/p", "own")],
         ),
     ]);
     #[rustfmt::skip] // a table
     let cases = [
         ("b/", "web /"), ("x.c/", "web /"), ("b/admin.php", "Closed"), ("x.c/x", "403"), ("www.d/x", "web /x"), ("own/", "no rule"),
-        ("www.a/x?q", "308 https://a/x?q"), ("d/", "308 https://www.d/"), (&format!("b{TOKEN}"), &format!("solver {TOKEN}")),
+        ("www.a/x?q", "308 https://a/x?q"), ("d/", "308 https://www.d/"), (&format!("b{CHALLENGE_PATH}"), &format!("solver {CHALLENGE_PATH}")),
     ];
     for (url, expected) in cases {
         assert_eq!(outcome(&table, url), expected, "{url}");
@@ -42,7 +49,7 @@ fn an_alias_has_the_rules_and_the_guards_of_its_host() {
 }
 
 #[test]
-fn a_host_without_paths_redirects_and_its_solver_is_served() {
+fn an_ingress_without_paths_applies_to_its_host_except_for_acme_challenges() {
     // Columns: the annotation of the Ingress without paths, and the outcomes for `/` and `/p`.
     for (annotation, root, other) in [
         ("permanent-redirect=https://b/", "301 https://b/", "web /p"),
@@ -57,26 +64,27 @@ fn a_host_without_paths_redirects_and_its_solver_is_served() {
     ] {
         let mut bare = ingress("n/1", &[annotation], &[("a/", "")]);
         bare.spec.as_mut().unwrap().rules.as_mut().unwrap()[0].http = None;
-        let challenge = format!("a{TOKEN}");
+        let challenge = format!("a{CHALLENGE_PATH}");
         let table = Table::build(&[
             bare,
             ingress("n/2", &[], &[(&challenge, "solver"), ("a/p", "web")]),
         ]);
         let found = ["a/", "a/p", &challenge].map(|url| outcome(&table, url));
-        assert_eq!(found, [root, other, &format!("solver {TOKEN}")]);
+        assert_eq!(found, [root, other, &format!("solver {CHALLENGE_PATH}")]);
     }
 }
 
 #[test]
-fn each_different_snippet_of_a_host_applies_up_to_a_limit() {
-    // Columns: how many different snippets the nine Ingresses have, and the outcome for `/7`.
-    for (different, expected) in [(1, "web /7"), (8, "403"), (9, "Closed")] {
-        let with_snippet = |day: usize| {
+fn all_distinct_snippets_of_a_host_apply_up_to_a_limit() {
+    // Columns: how many distinct snippets the nine Ingresses have, and the outcome for `/7`. With
+    // more than eight distinct snippets, all requests for the host are refused.
+    for (distinct_snippets, expected) in [(1, "web /7"), (8, "403"), (9, "Closed")] {
+        let with_snippet = |number: usize| {
             let snippet = format!(
                 "server-snippet=location /{} {{ deny all; }}",
-                day % different
+                number % distinct_snippets
             );
-            ingress(&format!("n/{day}"), &[&snippet], &[("a/", "web")])
+            ingress(&format!("n/{number}"), &[&snippet], &[("a/", "web")])
         };
         assert_eq!(
             outcome(
@@ -115,7 +123,7 @@ fn tls_is_passed_through_only_where_no_guard_would_be_bypassed() {
             ingress(
                 "n/3",
                 &["whitelist-source-range=0.0.0.0/0"],
-                &[(&format!("a{TOKEN}"), "solver")],
+                &[(&format!("a{CHALLENGE_PATH}"), "solver")],
             ),
         ]);
         let found = ["a", "b", "c"].map(|host| table.passthrough(host).is_some());
@@ -129,7 +137,7 @@ fn tls_is_passed_through_only_where_no_guard_would_be_bypassed() {
 }
 
 #[test]
-fn a_default_backend_is_in_the_same_namespace() {
+fn a_default_backend_in_another_namespace_is_ignored() {
     for (annotation, expected) in [
         ("default-backend=sorry", Some("sorry")),
         ("default-backend=m/sorry", None),
@@ -147,8 +155,10 @@ fn a_default_backend_is_in_the_same_namespace() {
 }
 
 #[test]
-fn an_alias_that_is_ignored_changes_nothing_on_its_host() {
+fn an_alias_does_not_affect_a_host_that_has_its_own_rules() {
     let snippet = "server-snippet=rewrite ^ https://$server_name/x;";
+    // The alias `b` is ignored, because another Ingress has rules for that host. `c` gets the
+    // snippet and the certificate of `a`.
     let mut main = ingress("n/1", &["server-alias=b,c", snippet], &[("a/", "web")]);
     let tls = serde_json::json!([{"hosts": ["a"], "secretName": "a"}]);
     main.spec.as_mut().unwrap().tls = serde_json::from_value(tls).unwrap();

@@ -1,9 +1,9 @@
-//! The settings that one Ingress applies to all rules of its namespace on a host: aliases (further
-//! hosts from `server-alias` or `from-to-www-redirect`), `server-snippet` and `ssl-passthrough`.
+//! The parts of the routing `Table` for ingress-nginx annotations that affect a whole host: aliases
+//! (further hosts from `server-alias` or `from-to-www-redirect`), `server-snippet` and
+//! `ssl-passthrough`. One Ingress sets them for all rules of its namespace on that host.
 //!
-//! A `Claimant` is an Ingress's entry in a `Slot` of the table's index, and the *owner* is the
-//! claimant whose namespace has the host. A *guard* is an annotation that restricts access. A
-//! *solver* is a rule that cert-manager adds for an ACME challenge.
+//! The table's index is queried by a `Slot`, such as "the aliases of this namespace and host". Each
+//! result is a `Claimant`: a compiled Ingress (`rules`) and one of its paths or hosts (`item`).
 
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
@@ -19,14 +19,17 @@ use crate::rules::{Kind, Rules};
 const MAX_SNIPPETS: usize = 8;
 
 impl Table {
-    /// The entry that makes the owner's host an alias, if there is one. As in ingress-nginx, a host
-    /// with rules of its own is not an alias. A solver does not count as such a rule.
+    /// Returns the entry that makes a host an alias, if there is one. `owner` is the entry by which
+    /// a namespace owns the host. As in ingress-nginx, a host with rules of its own is not an
+    /// alias.
     pub(super) fn alias(&self, owner: Claimant<'_>) -> Option<Claimant<'_>> {
         let scope = Scope::own(owner.namespace(), &owner.item.host);
         let alias = self.index.first(Slot::Alias(scope))?;
         (!self.has_own_rules(scope)).then_some(alias)
     }
 
+    /// Whether the host has any rule other than a *solver*, which cert-manager adds for an ACME
+    /// challenge.
     pub(super) fn has_own_rules(&self, scope: Scope<'_>) -> bool {
         self.index
             .all(Slot::Routed(scope))
@@ -34,7 +37,8 @@ impl Table {
     }
 
     /// Routes a request for an alias by the rules of its target host. An alias of an alias is not
-    /// followed. The request reaches another namespace only if the target host is shared with it.
+    /// followed. The request can reach another namespace's rules only if the alias's namespace owns
+    /// the target host and shares the host with that other namespace.
     pub(super) fn follow<'a>(&'a self, claimant: Claimant<'a>, path: &str) -> Option<Route<'a>> {
         let host = match &claimant.item.kind {
             Kind::Alias(alias) if !alias.redirects => &*alias.of,
@@ -50,6 +54,7 @@ impl Table {
             .match_path(&namespaces, host, path)
             .or_else(|| self.default_of(&namespaces, host))?;
         Some(Route {
+            // The settings of the target host apply to the request.
             named: host,
             ..route
         })
@@ -62,11 +67,12 @@ impl Table {
         namespace: &str,
         host: &str,
     ) -> Result<Vec<&Snippet>, Refusal> {
-        let different = self
+        // `contenders` yields equal snippets only once.
+        let distinct = self
             .index
             .contenders(Slot::Snippets(Scope::own(namespace, host)));
         let mut all = Vec::from_iter(
-            different
+            distinct
                 .take(MAX_SNIPPETS + 1)
                 .map(|claimant| claimant.rules),
         );
@@ -80,11 +86,13 @@ impl Table {
             .collect())
     }
 
-    /// The rule that gets the TLS connections for a server name. The caller checks its `refusal` and its address lists.
+    /// Returns the route to which TLS connections for `host` are passed through undecrypted. The
+    /// caller must check the route's `refusal` and its lists of allowed and denied client
+    /// addresses.
     ///
-    /// The proxy cannot see the requests in such a connection, so it can enforce only the rule's
-    /// address lists. If the host has any other guard, this returns `None` and the proxy terminates
-    /// TLS.
+    /// The proxy cannot see the requests in such a connection, so it can enforce only those address
+    /// lists. If the host has any other *guard* (an annotation that restricts access), this returns
+    /// `None` and the proxy terminates TLS.
     pub fn passthrough(&self, host: &str) -> Option<Route<'_>> {
         if self.with_passthrough == 0 {
             return None;
@@ -99,9 +107,12 @@ impl Table {
                 route.item.kind,
                 Kind::Prefix(..) | Kind::Pattern(..) | Kind::Default(_)
             );
+        // Another guard can come from an Ingress with different guards, from a server snippet, or
+        // from a guarded rule that is left out of the table as invalid or too large.
         let has_other_guard = |named: &str| {
             let mut guarded = self.index.all(Slot::Guarded(Scope::own(namespace, named)));
-            // cert-manager gives its solvers an address list that allows everybody.
+            // Solvers are ignored: cert-manager gives them an address list, but it allows
+            // everybody.
             let is_solver = |rules: &Rules| {
                 rules
                     .guarded
@@ -115,11 +126,14 @@ impl Table {
                     .is_ok_and(|all| all.iter().all(|snippet| !snippet.restricts))
                 || self.is_left_out(&route, named, None)
         };
-        let is_open = !options.checks_requests()
+        let has_only_address_lists = !options.checks_requests()
             && ![host, &route.item.host].into_iter().any(has_other_guard);
-        (is_whole_host && is_open && self.namespace_of(host) == Some(namespace)).then_some(route)
+        (is_whole_host && has_only_address_lists && self.namespace_of(host) == Some(namespace))
+            .then_some(route)
     }
 
+    /// Reports the hosts on which the `server-snippet` or `ssl-passthrough` of this Ingress cannot
+    /// be applied.
     pub(super) fn host_problems<'a>(&'a self, rules: &'a Rules) -> impl Iterator<Item = Problem> {
         let hosts = rules.items.iter().filter(|item| item.kind == Kind::Host);
         hosts.filter_map(|item| {

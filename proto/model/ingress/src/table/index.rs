@@ -1,13 +1,11 @@
-//! An index of the items of all Ingresses. Adding an Ingress touches only its own entries.
+//! A sorted index that finds the Ingresses which claim a host, a path or a certificate. Adding an
+//! Ingress touches only that Ingress's entries.
 //!
-//! - An *item* is one part of an Ingress on one host, such as a path or a certificate.
-//! - A *slot* is something that items compete for, such as a host or one path on it. Some slots are
-//!   only lists, with one entry for each Ingress that has some property.
-//! - A *claimant* is an item in a slot. Its *rank* says when it was added, usually as a revision.
-//! - A *hostless* rule names no host, and a *guard* is an annotation that restricts access.
-//!
-//! Entries are sorted by slot and then by rank, so the earliest claimant is the first. Here the
-//! Ingress shop/web has named a.test at revision 5, before blog/web:
+//! An Ingress is compiled into [`Rules`], which consist of *items*, such as one path on one host.
+//! Items compete for *slots*, such as that path, and an item in a slot is a *claimant*. The entries
+//! are sorted by slot and then by *rank*, which is usually the revision at which the item was
+//! added. So the earliest claimant of a slot comes first. In this example, the Ingress shop/web
+//! claimed the host a.test at revision 5, and blog/web claimed it at revision 9:
 //!
 //! ```text
 //! Host("a.test")                     r5 shop/web, r9 blog/web
@@ -27,15 +25,19 @@ use super::route::Route;
 use crate::rules::{ANY, Item, Kind, MAX_PATH, Rules, wildcard_of};
 use crate::tenancy::claims::{Claim, Rank};
 
-/// What entries compete for. Only its hash is stored, which has a secret key so that no tenant can
+/// Something that items compete for, or a list of the Ingresses that have some property. The index
+/// stores only a slot's hash, the [`Key`]. The hasher is seeded randomly, so that no tenant can
 /// cause a collision.
+///
+/// A *hostless* rule names no host: its host is `ANY`. A *guard* is an annotation that restricts
+/// access.
 #[derive(Clone, Copy, Hash)]
 pub(super) enum Slot<'a> {
-    /// A host that is not a wildcard. [`Slot::host`] chooses between this variant and the next.
+    /// A host that is not a wildcard. [`Slot::host`] chooses between `Host` and `Wildcard`.
     Host(&'a str),
     /// A wildcard host, by its parent domain.
     Wildcard(&'a str),
-    /// Lists the Ingresses that name this wildcard or a host that it matches.
+    /// Lists the Ingresses that name this wildcard or a host that the wildcard matches.
     Domain(&'a str),
     /// Lists the Ingresses with hostless paths.
     Hostless,
@@ -49,7 +51,7 @@ pub(super) enum Slot<'a> {
     RegexHost(Scope<'a>),
     /// Lists the Ingresses with guarded paths.
     Guarded(Scope<'a>),
-    /// Lists the Ingresses with a guard for the whole host that the proxy cannot enforce.
+    /// Lists the Ingresses with a host-wide guard that the proxy cannot enforce.
     Closed(Scope<'a>),
     /// Lists the Ingresses with a `server-snippet`. The rank is the snippet's hash, so
     /// [`Index::contenders`] yields equal snippets only once.
@@ -58,22 +60,27 @@ pub(super) enum Slot<'a> {
     Guards(&'a str),
     /// Lists a namespace's Ingresses with guarded rules that are not served.
     HasLeftOut(&'a str),
-    /// Those guarded rules on one host.
+    /// The guarded rules on one host that are not served.
     LeftOut(Scope<'a>),
+    /// An additional host name from the annotation `server-alias`.
     Alias(Scope<'a>),
-    /// A catch-all item. The flag says whether the Ingress has paths on that host.
+    /// The requests that no other rule of the host matches. The flag says whether the Ingress has
+    /// paths on that host.
     Unmatched(Scope<'a>, bool),
-    /// A regular expression in a rule with a host. A hostless expression competes in the slot of a
-    /// prefix instead, which consists of the literal segments that it begins with.
+    /// A regular expression in a rule with a host. The [`Claim`] is the rule's path and path type.
+    /// A hostless expression competes for a path prefix instead, namely its leading literal
+    /// segments.
     Pattern(Scope<'a>, Claim<'a>),
     Canary(Scope<'a>, Claim<'a>),
     Exact(Scope<'a>, &'a str),
-    /// The seed of the hash chain in [`Scope::prefixes`].
+    /// The starting point for the keys of path prefixes, which have no variant of their own. See
+    /// [`Scope::prefixes`].
     Prefixes(Scope<'a>),
+    /// The default backend.
     Default(Scope<'a>),
     Certificate(Scope<'a>),
-    /// Lists a namespace's Ingresses that let other namespaces use the host or path in the slot
-    /// with this key.
+    /// Lists a namespace's Ingresses that share a host or a path with other namespaces. The key is
+    /// the slot of that host or path.
     Sharing(&'a str, Key),
 }
 
@@ -103,8 +110,8 @@ impl<'a> Slot<'a> {
             .map_or(Self::Host(name), Self::Wildcard)
     }
 
-    /// All slots that can hold a rule with this path, whether it is literal or a regular
-    /// expression.
+    /// Returns all slots that can hold a rule with the same path as `rule`, either as a literal
+    /// path or as a regular expression.
     pub fn rivals(scope: Scope<'a>, rule: Claim<'a>) -> Vec<Key> {
         let (literal, text) = match rule {
             Claim::ExactPath(text) => (Slot::Exact(scope, text).into(), text),
@@ -129,11 +136,12 @@ impl<'a> Scope<'a> {
         Self(namespace, host)
     }
 
-    /// The slots of the prefixes that match `path`, the shortest first.
+    /// Returns the keys of the prefixes that match `path`, the shortest first. Each key is the hash
+    /// of the previous key and one more segment.
     pub fn prefixes(self, path: &str) -> impl Iterator<Item = Key> {
         let start = (Key::from(Slot::Prefixes(self)), 0);
         // Stop where no rule can match any more. A rule's path has at most `MAX_PATH` bytes, and so
-        // half as many segments. Percent-encoding makes it at most three times as long.
+        // at most half as many segments. Percent-encoding can triple its length.
         path.split('/')
             .take(MAX_PATH / 2 + 1)
             .scan(start, |(key, length), segment| {
@@ -178,10 +186,10 @@ impl Item {
         }
     }
 
-    /// The list slots in which this item represents its whole Ingress.
-    fn groups(&self, namespace: &str) -> Vec<Key> {
+    /// Returns the keys of the lists that this item puts its Ingress on, such as `Slot::Hostless`.
+    fn lists(&self, namespace: &str) -> Vec<Key> {
         let own = Scope::own(namespace, &self.host);
-        let mut groups = match (&self.kind, self.path()) {
+        let mut lists = match (&self.kind, self.path()) {
             (Kind::Host, _) => {
                 Vec::from_iter(wildcard_of(&self.host).map(|name| Slot::Domain(&name).into()))
             }
@@ -197,9 +205,9 @@ impl Item {
             _ => vec![Slot::Routed(own).into()],
         };
         if matches!(self.kind, Kind::Pattern(..)) {
-            groups.push(Slot::Patterns(own).into());
+            lists.push(Slot::Patterns(own).into());
         }
-        groups
+        lists
     }
 }
 
@@ -213,6 +221,7 @@ struct Entry {
     rank: Rank,
     /// The entry's Ingress. It is `None` in a search key, which then sorts before all Ingresses.
     rules: Option<Arc<Rules>>,
+    /// An index into `rules.items`.
     item: u32,
     /// Set only in a search key, which then sorts after all Ingresses of the same rank and
     /// namespace.
@@ -298,8 +307,8 @@ impl Index {
         self.walk(slot.into(), true)
     }
 
-    /// Iterates over a slot. With `is_end`, each step skips the rest of the same rank and
-    /// namespace.
+    /// Iterates over a slot. If `is_end` is set, each step skips the remaining entries that have
+    /// the same rank and namespace.
     fn walk(&self, key: Key, is_end: bool) -> impl Iterator<Item = Claimant<'_>> {
         let next = move |last: &Entry| {
             let mut after = Entry::clone(last);
@@ -345,18 +354,20 @@ impl Entry {
     }
 }
 
+/// Returns an Ingress's entries: those of its items, and one for each list that it is on.
 fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     let namespace = &rules.name.namespace;
-    let (mut own, mut groups) = (Vec::new(), HashMap::new());
-    // ingress-nginx ignores a canary's annotations for the host.
+    let (mut item_entries, mut lists) = (Vec::new(), HashMap::new());
+    // `closes_hosts` means that the Ingress has a host-wide guard that the proxy cannot enforce. As
+    // in ingress-nginx, the host-wide annotations of a canary are ignored.
     let closes_hosts = rules.options.closes_hosts && rules.options.canary().is_none();
     let snippet = rules
         .options
         .host_snippet()
         .map(|snippet| Rank::Revision(Key::of(&snippet.text).0));
-    // An alias, a further host from `server-alias`, gets the snippet and the host's guards from its
-    // target host. They are not indexed under the alias's name. If that name has rules of its own,
-    // the alias is ignored, and those rules must not be affected.
+    // An alias inherits the snippet and the host-wide guards of its target host, so they are not
+    // indexed under the alias's name. If that name has rules of its own, the alias is ignored, and
+    // the snippet and guards must not affect those rules.
     let aliases = rules
         .items
         .iter()
@@ -364,21 +375,21 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     let aliases: HashSet<&str> = aliases.map(|item| &*item.host).collect();
     for (number, item) in (0..).zip(&rules.items) {
         let (key, position) = (item.slot(namespace), (item.rank, number));
-        own.push((key, position));
+        item_entries.push((key, position));
         if !rules.shared_with.is_empty() && (item.kind == Kind::Host || *item.host == *ANY) {
-            own.push((Slot::Sharing(namespace, key).into(), position));
+            item_entries.push((Slot::Sharing(namespace, key).into(), position));
         }
         let is_alias = aliases.contains(&*item.host);
         if let Some(rank) = snippet.filter(|_| !is_alias) {
-            groups.insert(
+            lists.insert(
                 Slot::Snippets(Scope::own(namespace, &item.host)).into(),
                 (rank, 0),
             );
         }
         let closed = (closes_hosts && !is_alias)
             .then(|| Slot::Closed(Scope::own(namespace, &item.host)).into());
-        for group in item.groups(namespace).into_iter().chain(closed) {
-            let lowest = groups.entry(group).or_insert(position);
+        for list in item.lists(namespace).into_iter().chain(closed) {
+            let lowest = lists.entry(list).or_insert(position);
             *lowest = position.min(*lowest);
         }
     }
@@ -386,7 +397,7 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
     let guarded =
         (rules.guarded.iter()).map(|path| Slot::Guarded(scope(&rules.items[path.item].host)));
     let regex_hosts = (rules.regex_hosts.iter()).map(|host| Slot::RegexHost(scope(host)));
-    groups.extend(
+    lists.extend(
         guarded
             .chain(regex_hosts)
             .chain(
@@ -394,7 +405,7 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
             )
             .map(|slot| (slot.into(), (rules.created, 0))),
     );
-    let all = own.into_iter().chain(groups);
+    let all = item_entries.into_iter().chain(lists);
     all.map(|(key, (rank, item))| Entry {
         key,
         rank,

@@ -2,9 +2,11 @@
 //! a node's IP address. Whatever Ingresses, Gateways and routes other namespaces create later, they
 //! must not get those requests.
 //!
-//! An Ingress is written as its name and a list of words, as `Cluster::write` describes. For
-//! example, `m/1 x.s.t/a tls=x.s.t` is the Ingress `1` in the namespace `m`, with the prefix `/a`
-//! and a certificate for the host `x.s.t`. A path that ends in `$` is exact.
+//! An Ingress is written as its name and a list of words. For example, `m/1 x.s.t/a tls=x.s.t` is
+//! the Ingress `1` in the namespace `m`, with the prefix `/a` and a certificate for the host
+//! `x.s.t`. A path that ends in `$` is exact. `default` adds a default backend, `alias=` a host
+//! alias, and `share=` shares the hosts with other namespaces. `forge=` tries to forge the
+//! annotation that records when the Ingress first named its hosts.
 
 use std::sync::Arc;
 
@@ -47,7 +49,8 @@ fn intrusion(random: &mut StdRng) -> String {
 
 #[test]
 fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
-    // Columns: the owner's Ingress, the request's host, and the paths that no other namespace may get.
+    // Columns of `owners`: the owner's Ingress, the request's host, and the paths that no other
+    // namespace may get.
     let all = &["/", "/a", "/a/b", "/b"][..];
     let owners = [
         ("x.s.t/", "x.s.t", all),
@@ -68,6 +71,7 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
         let (mut cluster, mut shared) = (Cluster::default(), SharedPorts::default());
         let mut history = format!("own/1 {own}");
         cluster.write(&history);
+        // Returns the namespace that serves each path, and who provides the host's certificate.
         let observe = |table: &super::Table| {
             let of_path = |path| reached(table, &format!("{host}{path}")).to_owned();
             let namespaces = Vec::from_iter(paths.iter().map(of_path));
@@ -78,9 +82,9 @@ fn later_namespaces_take_neither_a_host_nor_an_address_from_an_ingress() {
         for _ in 0..12 {
             let line = intrusion(random);
             cluster.write(&line);
-            // A Gateway or a route also asks for a hostname on ports 80 and 443, which it shares
-            // with Ingresses. `YIELDING` marks a wildcard that loses to Ingresses for hosts below
-            // it.
+            // A Gateway or route in another namespace also claims a hostname on ports 80 and 443,
+            // which Gateways share with Ingresses. The earliest revision wins. Adding `YIELDING`
+            // makes a wildcard lose to every Ingress that names a matching host.
             let claimed = [pick(random, &HOSTS), ADDRESS][usize::from(random.random_ratio(1, 4))];
             let yields = claimed.starts_with('*') && random.random();
             let revision = cluster.revision + if yields { YIELDING } else { 0 };
@@ -123,9 +127,8 @@ fn later_ingresses_take_neither_a_host_nor_an_address_from_a_gateway() {
     }
 }
 
-/// The Gateway API lets every namespace that a listener admits add paths to the same hostname, so
-/// that case is excluded. Routes for other hostnames or listeners must not get the owner's
-/// requests.
+/// Routes for other hostnames or listeners must not get the owner's requests. A route for the same
+/// hostname and listener is not tested, because the Gateway API lets it add paths.
 #[test]
 fn routes_for_other_listeners_or_hostnames_take_nothing_from_a_route() {
     let route =
@@ -138,6 +141,7 @@ fn routes_for_other_listeners_or_hostnames_take_nothing_from_a_route() {
             });
             Arc::new(Compiled::new(from_value(route).unwrap(), |_| namespace).unwrap())
         };
+    // Each listener is a Gateway's UID and the listener's name. The first is the owner's.
     let listeners = [("g", "l"), ("g", "other"), ("other", "l")];
     for seed in 0..SEEDS {
         let random = &mut StdRng::seed_from_u64(seed);

@@ -1,20 +1,27 @@
 //! Decides which namespace owns a host, or a path in a *hostless* rule (one without a host).
+//! `Table` is the routing table of all Ingresses.
 //!
-//! A *claim* is such a host or path in an Ingress. Its *rank* says when it was made, and the lowest
-//! rank wins. In the index, all claims to the same thing are the *claimants* of one *slot*.
+//! A *claim* is such a host or path in an Ingress. A claim's *rank* says when the claim was made,
+//! and the lowest rank wins. The table's index has one *slot* for each host or path, which lists
+//! the competing claims, its *claimants*, by rank. `index.first` returns a slot's earliest
+//! claimant, and `index.contenders` iterates over its claimants.
 //!
-//! A *cover* is a wildcard or prefix that also matches a narrower claim. It *reserves* that claim
-//! for its own namespace, against claims that other namespaces make later:
+//! A *cover* is a wildcard or prefix that also matches a narrower claim. The cover *reserves* the
+//! narrower host or path for the cover's namespace, so other namespaces cannot claim it later. In
+//! this example, `a` and `b` are namespaces:
 //!
 //! ```text
 //! a claims *.test, then b claims x.test: a serves x.test
 //! b claims x.test, then a claims *.test: b serves x.test, and *.test reserves nothing
 //! ```
 //!
-//! As the second line shows, a wildcard or the prefix `/` reserves nothing if another namespace was
-//! below it first. Otherwise one tenant could block a shared domain for all others. Such a cover is
-//! *idle*. It would start to reserve once b deletes its Ingress, and take the hosts that others
-//! have claimed in the meantime. To prevent that, those claims are ranked just before the cover.
+//! As the second line shows, a wildcard or the prefix `/` reserves nothing if another namespace had
+//! already claimed something that it matches. Otherwise one tenant could block a shared domain for
+//! all other tenants. A cover that reserves nothing is *idle*.
+//!
+//! If `b` deletes its Ingress, `*.test` stops being idle. It would then take away the hosts that
+//! other namespaces claimed while it was idle. To prevent that, a claim that is made under an idle
+//! cover gets a rank just before the cover's rank.
 
 use caravel_gateway::path::normal;
 
@@ -24,11 +31,13 @@ use crate::rules::wildcard_of;
 use crate::tenancy::claims::{Claim, Rank};
 
 impl Table {
-    /// The rank that a namespace's new claim inherits, if the namespace already has or has reserved
-    /// that claim. This lets it move a host from one Ingress to another while a second namespace
-    /// waits for that host.
+    /// Returns the rank that a namespace's new claim gets instead of the current time, if any. If
+    /// the namespace has already claimed or reserved the same host or path, the new claim inherits
+    /// that rank. The namespace can thus move a host from one Ingress to another while a second
+    /// namespace waits for that host. Otherwise, see [`Self::before_idle_covers`].
     pub fn inherited(&self, namespace: &str, claim: Claim<'_>) -> Option<Rank> {
         let hostless = Scope::HOSTLESS;
+        // Paths are compared in their canonical spelling.
         let path = match claim {
             Claim::ExactPath(path) | Claim::PathPrefix(path) => normal(path),
             _ => "".into(),
@@ -89,7 +98,7 @@ impl Table {
         idle.map(|other| other.rank).min().map(Rank::previous)
     }
 
-    /// The namespace that has a host, by its name or by a wildcard.
+    /// The namespace that owns a host, by claiming either the host itself or a matching wildcard.
     pub fn namespace_of(&self, host: &str) -> Option<&str> {
         Some(self.host_owners(host).next()?.namespace())
     }
@@ -101,8 +110,8 @@ impl Table {
             .map_or(Some(first), |cover| self.winner(slot, &[cover]))
     }
 
-    /// The namespaces whose rules for a host are served: the owner's, and then those that the owner
-    /// shares the host with.
+    /// The namespaces whose rules for a host are served: the owner's namespace first, and then the
+    /// namespaces that the owner shares the host with.
     pub(super) fn served_namespaces<'a>(&'a self, owner: Claimant<'a>) -> Vec<&'a str> {
         let mut namespaces = vec![owner.namespace()];
         if let Some(sharing) = self.sharing(&owner) {
@@ -118,7 +127,8 @@ impl Table {
         namespaces
     }
 
-    /// The served hostless prefixes that match `path`, the shortest first.
+    /// Returns the winning claimant of each hostless prefix that matches `path`, the shortest
+    /// prefix first.
     pub(super) fn prefixes(&self, path: &str) -> Vec<Claimant<'_>> {
         let mut served = Vec::new();
         for slot in Scope::HOSTLESS.prefixes(path) {
@@ -137,6 +147,7 @@ impl Table {
         })
     }
 
+    /// Returns the earliest claimant of the wildcard that matches `host`.
     pub(super) fn wildcard(&self, host: &str) -> Option<Claimant<'_>> {
         if self.with_wildcards == 0 {
             return None;
@@ -147,6 +158,9 @@ impl Table {
         self.index.first(Slot::Wildcard(parent))
     }
 
+    /// Whether the cover is not idle. A wildcard reserves only if its namespace made the first
+    /// claim in that domain. The prefix `/`, whose path is empty, reserves only if its namespace
+    /// made the first hostless claim. Longer prefixes always reserve.
     fn reserves(&self, cover: &Claimant<'_>) -> bool {
         let space = match cover.item.path() {
             None => Slot::Domain(&cover.item.host),
@@ -157,18 +171,21 @@ impl Table {
         first.is_some_and(|first| first.namespace() == cover.namespace())
     }
 
-    /// Whether the cover allows this narrower claim. A claim that an older release stored is always
-    /// allowed, because covers reserved nothing in that release.
+    /// Whether the cover allows this narrower claim. A claim that an older release stored has a
+    /// `Rank::Created`. Such a claim is always allowed, because covers reserved nothing in that
+    /// release.
     fn admits(&self, cover: &Claimant<'_>, claimant: &Claimant<'_>) -> bool {
         matches!(claimant.rank, Rank::Created(_)) || self.is_open_to(cover, claimant.namespace())
     }
 
+    /// Whether the cover belongs to `namespace`, or is shared with it.
     pub(super) fn is_open_to(&self, cover: &Claimant<'_>, namespace: &str) -> bool {
         let is_shared = |sharer: Claimant<'_>| sharer.rules.shared_with.contains(namespace);
         cover.namespace() == namespace || self.sharing(cover).is_some_and(is_shared)
     }
 
-    /// The owner's Ingress that shares this claim with other namespaces through `shared-with`.
+    /// The owner's Ingress that shares this claim with other namespaces through the annotation
+    /// `shared-with`.
     pub(super) fn sharing(&self, owner: &Claimant<'_>) -> Option<Claimant<'_>> {
         let slot = Slot::Sharing(owner.namespace(), owner.key);
         self.index.first(slot)

@@ -1,5 +1,6 @@
 //! Tests which namespace owns a host or a path. Each test applies a sequence of Ingress writes as
-//! the API server would, and checks which namespace a request then reaches.
+//! the API server would, and checks which namespace a request then reaches. `Cluster::write`
+//! explains the notation. In a request, `h` is a host that no rule names.
 
 use std::collections::BTreeMap;
 
@@ -22,10 +23,12 @@ impl Cluster {
     /// Applies one write of the form `NAMESPACE/NAME WORD...`. Without a word, it deletes the
     /// Ingress. A word is one of these:
     ///
-    /// - `HOST/PREFIX` or `HOST/EXACT$` is a rule, whose host may be empty. `HOST` has no paths.
+    /// - `HOST/PREFIX` or `HOST/EXACT$` is a rule, whose host may be empty. `HOST` alone is a rule
+    ///   without paths.
     /// - `default` adds a default backend, and `tls=HOST` a certificate.
     /// - `share=NAMESPACES` and `alias=HOST` set `shared-with` and `server-alias`.
-    /// - `forge=VALUE` tries to forge the annotation that records who had a host first.
+    /// - `forge=VALUE` tries to forge the API server's annotation of *claims*, which records when
+    ///   the Ingress first named each host or path.
     /// - `old` writes as an older release, which does not record that annotation.
     pub fn write(&mut self, line: &str) -> ObjectName {
         let mut words = line.split_whitespace();
@@ -45,6 +48,7 @@ impl Cluster {
                 Some(("tls", host)) => {
                     spec["tls"] = json!([{"hosts": [host], "secretName": "tls"}])
                 }
+                // This is `forge=VALUE`.
                 Some((_, record)) => annotations[claims::ANNOTATION] = record.into(),
                 None if word == "old" => is_recorded = false,
                 None if word == "default" => spec["defaultBackend"] = backend.clone(),
@@ -74,6 +78,7 @@ impl Cluster {
             let mut new: Ingress =
                 serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
             if is_recorded {
+                // A new claim is as old as the same claim of another Ingress of the namespace.
                 let inherited = |claim: claims::Claim<'_>| self.table.inherited(namespace, claim);
                 claims::record(&mut new, old.as_ref(), inherited);
             }
@@ -225,6 +230,7 @@ fn incremental_updates_match_a_rebuild_and_list_all_affected_ingresses() {
         for url in urls {
             assert_eq!(reached(after, url), reached(&rebuilt, url), "{line}");
             let (host, path) = url.split_at(url.find('/').unwrap());
+            // Where the fast path of the lookup applies, it must agree with the full lookup.
             if let Some(short) = after.shortcut(host, path) {
                 let long = after.matched(host, path).unwrap();
                 assert!(

@@ -1,17 +1,19 @@
 //! Routes requests on a host that has rules with regular expressions. As in ingress-nginx, case is
 //! ignored, and the matching rule with the longest path text wins.
 //!
-//! That order applies only within one namespace. Several namespaces can share a host, and one could
-//! then take all requests of the others with a very long expression. So between namespaces, an
-//! expression counts only as the prefix that its leading literal segments form:
+//! That order applies only within one namespace. Several namespaces can share a host, and one of
+//! them could otherwise take all requests of the others with a very long expression. So between
+//! namespaces, an expression counts only as the prefix that its leading literal segments form:
 //!
 //! ```text
 //! namespace a has /shop, and namespace b has /(.*){1,9}, which counts as /
 //! a request for /shop/cart goes to a
 //! ```
 //!
-//! The lookups use the table's index. A `Slot` in it lists the Ingresses with some property, and a
-//! `Claimant` is one entry of a slot. A *hostless* rule is one without a host.
+//! `Table` is the routing table. Its index finds the Ingresses of a namespace and host:
+//! `Slot::Patterns` those with regular expressions, and `Slot::Routed` those with any path. Each
+//! result is a `Claimant`, and each of its rules is an `Item`. A *hostless* rule has the empty host
+//! `ANY`.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{Shares, Work, is_literal};
@@ -31,20 +33,21 @@ impl Table {
                 .is_some()
     }
 
-    /// Searches the rules that each of `namespaces` has on a host. Each namespace gets its own CPU
-    /// allowance. If two matches are equally specific, the one from the first namespace wins.
+    /// Searches the rules that each of `namespaces` has on a host. Each namespace gets its own
+    /// budget of regex steps (`Work`). If two matches are equally specific, the one from the first
+    /// namespace wins.
     pub(super) fn search_host(
         &self,
         namespaces: &[&str],
         host: &str,
         path: &str,
     ) -> Option<Route<'_>> {
-        let mut shares = Shares::default();
+        let mut budgets = Shares::default();
         let found = Vec::from_iter(namespaces.iter().filter_map(|namespace| {
-            shares.charge(*namespace, |work| self.search(namespace, host, path, work))
+            budgets.charge(*namespace, |work| self.search(namespace, host, path, work))
         }));
         let bytes = decoded(path);
-        // A namespace also yields a route if it could not evaluate an expression, in order to
+        // If an expression could not be evaluated, the search returns its route anyway, marked to
         // refuse the request. That expression may be for an unrelated path, so prefer the routes
         // whose literal prefix matches.
         let specificity = |route: &Route<'_>| {
@@ -58,7 +61,7 @@ impl Table {
     }
 
     /// Searches the hostless rules. `candidates` are the rules whose literal prefix matches the
-    /// path, the most specific first. The namespace of each is searched in that order.
+    /// path, the most specific first. Their namespaces are searched in that order.
     pub(super) fn search_hostless<'a>(
         &'a self,
         candidates: impl Iterator<Item = Claimant<'a>>,
@@ -84,10 +87,10 @@ impl Table {
         &self,
         namespace: &str,
         host: &str,
-        sent: &str,
+        raw_path: &str,
         work: &mut Work,
     ) -> Option<Route<'_>> {
-        let path = decoded(sent);
+        let path = decoded(raw_path);
         let mut best: Option<Route<'_>> = None;
         for claimant in self.index.all(Slot::Routed(Scope::own(namespace, host))) {
             for item in claimant
@@ -121,8 +124,9 @@ impl Table {
     }
 }
 
-/// The sort key of a rule within a namespace. The highest key wins, and on a tie the oldest rule.
-/// Exact paths come first, and then longer ones. The length of a prefix includes a trailing slash.
+/// The sort key of a rule within a namespace. The highest key wins, and the oldest rule wins a tie.
+/// An exact path beats any other kind, and then a longer path beats a shorter one. The length of a
+/// prefix includes a trailing slash.
 fn precedence(item: &Item) -> (bool, usize, &str) {
     match &item.kind {
         Kind::Exact(text, _) => (true, 0, text),

@@ -1,8 +1,8 @@
-//! Tells since when Ingresses have had a host, so that they can compete for it with a Gateway that
-//! shares ports 80 and 443.
+//! Looks up in the routing [`Table`] when a host was first claimed by an Ingress. This decides
+//! whether the Ingress or a Gateway gets the host, if both are served on ports 80 and 443.
 //!
-//! A *claim* is a host that an Ingress names, or a *hostless* rule, which matches any host. Its
-//! *rank* says when it was made, and the lowest rank wins.
+//! A *claim* is a host that an Ingress names, or a *hostless* rule, which matches any host. A
+//! claim's *rank* says when the claim was made, and the lowest rank wins.
 
 use super::Table;
 use super::index::{Scope, Slot};
@@ -10,8 +10,8 @@ use crate::rules::Rules;
 use crate::tenancy::claims::Rank;
 
 impl Table {
-    /// The rank and the namespace of the winning claim to a host, which names the host itself or
-    /// its wildcard.
+    /// The rank and the namespace of the winning claim to a host. That claim is for the host
+    /// itself, or else for a wildcard that covers the host.
     pub fn host_claim(&self, host: &str) -> Option<(Rank, &str)> {
         let owner = self.host_owners(host).next()?;
         Some((owner.rank, owner.namespace()))
@@ -33,7 +33,7 @@ impl Table {
 }
 
 impl Rules {
-    /// The hosts of its rules. The empty one stands for rules without a host.
+    /// The hosts in this Ingress's rules. The empty string stands for rules without a host.
     pub fn hosts(&self) -> std::collections::BTreeSet<&str> {
         self.items.iter().map(|item| &*item.host).collect()
     }

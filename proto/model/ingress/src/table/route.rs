@@ -1,4 +1,4 @@
-//! The rule that a request has matched.
+//! `Route`, the Ingress rule that a request has matched.
 
 use super::Table;
 use crate::options::path_pattern::Refusal;
@@ -6,17 +6,19 @@ use crate::rules::{ANY, Backend, Item, Rules};
 
 #[derive(Clone, Copy)]
 pub struct Route<'a> {
-    /// The backend. Its `service` is empty if [`Route::answer`] responds to every request.
+    /// The backend. Its `service` is empty if the proxy itself responds to every request, with
+    /// [`Route::answer`].
     pub backend: &'a Backend,
     /// Why the request must be refused, if it must.
     pub refusal: Option<Refusal>,
     pub(super) table: &'a Table,
     pub(super) rules: &'a Rules,
     pub(super) item: &'a Item,
-    /// The host in the Ingresses that the request was matched to: its own host, the wildcard for
-    /// it, or the target if it is an alias. The matched rule's own host may be less specific, or
-    /// empty.
+    /// The Ingress host that the request was matched to. This is the request's host, a wildcard
+    /// that covers it, or the host that the request's host is an alias of. The matched rule itself
+    /// (`item.host`) may have a less specific host, or none.
     pub(super) named: &'a str,
+    /// Whether an nginx `server-snippet` of one of [`Route::hosts`] applies to the request.
     pub(super) has_host_snippets: bool,
 }
 
@@ -43,6 +45,7 @@ impl<'a> Route<'a> {
         self.item.path().unwrap_or_default()
     }
 
+    /// Whether the matched rule names a host.
     pub fn has_host(&self) -> bool {
         *self.item.host != *ANY
     }

@@ -1,6 +1,6 @@
-//! A fast path for routing in the usual case, in which a single small Ingress has all rules of the
-//! request's host, or all rules without a host. Its paths are then compared one by one, which
-//! avoids a hash lookup in the index for each segment of the request's path.
+//! A fast path of the routing [`Table`]. In the usual case, a single small Ingress has all rules
+//! that apply to the request's host. That Ingress's paths are then compared one by one. The full
+//! lookup would need a hash lookup in the table's index for each segment of the request's path.
 
 use std::cmp::Reverse;
 
@@ -18,10 +18,13 @@ impl Table {
     /// Returns the same route as the full lookup in [`Table::matched`], or `None` if the fast path
     /// does not apply.
     pub(super) fn shortcut(&self, host: &str, path: &str) -> Option<Route<'_>> {
+        // A host that is an IP address matches only rules without a host.
         let name = Some(host).filter(|host| !is_address(host));
         if name.is_some_and(|name| self.wildcard(name).is_some()) {
             return None;
         }
+        // Find the first Ingress with rules for the host, or else the first with rules that have no
+        // host. `ANY` is the host of such rules.
         let (first, host) = match name.and_then(|name| self.index.first(Slot::host(name))) {
             Some(owner) => (owner, host),
             None => (self.index.first(Slot::Hostless)?, ANY),
@@ -42,6 +45,7 @@ impl Table {
                 Kind::Prefix(text, _) if is_below(&**text) => text.len(),
                 _ => continue,
             };
+            // An exact match wins, then the longest prefix, and then the lowest rank.
             let order = (length, Reverse(item.rank));
             if best.is_none_or(|(best, _)| order > best) {
                 best = Some((order, item));

@@ -1,5 +1,8 @@
 //! Tests snippets (nginx configuration in an annotation), and the other annotations that respond to
 //! requests or change headers. The URL `a/x` is the path `/x` on the host `a`.
+//!
+//! The helper `ingress` builds an Ingress from its `namespace/name`, its annotations, and rules
+//! that each route a URL to a Service.
 
 use caravel_gateway::path::normal;
 use http::{HeaderMap, StatusCode};
@@ -9,9 +12,15 @@ use super::*;
 use crate::options::rewrite::Rewritten;
 use crate::options::template::Variables;
 
-/// Describes how a request is handled: the proxy's own response, or the Service and the target that
-/// it gets, or the reason for a refusal. `Closed` means that an access restriction refuses it, or
-/// that the Ingress has one that the proxy cannot enforce.
+/// Describes how the proxy handles a request from the client 192.0.2.1:
+///
+/// - a forwarded request as the Service's name, followed by the forwarded path and query;
+/// - the proxy's own response as its status and any `Location`, or as its body if it is a success;
+/// - a refused request as the name of the `Refusal`.
+///
+/// The refusal `Closed` means that an access restriction applies, or that the Ingress has a
+/// restriction that the proxy cannot enforce. `TooCostly` means that a limit on work or size was
+/// exceeded, and `LineBreak` that the path contains a line break.
 pub(super) fn outcome(table: &Table, url: &str) -> String {
     let (host, target) = url.split_at(url.find('/').unwrap());
     let head = http::Request::get(target)
@@ -46,9 +55,9 @@ pub(super) fn outcome(table: &Table, url: &str) -> String {
 }
 
 #[test]
-fn snippets_answer_and_rewrite_as_in_nginx() {
+fn snippets_respond_and_rewrite_as_in_nginx() {
     const HIDDEN: &str = "location ~* \"^/(?:config|lib)/\" { deny all; } # a comment; {\n location ^~ /lib/a { return 200 'a\\n'; }";
-    // Each case is a snippet, the request's target, and the outcome.
+    // Each case is a snippet, the request's path and query, and the result of `outcome`.
     #[rustfmt::skip] // a table
     let cases = [
         (HIDDEN, "/configure", "web /configure"), (HIDDEN, "//%43onfig%2fa", "403"), (HIDDEN, "/config;a/b", "403"),
@@ -82,6 +91,7 @@ fn snippets_answer_and_rewrite_as_in_nginx() {
                 ),
                 ingress("n/2", &[], &[("a/other", "other")]),
                 ingress("n/4", &["limit-rps=1"], &[("a/limited", "limited")]),
+                // `GUARD` restricts access to a range that the client is not in.
                 ingress("n/3", &[GUARD], &[("a/private", "private")]),
             ]);
             assert!(!problems(&table, "n/1").contains("Closed"), "{snippet}");
@@ -96,6 +106,7 @@ fn snippets_answer_and_rewrite_as_in_nginx() {
 
 #[test]
 fn an_unsupported_or_oversized_snippet_refuses_requests() {
+    // A short snippet whose variables expand to far more text.
     let growing = format!(
         "set $a {}; {}",
         "a".repeat(4000),
@@ -137,8 +148,9 @@ fn headers(lines: &str) -> HeaderMap {
 fn headers_are_edited() {
     #[rustfmt::skip] // a table
     let cases = [
-        // Columns: a snippet or annotations, the response's status or 0 to edit the request, and
-        // the headers before and after. `|` separates annotations and headers.
+        // Each case has a snippet (which ends in `;`) or annotations, a status, and the headers
+        // before and after the edits. Status 0 tests the request's headers, and any other status
+        // tests those of a response. `|` separates annotations and headers.
         ("more_set_headers 'A: $req_id' \"B: c;\nd\"; more_clear_headers C;", 500, "a: 1|c: 1", "a: id|b: c; d"),
         ("add_header A 2; add_header B 2; proxy_hide_header B;", 200, "a: 1|b: 1", "a: 1|a: 2|b: 2"),
         ("add_header A 1; add_header B 1 always; add_header Content-Length 1 always;", 404, "", "b: 1"),

@@ -8,8 +8,9 @@ fn backend(service: &str) -> Value {
     json!({"service": {"name": service, "port": {"number": 80}}})
 }
 
-/// Builds an Ingress named `i{day}` that was created on that day of one month. Each rule is a host,
-/// a path type, a path and a Service.
+/// Builds an Ingress named `i{day}`. `day` is the day of the month on which it was created, which
+/// matters because the older Ingress wins a conflict. Each rule is a host, a path type, a path and
+/// a Service.
 fn ingress(namespace: &str, day: u8, rules: &[[&str; 4]], mut spec: Value) -> Ingress {
     let rule = |[host, kind, path, service]: &[&str; 4]| json!({"host": host, "http": {"paths": [{"pathType": kind, "path": path, "backend": backend(service)}]}});
     spec["rules"] = rules.iter().map(rule).collect();
@@ -20,6 +21,7 @@ fn ingress(namespace: &str, day: u8, rules: &[[&str; 4]], mut spec: Value) -> In
     serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
 }
 
+/// The name of the Service that `url` routes to, or "404".
 fn service<'a>(table: &'a Table, url: &str) -> &'a str {
     let (host, path) = url.split_at(url.find('/').unwrap());
     table
@@ -72,12 +74,14 @@ fn hosts_and_paths() {
 #[test]
 fn the_older_namespace_owns_a_host_and_may_add_paths() {
     let tls = |secret: &str| json!({"tls": [{"hosts": ["a.test"], "secretName": secret}]});
-    let solver = [
+    // Namespace `a` claims `a.test` on day 1. Namespaces `b` and `c` later try to take that host or
+    // its certificate. On day 4, `a` adds a new path, and repeats its existing path `/`.
+    let later_rules = [
         ["a.test", "Exact", "/challenge", "solver"],
         ["a.test", "Prefix", "/", "late"],
     ];
     let table = Table::build([
-        &ingress("a", 4, &solver, tls("own")),
+        &ingress("a", 4, &later_rules, tls("own")),
         &ingress(
             "b",
             2,
@@ -111,6 +115,7 @@ fn the_older_namespace_owns_a_host_and_may_add_paths() {
 #[test]
 fn default_backends_and_certificates() {
     let spec = |name: &str, hosts: Value| json!({"defaultBackend": backend(name), "tls": [{"hosts": hosts, "secretName": name}]});
+    // This Ingress has another controller's class, and must be ignored.
     let mut foreign = ingress("a", 1, &[], spec("foreign", json!([])));
     foreign.spec.as_mut().unwrap().ingress_class_name = Some("nginx".into());
     let table = Table::build([
@@ -124,6 +129,7 @@ fn default_backends_and_certificates() {
         &ingress("b", 3, &[], spec("global", json!(["named.test"]))),
         &ingress("c", 4, &[["c.test", "Exact", "/c", "c"]], json!({})),
     ]);
+    // No rule matches the path `/other`, so each host gets its default backend, if it has one.
     for (host, backend, secret) in [
         ("a.test", "own", Some("own")),
         ("named.test", "global", Some("global")),
@@ -141,7 +147,7 @@ fn default_backends_and_certificates() {
 }
 
 #[test]
-fn a_wildcard_certificate_stays_in_its_namespace() {
+fn a_wildcard_certificate_is_not_used_for_hosts_of_other_namespaces() {
     let tls = json!({"tls": [{"hosts": ["*.test"], "secretName": "wildcard"}]});
     let table = Table::build([
         &ingress("a", 1, &[["plain.test", "Prefix", "/", "a"]], json!({})),
@@ -158,10 +164,13 @@ fn a_wildcard_certificate_stays_in_its_namespace() {
 }
 
 #[test]
-fn paths_are_limited() {
-    let (longest, longer) = ("/a".repeat(MAX_PATH / 2), "/a".repeat(MAX_PATH));
-    let rules = [["", "Prefix", &longest, "a"], ["", "Prefix", &longer, "b"]];
+fn a_rule_whose_path_is_too_long_is_rejected() {
+    let (longest, too_long) = ("/a".repeat(MAX_PATH / 2), "/a".repeat(MAX_PATH));
+    let rules = [
+        ["", "Prefix", &longest, "a"],
+        ["", "Prefix", &too_long, "b"],
+    ];
     let table = Table::build([&ingress("a", 1, &rules, json!({}))]);
-    assert_eq!(service(&table, &longer), "a");
+    assert_eq!(service(&table, &too_long), "a");
     assert_eq!(problems(&table), [("i1", "InvalidPath")]);
 }

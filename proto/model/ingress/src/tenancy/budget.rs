@@ -3,8 +3,8 @@
 //! rules of an Ingress are *served* in order until the budget is used up, and the rest are ignored.
 //!
 //! No cost may rise in a later release, or an upgrade would stop serving rules of a namespace whose
-//! budget is full. So snippets and aliases, which were added later, have a [separate
-//! budget](crate::tenancy::extras).
+//! budget is full. Support for nginx snippets and host aliases was added later, so they have a
+//! [separate budget](crate::tenancy::extras).
 
 use std::collections::HashSet;
 
@@ -19,14 +19,15 @@ use crate::tenancy::served;
 
 pub const BUDGET: usize = 16 << 20;
 
-// Each cost below is in addition to the bytes of that part's text.
+// These are the fixed costs of the parts of an Ingress. The length of each part's text is added.
 const INGRESS: usize = 1024;
 const ANNOTATION: usize = 256;
-/// The cost of each byte of an annotation, since an invalid one is quoted in a message, with
-/// escapes.
+/// The cost of each byte of an annotation. It is more than 1, because an invalid annotation is
+/// quoted in an error message, with escapes.
 const ANNOTATION_BYTE: usize = 12;
-/// The cost of another controller's annotation. It is high enough for `enable-cors`, which
-/// allocates the default lists of methods and headers.
+/// The cost of a *foreign* annotation, which is meant for another Ingress controller such as
+/// ingress-nginx. It is high enough for `enable-cors`, which allocates the default lists of methods
+/// and headers.
 const FOREIGN_ANNOTATION: usize = 768;
 const HOST: usize = 704;
 const PATH: usize = 288;
@@ -36,11 +37,11 @@ const SEGMENT: usize = 32;
 /// The cost of a Service port, with its counters.
 const BACKEND: usize = 1408;
 const SECRET: usize = 256;
-/// The extra cost of a path in an Ingress with another controller's annotation. Such an annotation
-/// can turn the path into a regular expression or a canary rule, or restrict access to it, all of
+/// The extra cost of a path in an Ingress with a foreign annotation. Such an annotation can
+/// turn the path into a regular expression or a canary rule, or restrict access to it, all of
 /// which need more index entries.
 pub(crate) const ANNOTATED_PATH: usize = 512;
-/// The cost of a regular expression, which is twice the size limit of a compiled one.
+/// The cost of a regular expression, which is twice the size limit of a compiled expression.
 pub(crate) const REGEX: usize = 32 << 10;
 
 /// The cost of the served part of an Ingress.
@@ -51,8 +52,8 @@ pub fn cost(ingress: &Ingress) -> usize {
     totals(ingress, spec, rules).last().unwrap_or_default()
 }
 
-/// How many rules of `new` are served if the namespace's other Ingresses cost `others`. Returns
-/// `None` if the whole Ingress is served.
+/// Returns how many rules of `new` are served, or `None` if all are. `old` is the stored version of
+/// the Ingress, and `others` is the cost of the namespace's other Ingresses.
 ///
 /// An Ingress that was stored by a release without budgets may keep its current cost, even if that
 /// exceeds the budget.
@@ -62,12 +63,14 @@ pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usiz
     let rules_within = |room: usize| totals(new, spec, rules).position(|total| total > room);
     let free = BUDGET.saturating_sub(others);
     let limit = rules_within(free)?;
-    // Such a release recorded no ranks for its hosts and paths, so they rank by creation time.
-    let is_older = |old: &&Ingress| {
+    // Newer releases annotate each host and path with a *rank*, the revision that added it. Without
+    // that annotation, the rank is the creation time, which identifies an Ingress from before
+    // budgets.
+    let predates_budgets = |old: &&Ingress| {
         let mut ranks = claims::ranks(old).into_values();
         ranks.any(|rank| rank == claims::created(old))
     };
-    match old.filter(is_older).map(cost) {
+    match old.filter(predates_budgets).map(cost) {
         Some(old_cost) if old_cost > free => rules_within(old_cost),
         _ => Some(limit),
     }
@@ -171,10 +174,11 @@ mod tests {
     fn rules_are_served_while_they_fit_and_those_of_an_older_release_stay() {
         // The cost of the other Ingresses that leaves exactly enough budget for this many hosts.
         let leaving = |hosts| BUDGET - cost(&ingress(hosts));
-        let (older, mut recorded) = (ingress(3), ingress(3));
-        claims::record(&mut recorded, None, |_| None);
+        let (older, mut current) = (ingress(3), ingress(3));
+        claims::record(&mut current, None, |_| None);
         // Columns: the hosts of the new Ingress, its stored version, the cost of the other
-        // Ingresses, and the expected limit. `older` is as a release without budgets stored it.
+        // Ingresses, and the expected limit. `older` was stored by a release without budgets, and
+        // `current` has the ranks that this release records.
         #[rustfmt::skip] // a table
         let cases = [
             (3, None, leaving(3), None),
@@ -182,7 +186,7 @@ mod tests {
             (3, None, leaving(1) + 1, Some(0)),
             (0, None, leaving(0), None),
             (0, None, 2 * BUDGET, Some(0)),
-            (3, Some(&recorded), leaving(1), Some(1)),
+            (3, Some(&current), leaving(1), Some(1)),
             (3, Some(&older), 2 * BUDGET, None),
             (5, Some(&older), 2 * BUDGET, Some(3)),
             (5, Some(&older), leaving(4), Some(4)),
@@ -205,6 +209,7 @@ mod tests {
             ("default-backend", "web"),
         ] {
             let key = format!("{NGINX}{name}");
+            // This leaves exactly what the Ingress cost in release 0.4.
             let others = BUDGET - 4069 - 12 * (key.len() + value.len());
             let mut ingress: Ingress = serde_json::from_value(json!({"spec": spec})).unwrap();
             ingress.metadata.annotations = Some([(key, value.to_owned())].into());
@@ -217,6 +222,8 @@ mod tests {
     fn a_stored_limit_leaves_the_later_rules_unserved_and_unclaimed() {
         let stored = include_str!("../../../../../tests/upgrade/ingress-claims/partly-served.json");
         let mut ingress: Ingress = serde_json::from_str(stored).unwrap();
+        // Returns whether each of the two hosts is routed, and how many hosts the Ingress has
+        // claimed for its namespace. `served::record` stores the limit in an annotation.
         let served = |ingress: &Ingress| {
             let table = Table::build([ingress]);
             assert_eq!(table.cost("a"), cost(ingress));

@@ -1,8 +1,9 @@
 //! Records the claims of an Ingress in an annotation that the API server writes (ADR 44).
 //!
 //! A *claim* is something that only one namespace can own, such as a host, or a path in a rule
-//! without a host. Its *rank* says when it was made, usually as the revision of that write, and the
-//! lowest rank wins. So editing an old Ingress cannot take a host from a newer one.
+//! without a host. A claim's *rank* says when the claim was made, usually as the revision of the
+//! write that added it. The lowest rank wins. Adding a host to an old Ingress therefore cannot take
+//! that host from a newer Ingress that already has it.
 //!
 //! An *alias* is a further host from the annotation `server-alias` or `from-to-www-redirect`, and
 //! has a rank too.
@@ -17,12 +18,13 @@ use crate::credentials::tls::certificates;
 use crate::options::aliases::{self, Alias};
 use crate::tenancy::served;
 
-/// The annotation. It holds the ranks of the sorted claims, run-length encoded as `RANKxCOUNT`.
-/// `r812x2,t1767225600x1,newx1` means two claims from revision 812, one that ranks by a creation
-/// time, and one from the latest write.
+/// The annotation's key. Its value holds the ranks of the sorted claims, run-length encoded as
+/// `RANKxCOUNT`. `r812x2,t1767225600x1,newx1` means two claims from revision 812, one claim that
+/// ranks by a creation time, and one claim from the latest write.
 ///
-/// The rank of each alias follows as a run with count 0. Releases without aliases ignore such runs,
-/// and they overwrite the annotation too, so a tenant cannot forge one (ADR 78).
+/// The rank of each alias follows as a run with count 0. Earlier releases, which have no aliases,
+/// ignore such runs. Those releases also overwrite the annotation on every write, so a tenant
+/// cannot forge an alias's rank there either (ADR 78).
 pub const ANNOTATION: &str = "caravel.io/ingress-claims";
 /// The rank of a claim from the latest write. It stands for the object's `resourceVersion`, which
 /// is not known before the object is stored.
@@ -44,7 +46,8 @@ pub enum Claim<'a> {
 /// When a claim was made. The lowest wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
-    /// The second in which the Ingress was created, for a claim that an older release stored.
+    /// The Ingress's creation time in Unix seconds. This is the rank of a claim that an earlier
+    /// release stored.
     Created(i64),
     Revision(u64),
 }
@@ -73,6 +76,7 @@ impl<'a> Claim<'a> {
 
 fn claims(ingress: &Ingress) -> BTreeSet<Claim<'_>> {
     let mut claims = BTreeSet::new();
+    // `served::part` returns the spec and those of its rules that the proxy serves.
     let Some((spec, rules)) = served::part(ingress) else {
         return claims;
     };
@@ -153,6 +157,8 @@ fn runs(ingress: &Ingress) -> Option<Vec<(Rank, usize)>> {
         .collect()
 }
 
+/// Expands the annotation's runs into one rank for each claim. Returns `None` unless there are
+/// exactly `claims` ranks.
 fn recorded(ingress: &Ingress, claims: usize) -> Option<Vec<Rank>> {
     let mut ranks = Vec::new();
     for (rank, count) in runs(ingress)? {
@@ -163,7 +169,7 @@ fn recorded(ingress: &Ingress, claims: usize) -> Option<Vec<Rank>> {
 }
 
 /// Whether the annotation still has the placeholder `new`, or lacks the rank of an alias. The next
-/// write of the Ingress then updates it.
+/// write of the Ingress then updates the annotation.
 pub fn has_new(ingress: &Ingress) -> bool {
     let recorded = annotation(&ingress.metadata, ANNOTATION);
     recorded.is_some_and(|text| text.contains(NEW))

@@ -1,10 +1,11 @@
 //! The budget for the *extras* of a namespace's Ingresses. Extras are snippets (nginx configuration
 //! in an annotation) and aliases (further hosts from an annotation). They have a memory budget of
-//! their own, so that they never push a rule out of the main budget (ADR 46).
+//! their own, so that they never use up the namespace's main budget, which is for its rules (ADR
+//! 46). Costs are estimates in bytes.
 //!
-//! The extras of an Ingress that exceeds this budget are treated as unsupported. Its aliases are
-//! ignored. A snippet may restrict access, so an Ingress with one is *closed*: every request gets
-//! 403.
+//! If an Ingress exceeds the budget for extras, its extras are disabled. Its aliases are then
+//! ignored. A snippet cannot be ignored safely, because it may restrict access. So an Ingress with
+//! a disabled snippet is *closed*: every request gets 403.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -28,14 +29,15 @@ pub fn cost(ingress: &Ingress) -> usize {
     }
 }
 
-/// Whether the Ingress's extras exceed the budget, if those of the namespace's other Ingresses cost
-/// `others`.
+/// Whether the Ingress's extras exceed the budget. `others` is the cost of the extras of the
+/// namespace's other Ingresses.
 pub fn exceed_budget(ingress: &Ingress, others: usize) -> bool {
     cost_if_enabled(ingress) > BUDGET.saturating_sub(others)
 }
 
 /// Sets or clears the annotation that disables the extras, overwriting what the client sent. Call
-/// it after [`served::record`].
+/// it after [`served::record`], which records how many rules are served, because the cost depends
+/// on those rules.
 pub fn record(ingress: &mut Ingress, others: usize) {
     let is_exceeded = exceed_budget(ingress, others);
     let annotations = &mut ingress.metadata.annotations;
@@ -43,11 +45,13 @@ pub fn record(ingress: &mut Ingress, others: usize) {
         let annotations = annotations.get_or_insert_default();
         annotations.insert(served::EXTRAS_DISABLED.to_owned(), "true".to_owned());
     } else {
+        // Remove the annotation, and then the map if it is left empty.
         annotations.take_if(|all| all.remove(served::EXTRAS_DISABLED).is_some() && all.is_empty());
     }
 }
 
 fn cost_if_enabled(ingress: &Ingress) -> usize {
+    // Only the rules that fit into the main budget are served, and only they count.
     let Some((_, rules)) = served::part(ingress) else {
         return 0;
     };
@@ -55,6 +59,7 @@ fn cost_if_enabled(ingress: &Ingress) -> usize {
     for (key, value) in ingress.metadata.annotations.iter().flatten() {
         total += match key.strip_prefix(NGINX) {
             Some("configuration-snippet") => snippet_cost(value),
+            // This snippet adds index entries for each rule, like an annotated path.
             Some("server-snippet") => snippet_cost(value) + ANNOTATED_PATH * rules.len(),
             _ => 0,
         };
@@ -63,6 +68,7 @@ fn cost_if_enabled(ingress: &Ingress) -> usize {
 }
 
 fn snippet_cost(text: &str) -> usize {
+    // Each `~` operator and each `rewrite` directive may need a regular expression.
     let expressions = text.matches('~').count() + text.matches("rewrite").count();
     SNIPPET_BYTE * text.len().min(snippet::MAX_TEXT)
         + REGEX * expressions.min(snippet::MAX_EXPRESSIONS)
@@ -76,6 +82,7 @@ mod tests {
     use crate::rules::annotation_problems;
     use crate::table::Table;
 
+    /// An Ingress for `a.test` with the alias `b.test`, whose extras are disabled.
     fn stored() -> Ingress {
         let stored =
             include_str!("../../../../../tests/upgrade/ingress-claims/extras-disabled.json");

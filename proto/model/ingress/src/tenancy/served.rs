@@ -26,18 +26,19 @@ pub(crate) fn part(ingress: &Ingress) -> Option<(&IngressSpec, &[IngressRule])> 
     }
 }
 
-/// Writes the annotation, overwriting what the client sent.
+/// Sets the annotation to `limit`, or removes it for `None`, whatever the client sent.
 pub fn record(ingress: &mut Ingress, limit: Option<usize>) {
     let annotations = &mut ingress.metadata.annotations;
     if let Some(limit) = limit {
         let annotations = annotations.get_or_insert_default();
         annotations.insert(ANNOTATION.to_owned(), limit.to_string());
     } else {
+        // Remove the annotation, and then the map if it is left empty.
         annotations.take_if(|all| all.remove(ANNOTATION).is_some() && all.is_empty());
     }
 }
 
-/// The message for a warning and an event, if rules are not served.
+/// The message for an API warning and an Event, if some rules are not served.
 pub fn problem(ingress: &Ingress) -> Option<String> {
     let part = match limit(ingress)? {
         0 => "this Ingress is".to_owned(),

@@ -24,6 +24,7 @@ struct Compiler {
     snippet: Snippet,
     /// Whether this is a `server-snippet`, which applies to a whole host.
     is_for_host: bool,
+    /// The names of the built-in variables, followed by those that `set` has defined so far.
     variables: Vec<String>,
     /// The number of regular expressions so far.
     expressions: usize,
@@ -31,7 +32,8 @@ struct Compiler {
 
 impl Snippet {
     /// # Errors
-    /// What is invalid or unsupported, as a clause for a message.
+    /// The snippet is invalid or unsupported. The error is a clause that the caller puts into a
+    /// message.
     pub fn parse(text: &str, is_for_host: bool) -> Result<Self, String> {
         let directives = syntax::parse(text).map_err(|why| format!("it {why}"))?;
         let mut compiler = Compiler {
@@ -73,6 +75,7 @@ impl Compiler {
                 (_, Some(_)) => return Err(explain(UNSUPPORTED)),
                 (_, None) => self.directive(&words, &mut block).map_err(explain)?,
             }
+            // These directives can keep a request from the backend, or change its path.
             self.snippet.restricts |= matches!(
                 words[..],
                 ["location" | "return" | "rewrite" | "deny" | "internal", ..]
@@ -84,8 +87,8 @@ impl Compiler {
     fn directive(&mut self, words: &[&str], block: &mut Block) -> Parsed<()> {
         if let Some(edits) = headers::of_request(words, &self.variables) {
             // In ingress-nginx, `proxy_set_header` has no effect in a `server-snippet`. Every
-            // generated location has such directives of its own, so nginx does not let it inherit
-            // any.
+            // location that ingress-nginx generates has its own `proxy_set_header` directives, so
+            // the location inherits none from the server.
             if self.is_for_host && matches!(words, ["proxy_set_header", ..]) {
                 self.ignore(words);
             } else {
@@ -126,6 +129,7 @@ impl Compiler {
         Ok(())
     }
 
+    /// Skips an unsupported but harmless directive. The first one is recorded, for a warning.
     fn ignore(&mut self, words: &[&str]) {
         self.snippet.ignored.get_or_insert_with(|| quoted(words));
     }
@@ -134,6 +138,7 @@ impl Compiler {
         Template::with_variables(text, &self.variables)
     }
 
+    /// Compiles a regular expression. An `operator` that ends in `*` makes it case-insensitive.
     fn search(&mut self, operator: &str, expression: &str) -> Parsed<Search> {
         self.expressions += 1;
         if self.expressions > MAX_EXPRESSIONS {
@@ -144,8 +149,8 @@ impl Compiler {
     }
 
     fn response(&self, status: &str, text: &str) -> Parsed<Step> {
-        // On `return 444`, nginx closes the connection. Here the connection may carry other
-        // requests, so respond with 403 instead.
+        // On `return 444`, nginx closes the connection. In this proxy the connection may carry
+        // other requests, so respond with 403 instead.
         let status = if status == "444" { "403" } else { status };
         let status = status
             .parse::<StatusCode>()
@@ -194,7 +199,8 @@ impl Compiler {
             .position(|known| known == name);
         let value = self.template(value)?;
         // A variable must not hold a copy of `$uri`. A condition on the copy would see the path
-        // still percent-encoded, so a client could bypass it with another spelling.
+        // still percent-encoded, so a client could bypass the condition by spelling the path
+        // differently.
         if is_built_in || value.has_path() {
             return Err(UNSUPPORTED);
         }
@@ -250,7 +256,8 @@ impl Compiler {
     }
 }
 
-/// Strips the parentheses around a condition. Each may be a word of its own.
+/// Strips the parentheses around a condition. Each parenthesis may be a separate word, or be
+/// attached to its neighbour.
 fn without_parentheses<'a>(arguments: &[&'a str]) -> Option<Vec<&'a str>> {
     let (first, rest) = arguments.split_first()?;
     let mut words = Vec::from_iter(Some(first.strip_prefix('(')?).filter(|word| !word.is_empty()));
@@ -260,6 +267,7 @@ fn without_parentheses<'a>(arguments: &[&'a str]) -> Option<Vec<&'a str>> {
     Some(words)
 }
 
+/// Parses the argument of `allow` or `deny`. `None` stands for `all`.
 fn range(clients: &str) -> Parsed<Option<IpNet>> {
     if clients == "all" {
         return Ok(None);

@@ -1,6 +1,9 @@
 //! Compiles the nginx directives that change headers, as they appear in an Ingress's snippet
 //! annotations. An unsupported edit of a request header is an error, since a backend may trust that
 //! header.
+//!
+//! `words` are a directive's name and arguments. `variables` are the names of the additional nginx
+//! variables that a header value may use. Setting a header to an empty value removes it.
 
 use http::{HeaderName, header};
 
@@ -25,6 +28,7 @@ pub(super) fn of_request(words: &[&str], variables: &[String]) -> Option<Edits> 
     let is_for_upgrades =
         |name: &str| ["connection", "upgrade"].contains(&&*name.to_ascii_lowercase());
     Some(match words {
+        // The proxy controls `Connection` and `Upgrade` itself, so these edits are ignored.
         ["proxy_set_header", name, _] if is_for_upgrades(name) => Ok(Vec::new()),
         ["proxy_set_header" | "grpc_set_header", name, text] => {
             set((name, text)).map(|edit| vec![edit])
@@ -74,7 +78,7 @@ fn split(line: &str) -> (&str, &str) {
     line.split_once(':').unwrap_or((line, ""))
 }
 
-/// Parses a header name, and rejects options and wildcards.
+/// Parses a header name. Rejects nginx's options (such as `-s`), wildcards and variables.
 fn plain_name(name: &str) -> Parsed<HeaderName> {
     if name.starts_with('-') || name.contains(['*', '$']) {
         return Err(ARGUMENTS);
@@ -82,7 +86,8 @@ fn plain_name(name: &str) -> Parsed<HeaderName> {
     header_name(name.trim())
 }
 
-/// Parses a header value. Line breaks become spaces, since long policies often span several lines.
+/// Parses a header value. Line breaks become spaces, since a long value such as a
+/// Content-Security-Policy often spans several lines.
 fn value(text: &str, variables: &[String]) -> Parsed<Template> {
     Template::with_variables(text.replace(char::is_control, " ").trim(), variables)
 }

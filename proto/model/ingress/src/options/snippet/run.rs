@@ -1,8 +1,8 @@
 //! Runs *snippets*, the nginx configuration in an Ingress's annotations, for one request.
 //!
 //! A backend might interpret a path in several ways, for example with `%2F` as a slash. Each such
-//! *reading* gets its own [`Run`]. All text that is matched or copied is charged to [`Work`], the
-//! request's allowance of CPU time.
+//! *reading* of the path gets its own [`Run`]. A *rule* is an Ingress rule. All text that is
+//! matched or copied is charged to [`Work`], the request's allowance of CPU time.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{Search, Work};
@@ -17,7 +17,7 @@ use crate::options::template::{GROUPS, Template, Variables};
 /// The work that is charged for one directive, in addition to the length of its text.
 const DIRECTIVE_COST: usize = 32;
 
-/// The values of [`RULE_VARIABLES`].
+/// The values of [`RULE_VARIABLES`], the built-in variables that describe the rule and the request.
 pub(crate) type Values = [String; RULE_VARIABLES.len()];
 
 /// How a block ends.
@@ -28,19 +28,21 @@ pub(crate) enum Flow {
     Last,
     /// `rewrite ... break`: the path is final.
     Break,
-    /// The proxy responds itself, with the URL of a redirect or else the body.
+    /// The proxy itself responds with this status. The text is the URL for a redirect, and
+    /// otherwise the body.
     Respond(StatusCode, String),
 }
 
 pub(crate) struct Run<'a> {
     request: &'a Variables<'a>,
     work: &'a mut Work,
-    /// The path and the query of this reading.
+    /// The path and the query that the client sent, in this run's reading.
     sent: &'a str,
     /// The capture groups of the last match, followed by the values of the variables.
     values: Vec<String>,
     /// The path and query after a `rewrite`, if there was one.
     pub target: Option<String>,
+    /// The header changes that the directives have made so far.
     pub edits: Edits,
     /// Whether the innermost block with `allow` or `deny` has denied the client.
     pub is_denied: bool,
@@ -75,9 +77,10 @@ impl<'a> Run<'a> {
         target.split_once('?').unwrap_or((target, ""))
     }
 
-    /// Runs a `configuration-snippet`. As in nginx, if a nested `location` matches, it runs instead
-    /// of the snippet's own `return`, `rewrite`, `set` and `if` steps.
+    /// Runs a `configuration-snippet`. As in nginx, if a nested `location` matches, that location
+    /// runs instead of the snippet's own `return`, `rewrite`, `set` and `if` steps.
     pub fn rule_snippet(&mut self, snippet: &Snippet) -> Result<Flow, Refusal> {
+        // Forget the variables that an earlier snippet has defined with `set`.
         self.values.truncate(GROUPS + RULE_VARIABLES.len());
         if self.location(&snippet.block, 0)?.is_none() {
             return self.block(&snippet.block);
@@ -97,7 +100,9 @@ impl<'a> Run<'a> {
         Ok(self.locations(snippet, rule)?.unwrap_or(flow))
     }
 
-    /// Runs the snippet's matching location. Returns `None` if there is none.
+    /// Runs the snippet's matching location. Returns `None` if no location matches. Unless the path
+    /// was rewritten, prefix locations that are shorter than `rule`, the matched rule's path, are
+    /// ignored.
     pub fn locations(&mut self, snippet: &Snippet, rule: &str) -> Result<Option<Flow>, Refusal> {
         let before = self.target.clone();
         let shortest = if before.is_some() {
@@ -114,6 +119,7 @@ impl<'a> Run<'a> {
         Ok(Some(match flow {
             response @ Flow::Respond(..) => response,
             _ if is_denied => Flow::Respond(StatusCode::FORBIDDEN, String::new()),
+            // The location rewrote the path to one that no location matches, so route it again.
             Flow::Continue | Flow::Last
                 if self.target != before && self.location(&snippet.block, 0)?.is_none() =>
             {
@@ -133,6 +139,7 @@ impl<'a> Run<'a> {
         shortest: usize,
     ) -> Result<Option<&'b Block>, Refusal> {
         let path = self.path()?;
+        // The longest matching prefix so far: its length, whether it has `^~`, and its block.
         let mut longest = (shortest, false, None);
         for (location, inner) in &block.locations {
             match location {
@@ -161,7 +168,7 @@ impl<'a> Run<'a> {
         self.enter(block, &block.steps)
     }
 
-    /// Applies a block's address rules and headers, and runs `steps`.
+    /// Applies a block's `allow` and `deny` directives and its headers, and runs `steps`.
     fn enter(&mut self, block: &Block, steps: &[Step]) -> Result<Flow, Refusal> {
         if !block.access.is_empty() {
             let client = &self.request.client;
@@ -193,6 +200,7 @@ impl<'a> Run<'a> {
             let flow = match step {
                 Step::Return(status, text) => Flow::Respond(*status, self.expand(text)?),
                 Step::Rewrite(rewrite, flag) => self.rewrite(rewrite, *flag)?,
+                // A branch is a condition and its block.
                 Step::If(branch) if self.holds(&branch.0)? => self.block(&branch.1)?,
                 Step::If(_) => continue,
                 Step::Set(position, text) => {
@@ -254,7 +262,9 @@ impl<'a> Run<'a> {
         Ok(holds != condition.is_negated)
     }
 
-    /// Matches `text`, and stores the groups as `$0` to `$9`.
+    /// Matches `text` against a regular expression, and stores the groups as `$0` to `$9`. If
+    /// `is_decoded` is set, `text` is a percent-decoded path, and the stored groups are encoded
+    /// again.
     fn matches<'t>(
         &mut self,
         search: &Search,
@@ -294,6 +304,7 @@ impl<'a> Run<'a> {
         let text = template
             .expand(self.request, &self.values)
             .ok_or(Refusal::TooCostly)?;
+        // `searched` is the number of request bytes that the expansion scans, as for a cookie.
         self.work
             .spend(DIRECTIVE_COST + text.len() + template.searched(self.request))?;
         Ok(text)

@@ -51,6 +51,7 @@ fn quoted(quote: char, text: &mut Peekable<Chars<'_>>) -> Option<String> {
     text.next().map(|_| word)
 }
 
+/// Reads an unquoted word. A `{` ends the word, except in a variable such as `${name}`.
 fn bare(first: char, text: &mut Peekable<Chars<'_>>) -> String {
     let mut word = String::new();
     push(&mut word, first, text);

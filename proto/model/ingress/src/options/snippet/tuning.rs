@@ -1,5 +1,6 @@
-//! Lists the nginx directives that cannot restrict access, so that the proxy can safely accept them
-//! in an Ingress's annotation without implementing them. Also parses nginx's sizes and durations.
+//! Lists the nginx directives that cannot restrict access. If an Ingress's snippet annotation
+//! contains such a directive, the Ingress proxy can safely accept the directive without
+//! implementing it. This module also parses nginx's sizes and durations.
 
 use std::time::Duration;
 
@@ -22,11 +23,14 @@ const OPTIONAL: &[&str] = &[
     "absolute_redirect", "brotli", "charset", "etag", "expires", "gzip", "http2_", "proxy_cache", "proxy_cookie_", "proxy_ignore_",
     "proxy_next_upstream", "proxy_redirect", "proxy_request_buffering", "proxy_ssl_name", "proxy_ssl_server_name", "sub_filter",
 ];
+/// The directives that set a timeout. The proxy applies the longest timeout of a snippet.
 #[rustfmt::skip] // a list
 pub(super) const TIMEOUTS: &[&str] = &[
     "client_body_timeout", "grpc_read_timeout", "grpc_send_timeout", "proxy_read_timeout", "proxy_send_timeout", "send_timeout",
 ];
 
+/// Whether the proxy already satisfies the directive. `words` are the directive's name and
+/// arguments.
 pub(super) fn needs_no_action(words: &[&str]) -> bool {
     match words {
         [
@@ -52,7 +56,7 @@ fn with_unit(value: &str, units: &[(&str, u64)]) -> Option<u64> {
     Some(factor.saturating_mul(digits.parse().ok()?))
 }
 
-/// Parses a size such as `10m`. Zero means no limit.
+/// Parses a size such as `10m` into bytes. Zero means no limit, and becomes `u64::MAX`.
 pub(crate) fn size(value: &str) -> Parsed<u64> {
     let bytes = with_unit(
         value,
