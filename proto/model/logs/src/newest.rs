@@ -9,11 +9,12 @@ use crate::results::{Limit, Line, MAX_BYTES, Truncated};
 
 pub struct Newest {
     max_lines: usize,
-    /// The lines and their sizes, oldest first. Logs are read backwards, so of two lines with the
-    /// same time, the one pushed later is older.
+    /// The lines and their sizes, oldest first. Logs are read backwards, so if two lines have the
+    /// same time, the one pushed later is older. The key's second part is the number of the push.
     lines: BTreeMap<(Timestamp, Reverse<u64>), (Line, usize)>,
     pushes: u64,
     bytes: usize,
+    /// The limit that was exceeded, and the time of the newest line that was dropped.
     truncated: Option<Truncated>,
 }
 
@@ -30,7 +31,7 @@ impl Newest {
     }
 
     /// Whether a line with this time would be accepted. Once a line has been dropped, only newer
-    /// ones are, so that the result has no gaps.
+    /// lines are accepted, so that the result has no gaps.
     #[must_use]
     pub fn wants(&self, time: Timestamp) -> bool {
         self.truncated.is_none_or(|dropped| time > dropped.until)

@@ -1,13 +1,13 @@
-//! The text or regular expression of a log search. Matching never backtracks, and the size limit of
-//! the compiled expression bounds its cost per byte.
+//! The text or regular expression of a log search. Matching never backtracks, and the compiled
+//! expression has a size limit, so the cost of matching one byte is bounded.
 
 use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 
 const MAX_LENGTH: usize = 1024;
 const MAX_COMPILED: usize = 256 << 10;
-/// The limit on case-folded Unicode classes. Each takes up to 13 ms to compile, which the compiled
-/// size does not show.
+/// The limit on Unicode character classes that must be matched case-insensitively. Each takes up to
+/// 13 ms to compile, and `MAX_COMPILED` does not limit that time.
 const MAX_FOLDED_CLASSES: usize = 16;
 
 /// The empty pattern matches every line.
@@ -27,7 +27,7 @@ pub struct Matcher {
     tries_raw: bool,
 }
 
-/// Why a pattern is refused. The message follows the name of its parameter.
+/// Why a pattern is refused. Each message is shown after the name of the query parameter.
 #[derive(Debug, thiserror::Error)]
 pub enum PatternError {
     #[error("must be no more than {MAX_LENGTH} bytes")]
@@ -40,7 +40,7 @@ pub enum PatternError {
     Syntax(regex::Error),
 }
 
-/// Returns the last line of the message. The lines before it repeat the pattern.
+/// Returns the last line of the error's message. The earlier lines only repeat the pattern.
 fn last_line(error: &regex::Error) -> String {
     let message = error.to_string();
     let line = message.lines().last().unwrap_or_default();
@@ -59,6 +59,7 @@ impl Pattern {
             regex::escape(&self.text)
         };
         let flags = if self.ignore_case { "(?i)" } else { "" };
+        // Count the large classes that need case folding. Here, `\w` and negated classes count too.
         let folded = caravel_cel::folded_classes(&format!("{flags}{source}"), &[r"\w", "[^"]);
         if self.is_regex && folded > MAX_FOLDED_CLASSES {
             return Err(PatternError::TooManyClasses);
@@ -76,7 +77,7 @@ impl Pattern {
         match build(true) {
             Ok(regex) => Ok(matcher(regex)),
             // One Unicode `\w` takes a fifth of the size limit, so even `\w{32}` is too big. Try
-            // again with ASCII classes, which is what `\w` means in Go.
+            // again with ASCII-only classes. In Go, `\w` is always ASCII-only.
             Err(regex::Error::CompiledTooBig(_)) => {
                 build(false).map(matcher).map_err(PatternError::TooLarge)
             }

@@ -21,7 +21,7 @@ pub struct BadQuery {
     pub problem: String,
 }
 
-/// A line must meet all conditions. Both ends of the time range are included.
+/// The conditions that a log line must all meet. Both ends of the time range are included.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Query {
@@ -38,7 +38,7 @@ pub struct Query {
 
 impl Query {
     /// Parses a request. `get` looks up a query parameter, and returns `None` for an empty one.
-    /// This compiles the pattern, which can be slow, so do not call it on an async worker.
+    /// Do not call this on an async worker, because it compiles the pattern, which can be slow.
     pub fn parse<'a>(
         pod: &str,
         get: &dyn Fn(&str) -> Option<&'a str>,

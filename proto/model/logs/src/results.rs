@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 /// The size limit of one response's lines, as JSON.
 pub const MAX_BYTES: usize = 4 << 20;
-/// The bytes of a line's JSON apart from its strings, plus room for the node's name, which the
-/// server adds.
+/// The bytes of a line's JSON, not counting the contents of its strings, plus room for the node's
+/// name, which the server adds.
 const LINE_OVERHEAD: usize = 224;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

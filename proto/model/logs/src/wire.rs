@@ -18,7 +18,7 @@ pub struct Request {
 }
 
 /// Identifies the namespace to search. A node may still have logs from a deleted namespace of the
-/// same name, and must not return those.
+/// same name, and must not return those logs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespace {
     pub name: String,
@@ -41,6 +41,7 @@ pub enum Record {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Summary {
+    /// Set if the search stopped early, so that more lines may match.
     pub truncated: Option<Truncated>,
     pub scanned_bytes: u64,
 }

@@ -19,8 +19,8 @@ const KINDS: &[(&str, &str)] = &[
         "replicationcontroller replicationcontrollers rc",
     ),
 ];
-/// The minimum length of the number that ends the name of a CronJob's Job. It is the scheduled time
-/// in minutes since 1970.
+/// The minimum length of the number at the end of the name of a CronJob's Job. That number is the
+/// scheduled time in minutes since 1970.
 const SCHEDULE_DIGITS: usize = 8;
 
 /// The controller in a pod's `ownerReferences`.
@@ -55,7 +55,7 @@ pub enum BadWorkload {
 impl FromStr for Workload {
     type Err = BadWorkload;
 
-    /// `deployment/web`, `deploy/web` or `deployments.apps/web`.
+    /// Parses a text such as `deployment/web`, `deploy/web` or `deployments.apps/web`.
     fn from_str(text: &str) -> Result<Self, BadWorkload> {
         let (resource, name) = text.split_once('/').ok_or(BadWorkload::Form)?;
         let resource = resource.to_ascii_lowercase();
@@ -79,6 +79,7 @@ impl FromStr for Workload {
 }
 
 impl Workload {
+    /// Whether a pod with the controller `owner` and these `labels` belongs to this workload.
     #[must_use]
     pub fn owns(&self, owner: &Owner, labels: &BTreeMap<String, String>) -> bool {
         let suffix = (owner.name.strip_prefix(&self.name)).and_then(|rest| rest.strip_prefix('-'));
