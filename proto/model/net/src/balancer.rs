@@ -1,6 +1,6 @@
 //! Reads the status of a LoadBalancer Service. The built-in load balancer runs on the leader, and
-//! tells the nodes through this status what it has assigned. The status has the ingress addresses,
-//! and one condition whose message lists the addresses and ports.
+//! tells the nodes through this status what it has assigned. The status has the addresses in
+//! `loadBalancer.ingress`, and one condition whose message lists the addresses and the ports.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,20 +16,21 @@ pub const CLASS: &str = "caravel.io/load-balancer";
 /// The type of the condition that the built-in load balancer sets on each of its Services.
 pub const CONDITION: &str = "caravel.io/LoadBalancer";
 
-/// The prefixes of the parts of the condition's message: the addresses, then optionally the ports
-/// and a warning.
+/// The prefixes of the parts of the condition's message. The addresses come first. The ports that
+/// are shared with Ingresses, the granted ports and a warning are optional.
 pub const ADDRESSES: &str = "Addresses: ";
 pub const SHARED: &str = " Shared: ";
 pub const PORTS: &str = " Ports: ";
 pub const WARNING: &str = " Warning: ";
 
-/// How the Service is exposed. This is the condition's reason while it is true.
+/// How the Service is exposed. While the condition is true, its reason names the mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// Each listed node serves the Service on its own address.
+    /// The status lists nodes' addresses, and each of those nodes serves the Service on its
+    /// address.
     Nodes,
     /// The addresses come from an address pool. One node announces each address on the network, and
-    /// every node forwards its traffic to the Service's endpoints.
+    /// every node can forward that address's traffic to the Service's endpoints.
     Pool,
 }
 
@@ -81,7 +82,7 @@ pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
         .collect()
 }
 
-/// The ports that the Service shares with the Ingresses (ADR 81).
+/// The ports of the nodes, 80 or 443, that a Gateway's Service shares with the Ingresses (ADR 81).
 pub fn shared_ports(service: &Service) -> BTreeSet<Port> {
     let message = condition(service).map_or("", |condition| &condition.message);
     let facts = message.split(WARNING).next().unwrap_or_default();
@@ -96,12 +97,12 @@ pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
     (balancer.and_then(|present| present.ingress.as_deref())).unwrap_or_default()
 }
 
-/// The ingress addresses that are still a packet's destination when it reaches a node, which
-/// excludes `ipMode: Proxy`.
+/// Returns the load balancer's addresses that nodes see as the destination of packets. Addresses
+/// with `ipMode: Proxy` are omitted, because their packets arrive with another destination.
 ///
 /// If the status lists no address, those in the condition's message are returned instead. MetalLB
-/// clears the status as soon as it is installed, even before it has a pool, and the Service must
-/// stay reachable in the meantime.
+/// clears the addresses as soon as it is installed, even before it has an address pool, and the
+/// Service must stay reachable in the meantime.
 pub fn addresses(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
     let all = ingress(service).iter().filter(|_| is_balanced(service));
     let direct = all.filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));

@@ -1,4 +1,5 @@
-//! One range, or one for each IP family: the value of `--cluster-cidr`, `--service-cidr` and a node's `podCIDRs`.
+//! [`Cidrs`] holds either one IP range, or one IPv4 and one IPv6 range. It is the type of
+//! `--cluster-cidr`, `--service-cidr` and a node's `podCIDRs`.
 
 use std::fmt;
 use std::net::IpAddr;

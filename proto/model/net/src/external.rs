@@ -1,4 +1,4 @@
-//! Records since when a Service has listed each of its external IPs and ports (ADR 42).
+//! Records when each external IP and port was added to a Service (ADR 42).
 //!
 //! A *claim* is one external IP and port in a Service's spec. If two Services claim the same pair,
 //! the older claim wins. The age of the Service is not enough, because an old Service could then be
@@ -18,13 +18,14 @@ use crate::{Family, Port, balancer};
 pub const ANNOTATION: &str = "network.caravel.io/external-ips-since";
 /// The ports of the built-in Ingress proxy.
 pub const INGRESS_PORTS: [Port; 2] = [Port::tcp(80), Port::tcp(443)];
-/// The key of a special entry. Claims to the Ingress ports that were made at or after its time lose
-/// to the Ingress proxy, because Ingresses already existed.
+/// The key of a special entry. The entry holds a time at which Ingresses existed. A claim to port
+/// 80 or 443 that was made at or after that time loses to the Ingress proxy.
 const INGRESS: &str = "ingress";
 /// The key that stands for all addresses and ports once there are more than [`MAX_ENTRIES`].
 const ALL: &str = "*";
 const MAX_ENTRIES: usize = 256;
 
+/// The parsed annotation of one Service.
 pub struct Record {
     /// The Service's creation time, in Unix time.
     pub created: i64,
@@ -60,7 +61,8 @@ impl Record {
         times.fold(self.created, i64::max)
     }
 
-    /// Whether this claim loses to the Ingress proxy, because Ingresses existed when it was made.
+    /// Whether this claim loses to the Ingress proxy, because Ingresses existed when the claim was
+    /// made.
     pub fn yields_to_ingress(&self, ip: IpAddr, port: Port) -> bool {
         self.entries
             .get(INGRESS)
@@ -82,7 +84,8 @@ pub fn record(
         new_keys.contains(key) || !new_keys.is_empty() && [ALL, INGRESS].contains(&key.as_str())
     });
     let has_added = !new_keys.is_subset(&old_keys);
-    // A new Service's claims date from its creation.
+    // A new Service's claims date from its creation, and need no entries. The time 0 makes an
+    // `INGRESS` entry apply to all of them.
     let now = if old.is_some() { now } else { 0 };
     if old.is_some() {
         entries.extend(new_keys.difference(&old_keys).map(|key| (key.clone(), now)));
@@ -110,9 +113,9 @@ pub fn record(
         .insert(ANNOTATION.to_owned(), text.join(","));
 }
 
-/// The entry keys for the Service's external IPs and, if there are any, for its ports. Addresses
-/// that nodes do not forward are left out, such as those of a headless Service, so that they do not
-/// become the oldest claim while they are unused.
+/// The annotation keys for the Service's external IPs and, if it has any, for its ports. An address
+/// that nodes do not forward, such as one of a headless Service, is left out. Otherwise it could
+/// become the oldest claim while it is unused.
 fn keys(service: &Service) -> BTreeSet<String> {
     let has_cluster_ip = |ip: &Option<String>| ip.as_deref() != Some("None");
     let spec = service.spec.iter();
@@ -141,10 +144,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_claim_counts_from_the_write_that_made_it() {
+    fn a_claim_is_dated_by_the_write_that_made_it() {
         // Columns: the writes of one Service, and the annotation afterwards. The writes are
-        // separated by `;` and happen at the times 1, 2, and so on. Each lists external IPs and
-        // ports. `idle` makes the Service an ExternalName, and `ingress` means that an Ingress
+        // separated by `;` and happen at the times 1, 2, and so on. Each write lists external IPs
+        // and ports. `idle` makes the Service an ExternalName, and `ingress` means that an Ingress
         // exists.
         for (writes, expected) in [
             ("::1 10.0.0.1 80", ""),

@@ -1,4 +1,4 @@
-//! IPv4 or IPv6, and addresses of either as numbers.
+//! The IP address family (IPv4 or IPv6), and conversions between addresses and numbers.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

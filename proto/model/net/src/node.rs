@@ -1,5 +1,5 @@
 //! Reads a node's addresses, pod CIDRs and network annotations from its Node. The node writes most
-//! of these itself, so every list has a limit.
+//! of these itself and is not trusted, so every list has a length limit.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -38,13 +38,14 @@ pub const POD_ENCRYPTION: &str = "network.caravel.io/pod-encryption";
 /// controller manager checks them.
 pub const PROVIDED_NODE_IP: &str = "alpha.kubernetes.io/provided-node-ip";
 
-/// An annotation that orders nodes with overlapping pod CIDRs by who had its CIDR first (ADR 42).
-/// If a newly assigned CIDR overlaps those of other nodes, admission sets it to one more than the
-/// highest rank among those nodes. A node without it has rank 0.
+/// An annotation with a *rank*, which shows which of several nodes with overlapping pod CIDRs had
+/// its CIDR first (ADR 42). If a node's new CIDR overlaps the CIDRs of other nodes, admission gives
+/// the node a rank that is one more than the highest of theirs. A node without the annotation has
+/// rank 0.
 pub const POD_CIDR_RANK: &str = "network.caravel.io/pod-cidr-rank";
 
 /// This key is `true` on a Node that exchanges images with its peers. On the ServiceCIDR
-/// `kubernetes`, it turns that exchange on for all nodes.
+/// `kubernetes`, the same key turns that exchange on for all nodes.
 pub const EMBEDDED_REGISTRY: &str = "images.caravel.io/embedded-registry";
 
 /// The ports of cluster DNS, as its clients see them.
@@ -86,7 +87,8 @@ pub fn is_excluded(node: &Node) -> bool {
 /// kubelet that ran the node before.
 pub const MIGRATED_KUBELET: &str = "caravel.io/migrated-kubelet";
 
-/// Whether the node's status is still that of its old kubelet. Its pods may then be running, although it sends no heartbeats.
+/// Whether the status of an imported Node is still the one that its old kubelet wrote. The node's
+/// pods may then be running, although the node sends no heartbeats.
 pub fn is_unmigrated(node: &Node) -> bool {
     let annotations = node.metadata.annotations.as_ref();
     let old = annotations.and_then(|all| all.get(MIGRATED_KUBELET));
@@ -95,8 +97,9 @@ pub fn is_unmigrated(node: &Node) -> bool {
     old.is_some_and(|old| info.is_none_or(|info| info.kubelet_version == *old))
 }
 
-/// Whether the node runs Caravel, and not a stock kubelet. Every release has `+caravel` in its version. A Node that has
-/// reported no version yet, or that waits for its migration, counts as Caravel's.
+/// Whether the node runs Caravel, and not a stock kubelet. Every release of Caravel has `+caravel`
+/// in its version. A Node that has reported no version yet, or that waits for its migration, counts
+/// as Caravel's.
 ///
 /// The node reports its version itself, and could lie. So use the result only to choose a protocol
 /// or the advice in a message, and never to grant a permission.
@@ -117,7 +120,8 @@ pub fn is_ready(node: &Node) -> bool {
         .any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
-/// The first address of a type (`InternalIP`) in each family, IPv4 first.
+/// Returns the node's first address of the type `kind`, such as `InternalIP`, in each IP family.
+/// IPv4 comes before IPv6.
 pub fn addresses(node: &Node, kind: &str) -> Vec<IpAddr> {
     let first = |family: Family| {
         let all = node
@@ -170,7 +174,8 @@ pub struct Site {
     pub always_tunnels: bool,
 }
 
-/// How packets get to another node's pods, with that node's address.
+/// How packets get to another node's pods, with that node's address: routed directly, or through a
+/// VXLAN tunnel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Path {
     Direct(IpAddr),
@@ -186,7 +191,8 @@ impl Site {
         }
     }
 
-    /// The node's end of its tunnels: its IPv4 address if it has one.
+    /// The address at which the node's VXLAN tunnels end. IPv4 is preferred, because it sorts
+    /// first.
     pub fn tunnel_address(&self) -> Option<IpAddr> {
         self.addresses.iter().min().copied()
     }
@@ -236,8 +242,8 @@ pub fn is_alive(node: &Node) -> bool {
 mod tests {
     use super::*;
 
-    /// Parses a list of addresses and CIDRs, which are the segments. The word `old` means that the
-    /// node has no VXLAN, and `always` that it always tunnels.
+    /// Parses a list of words. An IP address is an address of the node, and a CIDR is a segment.
+    /// `old` means that the node has no VXLAN, and `always` means that it always uses the tunnel.
     fn site(text: &str) -> Site {
         let words = || text.split(' ');
         let segments = words().filter_map(|word| word.parse().ok()).collect();

@@ -27,8 +27,8 @@ impl Pool {
         self.first <= range.broadcast() && range.network() <= self.last
     }
 
-    /// The usable addresses in order, without likely network and broadcast addresses. A pool of one
-    /// address is never filtered.
+    /// Returns the pool's addresses in order. It skips those that are probably network or broadcast
+    /// addresses, such as `.0` and `.255`, unless the pool has only one address.
     pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
         let all = (number(self.first)..=number(self.last)).map(move |n| self.family().address(n));
         all.filter(move |address| {
@@ -64,6 +64,7 @@ impl FromStr for Pool {
             .filter(|(first, last)| first <= last && first.is_ipv4() == last.is_ipv4())
             .ok_or(PoolError::Syntax)?;
         let pool = Self { first, last };
+        // These are the unspecified, loopback, link-local, multicast and reserved ranges.
         let special = "0.0.0.0/8 127.0.0.0/8 224.0.0.0/3 ::/64 fe80::/10 ff00::/8".split(' ');
         let mut special = special.filter_map(|cidr| cidr.parse().ok());
         match special.find(|range| pool.overlaps(*range)) {
@@ -87,7 +88,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forms_and_their_first_addresses() {
+    fn a_pool_is_parsed_from_a_cidr_a_range_or_an_address() {
+        // Each case has a text and the pool's first two addresses, or `None` if the text is
+        // invalid.
         for (text, expected) in [
             ("192.0.2.0/24", Some("192.0.2.1 192.0.2.2")),
             ("192.0.2.254 - 192.0.3.9", Some("192.0.2.254 192.0.3.1")),

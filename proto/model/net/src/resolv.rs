@@ -22,7 +22,8 @@ pub struct Nameserver {
 }
 
 impl ResolvConf {
-    /// The last `search` or `domain` line counts. Options accumulate, and a later one replaces an earlier one of its name.
+    /// Only the last `search` or `domain` line takes effect. Options accumulate, and a later option
+    /// replaces an earlier one with the same name.
     pub fn parse(text: &str) -> Self {
         let mut conf = Self::default();
         for line in text.trim_start_matches('\u{feff}').lines() {
@@ -76,7 +77,8 @@ impl From<IpAddr> for Nameserver {
     }
 }
 
-/// The classic forms of an IPv4 address: octal and hexadecimal parts, and a last part that fills the remaining bytes.
+/// Parses an IPv4 address as libc's `inet_aton` does. A part may be octal or hexadecimal, and the
+/// last part fills the remaining bytes, so `127.1` is `127.0.0.1`.
 fn inet_aton(text: &str) -> Option<Ipv4Addr> {
     let number = |part: &str| match part.as_bytes() {
         [b'0', b'x' | b'X', ..] => u32::from_str_radix(&part[2..], 16).ok(),
