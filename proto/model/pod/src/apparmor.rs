@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
 
-/// The prefix of the annotation that selects a profile, which predates the `appArmorProfile` field.
-/// The container's name follows it.
+/// The prefix of the annotation that selects a profile. The container's name follows the prefix.
+/// The annotation predates the `appArmorProfile` field.
 pub const ANNOTATION: &str = "container.apparmor.security.beta.kubernetes.io/";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,8 +12,8 @@ pub enum Profile<'a> {
     Localhost(&'a str),
 }
 
-/// The container's field takes precedence, then its annotation, then the pod's field. `None` means
-/// unconfined.
+/// Returns the container's profile, or `None` if it is unconfined. The container's field takes
+/// precedence, then the annotation for that container, then the pod's field.
 pub fn of_container<'a>(pod: &'a Pod, container: &'a Container) -> Option<Profile<'a>> {
     let read = |profile: &'a AppArmorProfile| match profile.type_.as_str() {
         "RuntimeDefault" => Some(Profile::RuntimeDefault),

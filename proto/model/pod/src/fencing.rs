@@ -1,7 +1,7 @@
-//! Fencing: a node stops a pod that opted in when it cannot renew its Lease, so that the pod can
-//! safely run elsewhere (ADR 90).
+//! Fencing: a node that cannot renew its Lease stops the pods that have opted in, so that those
+//! pods can safely be replaced on other nodes (ADR 90).
 //!
-//! The node and the Raft leader agree through two annotations of the node's Lease. With each
+//! The node and the Raft leader communicate through two annotations of the node's Lease. With each
 //! renewal, the node writes a [`Coverage`]: its promise to stop these pods unless it renews again
 //! in time. When that time has passed, the leader writes a [`Revocation`].
 
@@ -15,22 +15,22 @@ use serde::{Deserialize, Serialize};
 /// A pod opts in by setting this annotation to [`LEASE`].
 pub const ANNOTATION: &str = "caravel.io/fencing";
 pub const LEASE: &str = "lease";
-/// The key of a `NoSchedule` taint that a Node has from a [`Revocation`] until it next renews its
-/// Lease.
+/// The key of a `NoSchedule` taint that is added to a Node with a [`Revocation`], and removed when
+/// the node next renews its Lease.
 pub const TAINT: &str = "caravel.io/fenced";
-/// The largest [`Coverage::seconds`] that the leader can honour. It cannot measure a longer time
-/// without a renewal.
+/// The largest [`Coverage::seconds`] that the leader can honour. The leader cannot measure a longer
+/// gap since a node's last renewal.
 pub const MAX_SECONDS: u32 = 1800;
 
-/// Whether the pod has opted in to fencing. Static pods cannot, because no other node would run
-/// them.
+/// Whether the pod has opted in to fencing. Static pods cannot opt in, because no other node would
+/// run them.
 pub fn is_requested(pod: &Pod) -> bool {
     annotation(&pod.metadata, ANNOTATION) == Some(LEASE)
         && annotation(&pod.metadata, "kubernetes.io/config.mirror").is_none()
 }
 
-/// A node's promise that `pods` will have stopped at most `seconds` after this renewal, unless it
-/// renews again.
+/// A node's promise that `pods` will have stopped at most `seconds` after this renewal, unless the
+/// node renews again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
     /// The pods' UIDs.
@@ -38,7 +38,7 @@ pub struct Coverage {
     pub seconds: u32,
     /// The Lease's `renewTime` in microseconds, which ties the promise to one renewal. A node that
     /// was downgraded to a release without fencing keeps renewing and leaves this annotation
-    /// unchanged, and that must not count as a promise.
+    /// unchanged, and such a leftover annotation must not count as a promise.
     pub renewal: i64,
 }
 
@@ -53,7 +53,7 @@ impl Coverage {
     }
 }
 
-/// The leader's record that a [`Coverage`] has expired. Its pods never run again.
+/// The leader's record that a [`Coverage`] has expired. The covered pods never run again.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Revocation {
@@ -61,7 +61,7 @@ pub struct Revocation {
     pub pods: BTreeSet<String>,
     /// The PersistentVolumes of these pods, except those that other pods on the node also used.
     pub volumes: BTreeSet<String>,
-    /// How long the node had been silent.
+    /// How long the node had not renewed its Lease.
     pub seconds: u32,
 }
 

@@ -1,8 +1,8 @@
 //! Matches a pod's `nodeSelector`, node affinity and tolerations against nodes.
 //!
 //! Upstream: `k8s.io/component-helpers/scheduling/corev1/nodeaffinity`,
-//! `k8s.io/api/core/v1/toleration.go`. An invalid term selects nothing; validation has already
-//! rejected it.
+//! `k8s.io/api/core/v1/toleration.go`. Validation normally rejects an invalid node selector term.
+//! Here such a term selects no node.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +15,7 @@ use caravel_api::selector::{Operator, Requirement, Selector};
 /// A pod's parsed `nodeSelector` and node affinity.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeRules {
-    /// The `nodeSelector`, all of which must match.
+    /// The labels of the `nodeSelector`. All must match.
     selector: Vec<Requirement>,
     /// The required terms, if any. At least one must match.
     required: Option<Vec<NodeTerm>>,
@@ -90,11 +90,11 @@ impl NodeRules {
         if let Some(terms) = &self.required
             && !terms.iter().any(|term| term.matches(name, labels))
         {
-            let written = terms.iter().map(|term| {
+            let selectors = terms.iter().map(|term| {
                 let rules = term.labels.iter().chain(&term.name);
                 rules.map(ToString::to_string).collect::<Vec<_>>().join(",")
             });
-            unmet.push(written.collect::<Vec<_>>().join(" or "));
+            unmet.push(selectors.collect::<Vec<_>>().join(" or "));
         }
         unmet
     }
@@ -117,6 +117,7 @@ impl NodeRules {
                     names.intersection(&listed).copied().collect()
                 }));
             }
+            // A term that lists no names may match any node.
             all.extend(names?);
         }
         Some(all)
@@ -208,7 +209,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn tolerations() {
+    fn a_toleration_must_match_the_taints_key_value_and_effect() {
         let taint: Taint =
             serde_json::from_value(json!({"key": "k", "value": "v", "effect": "NoSchedule"}))
                 .unwrap();

@@ -1,8 +1,8 @@
 //! The format of the stream from which a node learns what it needs to enforce NetworkPolicies: one
 //! JSON [`Update`] per line.
 //!
-//! For a pod, it carries only the labels, IPs and named ports, and never the rest of the spec. See
-//! `docs/adr/021-*`.
+//! For a pod, the stream carries only the labels, IPs and named ports, and never the rest of the
+//! spec. See `docs/adr/021-*`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -20,8 +20,8 @@ pub const PATH: &str = "/caravel/v1/network-policy";
 /// An idle stream repeats its [`Update::Synced`] this often.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// One line of the stream. The first field is the object's key: `namespace/name`, or a namespace's
-/// name. `None` removes the object.
+/// One line of the stream. In the variants for objects, the first field is the object's key:
+/// `namespace/name`, or a namespace's name. The second field is `None` if the object was removed.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Update {

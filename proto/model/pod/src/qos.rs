@@ -12,14 +12,15 @@ pub fn class(spec: &PodSpec) -> &'static str {
         .resources
         .as_ref()
         .filter(|pod| pod.requests.is_some() || pod.limits.is_some());
-    let lists = match pod_level {
+    // Pod-level resources, if there are any, decide instead of the containers' resources.
+    let requirements = match pod_level {
         Some(_) => vec![pod_level],
         None => containers(spec)
             .map(|container| container.resources.as_ref())
             .collect(),
     };
     let (mut any_set, mut guaranteed) = (false, true);
-    for resources in lists {
+    for resources in requirements {
         let (requests, limits) = (requested(resources), limited(resources));
         for name in ["cpu", "memory"] {
             let limit = limits.get(name).filter(|limit| !limit.is_zero());

@@ -2,6 +2,10 @@
 //! spec, *allocated* (admitted by the node) in the status's `allocatedResources`, and *actual*
 //! (enforced by the cgroups) in the status's `resources`.
 //!
+//! `requested` and `limited` parse the requests and the limits of one `ResourceRequirements`,
+//! whereas `requests` and `limits` total them for a pod. `read` parses an API resource list, and
+//! `written` converts it back.
+//!
 //! Upstream: `UseStatusResources` of `k8s.io/component-helpers/resource`.
 
 use std::borrow::Cow;
@@ -18,7 +22,8 @@ use crate::status::condition;
 pub const PENDING: &str = "PodResizePending";
 /// The condition of a resize that is admitted and not yet in force.
 pub const IN_PROGRESS: &str = "PodResizeInProgress";
-/// What a node that resizes pods lists in `status.declaredFeatures`, sorted.
+/// The features that a node lists in `status.declaredFeatures` if it can resize pods. They are
+/// sorted.
 pub const NODE_FEATURES: [&str; 2] = [
     "InPlacePodLevelResourcesVerticalScaling",
     "InPlacePodVerticalScalingInitContainers",
@@ -107,8 +112,8 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
             );
         }
     }
-    // The pod's allocation includes its overhead. Subtract it, because it is added again when the
-    // spec's requests are totalled.
+    // The pod's allocation includes its overhead. Subtract the overhead, because it is added again
+    // when the spec's requests are totalled.
     let mut allocated = read(status.allocated_resources.as_ref());
     for (name, overhead) in read(spec.overhead.as_ref()) {
         allocated
@@ -121,8 +126,8 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
         &status.resources,
     );
     // In the pod's total, a pod-level limit replaces the sum of the containers' limits. A new
-    // pod-level limit that is not yet enforced must not lower that total, so raise it to the
-    // containers' sum until then.
+    // pod-level limit that is not yet enforced must not lower that total, so raise the pod-level
+    // limit to the containers' sum until it is enforced.
     if let Some(mut pod_level) = spec.resources.take() {
         let (desired, actual) = (
             limited(Some(&pod_level)),
@@ -178,8 +183,8 @@ mod tests {
 
     #[test]
     fn the_largest_size_is_reserved() {
-        // Columns: desired, allocated, actual, the generation found infeasible, and the expected
-        // result.
+        // Columns: the desired, allocated and actual CPUs, the generation whose resize was
+        // infeasible, and the reserved CPUs. The pod's generation is 3.
         for (desired, allocated, actual, infeasible, expected) in [
             ("2", "1", "1", None, 2),
             ("1", "2", "2", None, 2),

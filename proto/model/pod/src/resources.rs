@@ -1,8 +1,9 @@
 //! A pod's effective requests and limits.
 //!
-//! Upstream: `k8s.io/component-helpers/resource`. The total is the larger of the sum of all
-//! long-running containers, and the peak of any init container plus the sidecars before it.
-//! Pod-level values replace that, and the overhead is added.
+//! Upstream: `k8s.io/component-helpers/resource`. The total is the larger of two amounts: the sum
+//! of all regular containers and sidecars, and the most that any init container needs together with
+//! the sidecars before it. Pod-level limits replace that total, and pod-level requests can raise
+//! it. The pod's overhead is added last.
 
 use std::collections::BTreeMap;
 
@@ -74,8 +75,8 @@ pub fn requests_assuming(spec: &PodSpec, assumed: &ResourceList) -> ResourceList
     });
     let mut pod_level = requested(spec.resources.as_ref());
     if !pod_level.is_empty() {
-        // Use at least the containers' total, or a small pod-level request would hide them from
-        // quotas.
+        // Use at least the containers' total, so that a small pod-level request cannot hide the
+        // containers' requests from quotas.
         let mut container_total = of_containers(spec);
         container_total.retain(|name, _| pod_level.contains_key(name));
         merge(&mut pod_level, &container_total, Quantity::max);
@@ -141,6 +142,7 @@ mod tests {
         let container = |cpu: &str| json!({"name": "c", "resources": {"requests": {"cpu": cpu}, "limits": {"cpu": cpu}}});
         let mut sidecar = container("1");
         sidecar["restartPolicy"] = "Always".into();
+        // Columns: the pod's spec, its effective CPU request, and its CPU ceiling.
         for (spec, request, expected_ceiling) in [
             (
                 json!({"containers": [container("8")], "resources": container("0")["resources"]}),

@@ -2,7 +2,8 @@
 
 use k8s_openapi::api::core::v1::{Container, ContainerRestartRule, PodSpec};
 
-/// The container's restart rules come first, then its own policy, then the pod's.
+/// A matching entry in the container's `restartPolicyRules` always restarts the container.
+/// Otherwise the container's `restartPolicy` decides, or the pod's if the container has none.
 pub fn should_restart(spec: &PodSpec, container: &Container, exit_code: i32) -> bool {
     if has_rule(container, exit_code) {
         return true;

@@ -26,7 +26,7 @@ pub enum Engine {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Share {
     pub engine: Engine,
-    /// Host names or IP addresses. Those of Ceph's monitors may have a port.
+    /// The file servers' host names or IP addresses. A Ceph monitor may also have a port.
     pub servers: Vec<String>,
     /// The NFS export, the directory of CephFS, or the name of the Gluster volume.
     pub path: String,
@@ -35,7 +35,8 @@ pub struct Share {
     pub options: Vec<String>,
 }
 
-/// The body of a server's request that a node create or delete a volume's directory.
+/// The body of the request with which the control plane asks a node to create or delete a volume's
+/// directory.
 #[derive(Serialize, Deserialize)]
 pub struct DirectoryRequest {
     pub share: Share,
@@ -74,6 +75,8 @@ fn has_mode(volume: &PersistentVolumeSpec, wanted: &str) -> bool {
 }
 
 impl Share {
+    /// Reads and validates the parameters of a PersistentVolume.
+    ///
     /// # Errors
     /// Names the first parameter that is unknown or invalid.
     pub fn of_volume(volume: &PersistentVolumeSpec) -> Result<Self, ShareError> {
@@ -89,7 +92,8 @@ impl Share {
             "Filesystem",
         )?;
         // `ReadWriteOnce` with `ReadOnlyMany` cannot be enforced. A pod does not say which mode it
-        // uses, so a second node would have to be admitted, and nothing would stop it from writing.
+        // uses, so a second node would have to be admitted, and nothing would stop that node from
+        // writing.
         require(
             !(is_read_only(volume) && has_mode(volume, "ReadWriteOnce")),
             "accessModes",

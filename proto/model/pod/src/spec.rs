@@ -5,10 +5,10 @@ use k8s_openapi::api::core::v1::{Container, EphemeralContainer, PodSpec};
 /// The values of a volume mount's `bindMountOptions`.
 pub const BIND_MOUNT_OPTIONS: [&str; 3] = ["nodev", "noexec", "nosuid"];
 
-/// Priorities from here up belong to the built-in classes `system-*-critical`.
+/// This priority and all higher ones belong to the built-in classes `system-*-critical`.
 pub const CRITICAL: i32 = 2_000_000_000;
 
-/// Init containers first, then the others.
+/// Returns the init containers, then the regular containers. Ephemeral containers are left out.
 pub fn containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.init_containers
         .iter()
@@ -23,7 +23,8 @@ pub fn containers_mut(spec: &mut PodSpec) -> impl Iterator<Item = &mut Container
         .chain(&mut spec.containers)
 }
 
-/// An ephemeral container as an ordinary one, with the fields that it may have.
+/// Converts an ephemeral container to a `Container`. Only the fields that are allowed for ephemeral
+/// containers are copied.
 pub fn of_ephemeral(container: &EphemeralContainer) -> Container {
     let container = container.clone();
     Container {

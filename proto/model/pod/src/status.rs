@@ -39,13 +39,13 @@ pub fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|condition| condition.status == "True")
 }
 
-/// When the pod became ready, if it is.
+/// Returns when the pod became ready, or `None` if it is not ready.
 pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
     let condition = condition(pod, "Ready").filter(|condition| condition.status == "True")?;
     condition.last_transition_time.as_ref().map(|time| time.0)
 }
 
-/// When a ready pod becomes available; `None` for one that is not ready.
+/// Returns when the pod becomes available, or `None` if it is not ready.
 pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
     if min_ready_seconds == 0 {
         return is_ready(pod).then_some(Timestamp::MIN);
@@ -53,7 +53,8 @@ pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
     ready_since(pod).map(|since| time::after(since, i64::from(min_ready_seconds)))
 }
 
-/// A copy of the pod with a `DisruptionTarget` condition that says why a controller deletes it.
+/// A copy of the pod with a `DisruptionTarget` condition that says why a controller deletes the
+/// pod.
 pub fn disrupted(pod: &Pod, reason: &str, message: &str, now: Timestamp) -> Pod {
     with_disruption(pod, reason, message, pod.metadata.generation, now)
 }
@@ -78,8 +79,8 @@ fn with_disruption(
     now: Timestamp,
 ) -> Pod {
     let since = condition(pod, "DisruptionTarget")
-        .filter(|known| known.status == "True")
-        .and_then(|known| known.last_transition_time.clone());
+        .filter(|existing| existing.status == "True")
+        .and_then(|existing| existing.last_transition_time.clone());
     let target = PodCondition {
         type_: "DisruptionTarget".to_owned(),
         status: "True".to_owned(),
@@ -94,9 +95,9 @@ fn with_disruption(
     let conditions = status.conditions.get_or_insert_default();
     match conditions
         .iter_mut()
-        .find(|known| known.type_ == target.type_)
+        .find(|existing| existing.type_ == target.type_)
     {
-        Some(known) => *known = target,
+        Some(existing) => *existing = target,
         None => conditions.push(target),
     }
     pod

@@ -1,4 +1,4 @@
-//! The volumes that a pod's containers use. As in the kubelet, a node sets up no other volume.
+//! The volumes that a pod's containers use. As in the kubelet, a node sets up only these volumes.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,8 @@ pub fn used(pod: &Pod) -> impl Iterator<Item = &Volume> {
     used_with(pod, &|_| true)
 }
 
-/// Returns the volumes of the init and main containers, and of the ephemeral containers whose names `includes` accepts.
+/// Returns the volumes that the init and main containers use. The volumes of an ephemeral container
+/// are added if `includes` returns true for the container's name.
 pub fn used_with<'a>(
     pod: &'a Pod,
     includes: &dyn Fn(&str) -> bool,
