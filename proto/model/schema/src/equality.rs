@@ -8,8 +8,8 @@
 //! - An absent field that is a pointer in Go, such as `replicas`, does not equal zero.
 //!
 //! Values are read from a [`Tape`], an index over JSON text in which each value is a [`Node`]. The
-//! text must be compact, with sorted keys, as the codec writes it. The only exception are the
-//! `null` fields that are appended to an object when it is stored, which may be out of order.
+//! text must be compact, with sorted keys, as the codec writes it. The only exception is that
+//! `null` fields, which are appended to an object when it is stored, may be out of order.
 
 mod respelling;
 #[cfg(test)]
@@ -32,8 +32,8 @@ pub(crate) type Pair<'a> = (Option<Node<'a>>, Option<Node<'a>>);
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Quantities {
     ByValue,
-    /// `1Gi` and `1024Mi` differ. Field ownership uses this, because it counts another unit as a
-    /// change.
+    /// `1Gi` and `1024Mi` differ. The tracking of managedFields uses this, because it counts a
+    /// different unit as a change.
     AsText,
 }
 
@@ -100,7 +100,8 @@ pub fn equal(a: Node<'_>, b: Node<'_>, ty: TypeRef<'_>, quantities: Quantities) 
         is_number.then(|| node.text().parse::<Number>().ok())?
     };
     match (number(a), number(b)) {
-        // Two large integers can differ although their nearest floats are equal.
+        // Two integers with different text are unequal, even if they round to the same float. So at
+        // least one number must be a float.
         (Some(a), Some(b)) => a.as_f64() == b.as_f64() && (a.is_f64() || b.is_f64()),
         _ => false,
     }
@@ -123,8 +124,8 @@ pub(crate) fn differing_members<'a>(
     outer_join(old, new).filter(|(_, (old, new))| old.map(Node::text) != new.map(Node::text))
 }
 
-/// Returns an object's members in key order, except the `ignored` ones and those that are `null` or
-/// `[]` where the type's `zero` value has `null`.
+/// Returns an object's members in key order, without the `ignored` and the unset ones. A member is
+/// unset if it is `null` or `[]`, and the type's `zero` value has `null` for it.
 fn written_members<'a>(
     object: Option<Node<'a>>,
     zero: Option<Node<'a>>,

@@ -1,15 +1,16 @@
 //! Field metadata that the Rust types lack: patch strategies, list types and map types.
 //!
-//! It comes from `data/field-facts.tsv`, which is derived from the published Kubernetes v1.37 API
-//! schema. The few schema defaults that list keys rely on are in `DEFAULTS` (upstream: the
-//! `+default` markers in `k8s.io/api/core/v1/types.go`).
+//! A *definition* is a type's name in the OpenAPI schema. The metadata comes from
+//! `data/field-facts.tsv`, which is derived from the published Kubernetes v1.37 API schema. The few
+//! schema defaults that list keys rely on are in `DEFAULTS` (upstream: the `+default` markers in
+//! `k8s.io/api/core/v1/types.go`).
 
 use std::collections::HashMap;
 
 const TABLE: &str = include_str!("data/field-facts.tsv");
 
-/// The definition, field and default of the fields that are list map keys. Without the default, a
-/// list item that omits the field could not be identified.
+/// The defaults of fields that are keys of a `map` list, as (definition, field, default). Without
+/// the default, a list item that omits the field could not be identified.
 const DEFAULTS: &[(&str, &str, &str)] = &[
     ("io.k8s.api.core.v1.ContainerPort", "protocol", "TCP"),
     ("io.k8s.api.core.v1.ServicePort", "protocol", "TCP"),
@@ -52,7 +53,8 @@ impl Facts {
         for (definition, field, default) in DEFAULTS {
             facts.entry((definition, field)).or_default().default = default;
         }
-        // A type of an older API version inherits the metadata of the type that it is a copy of.
+        // A type of an older API version inherits the metadata of `base`, the current type from
+        // which it is derived.
         for older in crate::older::lines() {
             let inherited: Vec<_> = facts
                 .iter()

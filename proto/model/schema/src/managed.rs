@@ -1,9 +1,9 @@
 //! Field ownership and server-side apply. Every write records in `metadata.managedFields` which
 //! field manager owns which fields, and server-side apply uses that to detect conflicts.
 //!
-//! Ownership is computed only from values and their types. Even the time is passed in, with the
-//! [`Writer`]. Updates are tracked on a [`Tape`], an index over JSON text in which each value is a
-//! [`Node`], so that they need not build a `Value`.
+//! This module does no I/O and reads no clock: the time is passed in with the [`Writer`]. To avoid
+//! building a `Value`, updates are tracked on a [`Tape`], which is an index over JSON text. A
+//! [`Node`] is one JSON value on a tape.
 //!
 //! Upstream: `k8s.io/apimachinery/pkg/util/managedfields`, `sigs.k8s.io/structured-merge-diff/v6`.
 
@@ -59,7 +59,7 @@ pub enum ApplyError {
         message: String,
         causes: Vec<ConflictCause>,
     },
-    /// The applied configuration cannot be understood: 400 or 422.
+    /// The applied configuration cannot be understood. The response is a 400 or a 422.
     #[error("{0}")]
     Malformed(String),
 }
@@ -67,9 +67,9 @@ pub enum ApplyError {
 /// One conflicting field, which another manager owns.
 #[derive(Debug, PartialEq)]
 pub struct ConflictCause {
-    /// `conflict with "one" using v1`
+    /// For example, `conflict with "kubectl" using v1`.
     pub message: String,
-    /// `.data.a`
+    /// The field's path, such as `.data.a`.
     pub field: String,
 }
 
@@ -86,9 +86,9 @@ pub struct Lists<'a> {
 /// Returns the JSON of `managedFields` after a create, an update or a patch other than an apply. It
 /// is `[]` if no field has an owner.
 ///
-/// `new` must be defaulted, but must not yet have what admission or the kind's strategy adds, or
-/// the writer would own those fields too. Top-level fields that do not change may be omitted from
-/// both objects.
+/// `new` must be defaulted. It must not yet have the fields that admission or the kind's strategy
+/// adds, because the writer would then own those fields too. Top-level fields that do not change
+/// may be omitted from both objects. `ty` is the objects' schema.
 pub fn track_update(
     old: Option<Node<'_>>,
     new: Node<'_>,
@@ -97,6 +97,7 @@ pub fn track_update(
     writer: &Writer<'_>,
 ) -> String {
     let sent = lists.sent.filter(|_| writer.subresource.is_empty());
+    // The sent list is used only if it is valid and differs from the stored list.
     let replacement = update::starting_point(sent, lists.stored);
     let list = replacement.as_deref().map_or(lists.stored, str::as_bytes);
     if old.is_some() && list == b"[]" {
@@ -144,6 +145,7 @@ pub fn apply(
     force: bool,
 ) -> Result<Value, ApplyError> {
     let mut result = apply::apply(live, applied, ty, writer, force)?;
+    // For an apply by kubectl, keep the last-applied-configuration annotation up to date.
     last_applied::renew(&mut result, applied, writer);
     Ok(result)
 }

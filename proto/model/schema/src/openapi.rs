@@ -1,7 +1,8 @@
-//! Generates the OpenAPI v2 and v3 documents, which `kubectl explain`, `diff`, `apply` and `create
-//! --validate` read. Their descriptions come from Kubernetes and from CRDs.
+//! Generates the OpenAPI v2 and v3 documents, which are used by `kubectl explain`, `diff`, `apply`
+//! and `create --validate`. A `Catalog` lists the resource types that the server currently serves,
+//! including those that CRDs define.
 //!
-//! Documents of built-in kinds are generated on first use and cached. All v3 documents are
+//! Documents of built-in kinds are generated on first use and cached. The built-in v3 documents are
 //! generated together, because the index contains the hash of each. Documents that include custom
 //! resources are generated for each request. Upstream: `k8s.io/kube-openapi/pkg/handler{,3}`.
 
@@ -43,8 +44,9 @@ enum Body {
     /// The v3 document at this path. It includes custom resources and can be large, so it is
     /// generated only when a client needs the body.
     V3(Catalog, String),
-    /// The v2 document, with custom resources and the parts from aggregated API servers. It is also
-    /// generated on demand, as protobuf if the flag is set.
+    /// The v2 document, with custom resources and the `Extension`s, which are the parts from
+    /// aggregated API servers. It is also generated on demand. The `bool` selects protobuf instead
+    /// of JSON.
     V2(Catalog, Vec<Extension>, bool),
 }
 
@@ -66,7 +68,9 @@ impl Document {
         let value = match &self.body {
             Body::Encoded(body) => return body.clone(),
             Body::V3(catalog, path) => generate_v3(catalog, path),
-            Body::V2(catalog, more, protobuf) => return generate_v2(catalog, more, *protobuf),
+            Body::V2(catalog, extensions, protobuf) => {
+                return generate_v2(catalog, extensions, *protobuf);
+            }
         };
         value.to_string().into()
     }
@@ -77,17 +81,19 @@ struct V3 {
     documents: BTreeMap<String, Document>,
 }
 
+/// The v3 documents of the built-in kinds.
 fn v3() -> &'static V3 {
     static V3: OnceLock<V3> = OnceLock::new();
     V3.get_or_init(|| {
+        // The schemas of the built-in kinds.
         let source = Source::read();
         let mut documents = BTreeMap::new();
         for (group, version, resource_types) in group_versions() {
             let paths = paths::paths(group, version, &resource_types, &|definition| {
                 source.knows(definition)
             });
-            let others = subresource_definitions(&resource_types);
-            let schemas = source.definitions(&resource_types, &others, Dialect::V3);
+            let subresource_schemas = subresource_definitions(&resource_types);
+            let schemas = source.definitions(&resource_types, &subresource_schemas, Dialect::V3);
             let document = assemble_v3(paths, schemas).to_string();
             documents.insert(path(group, version), Document::new(document.into_bytes()));
         }
@@ -153,6 +159,7 @@ fn generate_v3(catalog: &Catalog, wanted: &str) -> Value {
     else {
         return Value::Null;
     };
+    // Start with the built-in schemas that custom resources refer to.
     let mut schemas = custom::base(Dialect::V3).clone();
     for resource_type in &resource_types {
         schemas.extend(custom::definitions(resource_type, Dialect::V3));
@@ -169,13 +176,14 @@ fn generate_v3(catalog: &Catalog, wanted: &str) -> Value {
     merged
 }
 
-/// Adds the members of `more` to those of `target`, at every depth at which both are objects.
+/// Merges `more` into `target`. Objects are merged recursively, and any other value replaces the
+/// one in `target`.
 fn join(target: &mut Value, more: Value) {
     match (target, more) {
         (Value::Object(target), Value::Object(more)) => {
             for (name, value) in more {
                 match target.get_mut(&name) {
-                    Some(known) => join(known, value),
+                    Some(existing) => join(existing, value),
                     None => {
                         target.insert(name, value);
                     }
@@ -191,8 +199,8 @@ pub const V2_PROTOBUF_ACCEPTED: &[&str] = &[
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
 ];
-/// The `Content-Type` of the response. It is the form without `@`, which is illegal in a media type
-/// and which clients reject.
+/// The `Content-Type` of the response. It is the form without `@`, because `@` is illegal in a
+/// media type, and clients reject it in a response.
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
 /// Returns `/openapi/v2`, including the `extensions` from aggregated API servers. `protobuf` is set
@@ -218,6 +226,7 @@ pub fn v2_document(catalog: &Catalog, extensions: Vec<Extension>, protobuf: bool
     }
 }
 
+/// The v2 document of the built-in kinds.
 fn v2(protobuf: bool) -> &'static Document {
     static JSON: OnceLock<Document> = OnceLock::new();
     static PROTOBUF: OnceLock<Document> = OnceLock::new();
@@ -233,8 +242,8 @@ fn generate_v2(catalog: &Catalog, extensions: &[Extension], protobuf: bool) -> B
     let built_in = v2(protobuf).body();
     let mut addition = v2::addition(&custom_groups(catalog));
     for (section, name, part) in extensions.iter().flat_map(Extension::parts) {
-        // An extension server repeats the built-in types that it uses, possibly from another
-        // release. Ours take precedence.
+        // An aggregated API server repeats the built-in types that it uses, possibly from another
+        // release. This server's definitions take precedence.
         if !built_in_definitions().contains(name) && addition[section].get(name).is_none() {
             addition[section][name] = part.clone();
         }
@@ -275,8 +284,9 @@ fn custom_groups(catalog: &Catalog) -> Vec<(&str, &str, Vec<&ResourceType>)> {
     groups
 }
 
-/// Computes an etag without generating the document. It changes whenever the document of these
-/// resource types does, and is the same on every server.
+/// Computes an etag without generating the document. The etag changes whenever the document of
+/// these resource types does, and is the same on every server. `built_in` is the etag of the
+/// document to which the resource types are added.
 fn fingerprint(built_in: Option<&String>, resource_types: &[&ResourceType]) -> String {
     let mut hash = Sha512::new();
     let mut add = |text: &str| {

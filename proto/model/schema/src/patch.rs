@@ -1,7 +1,8 @@
 //! JSON patch, JSON merge patch and strategic merge patch. Server-side apply is in `managed`.
 //!
-//! They work on JSON values and never decode an object. The caller then decodes and validates the
-//! result like any written object. Upstream: `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
+//! All three work on JSON values and never decode an object. The caller then decodes and validates
+//! the result like any written object. Upstream:
+//! `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
 
 mod budget;
 pub mod json;

@@ -27,12 +27,12 @@ pub enum Violation {
     Duplicate(String),
 }
 
-/// Returns the unknown and duplicate fields in document order. For invalid JSON it returns those
-/// before the syntax error, which the decoder reports.
+/// Returns the unknown and duplicate fields in document order. If the JSON is invalid, it returns
+/// the fields before the syntax error.
 pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<Violation> {
     let mut found = Violations::default();
     let mut json = serde_json::Deserializer::from_slice(bytes);
-    // The decoder reports syntax errors.
+    // A syntax error is ignored here, because it is reported when the request is decoded.
     let _ = Walk {
         ty,
         found: &mut found,
@@ -43,6 +43,7 @@ pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<Violation> {
 
 #[derive(Default)]
 struct Violations {
+    /// The path of the value that is being visited, such as `spec.containers[0]`.
     path: String,
     errors: Vec<Violation>,
 }
@@ -67,6 +68,7 @@ impl Violations {
     }
 }
 
+/// Visits one JSON value, and checks it against `ty`, its type in the schema.
 struct Walk<'a, 'f> {
     ty: TypeRef<'a>,
     found: &'f mut Violations,
@@ -98,6 +100,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
             let child_type = match self.ty.shape() {
                 Shape::Struct { fields, open, .. } => {
                     match fields.binary_search_by(|field| (*field.name).cmp(&key)) {
+                        // An *open* struct allows fields that its schema does not list.
                         Err(_) if *open => {
                             self.check_duplicate(&mut seen_keys, &key);
                             crate::Schema::untyped()
@@ -123,7 +126,8 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
                 }
                 Shape::Map { value, .. } => {
                     self.check_duplicate(&mut seen_keys, &key);
-                    self.ty.at(*value)
+                    let value_type_id = *value;
+                    self.ty.at(value_type_id)
                 }
                 _ => {
                     self.check_duplicate(&mut seen_keys, &key);
@@ -200,7 +204,7 @@ mod tests {
     use crate::Schema;
 
     #[test]
-    fn reports() {
+    fn unknown_and_duplicate_fields_are_reported_by_path() {
         let cases: &[(&str, &str, &[&str])] = &[
             (
                 "io.k8s.api.core.v1.Pod",
@@ -254,6 +258,7 @@ mod tests {
 
     #[test]
     fn every_type_fits_the_bit_set() {
-        assert!(Schema::get().widest() <= 128);
+        let most_fields_of_any_type = Schema::get().widest();
+        assert!(most_fields_of_any_type <= 128);
     }
 }

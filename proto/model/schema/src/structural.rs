@@ -1,8 +1,8 @@
-//! The structural schema of a custom resource: a tree by which values are pruned, defaulted and
-//! validated.
+//! The structural schema of a custom resource: a tree that is used to prune, default and validate
+//! values.
 //!
-//! It is built from the CRD's JSON schema on first use, without descriptions and examples. The
-//! registry checks that a schema is structural before the CRD is stored. Upstream:
+//! The tree is built from the CRD's JSON schema on first use, without descriptions and examples.
+//! The API server checks that a schema is structural before it stores the CRD. Upstream:
 //! `k8s.io/apiextensions-apiserver/pkg/apiserver/schema`.
 
 use std::collections::BTreeMap;
@@ -54,7 +54,7 @@ pub struct Structural {
     pub limits: Option<Box<Limits>>,
     /// `x-kubernetes-validations`
     pub rules: Vec<Rule>,
-    /// Whether this node or one below has rules.
+    /// Whether this node or any of its descendants has `rules`.
     pub has_rules: bool,
 }
 
@@ -71,7 +71,7 @@ pub enum Type {
     Boolean,
 }
 
-/// `x-kubernetes-list-type`, with the keys of `map`.
+/// `x-kubernetes-list-type`. `Map` holds the list's `x-kubernetes-list-map-keys`.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum List {
     #[default]
@@ -113,7 +113,7 @@ pub struct Limits {
     pub not: Option<Structural>,
 }
 
-/// The fields that every object has, including embedded ones, whatever its schema says.
+/// The fields that every object and every embedded resource has, whatever the schema says.
 pub const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
 /// The maximum number of errors that are reported for one value.

@@ -1,9 +1,12 @@
 //! The type tree: the fields that a value may have, and how its lists and maps merge.
 //!
-//! The built-in tree is built once, from the schemas of `k8s-openapi` and the field metadata in
-//! `facts`. To stay small it has no descriptions; the OpenAPI generator reads those itself. Looking
-//! up an unknown definition gives `Shape::Untyped`, which merges like upstream's "deduced" type:
-//! maps by key, and lists as a whole.
+//! The built-in tree is built once, from the schemas of `k8s-openapi` and from `Facts`, a table of
+//! each field's patch strategy, list type and map type. To stay small, the tree omits the fields'
+//! descriptions, which the OpenAPI generator reads by itself.
+//!
+//! A *definition* is a named type of the OpenAPI schema. An unknown definition gives
+//! `Shape::Untyped`, which merges like upstream's "deduced" type: maps are merged by key, and lists
+//! are replaced as a whole.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -16,9 +19,9 @@ use crate::facts::Facts;
 pub struct Schema {
     nodes: Vec<Shape>,
     by_definition: HashMap<Box<str>, u32>,
-    /// A field with the map type `granular` overrides the atomicity of its struct type, so it gets
-    /// a non-atomic copy of that type. These are the indexes in `nodes` of each copy and its
-    /// original.
+    /// A field with the map type `granular` overrides the atomicity of its struct type, so the
+    /// field gets a non-atomic copy of that type. Each pair has the indexes in `nodes` of a copy
+    /// and of its original.
     granular: Vec<(u32, u32)>,
 }
 
@@ -90,7 +93,7 @@ pub struct ListKey {
     pub default: Option<Value>,
 }
 
-/// One field of a struct, with how strategic merge patch treats it.
+/// One field of a struct, with its strategy for strategic merge patch.
 #[derive(Clone, Debug)]
 pub struct Field {
     pub name: Box<str>,
@@ -211,7 +214,7 @@ impl Schema {
         }
     }
 
-    /// The name of the definition at each index that has one.
+    /// Returns the definition's name for each index in `nodes`, or `None` for an unnamed type.
     pub(crate) fn definitions(&self) -> Vec<Option<&str>> {
         let mut names = vec![None; self.nodes.len()];
         for (name, id) in &self.by_definition {
@@ -330,6 +333,7 @@ impl Schema {
         fields.sort_by(|a, b| a.name.cmp(&b.name));
         Shape::Struct {
             fields,
+            // The field name `.` stands for the struct itself.
             atomic: facts.of(name, ".").map_type == "atomic",
             open: false,
         }
@@ -343,6 +347,7 @@ impl Schema {
             return match fact.map_type {
                 "atomic" => ATOMIC,
                 "granular" => {
+                    // This is a placeholder, which `build` replaces with the copy.
                     let copy = self.push(Shape::Untyped { atomic: false });
                     self.granular.push((copy, id));
                     copy
@@ -406,7 +411,8 @@ impl<'a> TypeRef<'a> {
         &self.schema.nodes[self.id as usize]
     }
 
-    /// The type's index among those of `k8s-openapi`, if it is one of them.
+    /// Returns the type's index in the built-in schema, or `None` for a type of another schema. A
+    /// granular copy has the index of its original.
     pub(crate) fn built_in_index(self) -> Option<usize> {
         let copy = self
             .schema

@@ -1,9 +1,9 @@
 //! Finds respellings: values that are equal in an old and a new object, but are written
-//! differently, such as `1Gi` and `1024Mi`. Once they are resolved, typed code can compare the
-//! objects with `==`.
+//! differently, such as `1Gi` and `1024Mi`. Once the respellings are resolved, the objects can be
+//! decoded into Rust types and compared with `==`.
 //!
 //! A new zero value that Go would omit, such as `subPath: ""`, is also found, even if there is no
-//! old object. Resolving it keeps it from being stored.
+//! old object. Resolving such a value removes it, so that it is not stored.
 
 use caravel_codec::tape::{Node, outer_join};
 use serde_json::Value;
@@ -33,9 +33,9 @@ impl Respelling {
 
     /// Makes both objects use one spelling.
     ///
-    /// A zero value or a number keeps its old spelling. Clients see no difference, and the new
-    /// spelling would change the hash of a pod template and so start a rollout. A quantity gets its
-    /// new spelling, because the client expects to read back what it wrote.
+    /// A zero value or a number keeps its old spelling. Clients cannot tell the two apart, whereas
+    /// the new spelling would change the hash of a pod template and so start a rollout. A quantity
+    /// gets its new spelling, because the client expects to read back what it wrote.
     pub fn resolve(self, old: &mut Value, new: &mut Value) {
         let (object, value) = if self.changes_old() {
             (old, self.new)
@@ -69,7 +69,7 @@ fn child_mut<'a>(value: &'a mut Value, step: &Value) -> Option<&'a mut Value> {
 }
 
 /// Finds the respellings between two objects of a built-in kind. List items are paired by their
-/// position.
+/// position. A `Node` is a parsed JSON value, and `ty` is its type in the schema.
 pub fn respellings(old: Option<Node<'_>>, new: Node<'_>, ty: TypeRef<'_>) -> Vec<Respelling> {
     let mut found = Vec::new();
     compare(old, new, ty, None, &mut found);
@@ -121,7 +121,9 @@ fn compare_members(
     parent: Option<&Path<'_>>,
     found: &mut Vec<Respelling>,
 ) {
+    // `zero` has the members that Go writes for an empty struct of this type.
     let zero = old.and_then(|_| zero_value(ty));
+    // Skip the type fields of the root, and the metadata that no field manager can own.
     let ignored = match parent {
         None => &["apiVersion", "kind"],
         Some(Path {
@@ -130,6 +132,7 @@ fn compare_members(
         }) => UNOWNED_METADATA,
         Some(_) => &[],
     };
+    // Whether Go would omit the member, or would write the same value for an empty struct.
     let is_zero = |member: Node<'_>| {
         let written = zero.and_then(|zero| zero.get(member.key()));
         let is_equal = |zero| {
@@ -143,6 +146,7 @@ fn compare_members(
         is_omitted(member, ty) || written.is_some_and(is_equal)
     };
     let [old, new] = [old, Some(new)].map(|object| written_members(object, zero, ignored));
+    // `pair` has the old and the new member of this name. Either may be missing.
     for (name, pair) in outer_join(old, new) {
         let step = Ok(name);
         let path = Some(&Path { parent, step });
@@ -150,7 +154,10 @@ fn compare_members(
             (Some(old), Some(new)) if old.text() == new.text() => {}
             (Some(old), None) if is_zero(old) => found.push(respelling(path, Some(old), None)),
             (None, Some(new)) if is_zero(new) => found.push(respelling(path, None, Some(new))),
+            // The member has changed to a value that Go omits, so it is removed from the new
+            // object.
             (_, Some(new)) if is_omitted(new, ty) => found.push(respelling(path, None, Some(new))),
+            // A new scalar is a real change, and has nothing inside it to search.
             (None, Some(new)) if !new.is_object() && !new.is_array() => {}
             (old, Some(new)) => compare(old, new, ty.child_or_untyped(name), path, found),
             (_, None) => {}

@@ -1,6 +1,7 @@
 //! Tests that values are compared as Go would compare them after decoding. A *respelling* is a
 //! value that is equal in an old and a new object but written differently, such as `1Gi` and
-//! `1024Mi`. Resolving it makes both objects use the same text.
+//! `1024Mi`. Resolving a respelling makes both objects use the same text. A *zero* is a field that
+//! has Go's zero value, such as `""` or `{}`.
 
 use serde_json::{Value, json};
 
@@ -28,9 +29,11 @@ fn with_tapes<T>(a: &Value, b: &Value, run: impl Fn(Node<'_>, Node<'_>, TypeRef<
 }
 
 #[test]
-fn order_counts_and_spelling_does_not() {
+fn list_order_matters_for_equality_and_the_notation_of_a_value_does_not() {
     let plain = pod(json!({"name": "a"}));
     let args = |list: Value| pod(json!({"name": "a", "args": list}));
+    // `expected` says whether the two objects are equal. A pointer field in Go, such as
+    // `securityContext` or `priority`, differs from an absent field even if it is zero.
     for (a, b, expected) in [
         (memory("1Gi"), memory("1073741824"), true),
         (memory("1Gi"), memory("1G"), false),

@@ -22,7 +22,9 @@ pub const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 /// The most managers that a conflict error lists.
 const MAX_NAMED_MANAGERS: usize = 20;
 
-/// See [`super::apply`].
+/// Merges `applied` into `live`, and returns the result with updated `managedFields`. `ty` is the
+/// object's schema. `writer` names the field manager, and `writer.scope` is the part of the object
+/// that this write can own. See [`super::apply`].
 pub(super) fn apply(
     live: Option<&Value>,
     applied: &Value,
@@ -53,6 +55,7 @@ pub(super) fn apply(
     if let Some(previous) = &previous {
         result = prune(result, &previous.fields, &applier.fields, &others, ty);
     }
+    // Remove `managedFields` for now. The new entries are written at the end.
     entries::put(&mut result, Vec::new());
 
     let changes = Changes::of_values(live, &result, ty, writer.scope)
@@ -90,8 +93,8 @@ pub(super) fn apply(
 }
 
 /// Undoes an applied `null` in metadata such as `creationTimestamp`, which no manager can own.
-/// kubectl prints `creationTimestamp: null` in manifests, and applying one must not clear the live
-/// value.
+/// kubectl prints `creationTimestamp: null` in manifests, and applying such a manifest must not
+/// clear the live value.
 fn restore_unowned_metadata(result: &mut Value, base: &Value, applied: &Value) {
     let Some(metadata) = result.get_mut("metadata").and_then(Value::as_object_mut) else {
         return;
@@ -126,14 +129,14 @@ fn managers(live: Option<&Value>, ty: TypeRef<'_>, writer: &Writer<'_>) -> Vec<E
     )]
 }
 
-/// Removes the fields that the manager applied in its `previous` apply, that it has not `applied`
-/// now, and that no other manager owns.
+/// Removes the fields that the manager no longer sends, which are those in `previous` but not in
+/// `applied`. A field that another manager owns is kept.
 fn prune(merged: Value, previous: &Set, applied: &Set, others: &[Entry], ty: TypeRef<'_>) -> Value {
     if previous.clone().minus(applied).is_empty() {
         return merged;
     }
-    // This adds the struct fields above each path to a set, so that a struct is removed with its
-    // last field.
+    // `with_parents` extends a set with the struct fields that contain its members, so that a
+    // struct is removed together with its last field.
     let with_parents = |set: &Set| walk::with_named(set, ty);
     let fields = |value: &Value| with_parents(&walk::field_set(value, ty));
     let without =
@@ -141,8 +144,8 @@ fn prune(merged: Value, previous: &Set, applied: &Set, others: &[Entry], ty: Typ
 
     let merged_fields = fields(&merged);
     let mut previous = with_parents(previous);
-    // `metadata` itself must never be removed, even with its last owned field. It also holds fields
-    // without an owner, such as `resourceVersion` and some finalizers.
+    // `metadata` itself must never be removed, even with its last owned field. `metadata` also
+    // holds fields without an owner, such as `resourceVersion` and some finalizers.
     if let Some(metadata) = previous.children.get_mut("f:metadata") {
         metadata.member = false;
     }
@@ -205,7 +208,7 @@ fn conflict_error(others: &[Entry], conflicts: &[(usize, Set)]) -> ApplyError {
     ApplyError::Conflict { message, causes }
 }
 
-/// `"one" with subresource "status" using v1`
+/// Describes a manager for a conflict message, such as `"one" with subresource "status" using v1`.
 fn describe_manager(entry: &Entry) -> String {
     let mut name = format!("{:?}", entry.manager);
     if !entry.subresource.is_empty() {

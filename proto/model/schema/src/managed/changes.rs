@@ -20,8 +20,8 @@ use super::set::Set;
 use crate::equality::{Pair, Quantities, differing_members, equal};
 use crate::tree::{ListKind, Shape, TypeRef};
 
-/// The tree of changed fields. Its nodes refer to ranges of shared buffers, to avoid an allocation
-/// for each field.
+/// The tree of changed fields. Each [`Change`] refers to ranges of shared buffers, to avoid an
+/// allocation for each field.
 #[derive(Default)]
 pub(super) struct Changes {
     /// The FieldsV1 keys of all fields, escaped for JSON and concatenated.
@@ -33,7 +33,7 @@ pub(super) struct Changes {
     pub root: Change,
 }
 
-/// A field that changed, or that contains one that did.
+/// A field that changed, or that contains a changed field.
 #[derive(Default)]
 pub(super) struct Change {
     /// The field's key, as a range of `Changes::keys`.
@@ -68,6 +68,8 @@ impl Changes {
             root: Change::default(),
         };
         let pair = (Some(old.unwrap_or(Node::empty_object())), Some(new));
+        // `TYPE_META` and `UNOWNED_METADATA` name the members that are skipped: no manager owns
+        // them.
         for (name, pair) in differing_members(pair, ty, TYPE_META) {
             let Some(position) = scope.root().enter(name) else {
                 continue;
@@ -86,7 +88,7 @@ impl Changes {
         changes
     }
 
-    /// Like [`Self::between`], for `Value`s. Returns `None` if one is nested too deeply.
+    /// Like [`Self::between`], for `Value`s. Returns `None` if either is nested too deeply.
     pub(super) fn of_values(
         old: Option<&Value>,
         new: &Value,
@@ -130,6 +132,7 @@ impl Changes {
         self.set(&self.root, |change| change.is_removed)
     }
 
+    /// Returns the set of the fields at and below `change` for which `is_member` is true.
     fn set(&self, change: &Change, is_member: fn(&Change) -> bool) -> Set {
         let mut set = Set {
             member: is_member(change),
@@ -152,7 +155,7 @@ impl Changes {
         start..self.keys.len()
     }
 
-    /// Keeps a field if anything in it changed.
+    /// Adds a field to `pending`, if the field or any of its children changed.
     fn add(&mut self, key: Range<usize>, change: Change) {
         if !change.children.is_empty() || change.is_written || change.is_removed {
             self.pending.push(Change { key, ..change });
@@ -169,6 +172,8 @@ impl Changes {
         }
     }
 
+    /// Compares the old and the new value of one field. `None` in `pair` means that the value is
+    /// absent.
     fn compare(&mut self, pair: Pair<'_>, ty: TypeRef<'_>, position: Position) -> Change {
         let (old, new) = pair;
         let values = || old.into_iter().chain(new).filter(|value| !value.is_null());
@@ -273,7 +278,8 @@ fn single_item<'a>(items: &[Item<'a>]) -> Option<Node<'a>> {
     }
 }
 
-/// Appends the escaped FieldsV1 key of a list's item.
+/// Appends the escaped FieldsV1 key of a list's item: `v:VALUE` in a set, `k:{KEY FIELDS}` in a map
+/// list, or `i:INDEX` if the item has none of its key fields.
 fn push_item_key(out: &mut String, item: Node<'_>, index: usize, kind: &ListKind) {
     let ListKind::Map(keys) = kind else {
         out.push_str("v:");

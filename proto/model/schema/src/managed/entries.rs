@@ -41,7 +41,8 @@ impl Entry {
     }
 
     /// The key that distinguishes entries: manager, subresource and API version. The version is
-    /// `None` for an `Apply` entry, because a manager has only one of those across all versions.
+    /// `None` for an `Apply` entry, because a manager has only one `Apply` entry across all
+    /// versions.
     pub(crate) fn identity(&self) -> (String, String, Option<String>) {
         let version = (!self.apply).then(|| self.api_version.clone());
         (self.manager.clone(), self.subresource.clone(), version)
@@ -69,6 +70,7 @@ impl Entry {
             time: Some(text("time"))
                 .filter(|time| !time.starts_with('-'))
                 .unwrap_or_default(),
+            // A `Set` is a tree of fields. Its root is the object itself, which no manager owns.
             fields: Set {
                 member: false,
                 ..Set::decode(&value["fieldsV1"])
@@ -155,7 +157,7 @@ pub(super) fn encode(mut entries: Vec<Entry>) -> Vec<Value> {
     entries.iter().map(Entry::encode).collect()
 }
 
-/// Whether two JSON lists differ at most in their times, and in the order that results from those.
+/// Whether two `managedFields` lists in JSON are equal apart from their entries' times and order.
 pub(super) fn same_owners(a: &[u8], b: &[u8]) -> bool {
     let owners = |json: &[u8]| {
         let mut entries = decode(Some(&serde_json::from_slice(json).ok()?))?;
@@ -179,8 +181,8 @@ pub(crate) fn put(object: &mut Value, entries: Vec<Value>) {
     }
 }
 
-/// If there are too many `Update` entries, merges the oldest into one bucket for each API version.
-/// A bucket is an entry of the manager [`ANCIENT`].
+/// If there are too many `Update` entries, merges the oldest entries into one bucket for each API
+/// version. A bucket is an entry of the manager [`ANCIENT`].
 fn cap(entries: &mut Vec<Entry>) {
     let mut updates: Vec<usize> = (0..entries.len())
         .filter(|index| !entries[*index].apply)

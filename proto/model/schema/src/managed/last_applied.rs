@@ -40,6 +40,7 @@ pub(super) fn owned(live: &Value, ty: TypeRef<'_>, writer: &Writer<'_>) -> Set {
     let Some(last) = last else {
         return Set::default();
     };
+    // These are the differences between the last applied configuration and the live object.
     let Some(changes) = Changes::of_values(Some(&last), live, ty, writer.scope) else {
         return Set::default();
     };
@@ -48,7 +49,8 @@ pub(super) fn owned(live: &Value, ty: TypeRef<'_>, writer: &Writer<'_>) -> Set {
         .minus(&changes.removed())
 }
 
-/// Writes `applied` into the annotation of an object that has one.
+/// After an apply by kubectl, writes `applied` into [`ANNOTATION`] if the object already has that
+/// annotation.
 pub(super) fn renew(object: &mut Value, applied: &Value, writer: &Writer<'_>) {
     if !is_kubectl(writer) || annotation(object).is_none() {
         return;

@@ -3,6 +3,9 @@
 //! A write to the subresource first calls [`to_subresource`]. Ownership is then tracked on the
 //! Scale as on any other object, and [`to_parent`] copies the result back. Upstream:
 //! `managedfields/scalehandler.go`.
+//!
+//! An [`Entry`] is one item of `managedFields`. Its `apply` is true for the operation `Apply`, and
+//! false for `Update`. A [`Set`] is a set of field paths.
 
 use serde_json::Value;
 
@@ -15,23 +18,25 @@ const SCALE_VERSION: &str = "autoscaling/v1";
 /// path.
 pub const REPLICAS: &str = ".spec.replicas";
 
-/// Makes the managers that own the replicas of `parent`, which are at `path`, own the replicas of
-/// `scale`.
+/// Copies the ownership of the replicas field from the workload `parent` to `scale`. `path` is the
+/// field's path in `parent`.
 pub fn to_subresource(parent: &Value, path: &str, scale: &mut Value) {
     let owners = owners(parent, &field(path), REPLICAS, SCALE_VERSION);
     entries::put(scale, entries::encode(owners));
 }
 
-/// Makes the managers that own the replicas of `scale` own the replicas of `parent`, which are at
-/// `path`. A previous owner in `parent` loses the field only if it has no entry left in `scale`.
+/// Copies the ownership of the replicas field from `scale` back to the workload `parent`. `path` is
+/// the field's path in `parent`. A manager that owned the field in `parent` loses it only if that
+/// manager has no entry left in `scale`.
 pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
     let api_version = parent["apiVersion"].as_str().unwrap_or_default();
     let mut owners = owners(scale, &field(REPLICAS), path, api_version);
     let (mut all, replicas) = (managers(parent), field(path));
     let scale_managers = managers(scale);
     for entry in all.iter_mut().filter(|entry| owns(entry, &replicas)) {
-        // An earlier update through `scale` in another API version never matches. It therefore
-        // loses the field, and is replaced by an entry in this request's version.
+        // An entry that records an earlier update of the subresource in another API version matches
+        // no owner. That entry therefore loses the field, and is replaced by an entry in this
+        // request's version.
         let changes_version =
             !entry.apply && entry.subresource == "scale" && entry.api_version != api_version;
         let is_same = |owner: &Entry| {

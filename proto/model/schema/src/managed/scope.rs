@@ -4,8 +4,9 @@
 //! subresource cannot change `spec`, so its scope is `Except(&["spec"])`. Upstream:
 //! `GetResetFields`.
 
-/// All fields except, or only, those at and below the given paths. A path has no list indexes:
-/// `spec.containers.resources` means the resources of every container.
+/// A set of fields. `Only` contains the fields at and below the given paths, and `Except` contains
+/// all other fields. A path has no list indexes: `spec.containers.resources` means the resources of
+/// every container.
 #[derive(Clone, Copy, Debug)]
 pub enum Scope {
     Except(&'static [&'static str]),
@@ -52,16 +53,17 @@ impl Scope {
 }
 
 impl Position {
-    /// Descends into the field `name`. Returns `None` if it is out of scope.
+    /// Descends into the field `name`. Returns `None` if that field is out of scope.
     pub(super) fn enter(self, name: &str) -> Option<Self> {
         let (Scope::Except(paths) | Scope::Only(paths)) = self.scope;
         let is_inclusive = matches!(self.scope, Scope::Only(_));
         for path in paths {
             let rest = path.strip_prefix(self.prefix);
             match rest.and_then(|rest| rest.strip_prefix(name)) {
-                // return => The path ends at this field, so everything below is in scope, or else
-                // nothing is.
+                // The path ends at this field. With `Only`, everything below the field is in scope.
+                // With `Except`, nothing is.
                 Some("") => return is_inclusive.then(|| Scope::ALL.root()),
+                // The path continues below this field.
                 Some(rest) if rest.starts_with('.') => {
                     let prefix = &path[..=path.len() - rest.len()];
                     return Some(Self { prefix, ..self });
@@ -69,6 +71,7 @@ impl Position {
                 _ => {}
             }
         }
+        // No path mentions this field.
         (!is_inclusive).then(|| Scope::ALL.root())
     }
 }

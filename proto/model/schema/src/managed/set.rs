@@ -82,8 +82,8 @@ impl Set {
     /// Removes the paths of `other`. Removing a path does not remove the paths below it.
     pub(crate) fn subtract(&mut self, other: &Set) {
         self.member &= !other.member;
-        // Iterate over the smaller set. Otherwise, subtracting one large change from each of many
-        // small managers would take quadratic time.
+        // Iterate over the smaller set. Otherwise, subtracting one large set from the small sets of
+        // many managers would take quadratic time.
         if self.children.len() < other.children.len() {
             return self.children.retain(|key, ours| {
                 if let Some(theirs) = other.children.get(key) {
@@ -136,6 +136,8 @@ impl Set {
         self.restrict(scope.root());
     }
 
+    /// Removes the fields that are out of scope. `position` is this node's place within the scope,
+    /// and `Position::enter` returns `None` for a field outside the scope.
     fn restrict(&mut self, position: Position) {
         self.children.retain(|key, child| {
             let name = key.strip_prefix("f:");
@@ -199,7 +201,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn wire_form_and_algebra() {
+    fn encoding_and_set_operations() {
         let a = json!({"f:data": {".": {}, "f:x": {}, "f:y": {}}, "f:list": {"k:{\"name\":\"a\"}": {".": {}, "f:v": {}}}});
         let b = json!({"f:data": {"f:y": {}, "f:z": {}}});
         let (a_set, b_set) = (Set::decode(&a), Set::decode(&b));

@@ -35,6 +35,7 @@ fn owners(object: &Value) -> Value {
 }
 
 /// Returns `new` with the `managedFields` that result from a create, or from an update of `old`.
+/// `definition` is the name of the object's OpenAPI schema.
 fn tracked(old: Option<&Value>, mut new: Value, definition: &str, writer: &Writer<'_>) -> Value {
     track_values(old, &mut new, Schema::get().of(definition), writer);
     new
@@ -181,7 +182,7 @@ fn status_is_owned_by_the_writer_of_the_subresource() {
 }
 
 #[test]
-fn apply_creates_repeats_and_removes() {
+fn apply_creates_the_object_is_idempotent_and_removes_omitted_fields() {
     let one = applied(None, config_map(json!({"a": "1", "b": "2"})), "one", false).unwrap();
     assert_eq!(one["data"], json!({"a": "1", "b": "2"}));
     assert_eq!(
@@ -290,7 +291,7 @@ fn a_shared_field_stays_until_its_last_owner_omits_it() {
 }
 
 #[test]
-fn what_was_never_tracked_belongs_to_before_first_apply() {
+fn untracked_fields_belong_to_the_manager_before_first_apply() {
     let refused = applied(
         Some(&config_map(json!({"a": "1"}))),
         config_map(json!({"a": "2"})),
@@ -399,7 +400,7 @@ fn client_side_apply_and_kubectls_server_side_apply_share_an_object() {
     let created = annotated(json!({"a": "1", "b": "1"}), json!({"a": "1", "b": "1"}));
     let live = tracked(None, created, CONFIG_MAP, &client);
     let wanted = config_map(json!({"a": "2", "c": "3"}));
-    // kubectl may change what client-side apply set. Another manager has to force that.
+    // kubectl may change what client-side apply set. Any other manager needs `force` to do so.
     let by_kubectl = applied(Some(&live), wanted.clone(), "kubectl", false).unwrap();
     assert_eq!(by_kubectl["data"], json!({"a": "2", "b": "1", "c": "3"}));
     assert_eq!(
@@ -419,7 +420,7 @@ fn client_side_apply_and_kubectls_server_side_apply_share_an_object() {
 }
 
 #[test]
-fn items_that_share_a_key_conflict_only_when_they_are_applied() {
+fn stored_list_items_with_the_same_key_are_kept_unless_that_key_is_applied() {
     let deployment = |labels: Value, env: Value| {
         let mut object = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d", "labels": labels}});
         if !env.is_null() {
@@ -478,6 +479,8 @@ fn managed_fields_from_a_client_are_normalised_or_ignored() {
         &writer("one"),
     );
     let owning = |fields: Value| json!([["m", "Update", fields]]);
+    // Each case is the client's list and the resulting owners. An invalid list is ignored, which
+    // keeps the owners of `created`. Of two entries for one manager, the last wins.
     for (list, expected) in [
         (
             json!([entry("operation", json!("Other"))]),
@@ -515,6 +518,7 @@ fn an_empty_struct_that_is_applied_again_keeps_its_defaults() {
         apply(live, &config, ty, &writer("one"), false).unwrap()
     };
     let mut live = apply(None, json!({"type": "RollingUpdate", "rollingUpdate": {}}));
+    // Add a default, as the API server would.
     live["spec"]["strategy"]["rollingUpdate"]["maxSurge"] = 1.into();
     let again = apply(Some(&live), json!({"rollingUpdate": {}}));
     let expected = json!({"rollingUpdate": {"maxSurge": 1}});
@@ -545,7 +549,7 @@ fn a_repeated_item_is_found_inside_an_atomic_list() {
 }
 
 #[test]
-fn the_binder_owns_only_what_it_adds_to_a_volumes_claim_reference() {
+fn the_volume_binder_owns_only_the_fields_that_it_adds_to_claim_ref() {
     let definition = "io.k8s.api.core.v1.PersistentVolume";
     let volume = json!({"metadata": {}, "spec": {"claimRef": {"name": "c"}}});
     let created = tracked(None, volume, definition, &writer("user"));
@@ -575,6 +579,7 @@ fn an_applied_empty_list_does_not_prune_the_metadata() {
 
 #[test]
 fn an_update_of_the_scale_is_recorded_under_the_version_of_its_request() {
+    // `to_parent` copies the ownership of `replicas` from a Scale to the object that it scales.
     let owned = |api_version: &str| {
         let fields = json!({"f:spec": {"f:replicas": {}}});
         let entry = json!({"manager": "m", "operation": "Update", "subresource": "scale", "apiVersion": api_version, "fieldsV1": fields});

@@ -1,10 +1,10 @@
 //! Updates `managedFields` for a create, an update or a patch. The manager that changes a field
 //! becomes its only owner.
 //!
-//! This runs for every write, so it avoids decoding the list. It walks the JSON text through a
-//! [`Tape`], an index in which each value is a [`Node`], and copies untouched fields as text. That
-//! requires the list to be *normalised*: in the form that `entries::encode` writes. Any other list
-//! is first decoded and encoded again.
+//! This runs for every write, so it avoids decoding the `managedFields` list. It walks the JSON
+//! text through a [`Tape`], an index in which each value is a [`Node`], and copies untouched fields
+//! as text. That requires the list to be *normalised*: in the form that `entries::encode` writes.
+//! Any other list is first decoded and encoded again.
 //!
 //! Upstream: `structured-merge-diff/v6/merge/update.go` (`Update`).
 
@@ -36,14 +36,15 @@ struct Entry<'a> {
     is_writer: bool,
 }
 
-/// Returns the list that the client sent, normalised, if it is valid and differs from the stored
-/// one. `None` means that the update starts from the stored list.
+/// Returns the list that the client sent, in normalised form, if that list is valid and differs
+/// from the stored one. `None` means that the update starts from the stored list.
 pub(super) fn starting_point(sent: Option<&[u8]>, stored: &[u8]) -> Option<String> {
     let sent = serde_json::from_slice(sent.filter(|sent| *sent != stored)?).ok()?;
     entries::sent(&sent).map(normal_text)
 }
 
-/// Returns `list` after the writer's changes.
+/// Returns `list` updated for a write. `changes` is the tree of the fields that the write changed,
+/// and `writer` identifies the manager that made it.
 pub(super) fn update(list: &[u8], changes: &Changes, writer: &Writer<'_>) -> String {
     let rewritten = |list: &[u8]| rewrite(Tape::new(list)?.root(), changes, writer);
     rewritten(list)
@@ -62,7 +63,7 @@ fn normal_text(entries: Vec<entries::Entry>) -> String {
     Value::from(entries::encode(entries)).to_string()
 }
 
-/// Returns `None` if the list must first be normalised.
+/// Updates the list as text. Returns `None` if the list must first be normalised.
 fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<String> {
     let mut entries = list
         .children()
@@ -75,6 +76,8 @@ fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<Str
 
     let now = seconds(writer.now);
     let quoted_manager = serde_json::to_string(writer.manager).ok()?;
+    // The writer needs a new entry only if it added or modified a field, not if it only removed
+    // some.
     if changes.has_written() {
         let mut writer_entry = Entry {
             operation: "Update",
@@ -135,6 +138,7 @@ impl<'a> Entry<'a> {
         };
         let is_normalised = matches!(entry.operation, "Apply" | "Update")
             && string("fieldsType") == "FieldsV1"
+            // Normalising drops a time with a negative year.
             && !entry.time.starts_with('-')
             && !is_owned(fields)
             && is_normal(fields);
@@ -179,8 +183,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Whether decoding and encoding this FieldsV1 would give the same text. Only lowercase keys are
-/// allowed besides `.`, so that `.` always sorts first.
+/// Whether decoding and encoding this FieldsV1 would give the same text. Every key other than `.`
+/// must start with a lowercase letter, so that `.` always sorts first.
 fn is_normal(fields: Node<'_>) -> bool {
     fields.is_object()
         && fields.children().all(|field| match field.key().as_bytes() {
@@ -198,9 +202,9 @@ fn is_owned(field: Node<'_>) -> bool {
         .is_none_or(|first| first.key() == ".")
 }
 
-/// Appends the FieldsV1 of what a manager owns in one field after the write. `owned` is what it
-/// owned there before, and `change` is the write's effect on the field. Returns false if the
-/// manager owns nothing there any more.
+/// Appends the FieldsV1 of what a manager owns within one field after the write. `owned` is what
+/// the manager owned in that field before, and `change` is the write's effect on the field. Returns
+/// false if the manager owns nothing there any more.
 fn write_fields(
     out: &mut String,
     owned: Option<Node<'_>>,
@@ -221,8 +225,8 @@ fn write_fields(
     let children_start = out.len();
     let children = owned.into_iter().flat_map(Node::members);
     let children = children.filter(|(key, _)| *key != ".");
-    // Only the writer can gain fields. Other managers look up just the fields that they own, so a
-    // large change stays cheap even with many entries.
+    // Only the writer can gain fields. For any other manager, only the fields that it owns are
+    // looked up in the changes, so a large change stays cheap even with many entries.
     let written = is_writer.then(|| changes.children(change));
     for (key, (owned, inner)) in outer_join(children, written.into_iter().flatten()) {
         if let Some(inner) = inner.or_else(|| changes.child(change, key)) {

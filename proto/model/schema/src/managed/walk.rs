@@ -3,6 +3,9 @@
 //!
 //! Upstream: `structured-merge-diff/v6/typed` (`tofieldset.go`, `merge.go`, `remove.go`). A value that
 //! does not match its type is treated as a leaf, so none of these operations can fail.
+//!
+//! A `Set` of fields is a tree with the keys of FieldsV1. Its `member` flag says whether the field
+//! at that node is itself in the set, as opposed to only some of its children.
 
 use std::collections::{HashMap, HashSet};
 
@@ -102,8 +105,8 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
     set
 }
 
-/// The path of the first list in which an item lacks its keys or has the same key as another.
-/// FieldsV1 cannot identify the items of such a list.
+/// The path of the first list in which an item lacks its key fields, or two items have the same
+/// key. FieldsV1 cannot identify the items of such a list.
 pub fn ambiguous_list(value: &Value, ty: TypeRef<'_>) -> Option<String> {
     match value {
         Value::Object(map) => map.iter().find_map(|(key, value)| {
@@ -216,9 +219,9 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
     merged
 }
 
-/// Returns `value` without the fields in `to_remove` (upstream's `RemoveItems`), or `None` if that
-/// empties an object or list. A nested field that is emptied becomes null, so that it still counts
-/// as a field.
+/// Returns `value` without the fields in `to_remove` (upstream's `RemoveItems`), or `None` if
+/// `value` is an object or list that becomes empty. A nested field that becomes empty is set to
+/// null instead of being dropped, so that it still counts as a field.
 pub(crate) fn remove(value: &Value, to_remove: &Set, ty: TypeRef<'_>) -> Option<Value> {
     match form(value, ty) {
         Form::Leaf => Some(value.clone()),
@@ -237,7 +240,7 @@ pub(crate) fn remove(value: &Value, to_remove: &Set, ty: TypeRef<'_>) -> Option<
                 }
             }
             // In Kubernetes, the object would also contain the zero values that Go always writes,
-            // such as `time: null`. It would not become empty there, so it must not here either.
+            // such as `time: null`. An object with such values does not count as empty.
             let mut zeros = zero_value(ty).into_iter().flat_map(Node::members);
             let has_content = !remaining.is_empty() || zeros.any(|(key, _)| !map.contains_key(key));
             has_content.then_some(Value::Object(remaining))
@@ -259,8 +262,8 @@ pub(crate) fn remove(value: &Value, to_remove: &Set, ty: TypeRef<'_>) -> Option<
     }
 }
 
-/// Adds to a set every struct field on the path to one of its members, but no map keys or list
-/// items (upstream's `EnsureNamedFieldsAreMembers`).
+/// Returns a copy of `set` in which every struct field on the path to a member is a member too. Map
+/// keys and list items are not added (upstream's `EnsureNamedFieldsAreMembers`).
 pub(crate) fn with_named(set: &Set, ty: TypeRef<'_>) -> Set {
     let mut full = Set {
         member: set.member,
@@ -317,6 +320,7 @@ mod tests {
     fn lists_keep_their_order() {
         let list =
             |names: &[&str]| -> Value { names.iter().map(|name| json!({"name": name})).collect() };
+        // Each case has the live list, the applied list, and the merged list.
         let cases: &[(&[&str], &[&str], &[&str])] = &[
             (&["a", "b"], &["b", "a"], &["b", "a"]),
             (&["a", "b", "c"], &["a", "c"], &["a", "b", "c"]),

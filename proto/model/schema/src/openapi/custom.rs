@@ -1,4 +1,4 @@
-//! Converts the schemas of CRDs to OpenAPI v2 or v3.
+//! Converts the schemas of CRDs to OpenAPI v2 or v3. A `Dialect` is one of these two versions.
 //!
 //! Upstream: `apiextensions-apiserver/pkg/controller/openapi` (`builder`, `v2`),
 //! `pkg/apiserver/schema/unfold.go`.
@@ -49,6 +49,7 @@ pub(super) fn definitions(resource_type: &ResourceType, dialect: Dialect) -> [(S
     ]
 }
 
+/// The schema of one object of the kind.
 fn kind(resource_type: &ResourceType, dialect: Dialect) -> Value {
     let schema = resource_type
         .custom
@@ -63,7 +64,7 @@ fn kind(resource_type: &ResourceType, dialect: Dialect) -> Value {
         .as_ref()
         .is_some_and(|custom| custom.definition.spec.preserve_unknown_fields == Some(true));
     // A v2 client rejects fields that are missing from a schema's `properties`. A kind that
-    // preserves unknown fields is therefore published without any.
+    // preserves unknown fields is therefore published without `properties`.
     if dialect == Dialect::V2 && (preserves_unknown || is_true(&schema, PRESERVE)) {
         return any_object();
     }
@@ -132,8 +133,8 @@ fn convert(schema: &mut Map<String, Value>, dialect: Dialect) {
     }
 }
 
-/// Adds the `anyOf` that expresses `x-kubernetes-int-or-string` in plain OpenAPI, unless it is
-/// present.
+/// Adds the `anyOf` that expresses `x-kubernetes-int-or-string` in plain OpenAPI, unless the schema
+/// already has that `anyOf`.
 fn unfold_int_or_string(schema: &mut Map<String, Value>) {
     if !is_true(schema, "x-kubernetes-int-or-string") {
         return;
@@ -195,6 +196,7 @@ fn simplify(schema: &mut Map<String, Value>) {
 
 /// Adds the properties `apiVersion`, `kind` and `metadata`.
 fn add_meta_properties(schema: &mut Map<String, Value>, dialect: Dialect) {
+    // The schemas of `apiVersion` and `kind` are the same in every kind, so copy those of `Status`.
     let status = &base(dialect)[&format!("{META}Status")]["properties"];
     let mut meta = json!({"description": "Standard object's metadata. More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#metadata"});
     let reference = dialect.reference(&format!("{META}ObjectMeta"));

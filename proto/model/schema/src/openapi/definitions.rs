@@ -4,6 +4,8 @@
 //! The output has what clients rely on: references by full name, `x-kubernetes-group-version-kind`,
 //! patch strategies, and list and map types. Upstream: `kube-openapi/pkg/builder3`,
 //! `pkg/schemaconv`.
+//!
+//! In either version, a *definition* is a named schema, such as `io.k8s.api.apps.v1.Deployment`.
 
 use std::collections::BTreeSet;
 
@@ -36,7 +38,9 @@ const INT_OR_STRING: &str = "io.k8s.apimachinery.pkg.util.intstr.IntOrString";
 
 /// The JSON schemas and the field metadata from which documents are generated.
 pub(super) struct Source {
+    /// The JSON schemas, by the definition's name.
     raw: Map<String, Value>,
+    /// The patch strategies, list types and map types of fields.
     facts: Facts,
 }
 
@@ -52,7 +56,8 @@ impl Source {
         self.raw.contains_key(definition)
     }
 
-    /// Returns the schemas of `resource_types` and `others`, and all that they refer to.
+    /// Returns the definitions of `resource_types`, those named in `others`, and every definition
+    /// that they refer to.
     pub(super) fn definitions(
         &self,
         resource_types: &[&ResourceType],
@@ -153,6 +158,7 @@ impl Source {
                 annotate(property, &self.facts.of(name, field));
             }
         }
+        // The field name "." stands for the type itself.
         if self.facts.of(name, ".").map_type == "atomic" {
             object.insert("x-kubernetes-map-type".into(), "atomic".into());
         }
@@ -160,8 +166,8 @@ impl Source {
     }
 }
 
-/// Whether a field is optional in Kubernetes although `k8s-openapi` marks it as required, which it
-/// does to spare its users an `Option`.
+/// Whether a field is optional in Kubernetes although `k8s-openapi` marks it as required. That
+/// crate does so to spare its users an `Option`.
 fn is_optional(definition: &str, field: &Value) -> bool {
     match definition.strip_prefix("io.k8s.api.core.v1.") {
         Some("Event") => false,

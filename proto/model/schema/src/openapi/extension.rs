@@ -1,7 +1,8 @@
-//! Extracts the parts of an aggregated API server's OpenAPI v2 document that are merged into ours.
+//! Extracts the parts of an aggregated API server's OpenAPI v2 document that are merged into
+//! Caravel's own document.
 //!
-//! kubectl rejects a whole document for one dangling reference, so a group version that has one is
-//! omitted.
+//! kubectl rejects a whole document for one dangling reference, so a group version with such a
+//! reference is omitted.
 
 use std::sync::Arc;
 
@@ -31,6 +32,8 @@ impl Extension {
         references(&paths, &mut wanted);
         while let Some(reference) = wanted.pop() {
             let name = reference.strip_prefix("#/definitions/")?;
+            // `custom::base` has the common definitions that Caravel's own document already
+            // contains.
             if !definitions.contains_key(name) && !custom::base(Dialect::V2).contains_key(name) {
                 let definition = swagger["definitions"].get(name)?;
                 references(definition, &mut wanted);
@@ -54,7 +57,7 @@ impl Extension {
 }
 
 /// Inlines references to `#/parameters`. Servers built on k8s.io/apiserver use that section, and
-/// our document lacks it.
+/// Caravel's document lacks it.
 fn inline_parameters(value: &mut Value, swagger: &Value) {
     let shared = value.get("$ref").and_then(Value::as_str);
     if let Some(name) = shared.and_then(|to| to.strip_prefix("#/parameters/"))

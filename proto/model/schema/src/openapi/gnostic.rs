@@ -1,9 +1,9 @@
-//! Encodes the v2 document as the protobuf message that kubectl requests (gnostic's
+//! Encodes the OpenAPI v2 document as the protobuf message that kubectl requests (gnostic's
 //! `openapi.v2.Document`).
 //!
-//! Fields are written directly from the JSON document, so no generated types are needed. Their
-//! numbers come from `google/gnostic/openapiv2/OpenAPIv2.proto`. Extensions are embedded as YAML
-//! text, for which JSON is valid.
+//! Fields are written directly from the JSON document, so no generated types are needed. The field
+//! numbers come from `google/gnostic/openapiv2/OpenAPIv2.proto`. gnostic expects extensions as YAML
+//! text. They are written as JSON, which is valid YAML.
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 use serde_json::{Map, Value};
@@ -66,6 +66,7 @@ impl Message {
     }
 }
 
+/// Encodes gnostic's `Any`, whose field 2 holds a value as YAML text.
 fn any(value: &Value) -> Message {
     let mut any = Message::default();
     any.bytes(2, value.to_string().as_bytes());
@@ -100,8 +101,8 @@ fn path_item(item: &Value) -> Message {
         (5, "delete"),
         (8, "patch"),
     ] {
-        if let Some(one) = item.get(method) {
-            message.message(field, &operation(one));
+        if let Some(value) = item.get(method) {
+            message.message(field, &operation(value));
         }
     }
     parameters(&mut message, 9, &item["parameters"]);
@@ -119,15 +120,15 @@ fn operation(operation: &Value) -> Message {
     parameters(&mut message, 8, &operation["parameters"]);
     let mut responses = Message::default();
     responses.named(1, &operation["responses"], |response| {
-        let mut plain = Message::default();
-        plain.text(1, &response["description"]);
-        if let Some(one) = response.get("schema") {
+        let mut fields = Message::default();
+        fields.text(1, &response["description"]);
+        if let Some(body) = response.get("schema") {
             let mut item = Message::default();
-            item.message(1, &schema(one));
-            plain.message(2, &item);
+            item.message(1, &schema(body));
+            fields.message(2, &item);
         }
         let mut value = Message::default();
-        value.message(1, &plain);
+        value.message(1, &fields);
         value
     });
     message.message(9, &responses);
@@ -137,9 +138,11 @@ fn operation(operation: &Value) -> Message {
     message
 }
 
+/// Appends each parameter in `list` to `field`. In gnostic's schema, a parameter is wrapped in
+/// several messages that each hold one `oneof`.
 fn parameters(message: &mut Message, field: u32, list: &Value) {
     for parameter in list.as_array().into_iter().flatten() {
-        let mut one = Message::default();
+        let mut encoded = Message::default();
         match parameter["in"].as_str() {
             Some("body") => {
                 let mut body = Message::default();
@@ -148,26 +151,26 @@ fn parameters(message: &mut Message, field: u32, list: &Value) {
                     .text(3, &parameter["in"]);
                 body.flag(4, &parameter["required"])
                     .message(5, &schema(&parameter["schema"]));
-                one.message(1, &body);
+                encoded.message(1, &body);
             }
             place => {
                 let is_query = place == Some("query");
-                let mut plain = Message::default();
-                plain
+                let mut fields = Message::default();
+                fields
                     .flag(1, &parameter["required"])
                     .text(2, &parameter["in"]);
-                plain
+                fields
                     .text(3, &parameter["description"])
                     .text(4, &parameter["name"]);
-                plain.text(if is_query { 6 } else { 5 }, &parameter["type"]);
-                plain.flag(if is_query { 20 } else { 19 }, &parameter["uniqueItems"]);
-                let mut kind = Message::default();
-                kind.message(if is_query { 3 } else { 4 }, &plain);
-                one.message(2, &kind);
+                fields.text(if is_query { 6 } else { 5 }, &parameter["type"]);
+                fields.flag(if is_query { 20 } else { 19 }, &parameter["uniqueItems"]);
+                let mut non_body = Message::default();
+                non_body.message(if is_query { 3 } else { 4 }, &fields);
+                encoded.message(2, &non_body);
             }
         }
         let mut item = Message::default();
-        item.message(1, &one);
+        item.message(1, &encoded);
         message.message(field, &item);
     }
 }

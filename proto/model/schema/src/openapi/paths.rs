@@ -1,6 +1,6 @@
 //! Generates the OpenAPI v3 paths of one group version. The v2 paths are converted from these.
 //!
-//! Clients read little of this. kubectl finds a kind by an operation's
+//! Clients use only a small part of the paths. kubectl finds a kind by an operation's
 //! `x-kubernetes-group-version-kind`, and checks whether PATCH supports `fieldValidation`, `dryRun`
 //! and strategic merge. Upstream: `apiserver/pkg/endpoints/installer.go`.
 
@@ -9,8 +9,8 @@ use serde_json::{Map, Value, json};
 
 use super::definitions::{Dialect, META, definition_of, gvk, list_definition};
 
-/// The query parameters of a list request. Here and below, each is a name, a type and a
-/// description.
+/// The query parameters of a list request. In this constant and the next three, each parameter is a
+/// name, a type and a description.
 const LISTING: &[(&str, &str, &str)] = &[
     (
         "allowWatchBookmarks",
@@ -126,12 +126,13 @@ pub(super) fn root(group: &str, version: &str) -> String {
     }
 }
 
-/// Returns all paths of one group version. `knows` says whether the document defines a schema name.
+/// Returns all paths of one group version. `has_schema` says whether the OpenAPI document defines a
+/// schema with the given name.
 pub(super) fn paths(
     group: &str,
     version: &str,
     resource_types: &[&ResourceType],
-    knows: &dyn Fn(&str) -> bool,
+    has_schema: &dyn Fn(&str) -> bool,
 ) -> Map<String, Value> {
     let root = root(group, version);
     let mut paths = Map::new();
@@ -139,14 +140,14 @@ pub(super) fn paths(
         gvk: None,
         definition: format!("{META}APIResourceList"),
         patches: PATCHES,
-        knows,
+        has_schema,
     };
     paths.insert(
         format!("{root}/"),
         json!({"get": resources.operation("get", "get", "getAPIResources", &[], None)}),
     );
     for resource_type in resource_types {
-        add_resource(&mut paths, &root, resource_type, knows);
+        add_resource(&mut paths, &root, resource_type, has_schema);
     }
     paths
 }
@@ -156,7 +157,7 @@ fn add_resource(
     paths: &mut Map<String, Value>,
     root: &str,
     resource_type: &ResourceType,
-    knows: &dyn Fn(&str) -> bool,
+    has_schema: &dyn Fn(&str) -> bool,
 ) {
     let target = Target {
         gvk: Some(gvk(
@@ -166,13 +167,15 @@ fn add_resource(
         )),
         definition: resource_type.definition.to_string(),
         patches: patches(resource_type),
-        knows,
+        has_schema,
     };
     let collection = if resource_type.is_namespaced() {
         format!("{root}/namespaces/{{namespace}}/{}", resource_type.plural)
     } else {
         format!("{root}/{}", resource_type.plural)
     };
+    // An operation ID consists of the verb, the group version (`name.0`), the scope and the kind
+    // (`name.1`), as in `listAppsV1NamespacedDeployment`.
     let name = operation_name(resource_type);
     let scope = if resource_type.is_namespaced() {
         "Namespaced"
@@ -208,7 +211,7 @@ fn add_resource(
         );
     }
     for sub in resource_type.subresources {
-        let operations = subresource(resource_type, sub, &name, scope, knows);
+        let operations = subresource(resource_type, sub, &name, scope, has_schema);
         paths.insert(
             format!("{collection}/{{name}}/{}", sub.name),
             item(operations, resource_type.is_namespaced(), true),
@@ -268,11 +271,11 @@ fn subresource(
     sub: &Subresource,
     name: &(String, String),
     scope: &str,
-    knows: &dyn Fn(&str) -> bool,
+    has_schema: &dyn Fn(&str) -> bool,
 ) -> Value {
     let (group, version, kind) = sub.kind_in(resource_type);
-    let own = sub.kind.is_none();
-    let definition = if own {
+    let has_parent_kind = sub.kind.is_none();
+    let definition = if has_parent_kind {
         resource_type.definition.to_string()
     } else {
         definition_of(group, version, kind)
@@ -281,9 +284,9 @@ fn subresource(
         gvk: Some(gvk(group, version, kind)),
         definition,
         patches: patches(resource_type),
-        knows,
+        has_schema,
     };
-    let suffix = camel(sub.name);
+    let suffix = capitalize(sub.name);
     let mut operations = object_operations(sub.verbs, &target, name, scope, &suffix);
     if sub.verbs.contains(&"create") {
         let id = format!("create{}{scope}{}{suffix}", name.0, name.1);
@@ -350,8 +353,8 @@ fn object_operations(
 }
 
 fn patches(resource_type: &ResourceType) -> &'static [&'static str] {
-    let known = PATCHES.len() - usize::from(resource_type.custom.is_some());
-    &PATCHES[..known]
+    let count = PATCHES.len() - usize::from(resource_type.custom.is_some());
+    &PATCHES[..count]
 }
 
 /// The kind that an operation acts on.
@@ -361,23 +364,25 @@ struct Target<'a> {
     /// The schema name of the response.
     definition: String,
     patches: &'static [&'static str],
-    knows: &'a dyn Fn(&str) -> bool,
+    has_schema: &'a dyn Fn(&str) -> bool,
 }
 
 impl Target<'_> {
     /// A reference to `definition`, or a plain string if the document has no such schema, as for
     /// `PodExecOptions`.
     fn schema(&self, definition: &str) -> Value {
-        let listed = definition
+        let is_known_list = definition
             .strip_suffix("List")
-            .is_some_and(|item| (self.knows)(item));
-        if listed || (self.knows)(definition) {
+            .is_some_and(|item| (self.has_schema)(item));
+        if is_known_list || (self.has_schema)(definition) {
             Dialect::V3.reference(definition)
         } else {
             json!({"type": "string"})
         }
     }
 
+    /// Builds an OpenAPI operation. `method` is the HTTP method, `action` is the value of
+    /// `x-kubernetes-action`, and `body` is the schema name of the request body.
     fn operation(
         &self,
         method: &str,
@@ -415,7 +420,7 @@ impl Target<'_> {
         if !parameters.is_empty() {
             operation["parameters"] = parameters
                 .iter()
-                .map(|(name, kind, text)| query(name, kind, text))
+                .map(|(name, kind, text)| query_parameter(name, kind, text))
                 .collect();
         }
         if let Some(gvk) = &self.gvk {
@@ -438,7 +443,7 @@ impl Target<'_> {
     }
 }
 
-fn query(name: &str, kind: &str, text: &str) -> Value {
+fn query_parameter(name: &str, kind: &str, text: &str) -> Value {
     json!({"name": name, "in": "query", "description": text, "schema": {"type": kind, "uniqueItems": true}})
 }
 
@@ -446,7 +451,7 @@ fn query(name: &str, kind: &str, text: &str) -> Value {
 /// `{namespace}` and `{name}`.
 fn item(mut operations: Value, namespaced: bool, named: bool) -> Value {
     let path = |name: &str, text: &str| json!({"name": name, "in": "path", "required": true, "description": text, "schema": {"type": "string", "uniqueItems": true}});
-    let mut parameters = vec![query(
+    let mut parameters = vec![query_parameter(
         "pretty",
         "string",
         "If 'true', then the output is pretty printed.",
@@ -472,14 +477,14 @@ fn operation_name(resource_type: &ResourceType) -> (String, String) {
     } else {
         resource_type.group.trim_end_matches(".k8s.io")
     };
-    let group: String = group.split('.').map(camel).collect();
+    let group: String = group.split('.').map(capitalize).collect();
     (
-        format!("{group}{}", camel(&resource_type.version)),
+        format!("{group}{}", capitalize(&resource_type.version)),
         resource_type.kind.to_string(),
     )
 }
 
-fn camel(word: &str) -> String {
+fn capitalize(word: &str) -> String {
     let mut letters = word.chars();
     letters.next().map_or_else(String::new, |first| {
         first.to_uppercase().chain(letters).collect()

@@ -54,7 +54,8 @@ fn explain_finds_a_kind_and_its_fields() {
 }
 
 #[test]
-fn only_what_kubernetes_requires_is_required() {
+fn the_required_fields_match_kubernetes() {
+    // Each case has the document, the type, and the type's expected `required` list as JSON.
     let cases = [
         ("api/v1", "core.v1.Pod", "null"),
         (
@@ -79,7 +80,7 @@ fn only_what_kubernetes_requires_is_required() {
 }
 
 #[test]
-fn every_patch_takes_validation_dry_run_and_strategic_merge() {
+fn every_patch_operation_supports_field_validation_dry_run_and_strategic_merge() {
     for (path, item) in v3("apis/apps/v1")["paths"].as_object().unwrap() {
         let Some(patch) = item.get("patch") else {
             continue;
@@ -128,6 +129,7 @@ fn every_reference_resolves() {
         let document = v3(path);
         check(&document, &document);
     }
+    // `false` selects JSON instead of protobuf.
     let v2: Value =
         serde_json::from_slice(&v2_document(&Catalog::built_in(), Vec::new(), false).body())
             .unwrap();
@@ -142,6 +144,6 @@ fn every_reference_resolves() {
 #[test]
 fn the_protobuf_document_starts_with_the_swagger_version() {
     let body = v2_document(&Catalog::built_in(), Vec::new(), true).body();
-    // Field 1, "2.0"; then field 2, the info.
+    // These bytes are field 1 (`swagger`) with the value "2.0", and the tag of field 2 (`info`).
     assert_eq!(&body[..6], b"\x0a\x032.0\x12");
 }

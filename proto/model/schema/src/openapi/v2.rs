@@ -10,16 +10,17 @@ pub(super) fn document(source: &Source) -> Value {
     let resource_types: Vec<&ResourceType> = KINDS.to_vec();
     let groups = super::group_versions();
     let knows = |definition: &str| source.knows(definition);
-    let others = super::subresource_definitions(&resource_types);
+    let subresource_definitions = super::subresource_definitions(&resource_types);
     json!({
         "swagger": "2.0",
         "info": {"title": "Kubernetes", "version": super::VERSION},
         "paths": paths(&groups, &knows),
-        "definitions": source.definitions(&resource_types, &others, Dialect::V2),
+        "definitions": source.definitions(&resource_types, &subresource_definitions, Dialect::V2),
     })
 }
 
-/// Returns the paths and definitions that custom resources add to the document.
+/// Returns the paths and definitions that custom resources add to the document. Each item of
+/// `groups` is a group, a version, and their resource types.
 pub(super) fn addition(groups: &[(&str, &str, Vec<&ResourceType>)]) -> Value {
     let resource_types = groups
         .iter()
@@ -27,6 +28,7 @@ pub(super) fn addition(groups: &[(&str, &str, Vec<&ResourceType>)]) -> Value {
     let definitions: Map<String, Value> = resource_types
         .flat_map(|resource_type| custom::definitions(resource_type, Dialect::V2))
         .collect();
+    // `base` has the built-in schemas that custom resources refer to.
     let base = custom::base(Dialect::V2);
     let knows = |name: &str| definitions.contains_key(name) || base.contains_key(name);
     json!({"paths": paths(groups, &knows), "definitions": definitions})
@@ -43,6 +45,7 @@ fn paths(
     items.map(|(path, item)| (path, path_item(item))).collect()
 }
 
+/// Converts a v3 path item to v2.
 fn path_item(item: Value) -> Value {
     let Value::Object(parts) = item else {
         return item;
@@ -62,6 +65,7 @@ fn path_item(item: Value) -> Value {
     )
 }
 
+/// Converts a v3 operation to v2, in which the request body is a parameter.
 fn operation(mut operation: Value) -> Value {
     let Some(object) = operation.as_object_mut() else {
         return operation;
@@ -115,6 +119,7 @@ fn to_v2_schema(schema: &Value) -> Value {
     }
 }
 
+/// Converts v3 parameters to v2, which has the fields of `schema` directly in the parameter.
 fn parameters(list: Value) -> Value {
     let Value::Array(list) = list else {
         return list;

@@ -1,8 +1,8 @@
-//! Limits the work that one patch may cause to a multiple of the combined size of the object and
-//! the patch.
+//! Limits the work of applying one patch. The limit is a multiple of the combined size of the
+//! object and the patch.
 //!
 //! Limiting the two sizes is not enough. A small patch can refer to the same large list thousands
-//! of times, so its cost can be their product.
+//! of times, so its cost can be the product of the two sizes.
 
 use serde_json::Value;
 

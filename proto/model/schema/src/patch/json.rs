@@ -24,8 +24,8 @@ const MAX_SHIFTED: usize = 50_000_000;
 /// The deepest nesting that the JSON decoder accepts. Repeated `move` operations could otherwise
 /// build an object that cannot be read back.
 const MAX_DEPTH: usize = 127;
-/// How often one patch may cause the whole object's depth to be measured. A patch that needs more
-/// is refused as too deep.
+/// How many times one patch may cause the whole object's depth to be measured. A patch that needs
+/// more measurements is refused as too deep.
 const MAX_MEASURED: usize = 64;
 
 /// Applies a JSON patch to a copy of `original`. It fails as a whole if any operation fails.
@@ -40,12 +40,16 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     }
     let mut patched = original.clone();
     let (mut copied, mut shifted) = (0, 0);
+    // The budget is a multiple of the combined size in bytes (`weight`) of the object and the
+    // patch.
     let mut budget = Budget::new(weight(original) + patch.len());
     // This is an upper bound of the depth. The true depth is measured only when the bound exceeds
     // the limit.
     let mut depth_bound = depth(&patched);
     let mut measured = 0;
     for operation in operations {
+        // Kubernetes accepts some deviations from RFC 6902. They are converted to standard
+        // operations, or skipped if they have no effect.
         let Some(operation) = &lenient::standard(&patched, operation) else {
             continue;
         };
@@ -85,7 +89,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
 }
 
 /// Applies one operation. The `json_patch` crate treats `1.0` and `1` as equal in a `test`, and can
-/// move the root onto itself. Kubernetes does neither, so both are rejected here.
+/// move the root onto itself. Kubernetes fails both operations, and so does this function.
 fn perform(document: &mut Value, operation: &PatchOperation) -> Result<(), PatchError> {
     match operation {
         PatchOperation::Test(test) if document.pointer(test.path.as_str()) != Some(&test.value) => {

@@ -24,9 +24,11 @@ pub(super) fn positions(list: &[Value], key: &str) -> Positions {
         .collect()
 }
 
-/// Sorts a merged list. Items that are in `order`, which comes from the patch, get that order. Each
-/// other item is placed ahead of the first ordered item that it preceded `before` the patch, or
-/// else at the end.
+/// Sorts a merged list. `order` has the positions that the patch asks for, and `before` has the
+/// positions in the original list.
+///
+/// The items that are in `order` are sorted by it. Each remaining item is placed ahead of the first
+/// of those items that it preceded in the original list, or else at the end.
 pub(super) fn in_order(
     merged: Vec<Value>,
     order: &Positions,

@@ -1,4 +1,5 @@
-//! JSON merge patch (RFC 7386): null removes, objects merge, everything else replaces.
+//! JSON merge patch (RFC 7386): a null removes a member, objects are merged, and any other value
+//! replaces the old value.
 //!
 //! As in Kubernetes, and unlike the RFC, null members are also removed from the objects in a list.
 
@@ -38,7 +39,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn merges() {
+    fn objects_are_merged_nulls_remove_members_and_lists_are_replaced() {
         let original = json!({"a": {"b": 1, "c": 2}, "l": [1, 2]});
         let patched = apply(
             &original,

@@ -1,6 +1,9 @@
-//! Strategic merge patch. Lists are merged by the merge key in their schema, and directives express
-//! the rest: `$patch`, `$retainKeys`, `$setElementOrder/<list>` and
+//! Strategic merge patch. Lists are merged by the merge key in their schema, and a patch may also
+//! have the directives `$patch`, `$retainKeys`, `$setElementOrder/<list>` and
 //! `$deleteFromPrimitiveList/<list>`.
+//!
+//! `positions` maps each item of a list to its index. `in_order` sorts a merged list by the
+//! positions in the patch, and places the remaining items by their positions before the patch.
 //!
 //! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go`
 //! (`StrategicMergeMapPatchUsingLookupPatchMeta`).
@@ -26,8 +29,9 @@ pub fn apply(original: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, 
     apply_owned(original.clone(), patch.clone(), ty)
 }
 
-/// As [`apply`], and reuses the memory of both.
+/// Like [`apply`], but takes ownership of the object and the patch, to reuse their memory.
 pub fn apply_owned(original: Value, patch: Value, ty: TypeRef<'_>) -> Result<Value, PatchError> {
+    // The total work is limited according to the size (`weight`) of the inputs.
     let budget = &mut Budget::new(weight(&original) + weight(&patch));
     match (original, patch) {
         (Value::Object(original), Value::Object(patch)) => {
@@ -97,7 +101,7 @@ fn merge_map(
     Ok(original)
 }
 
-/// Charges the budget, which limits the total work of one patch, for one pass over a list.
+/// Charges one pass over a list to the patch's work budget.
 fn charge(budget: &mut Budget, list: &[Value]) -> Result<(), PatchError> {
     if budget.spend(list.iter().map(weight).sum()) {
         return Ok(());
@@ -231,6 +235,7 @@ fn merge_list(
         return Ok(original);
     }
     charge(budget, &original)?;
+    // Lists of primitives are merged as sets, and have no merge key.
     if !original.iter().chain(&patch).any(Value::is_object) {
         let mut seen = HashSet::new();
         let distinct = original
@@ -264,8 +269,8 @@ fn merge_list(
             None => plain_patch.push(value),
             Some((_, directive)) if directive == "replace" => {
                 replace = true;
-                // Upstream expects an element with only the directive. If it has other members,
-                // they are kept as an item.
+                // Upstream expects an element with only the directive. If the element has other
+                // members too, they are kept as an item.
                 let mut value = value;
                 if let Some(object) = value.as_object_mut() {
                     object.remove(PATCH);
@@ -361,11 +366,13 @@ mod tests {
     const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
     const DEPLOYMENT: &str = "io.k8s.api.apps.v1.DeploymentSpec";
 
+    /// Long lists are merged, but a patch that repeats an item too often exceeds the work budget.
     #[test]
     fn long_lists_merge_and_repeated_items_are_refused() {
         let env = |names: std::ops::Range<usize>| -> Value {
             names.map(|n| json!({"name": format!("v{n}")})).collect()
         };
+        // A pod spec that lists the same container `times` times.
         let pod = |env: Value, times: usize| json!({"containers": vec![json!({"name": "c", "env": env}); times]});
         let (original, ty) = (pod(env(0..20_000), 1), Schema::get().of(POD));
         let merged = apply(&original, &pod(env(10_000..30_000), 1), ty).unwrap();
@@ -375,7 +382,8 @@ mod tests {
     }
 
     #[test]
-    fn examples() {
+    fn patches_give_the_expected_objects() {
+        // Each case has a name, the type, the original, the patch and the expected result.
         let cases = [
             (
                 "a new container is inserted first, as in Kubernetes' documentation",
@@ -472,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals() {
+    fn malformed_patches_are_refused() {
         let cases = [
             (
                 json!({"containers": [{"image": "x"}]}),

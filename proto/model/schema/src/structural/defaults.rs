@@ -1,4 +1,5 @@
-//! Applies a schema's defaults, and removes nulls from fields that are not nullable.
+//! Applies the defaults of a CRD's structural schema, and removes nulls from fields that are not
+//! nullable.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/defaulting` (`algorithm.go`,
 //! `prunenulls.go`).
@@ -8,7 +9,7 @@ use serde_json::Value;
 use super::Structural;
 
 /// The bytes that defaults may add to one object. Defaults in lists apply to every item, so the
-/// size of the CRD does not bound them.
+/// size of the CRD does not limit how much they add.
 pub const MAX_DEFAULTED: usize = 3 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,35 +18,37 @@ pub struct TooManyDefaults;
 
 /// The approximate length of a value as JSON, in bytes. Each object adds a fixed amount for its
 /// overhead in memory.
-fn weight(value: &Value) -> usize {
+fn approximate_size(value: &Value) -> usize {
     match value {
         Value::String(text) => text.len() + 3,
-        Value::Array(items) => 3 + items.iter().map(weight).sum::<usize>(),
+        Value::Array(items) => 3 + items.iter().map(approximate_size).sum::<usize>(),
         Value::Object(members) => {
             32 + members
                 .iter()
-                .map(|(key, value)| key.len() + 3 + weight(value))
+                .map(|(key, value)| key.len() + 3 + approximate_size(value))
                 .sum::<usize>()
         }
         _ => 4,
     }
 }
 
-/// Clones the default of the field `name`, and subtracts the size of both from `remaining_bytes`.
+/// Clones the default of the field `name`, and subtracts the size of the name and the default from
+/// `remaining_bytes`.
 fn copy(
     name: &str,
     default: &Value,
     remaining_bytes: &mut usize,
 ) -> Result<Value, TooManyDefaults> {
     *remaining_bytes = remaining_bytes
-        .checked_sub(name.len() + weight(default))
+        .checked_sub(name.len() + approximate_size(default))
         .ok_or(TooManyDefaults)?;
     Ok(default.clone())
 }
 
 impl Structural {
     /// Applies defaults from the root down, so a defaulted object gets its own fields' defaults
-    /// too. Their size is subtracted from `remaining_bytes`, and it fails if that runs out.
+    /// too. The size of each default is subtracted from `remaining_bytes`. Returns an error if too
+    /// few bytes remain.
     pub fn fill(
         &self,
         value: &mut Value,

@@ -10,9 +10,9 @@ use super::Structural;
 pub struct BadFieldPath(String);
 
 impl Structural {
-    /// Looks up `path` below this schema, which is itself at `from`. Returns the field's schema and
-    /// its full path, in the form that validation errors use. `brackets` allows the `['a.b']`
-    /// notation.
+    /// Looks up `path` below this structural schema. `from` is the path of this schema itself.
+    /// Returns the field's schema and its full path, in the form that validation errors use.
+    /// `brackets` allows the `['a.b']` notation.
     pub fn field(
         &self,
         path: &str,
@@ -29,6 +29,7 @@ impl Structural {
         Ok((node, at))
     }
 
+    /// Appends `name` to `from`: as `.name` for a declared property, and as `[name]` for a map key.
     pub(super) fn path_to(&self, from: &Path, name: &str) -> Path {
         if self.properties.contains_key(name) {
             from.child(name)
@@ -66,6 +67,7 @@ fn steps(path: &str, brackets: bool) -> Result<Vec<String>, String> {
     Ok(names)
 }
 
+/// Parses the `'name']` that follows a `[`. Returns the unescaped name and the rest of the text.
 fn quoted(text: &str) -> Result<(String, &str), String> {
     let inner = text.strip_prefix('\'').ok_or_else(|| {
         let end = text.find(']').unwrap_or(text.len());

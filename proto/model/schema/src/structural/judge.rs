@@ -1,8 +1,12 @@
 //! Validates a value against its structural schema, with upstream's messages, which come from
 //! go-openapi.
 //!
-//! Updates are ratcheted: an invalid value is accepted if it is unchanged. For this, the old value
-//! is passed down wherever it can be correlated with the new one.
+//! Updates are ratcheted: an invalid value is accepted if it is unchanged. To detect that, each
+//! part of the new value is validated together with the matching part of the old value, where one
+//! can be identified.
+//!
+//! A [`Structural`] is one node of a CRD's schema. Its `limits` hold the validation keywords, such
+//! as `maxLength`, `enum` and `anyOf`.
 //!
 //! Follows `k8s.io/kube-openapi/pkg/validation/validate` and
 //! `apiextensions-apiserver/pkg/apiserver/validation`.
@@ -62,7 +66,7 @@ enum ViolationKind {
 
 /// The result of validating one node. `match_count` is a score for how well the value matches, with
 /// the same increments as in go-openapi. If no alternative of an `anyOf` or `oneOf` is valid, the
-/// errors of the one with the highest score are reported.
+/// errors of the alternative with the highest score are reported.
 #[derive(Default)]
 struct Outcome {
     faults: Vec<Fault>,
@@ -200,8 +204,11 @@ impl Structural {
         let numeric = allows(Type::Number) || allows(Type::Integer);
         // As upstream does, accept any string or array if the schema has a known format and is not
         // numeric.
-        let format = formats::is_known(self.format()) && !numeric;
-        if fits || (format && matches!(actual, "string" | "array")) || self.types().is_empty() {
+        let has_string_format = formats::is_known(self.format()) && !numeric;
+        if fits
+            || (has_string_format && matches!(actual, "string" | "array"))
+            || self.types().is_empty()
+        {
             None
         } else {
             Some(type_fault(at, &self.types(), actual))
@@ -329,14 +336,20 @@ impl Structural {
         outcome: &mut Outcome,
     ) {
         if let Some(schema) = &self.items {
+            // `old_items` finds the old item that a new one replaces, which works only in a `map`
+            // list.
             let old_items = OldItems::new(&self.list, old);
             for (index, item) in items.iter().enumerate() {
                 let at = Location::Item(at, index);
-                outcome.merge(schema.ratchet(
-                    item,
-                    old_items.index(item).and_then(|at| old?.get(at)),
-                    &at,
-                ));
+                outcome.merge(
+                    schema.ratchet(
+                        item,
+                        old_items
+                            .index(item)
+                            .and_then(|old_index| old?.get(old_index)),
+                        &at,
+                    ),
+                );
             }
         }
         let Some(limits) = self.limits.as_deref() else {
@@ -422,6 +435,7 @@ impl Structural {
         }
     }
 
+    /// Checks `anyOf`, `oneOf`, `allOf` and `not`.
     fn alternatives(&self, value: &Value, old: Option<&Value>, at: &Location<'_>) -> Outcome {
         let mut all = Outcome::default();
         let Some(limits) = self.limits.as_deref() else {
@@ -435,7 +449,7 @@ impl Structural {
             violation: ViolationKind::Other(Value::from("")),
         };
         if !limits.any_of.is_empty() {
-            let (valid, best) = best(limits.any_of.iter().map(judge), true);
+            let (valid, best) = best_alternative(limits.any_of.iter().map(judge), true);
             if valid == 0 {
                 let message = format!("{:?} must validate at least one schema (anyOf)", at.name());
                 all.add(root_fault(message));
@@ -443,7 +457,7 @@ impl Structural {
             all.merge(best);
         }
         if !limits.one_of.is_empty() {
-            let (valid, best) = best(limits.one_of.iter().map(judge), false);
+            let (valid, best) = best_alternative(limits.one_of.iter().map(judge), false);
             if valid != 1 {
                 let found = if valid == 0 {
                     "Found none valid".to_owned()
@@ -485,9 +499,12 @@ impl Structural {
     }
 }
 
-/// Returns the number of valid alternatives, and the first valid result or else the closest invalid
-/// one.
-fn best(outcomes: impl Iterator<Item = Outcome>, one_is_enough: bool) -> (usize, Outcome) {
+/// Returns the number of valid alternatives, and the first valid outcome, or else the invalid one
+/// with the highest score. With `one_is_enough`, it stops at the first valid alternative.
+fn best_alternative(
+    outcomes: impl Iterator<Item = Outcome>,
+    one_is_enough: bool,
+) -> (usize, Outcome) {
     let (mut valid, mut success, mut failure) = (0, None::<Outcome>, None::<Outcome>);
     for outcome in outcomes {
         if outcome.is_valid() {

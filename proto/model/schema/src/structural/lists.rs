@@ -1,5 +1,6 @@
-//! Finds duplicates in lists of the types `set` and `map`, and correlates list items across an
-//! update.
+//! Finds duplicates in lists whose `x-kubernetes-list-type` is `set` or `map`, and matches the
+//! items of an updated list with those of the old list. A `Structural` is one node of a CRD's
+//! schema.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/listtype/validation.go`.
 
@@ -28,6 +29,7 @@ impl Structural {
                     if let Some(property) = self.properties.get(key.as_str()) {
                         property.find_duplicates(value, &path.child(key), errors);
                     } else if let Some(child_schema) = self.child(key) {
+                        // The member is described by `additionalProperties`.
                         child_schema.find_duplicates(value, &path.key(key), errors);
                     }
                 }
@@ -89,7 +91,7 @@ fn report_repeats(values: impl Iterator<Item = Value>, path: &Path, errors: &mut
 }
 
 /// An index of the old list, to find the item that a new item replaces. Only the items of a `map`
-/// list can be correlated.
+/// list can be matched, by their key fields.
 pub(super) struct OldItems<'a> {
     keys: &'a [Box<str>],
     indices: HashMap<Value, usize>,
@@ -101,6 +103,7 @@ impl<'a> OldItems<'a> {
             (List::Map(keys), Some(Value::Array(items))) => (keys.as_slice(), items.as_slice()),
             _ => (&[][..], &[][..]),
         };
+        // The items are inserted in reverse, so that the first of several equal keys wins.
         let indices = items
             .iter()
             .enumerate()

@@ -1,4 +1,6 @@
-//! Prunes the fields that an object's schema does not declare.
+//! Prunes the fields of a custom resource that its structural schema (`Structural`) does not
+//! declare. A schema's `preserve` is `x-kubernetes-preserve-unknown-fields`, and its `embedded` is
+//! `x-kubernetes-embedded-resource`.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/pruning/algorithm.go`.
 
@@ -37,8 +39,8 @@ struct Pruning {
 }
 
 impl Pruning {
-    /// Prunes one value. `embedded` says that it is a Kubernetes object, whose `apiVersion`, `kind`
-    /// and `metadata` are kept even if the schema does not declare them.
+    /// Prunes one value. `embedded` says that the value is a Kubernetes object, whose `apiVersion`,
+    /// `kind` and `metadata` are kept even if the schema does not declare them.
     fn value(&mut self, value: &mut Value, schema: Option<&Structural>, embedded: bool) {
         if let Some(schema) = schema.filter(|schema| schema.preserve) {
             return self.preserving(value, schema, embedded);
@@ -78,8 +80,8 @@ impl Pruning {
         }
     }
 
-    /// Handles a node with `x-kubernetes-preserve-unknown-fields`. Its unknown fields stay, and
-    /// pruning resumes in the declared ones.
+    /// Handles a value whose schema preserves unknown fields. Its unknown fields stay, and pruning
+    /// resumes inside its declared fields.
     fn preserving(&mut self, value: &mut Value, schema: &Structural, embedded: bool) {
         match value {
             Value::Object(members) => {
@@ -108,8 +110,8 @@ impl Pruning {
         }
     }
 
-    /// Prunes the metadata of an embedded object. The root's metadata is decoded separately, so it
-    /// is skipped.
+    /// Prunes the metadata of an embedded object. The root object, whose path is empty, is skipped,
+    /// because its metadata is decoded separately.
     fn metadata(&mut self, key: &str, value: &mut Value) {
         if let ("metadata", Value::Object(members), false) = (key, value, self.path.is_empty()) {
             members.retain(|name, _| {
@@ -122,6 +124,7 @@ impl Pruning {
         }
     }
 
+    /// Calls `visit` with `key` appended to the current path.
     fn in_member(&mut self, key: &str, visit: impl FnOnce(&mut Self)) {
         let before = self.path.len();
         if before > 0 {

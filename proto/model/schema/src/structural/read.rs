@@ -70,6 +70,8 @@ impl Structural {
                 .collect(),
             has_rules: false,
         };
+        // `has_rules` says whether this node or any below it has CEL validation rules. `element` is
+        // the schema of `additionalProperties`.
         let mut children = node
             .properties
             .values()
@@ -143,6 +145,7 @@ fn reject_unsupported(schema: &JSONSchemaProps) -> Result<(), Unsupported> {
     Ok(())
 }
 
+/// Collects the schema's constraints on values. Returns `None` if it has none.
 fn limits(schema: &JSONSchemaProps) -> Result<Option<Limits>, Unsupported> {
     let read_all =
         |schemas: &Option<Vec<JSONSchemaProps>>| -> Result<Vec<Structural>, Unsupported> {

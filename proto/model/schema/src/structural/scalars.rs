@@ -30,7 +30,8 @@ pub(super) fn fits_int32(number: &Number) -> bool {
     }
 }
 
-/// Whether a number is an integer that a float represents exactly, within upstream's tolerance.
+/// Whether a number counts as an integer. It must be in the range in which a float represents every
+/// integer, and equal an integer within upstream's tolerance.
 pub(super) fn is_whole(number: f64) -> bool {
     // This is 2^53 - 1. Beyond it, a float cannot represent every integer.
     const LARGEST: f64 = 9_007_199_254_740_991.0;

@@ -1,5 +1,6 @@
-//! Converts a structural schema to the type tree that field ownership and server-side apply use:
-//! the declared fields, and how lists and maps merge.
+//! Converts a CRD's structural schema ([`Structural`]) to a type tree ([`Schema`]), which field
+//! ownership and server-side apply use. Each node of the tree is a [`Shape`]. It records the
+//! declared fields, and how a list or a map is merged. An *open* struct also keeps unknown fields.
 
 use super::{Additional, List, META_FIELDS, Structural, Type};
 use crate::tree::{Builder, Field, ListKey, ListKind, Scalar, Schema, Shape};
@@ -16,6 +17,8 @@ impl Structural {
         types.finish(root)
     }
 
+    /// `is_resource` is true for the root of an object, which has `apiVersion`, `kind` and
+    /// `metadata`.
     fn shape(&self, types: &mut Builder, is_resource: bool) -> Shape {
         if self.int_or_string {
             return Shape::Scalar(Scalar::IntOrString);
@@ -24,6 +27,7 @@ impl Structural {
             Type::Array => {
                 let item = match &self.items {
                     Some(items) => items.add_to(types),
+                    // Items without a schema have any type, and are not atomic.
                     None => types.untyped(false),
                 };
                 let kind = match &self.list {
@@ -53,6 +57,8 @@ impl Structural {
                         atomic: self.atomic,
                     };
                 }
+                // `preserve` is `x-kubernetes-preserve-unknown-fields`, and `embedded` is
+                // `x-kubernetes-embedded-resource`.
                 let open = self.preserve || matches!(self.additional, Some(Additional::Any(true)));
                 let is_resource = is_resource || self.embedded;
                 if self.properties.is_empty() && open && !is_resource {
@@ -70,6 +76,7 @@ impl Structural {
                     })
                     .collect();
                 if is_resource {
+                    // The second argument says whether the field is required.
                     fields.extend([
                         Field::plain("apiVersion", false, types.string()),
                         Field::plain("kind", false, types.string()),

@@ -1,4 +1,5 @@
-//! Table tests of validation, ratcheting, pruning and defaulting.
+//! Tests how a CRD's structural schema validates, ratchets, prunes and defaults custom resources.
+//! *Ratcheting* accepts an invalid value if an update leaves it unchanged.
 
 use caravel_api::Path;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::JSONSchemaProps;
@@ -6,13 +7,15 @@ use serde_json::{Value, json};
 
 use super::Structural;
 
+/// A schema whose `spec` has these properties.
 fn schema(properties: Value) -> Structural {
     let root = json!({"type": "object", "properties": {"spec": {"type": "object", "properties": properties}}});
     let root: JSONSchemaProps = serde_json::from_value(root).unwrap();
     Structural::read(&root).unwrap()
 }
 
-fn faults(schema: &Structural, spec: Value, old: Option<Value>) -> Vec<String> {
+/// Validates `spec`, and returns the error messages. `old` is the previous spec in an update.
+fn errors(schema: &Structural, spec: Value, old: Option<Value>) -> Vec<String> {
     let (new, old) = (json!({"spec": spec}), old.map(|spec| json!({"spec": spec})));
     let found = schema.judge(&new, old.as_ref(), &Path::root());
     found.iter().map(ToString::to_string).collect()
@@ -74,7 +77,7 @@ fn errors_have_upstreams_messages() {
         ),
     ] {
         let schema = schema(json!({"x": property}));
-        let found = faults(&schema, json!({"x": value}), None);
+        let found = errors(&schema, json!({"x": value}), None);
         assert_eq!(found.join("\n"), expected);
     }
 }
@@ -90,9 +93,9 @@ fn unchanged_invalid_values_are_ratcheted() {
     }));
     let old = json!({"a": "long", "list": [{"k": "x", "n": 5}, {"k": "y", "n": 1}]});
     let moved = json!({"a": "long", "list": [{"k": "y", "n": 1}, {"k": "x", "n": 5}]});
-    assert!(faults(&schema, moved, Some(old.clone())).is_empty());
+    assert!(errors(&schema, moved, Some(old.clone())).is_empty());
     let worse = json!({"a": "longer", "list": [{"k": "x", "n": 6}]});
-    assert_eq!(faults(&schema, worse, Some(old)).len(), 2);
+    assert_eq!(errors(&schema, worse, Some(old)).len(), 2);
 }
 
 #[test]
@@ -119,6 +122,7 @@ fn unknown_fields_are_pruned_and_defaults_applied() {
         ]
     );
     schema.drop_nulls(&mut object);
+    // Apply the defaults, with a limit of 1000 bytes on their total size.
     schema.fill(&mut object, &mut 1000).unwrap();
     assert_eq!(
         object["spec"],

@@ -14,7 +14,7 @@ use super::{Additional, List, Structural, Type};
 /// The maximum size of a request. Cost estimates use it where the schema sets no limit.
 const MAX_REQUEST: u64 = 3 << 20;
 /// The metadata fields that rules can always read.
-const NAMES: [&str; 2] = ["name", "generateName"];
+const METADATA_FIELDS: [&str; 2] = ["name", "generateName"];
 
 impl Structural {
     /// The schema of a list's items or a map's values.
@@ -36,7 +36,7 @@ impl Structural {
         most.map(|most| u64::try_from(most).unwrap_or(0))
     }
 
-    /// How many such values fit into one request.
+    /// How many values of this schema fit into one request.
     pub fn max_occurrences(&self) -> u64 {
         MAX_REQUEST / (self.min_bytes() + 1)
     }
@@ -87,11 +87,13 @@ impl Structural {
     /// estimates need. `root` is true if the node is a whole object.
     pub fn cel_type(&self, root: bool) -> CelType {
         // Without a declared limit, a list or map can have as many elements as fit into a request.
-        // `overhead` is the bytes of JSON that each needs besides its value.
+        // `overhead` is the bytes of JSON that an element needs besides its value: the comma, and
+        // in a map also the key and the colon. The 2 is for the enclosing brackets.
         let size = |element: &Structural, overhead| {
             self.max_size()
                 .unwrap_or_else(|| (MAX_REQUEST - 2) / (element.min_bytes() + overhead))
         };
+        // `CelType::Simple` takes a type's name and its maximum size.
         match (self.kind, self.element()) {
             _ if self.int_or_string => CelType::Simple("dyn", self.max_string_bytes()),
             (Type::Boolean, _) => CelType::BOOL,
@@ -113,9 +115,10 @@ impl Structural {
                     .iter()
                     .map(|(name, property)| (name.to_string(), property.cel_type(false)))
                     .collect();
+                // The root and an `x-kubernetes-embedded-resource` always have these fields.
                 if root || self.embedded {
                     let text = |name: &str| (name.to_owned(), CelType::Simple("string", 253));
-                    let mut meta = BTreeMap::from(NAMES.map(text));
+                    let mut meta = BTreeMap::from(METADATA_FIELDS.map(text));
                     if let Some(CelType::Object(declared)) = fields.get("metadata") {
                         meta.extend((**declared).clone());
                     }
@@ -178,6 +181,7 @@ impl Structural {
         }
     }
 
+    /// Converts a string whose schema has a `format` for which CEL has its own type.
     fn formatted(&self, text: &str) -> Option<CelValue> {
         match self.format() {
             _ if self.int_or_string => None,
@@ -201,6 +205,7 @@ fn unit_nanoseconds(name: &str) -> Option<i64> {
     let prefixes = [
         ("n", 1),
         ("u", 1_000),
+        // These two look alike: the micro sign, and the Greek letter mu.
         ("µ", 1_000),
         ("μ", 1_000),
         ("micro", 1_000),

@@ -2,6 +2,9 @@
 //!
 //! A rule without `oldSelf` is skipped for a value that an update leaves unchanged (ratcheting).
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/cel/validation.go`.
+//!
+//! `Structural` is one node of a CRD's structural schema. Its `has_rules` is true if that node or a
+//! node below it has rules.
 
 use std::ops::ControlFlow;
 
@@ -12,16 +15,16 @@ use serde_json::Value;
 use super::lists::OldItems;
 use super::{MAX_FAULTS, Rule, Structural};
 
-/// The longest result of a `messageExpression` that is used, and the longest string that an error
-/// quotes, in bytes.
+/// A length limit in bytes. A longer result of a `messageExpression` is ignored, and a longer
+/// string value is not quoted in an error.
 const MAX_MESSAGE: usize = 5 << 10;
 
 /// One value, as JSON and as CEL.
 type Pair<'a> = (&'a Value, &'a CelValue);
 
 impl Structural {
-    /// Returns an error for each rule that `value` violates. On an update, `old` is the value that
-    /// it replaces.
+    /// Returns an error for each rule that `value` violates. On an update, `old` is the previous
+    /// value.
     pub fn broken_rules(
         &self,
         value: &Value,
@@ -58,6 +61,8 @@ fn item(pair: Pair<'_>, at: usize) -> Option<Pair<'_>> {
 }
 
 impl Validation<'_> {
+    /// Evaluates the rules of `schema` and of its descendants. `unchanged` is true if the update
+    /// left an enclosing value unchanged. Breaks after a fatal failure or too many errors.
     fn node(
         &mut self,
         schema: &Structural,
@@ -110,6 +115,7 @@ impl Validation<'_> {
             .as_deref()
             .filter(|child_schema| child_schema.has_rules)
         {
+            // Pair each item with the old item that has the same keys. Only a `map` list has keys.
             let before = OldItems::new(&schema.list, old.map(|old| old.0));
             for (at, new) in (0..).map_while(|at| item(new, at)).enumerate() {
                 let old = old.and_then(|old| item(old, before.index(new.0)?));
@@ -119,6 +125,8 @@ impl Validation<'_> {
         ControlFlow::Continue(())
     }
 
+    /// Evaluates one rule. Returns `Ok(Some(..))` if the rule is violated, and `Err` if it cannot
+    /// be evaluated.
     fn rule(
         &mut self,
         schema: &Structural,
@@ -133,6 +141,7 @@ impl Validation<'_> {
         if rule.optional_old_self() {
             old = Some(CelValue::optional(old));
         }
+        // A transition rule is one that reads `oldSelf`.
         let skipped = if parsed.transition {
             old.is_none()
         } else {
@@ -163,6 +172,8 @@ impl Validation<'_> {
                 str::to_owned,
             ),
         };
+        // Report the error at the rule's `fieldPath`, if it has one. `true` allows the `['a.b']`
+        // notation.
         let field = rule
             .source
             .field_path

@@ -20,8 +20,8 @@ pub(super) fn decode(patch: &[u8]) -> serde_json::Result<Vec<PatchOperation>> {
     })
 }
 
-/// Returns the RFC 6902 operation with the same effect on `document`, or `None` if it has no
-/// effect.
+/// Returns the RFC 6902 operation with the same effect on `document`, or `None` if `operation` is a
+/// `test` of an absent member against null, which succeeds and changes nothing.
 pub(super) fn standard(document: &Value, mut operation: PatchOperation) -> Option<PatchOperation> {
     let (path, from, inserts) = match &mut operation {
         PatchOperation::Add(op) => (&mut op.path, None, true),
@@ -57,6 +57,7 @@ fn count_from_start(document: &Value, path: &mut PointerBuf, inserts: bool) {
     if !path.as_str().contains("/-") {
         return;
     }
+    // `at` is the value that the path so far refers to, if it exists.
     let (mut at, mut resolved) = (Some(document), PointerBuf::new());
     let mut tokens = path.tokens().peekable();
     while let Some(token) = tokens.next() {
@@ -87,7 +88,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_upstream_accepts() {
+    fn the_same_deviations_as_upstream_are_accepted() {
         let original = json!({"l": [{"a": 1}, {"a": 2}], "-1": 0});
         // The second column is a path and its expected value after the operation, or `None` if the
         // operation must fail.
