@@ -1,8 +1,8 @@
 //! A typed client for one kind, with the method names of `kube::Api`.
 //!
 //! It exists to save compile time and code size. `kube::Api<K>` compiles its requests, its watcher
-//! and two JSON decoders again for each `K` in each crate. This client instantiates them once, for
-//! [`Raw`] JSON, and decodes that with `caravel_codec`.
+//! and two JSON decoders again for each `K` in each crate. This client compiles that code only
+//! once, for [`Raw`] JSON, and then decodes the JSON into `K` with `caravel_codec`.
 
 use std::marker::PhantomData;
 
@@ -127,8 +127,8 @@ impl<K: Resource + Codec> Api<K> {
         self.0.delete(name, params).await
     }
 
-    /// Like `kube::runtime::watcher`, but the objects come without `managedFields`. Callers only
-    /// cache them, and never write them back.
+    /// Like `kube::runtime::watcher`, but the objects come without `managedFields`. That is safe
+    /// because callers only cache the objects, and never write them back.
     pub fn watcher(self, config: watcher::Config) -> BoxStream<'static, watcher::Result<Event<K>>>
     where
         K: 'static,
@@ -158,7 +158,8 @@ impl<K: Resource + Codec> Api<K> {
         events.boxed()
     }
 
-    /// One watch request for metadata only, from a resource version.
+    /// Sends a single watch request for the objects' metadata, starting at the resource version
+    /// `version`.
     pub async fn watch_metadata(&self, params: &WatchParams, version: &str) -> Result<RawEvents> {
         self.0.watch_metadata(params, version).await
     }

@@ -1,16 +1,18 @@
-//! A TCP load balancer that gives all API servers of a cluster one address, like that of k3s'
-//! agent. TLS passes through unchanged.
+//! A TCP load balancer that gives all API servers of a cluster one address, like the load balancer
+//! in the k3s agent. TLS passes through unchanged.
 //!
 //! Each server's `/readyz` is probed every second. A server is *gone* after two failed probes in a
-//! row. Once another server is ready, the connections to a server that is gone or no longer listed
-//! are closed, so that their clients reconnect elsewhere. A server that refuses connections may be
-//! shutting down gracefully, and first gets time to finish its responses.
+//! row. The connections to a server that is gone or no longer listed are closed once another server
+//! is ready, so that their clients reconnect elsewhere. A server that refuses new connections may
+//! be shutting down gracefully, so it first gets time to finish its responses.
 //!
-//! New connections go to a random ready follower. The leader comes last among the ready servers: it
-//! is the busiest, and if it dies, the followers' clients only see a slower write.
+//! New connections go to a random ready follower. The leader comes last among the ready servers,
+//! because it is the busiest. Also, if the leader dies, a follower's clients keep their connections
+//! and only see a slower write.
 //!
-//! The [`Fence`] *admits* only the servers of this machine's cluster. Those of a cluster that a
-//! restore or reset has replaced get no connection, even if no other server is left.
+//! The [`Fence`] tracks which cluster each server reports, and *admits* only the servers of this
+//! machine's cluster. If a restore or reset has replaced a cluster, the servers of the old cluster
+//! get no connection, even if no other server is left.
 
 use crate::connect::{self, Config, Credential};
 use crate::fence::{Cluster, Fence};
@@ -35,8 +37,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of consecutive failed probes after which a server is gone.
 const FAILURE_THRESHOLD: u32 = 2;
-/// The limit for one listener, shared fairly among source addresses. The node's daemon and the pods
-/// have separate listeners.
+/// The most connections on one listener. They are shared fairly among source addresses. The node's
+/// daemon and the pods have separate listeners.
 const MAX_CONNECTIONS: usize = 4096;
 /// How long a client waits while no server can be reached, in case one is restarting.
 const MAX_CLIENT_WAIT: Duration = Duration::from_secs(1);
@@ -105,7 +107,8 @@ pub async fn run(
     .await;
 }
 
-/// As [`run`], across CA rotations, and with a fence that the caller can restore and observe.
+/// As [`run`], but `ca` may change when the CA is rotated. The caller also supplies `fence`, and so
+/// can set its initial state and observe its changes.
 pub async fn run_with_changing_ca(
     listeners: Vec<TcpListener>,
     servers: watch::Receiver<Vec<String>>,
@@ -239,7 +242,9 @@ async fn check_readyz(client: &kube::Client, server: &KnownServer) -> Result<Sta
     };
     let header = response.headers.get(caravel_rpc::CLUSTER);
     let cluster = header.and_then(|header| Cluster::parse(header.to_str().ok()?));
-    // An error such as 429 has no header, whatever the server's release.
+    // A success without the cluster header comes from an earlier release, and is recorded as such.
+    // An error such as 429 lacks the header in every release, so it says nothing about the server's
+    // cluster.
     if cluster.is_some() || response.status.is_success() {
         server
             .fence
@@ -298,11 +303,12 @@ async fn accept(
         spawn::spawn(&mut connections, async move {
             tokio::select! {
                 () = serve(client, backends) => {}
+                // The pool is full, and gave this permit to a source with fewer connections.
                 () = permit.revoked() => {}
             }
         });
     }
-    // Close the listener first, so that another one on the same port gets the new connections.
+    // Close the listener first, so that another listener on the same port gets the new connections.
     drop(listener);
     while connections.join_next().await.is_some() {}
 }
@@ -317,7 +323,8 @@ async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<KnownServer>
             None => sleep(RECONNECT_DELAY).await,
         }
     };
-    // Messages are small. A failure to set the option only adds latency.
+    // Disable Nagle's algorithm, because API messages are small. A failure to do so only adds
+    // latency.
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     // The node's own daemons connect from loopback, and pods from their addresses.
     let is_daemon = client.peer_addr().is_ok_and(|peer| peer.ip().is_loopback());
@@ -373,7 +380,7 @@ async fn should_fail_over(backend: &KnownServer, mut backends: watch::Receiver<V
             () = any_ready(&known) => {}
             Ok(()) = backends.changed() => continue,
         }
-        // The server that became ready may be this one.
+        // The server that became ready may be `backend` itself. In that case, keep waiting.
         if !backend.state.borrow().is_ready() || !known.iter().any(same) {
             return;
         }

@@ -36,7 +36,7 @@ pub enum Credential {
     },
     Token(String),
     Anonymous,
-    /// A context of a user's kubeconfig, which also decides how servers are verified.
+    /// A context from a user's kubeconfig. It also decides how servers' certificates are verified.
     Session(Arc<Session>),
 }
 
@@ -58,7 +58,7 @@ pub struct Config {
     /// The cluster CA, PEM.
     pub ca: String,
     pub credential: Credential,
-    /// Namespace of requests that name none.
+    /// The namespace for requests that do not name one.
     pub namespace: Option<String>,
 }
 
@@ -79,10 +79,11 @@ pub async fn connect_multiplexed(config: &Config) -> Result<kube::Client, Connec
     multiplexed_client(config, &server)
 }
 
-/// An HTTP/1.1 client of this server, which it does not contact yet. Every open request has its own connection.
+/// Builds an HTTP/1.1 client for `server`, without connecting yet. Every open request has its own
+/// connection.
 pub fn client(config: &Config, server: &str) -> Result<kube::Client, ConnectError> {
     if let Credential::Session(session) = &config.credential {
-        // The deadline includes the TLS handshake, which a stopped server never completes.
+        // The deadline includes the TLS handshake, which a frozen server never completes.
         let connector =
             tower::timeout::Timeout::new(session.connector(server, "http/1.1")?, CONNECT_TIMEOUT);
         let connector = tower::util::BoxCloneSyncService::new(connector);
@@ -95,7 +96,8 @@ pub fn client(config: &Config, server: &str) -> Result<kube::Client, ConnectErro
     with_retries(stack)
 }
 
-/// As [`client`], but requests and watches share an HTTP/2 connection. It cannot upgrade a connection.
+/// As [`client`], but requests and watches share an HTTP/2 connection. This client cannot upgrade a
+/// connection, as `exec` needs to.
 pub fn multiplexed_client(config: &Config, server: &str) -> Result<kube::Client, ConnectError> {
     let session = session(config, server)?;
     let transport = Multiplexer::new(
@@ -107,7 +109,8 @@ pub fn multiplexed_client(config: &Config, server: &str) -> Result<kube::Client,
     with_retries(ClientBuilder::new(service, namespace(config)))
 }
 
-/// A TLS connection to this server with the client's certificate and fast TCP keepalive. The caller sets the deadline.
+/// Opens a TLS connection to `server`, with the client's certificate and a short TCP keepalive
+/// interval. The caller must apply its own timeout.
 pub async fn tls(config: &Config, server: &str) -> Result<caravel_tls::Stream, ConnectError> {
     let failed = |error| ConnectError::NoServer(format!("{server}: {error}"));
     let stream = caravel_host::net::connect(authority(server)?).await;
@@ -211,22 +214,23 @@ pub async fn from_kubeconfig(text: &str) -> Result<kube::Client, ConnectError> {
 }
 
 async fn first_reachable(servers: &[String]) -> Result<String, ConnectError> {
-    let mut refused = Vec::new();
+    let mut failures = Vec::new();
     for server in servers {
         let address = authority(server)?;
         match tokio::time::timeout(PROBE_TIMEOUT, caravel_host::net::connect(&address)).await {
             Ok(Ok(_)) => return Ok(server.clone()),
-            Ok(Err(error)) => refused.push(format!("{server}: {error}")),
-            Err(_) => refused.push(format!(
+            Ok(Err(error)) => failures.push(format!("{server}: {error}")),
+            Err(_) => failures.push(format!(
                 "{server}: no response within {} s",
                 PROBE_TIMEOUT.as_secs()
             )),
         }
     }
-    Err(if refused.is_empty() {
+    Err(if failures.is_empty() {
+        // No server is configured.
         ConnectError::NoServers
     } else {
-        ConnectError::NoServer(refused.join("; "))
+        ConnectError::NoServer(failures.join("; "))
     })
 }
 

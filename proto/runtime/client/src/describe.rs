@@ -1,8 +1,10 @@
-//! Formats an error for a person. Unlike anyhow's alternate format, it says each cause once.
+//! Formats an error for a person. Unlike anyhow's alternate format, this format shows each cause
+//! only once.
 
 use std::error::Error;
 
-/// The error and its causes, without those that a message already includes. An API error is its message, without its Status.
+/// Joins the messages of the error and its causes, and skips a cause that an earlier message
+/// already includes. For an API error, only the `message` of its Status is shown.
 pub fn describe(error: &impl AsRef<dyn Error + Send + Sync>) -> String {
     let first: &(dyn Error + 'static) = error.as_ref();
     let mut text = String::new();
@@ -35,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_is_said_once() {
+    fn each_cause_is_shown_once() {
         for wrap in [Failure::Bare, Failure::WithCause] {
             let status = kube::core::Status::failure("denied", "Forbidden");
             for cause in [

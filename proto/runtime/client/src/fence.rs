@@ -1,9 +1,10 @@
 //! Keeps a machine away from the servers of a cluster that was replaced by a restore or a reset
 //! (ADR 52).
 //!
-//! Both clusters have the same CA, so TLS cannot tell them apart. Instead, each server reports its
-//! cluster's ID and *generation*, which a restore or reset raises. The machine adopts the highest
-//! generation that it sees, and the *fence* admits only that cluster's servers.
+//! The replaced cluster and its replacement have the same CA, so TLS cannot tell them apart.
+//! Instead, each server reports its cluster's ID and *generation*, which a restore or reset raises.
+//! The machine adopts the highest generation that it sees, and the *fence* admits only that
+//! cluster's servers.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -26,12 +27,12 @@ impl Cluster {
     }
 }
 
-/// The cluster that this machine belongs to, and the one that each server has reported.
+/// The cluster that this machine belongs to, and the cluster that each server has reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fence {
     pub own: Option<Cluster>,
-    /// Each server's cluster, by address. `None` is a server of an earlier release, which reports
-    /// none.
+    /// Each server's cluster, by address. `None` stands for a server of an earlier release, which
+    /// does not report its cluster.
     servers: BTreeMap<String, Option<Cluster>>,
 }
 
@@ -60,9 +61,9 @@ impl Fence {
         };
         match self.servers.get(address) {
             Some(Some(cluster)) => cluster == own,
-            // The server reports no cluster, so it runs an earlier release. Assume that it belongs
-            // to the replaced cluster, unless no server reports this machine's cluster, as after a
-            // downgrade of all servers.
+            // The server reports no cluster, so it runs an earlier release. If another server
+            // reports this machine's cluster, assume that this server belongs to the replaced
+            // cluster. Otherwise admit it, since all servers may have been downgraded.
             Some(None) => !self
                 .servers
                 .values()
@@ -72,7 +73,7 @@ impl Fence {
         }
     }
 
-    /// Records a server's response. True if that changed anything.
+    /// Records the cluster that a server has reported, and returns whether that changed anything.
     pub(crate) fn responded(&mut self, address: &str, cluster: Option<Cluster>) -> bool {
         let generation = |cluster: &Option<Cluster>| cluster.as_ref().map(|known| known.generation);
         let is_newer = generation(&cluster) > generation(&self.own);

@@ -1,4 +1,5 @@
-//! A gRPC channel to a cluster, for the services on the API's port.
+//! Connects to the gRPC services that a cluster's servers offer on the same port as the Kubernetes
+//! API.
 
 use crate::connect::{self, Config, ConnectError};
 use crate::error::{parse_url, setup_failed};
@@ -13,8 +14,8 @@ use tower::util::BoxCloneSyncService;
 /// A channel that sends the client's credentials with every call.
 pub type Channel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, tonic::Status>;
 
-/// The timeout for connecting and for the handshake. A stopped server process accepts TCP
-/// connections but never responds.
+/// The timeout for connecting and for the TLS handshake. The handshake needs a timeout because a
+/// frozen server process accepts TCP connections but never responds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A channel to the first server that completes a handshake.
@@ -58,10 +59,11 @@ type Dialing = BoxFuture<'static, Result<transport::Channel, transport::Error>>;
 
 fn dial(session: &Session, server: &str) -> Result<Dialing, ConnectError> {
     let url = parse_url(server)?;
-    // With an https endpoint, tonic would add its own TLS to the connector's.
+    // The connector already does TLS. With an `https` endpoint, tonic would add a second layer of
+    // TLS.
     let endpoint = Endpoint::from_shared(format!("http://{}", connect::authority(server)?));
     let endpoint = endpoint.map_err(setup_failed)?;
-    // The channel reconnects by itself.
+    // The channel reconnects by itself, and this timeout applies to those later connections too.
     let endpoint = endpoint
         .origin(url.clone())
         .connect_timeout(CONNECT_TIMEOUT);
@@ -82,7 +84,7 @@ fn authenticate(
     Ok(Channel::new(service.map_err(tonic::Status::from_error)))
 }
 
-/// The innermost cause: tonic's own text is "transport error".
+/// Returns the innermost cause of `error`, because tonic's own message is only "transport error".
 fn cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {

@@ -2,8 +2,9 @@
 //!
 //! The server sends its CA at the end of its TLS chain. That certificate is trusted only if its
 //! SHA-256 matches the hash. The chain and the server's name are then verified as usual, and only
-//! after that is the token's secret sent. An administrator may instead choose a secret, which
-//! contains no hash. A machine with such a secret first gets the hash from [`ca_hash`].
+//! after that is the token's secret sent. Instead of such a token, an administrator may choose a
+//! plain secret, which contains no hash. A machine with a plain secret first calls [`ca_hash`] to
+//! obtain the hash.
 
 mod secret;
 mod survey;
@@ -121,8 +122,9 @@ pub struct JoinTarget {
     pub servers: Vec<String>,
     /// SHA-256 of the cluster CA's certificate (DER), hex.
     pub ca_hash: String,
-    /// Rejects the servers of a cluster that a restore or reset has replaced. It holds the
-    /// machine's current cluster, if any, and is updated when a server reports a newer one.
+    /// Identifies the cluster that this machine belongs to, if any. It is used to reject the
+    /// servers of an older cluster, which a restore or reset has replaced. It is updated when a
+    /// server reports a newer cluster.
     pub fence: watch::Sender<Fence>,
 }
 
@@ -201,16 +203,17 @@ where
     F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
 {
     check_servers(&target.servers)?;
-    let mut last = JoinError::NoServers;
+    let mut last_error = JoinError::NoServers;
     for candidate in Box::pin(survey::candidates(target)).await {
-        // Servers of a replaced cluster come last, so an error means that no others are left.
+        // A candidate is an `Err` if the server belongs to a replaced cluster. Such candidates come
+        // last, so no usable server is left to try.
         let server = candidate?;
         match within_deadline(server, join_at(server, target, identity, &call)).await {
-            Err(error) if error.is_temporary() => last = error,
+            Err(error) if error.is_temporary() => last_error = error,
             result => return result,
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 async fn within_deadline<A>(
@@ -294,6 +297,7 @@ where
     let channel = channel(server, &target.ca_hash, identity).await?;
     let answer = call(JoinClient::new(channel)).await;
     let answer = answer.map_err(|status| JoinError::of_status(server, &status))?;
+    // Reject the response if the server belongs to a replaced cluster.
     survey::verify(target, server, answer)
 }
 

@@ -1,9 +1,9 @@
-//! TCP keepalive that detects a dead path to a server within seconds, as after a NAT has dropped
-//! its table. The probes also keep the NAT's entry alive.
+//! TCP keepalive that detects within seconds that the path to a server is dead, for example because
+//! a NAT has lost its connection table. The probes also keep the NAT's entry alive.
 //!
-//! Packet loss looks the same as a dead path, so fast probes could close a healthy connection. They
-//! are only used for connections through NAT and for tunnels, which a node keeps open so that
-//! servers can reach it.
+//! Packet loss looks the same as a dead path, so fast probes could close a healthy connection. Fast
+//! probes are therefore used only for connections through NAT and for tunnels. A tunnel is a
+//! connection that a node keeps open so that servers can reach the node.
 
 use socket2::{SockRef, Socket, TcpKeepalive};
 use std::io;
@@ -19,26 +19,27 @@ const RETRIES: u32 = 5;
 /// 400 ms.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(8);
 
-/// The keepalive without NAT. It detects a rebooted server by its reset, and tolerates two minutes
-/// of packet loss.
+/// The keepalive for connections without NAT. It detects a rebooted server, which answers a probe
+/// with a TCP reset, and it tolerates two minutes of packet loss.
 const SLOW: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(15))
     .with_retries(9);
 
-/// The source address that a server sees on this machine's connections. It reveals NAT.
+/// The source address that a server sees on this machine's connections. If that differs from the
+/// socket's own address, there is a NAT in between.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Source {
     #[default]
     Unknown,
-    /// The server is of an earlier release, which does not report it.
+    /// The server is of an earlier release, which does not report the address.
     NotReported,
     Address(IpAddr),
 }
 
 /// Enables slow keepalive on a connection to a server, and switches to fast keepalive if `source`
-/// reveals NAT. `is_daemon` is true for a connection of the node's own daemon, and false for that
-/// of a pod, which may carry bulk data.
+/// reveals NAT. `is_daemon` is true for a connection of the node's own daemon, and false for a
+/// pod's connection, which may carry bulk data.
 pub(crate) async fn behind_nat(
     socket: &Socket,
     mut source: watch::Receiver<Source>,
@@ -59,7 +60,7 @@ pub(crate) async fn behind_nat(
     }
 }
 
-/// Closes the connection if it is idle and the server does not answer probes.
+/// Enables fast keepalive, which closes an idle connection if the server does not answer probes.
 pub(crate) fn when_idle(stream: &impl AsFd) -> io::Result<()> {
     let keepalive = TcpKeepalive::new()
         .with_time(IDLE)
@@ -68,9 +69,9 @@ pub(crate) fn when_idle(stream: &impl AsFd) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-/// As `when_idle`, and also closes the connection if sent data stays unacknowledged. A closed
-/// receive window counts as that too, so this is not for bulk data, such as a tunnel or the input
-/// of an `exec`.
+/// Like `when_idle`, but the connection is also closed if sent data stays unacknowledged. That
+/// timeout fires too if the peer's receive window stays full, so do not use this for bulk data,
+/// such as a tunnel or the input of an `exec`.
 fn when_idle_or_unacknowledged(stream: &impl AsFd) -> io::Result<()> {
     when_idle(stream)?;
     SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED))
@@ -97,10 +98,10 @@ mod tests {
             let stream = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let socket = SockRef::from(&stream);
             let seen = watch::Sender::default();
-            let mut setting = Box::pin(behind_nat(&socket, seen.subscribe(), is_daemon));
-            assert!((&mut setting).now_or_never().is_none());
+            let mut configuring = Box::pin(behind_nat(&socket, seen.subscribe(), is_daemon));
+            assert!((&mut configuring).now_or_never().is_none());
             seen.send_replace(source);
-            setting.await.unwrap();
+            configuring.await.unwrap();
             let has_timeout = socket.tcp_user_timeout().unwrap().is_some();
             assert!(socket.keepalive().unwrap());
             let found = (socket.tcp_keepalive_time().unwrap() == IDLE, has_timeout);

@@ -4,7 +4,7 @@
 //! are listed in an extension, which other programs ignore and preserve.
 //!
 //! [`Kubeconfig::parse`] is for the files that Caravel writes, and never runs an exec plugin.
-//! Commands read a user's files with [`Files`].
+//! CLI commands read a user's own kubeconfig files with [`Files`].
 
 mod context;
 mod files;
@@ -58,7 +58,7 @@ pub struct Kubeconfig {
 }
 
 impl Kubeconfig {
-    /// The YAML text. It holds a secret: write it 0600.
+    /// Returns the YAML text. It contains a secret, so write it to a file with mode 0600.
     pub fn to_yaml(&self) -> Result<String, KubeconfigError> {
         Ok(caravel_yaml::to_string(&self.to_json()?))
     }
@@ -71,6 +71,7 @@ impl Kubeconfig {
             }),
             Credential::Token(token) => json!({"token": token}),
             Credential::Anonymous => json!({}),
+            // A session comes from a user's own kubeconfig, and may depend on an exec plugin.
             Credential::Session(_) => return Err(KubeconfigError::Missing("static credentials")),
         };
         let ca = encode(self.ca.as_bytes());
@@ -94,7 +95,7 @@ impl Kubeconfig {
         Ok(file)
     }
 
-    /// The same cluster and user with this address only, such as a load balancer's.
+    /// Returns this kubeconfig with `server` as its only address, such as a load balancer's.
     #[must_use]
     pub fn at(mut self, server: &str) -> Self {
         server.clone_into(&mut self.server);

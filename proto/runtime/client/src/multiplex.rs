@@ -1,8 +1,9 @@
 //! An HTTP/2 transport for `kube`, so that all watches of a process share one connection.
 //!
-//! With HTTP/1.1 every open watch costs the server a socket and its TLS buffers. hyper's own pool keeps one HTTP/2 connection per
-//! host and queues requests beyond the server's stream limit, where they would wait for a watch to end. This pool opens another
-//! connection instead, as client-go does. It cannot carry upgraded connections (exec, port forwarding).
+//! With HTTP/1.1 every open watch costs the server a socket and its TLS buffers. hyper's own pool
+//! keeps one HTTP/2 connection per host and queues requests beyond the server's stream limit, where
+//! they would wait for a watch to end. This pool opens another connection instead, as client-go
+//! does. This transport cannot carry upgraded connections (exec, port forwarding).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,7 +23,8 @@ use tower::BoxError;
 
 use crate::spawn;
 
-/// Open requests per connection. The server allows 250, and counts a cancelled one until it has seen the reset.
+/// Open requests per connection. The server allows 250, but it still counts a cancelled request
+/// until it has received the reset, so this limit leaves a margin.
 const STREAMS: usize = 200;
 /// Bytes that the server may send ahead of a reader.
 const STREAM_WINDOW: u32 = 1 << 20;
@@ -73,7 +75,8 @@ impl Pool {
         let response = match sender.try_send_request(request).await {
             Ok(response) => response,
             Err(mut error) => {
-                // The connection closed before the request was written.
+                // If the connection closed before the request was written, hyper returns the
+                // request. It is then safe to send it again, on another connection.
                 let Some(request) = error.take_message() else {
                     return Err(error.into_error().into());
                 };
@@ -87,8 +90,8 @@ impl Pool {
         }))
     }
 
-    /// Reserves a stream on the oldest connection that has a free one, or opens a new connection.
-    /// Newer connections thus become idle, and the server closes them.
+    /// Reserves a stream on the oldest connection that has a free stream, or opens a new
+    /// connection. Newer connections thus become idle, and the server closes them.
     async fn reserve(&self) -> Result<(SendRequest<Body>, OwnedSemaphorePermit), BoxError> {
         let mut connections = self.connections.lock().await;
         connections.retain(|connection| !connection.sender.is_closed());

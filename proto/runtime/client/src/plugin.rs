@@ -56,7 +56,9 @@ impl Plugin {
         current.certificate.clone()
     }
 
-    /// Runs the plugin again if its token has expired. If that fails, the old token remains, so the request is never anonymous.
+    /// Returns the value of the `Authorization` header. If the token has expired, the plugin is run
+    /// again first. If that run fails, the old token is returned, so the request is never
+    /// anonymous.
     pub fn authorization(&self) -> Option<HeaderValue> {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         let soon = caravel_host::clock::machine_now().as_second() + MARGIN_SECONDS;

@@ -123,8 +123,8 @@ impl RawApi {
         self.api.list(params).boxed()
     }
 
-    /// Creates an object, or posts to `subresource_of`, which is a subresource and its object's
-    /// name.
+    /// Creates an object. If `subresource_of` is `Some((subresource, name))`, it posts to that
+    /// subresource of the object `name` instead.
     pub(crate) fn create(
         &self,
         subresource_of: Option<(&str, &str)>,

@@ -53,13 +53,15 @@ impl Session {
             && !self.tls.client_auth_cert_resolver.has_certs()
     }
 
-    /// Whether the server is verified by anything but the cluster's CA and the host of its URL.
+    /// Whether the kubeconfig departs from the usual verification of the server's certificate: it
+    /// has no CA, or it sets `tls-server-name`.
     pub fn has_custom_verification(&self) -> bool {
         self.config.root_cert.is_none() || self.config.tls_server_name.is_some()
     }
 
     /// Returns the name that the certificate of `server` must have. `tls-server-name` applies only
-    /// to the kubeconfig's `server`, because the cluster's other servers need not have that name.
+    /// to the server that the kubeconfig names. The client may also connect to the cluster's other
+    /// servers, whose certificates need not have that name.
     pub(crate) fn server_name(&self, server: &str) -> Result<ServerName<'static>, ConnectError> {
         let url = parse_url(server)?;
         let name = match &self.config.tls_server_name {
@@ -70,7 +72,7 @@ impl Session {
             .map_err(|_| setup_failed(format!("{name:?} is not a valid TLS server name")))
     }
 
-    /// Opens TLS connections to `server` for one ALPN protocol.
+    /// Returns a connector that opens TLS connections to `server` for one ALPN protocol.
     pub(crate) fn connector(
         &self,
         server: &str,

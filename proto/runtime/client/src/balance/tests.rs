@@ -3,6 +3,7 @@
 //! server that refuses connections, and `Gone` is one that has failed its probes.
 //!
 //! `front` is the balancer's listener, and `upstream` is a server's end of a forwarded connection.
+//! `accept` runs the balancer, and its second argument is the most concurrent connections.
 
 use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -20,7 +21,7 @@ async fn server() -> (KnownServer, TcpListener) {
 }
 
 #[tokio::test]
-async fn connections_leave_a_server_that_is_not_ready() {
+async fn connections_to_a_failed_server_are_closed_and_new_ones_go_to_another() {
     let (first, first_listener) = server().await;
     let (second, second_listener) = server().await;
     second.state.send_replace(State::Leads);
@@ -42,6 +43,8 @@ async fn connections_leave_a_server_that_is_not_ready() {
     assert_eq!(client.read_u8().await.unwrap(), b'2');
 }
 
+/// When one client, such as a pod, holds all connections, its newest is closed to make room for
+/// another client.
 #[tokio::test]
 async fn a_pod_that_holds_all_connections_loses_one_to_another() {
     let (backend, server) = server().await;
@@ -50,6 +53,7 @@ async fn a_pod_that_holds_all_connections_loses_one_to_another() {
     let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
     let mut running = JoinSet::new();
     running.spawn(async move { accept(front, 2, backends, &CancellationToken::new()).await });
+    // Connects from the address 127.0.0.`host`. Each address is a different client.
     let connect = async |host: u8| {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, host], 0).into()).unwrap();
@@ -91,7 +95,7 @@ async fn a_stopping_balancer_closes_its_listener_even_when_full() {
 }
 
 #[tokio::test]
-async fn ready_servers_are_tried_first_and_all_are_tried() {
+async fn ready_servers_are_tried_first_and_the_others_as_a_last_resort() {
     use State::{Gone, Leads, Ready, Refuses, Unknown};
     let (first, first_listener) = server().await;
     let (second, second_listener) = server().await;
@@ -134,8 +138,8 @@ async fn a_connection_fails_over_to_a_ready_server() {
     let (first, _) = server().await;
     let (second, _) = server().await;
     let (list, known) = watch::channel(vec![first.clone(), second.clone()]);
-    // A connection to the first server was opened while none was ready. Each step has the states of
-    // both servers, and whether that connection must now fail over.
+    // A connection to the first server was opened while no server was ready. Each step has the
+    // states of both servers, and whether that connection must now fail over.
     for steps in [
         vec![
             ((Gone, Gone), false),
@@ -172,7 +176,7 @@ async fn a_connection_fails_over_to_a_ready_server() {
     let mut failover = Box::pin(should_fail_over(&first, known.clone()));
     assert!(
         (&mut failover).now_or_never().is_none(),
-        "the other is not listed yet"
+        "the second server is not listed yet"
     );
     list.send_replace(vec![first.clone(), second.clone()]);
     assert!((&mut failover).now_or_never().is_some());
@@ -181,12 +185,16 @@ async fn a_connection_fails_over_to_a_ready_server() {
     let mut failover = Box::pin(should_fail_over(&first, known.clone()));
     assert!((&mut failover).now_or_never().is_none());
     list.send_replace(vec![second]);
-    assert!((&mut failover).now_or_never().is_some(), "no longer listed");
+    assert!(
+        (&mut failover).now_or_never().is_some(),
+        "the first server is no longer listed"
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_server_that_shuts_down_may_finish_its_responses() {
     let (backend, _) = server().await;
+    // `gone` returns when the balancer may close its connections to the server.
     let begun = Instant::now();
     backend.state.send_replace(State::Refuses);
     gone(backend.state.subscribe()).await;

@@ -1,12 +1,12 @@
-//! Gets the hash of the cluster's CA from a server that proves that it knows the join secret. This
-//! is for a secret that an administrator chose, which unlike a generated token does not contain the
-//! hash (ADR 100).
+//! Gets the hash of the cluster's CA from a server that proves that it knows the join secret. A
+//! generated join token contains that hash, but a secret that an administrator chose does not (ADR
+//! 100).
 //!
 //! The server's certificate cannot be verified yet, so nothing that reveals the secret is sent. The
-//! two sides run a password-authenticated key exchange (PAKE) instead. The server sends *offers*,
-//! its public values for the secrets that it accepts. The client replies to each with its own
-//! public value (`share`) and a proof of the resulting key, and the server returns its proof with
-//! the hash.
+//! two sides run a password-authenticated key exchange (PAKE) instead. The server sends an *offer*,
+//! which is a public value, for each secret that it accepts. The client replies to each offer with
+//! its own public value (`share`) and a proof that it has the resulting key. The server then
+//! returns its own proof, together with the CA's hash.
 
 use super::{JoinError, check_servers, grpc_over, handshake, within_deadline};
 use caravel_rpc::cluster::v1::join_client::JoinClient;
@@ -18,14 +18,14 @@ use std::time::Duration;
 use tokio_rustls::TlsConnector;
 use tonic::transport::Channel;
 
-/// The wait after a failed exchange. Each exchange lets an impostor of a server test guesses of the
-/// secret. This limits their rate, however it responds and however soon the caller retries.
+/// The wait after a failed exchange. An attacker who poses as a server can use each exchange to
+/// test guesses of the secret. The wait limits the rate of guesses, whatever the attacker responds
+/// and however soon the caller retries.
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// Returns the hash of the CA of the first server that knows `secret`.
 ///
-/// # Errors
-/// See [`JoinError`]. It is temporary unless a server has refused.
+/// # Errors See [`JoinError`]. The error is temporary unless a server has refused.
 pub async fn ca_hash(servers: &[String], secret: &str) -> Result<String, JoinError> {
     check_servers(servers)?;
     let mut reported: Option<JoinError> = None;
@@ -50,6 +50,8 @@ async fn authenticate(server: &str, secret: &str) -> Result<String, JoinError> {
     result
 }
 
+/// Connects, and computes the replies to the server's offers. The `Verifier` later checks the
+/// server's proof.
 async fn begin(
     server: &str,
     secret: &str,
@@ -61,6 +63,7 @@ async fn begin(
         .with_no_client_auth();
     config.alpn_protocols = vec![b"h2".to_vec()];
     let tls = handshake(server, TlsConnector::from(Arc::new(config))).await?;
+    // The channel binding (RFC 9266) ties the exchange to this TLS connection.
     let binding = Binding::of(tls.get_ref().1);
     let binding = binding.ok_or_else(|| refused(server, "a chosen secret needs TLS 1.3"))?;
     let mut client = JoinClient::new(grpc_over(server, tls).await?);

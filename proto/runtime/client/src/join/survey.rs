@@ -1,9 +1,10 @@
 //! Keeps joins and certificate renewals away from the servers of a cluster that a restore or reset
 //! has replaced (ADR 52).
 //!
-//! Each server reports its cluster's ID and *generation*, which a restore or reset raises. The
-//! *fence* admits only servers of the highest generation that it has seen. So all servers are
-//! probed before any of them gets the request.
+//! Each server reports its cluster's ID and *generation*, which is a number that each restore or
+//! reset increases. The client's *fence* remembers the highest generation that was reported, and
+//! admits only the servers of that generation. To learn that generation, the client probes all
+//! servers before it sends its request to any of them.
 
 use super::{JoinError, JoinTarget, channel};
 use crate::fence::{Cluster, Fence};
@@ -27,16 +28,19 @@ pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinE
     ordered
 }
 
-/// The cluster that a server reports. It is `None` for an earlier release, which reports none.
+/// The cluster that a server reports. It is `None` if the server runs an earlier release, which
+/// reports no cluster.
 type Report = Option<Cluster>;
 
-/// Probes without a client certificate, since an expired one would be rejected.
+/// Asks a server for its cluster, and returns `None` if there is no usable response. The request
+/// has no client certificate, since an expired certificate would be rejected.
 async fn probe(server: &str, ca_hash: &str) -> Option<Report> {
     let channel = channel(server, ca_hash, None).await.ok()?;
     let request = http::Request::get("/readyz").body(tonic::body::Body::empty());
     let response = channel.oneshot(request.ok()?).await.ok()?;
     let cluster = reported(response.headers());
-    // An error such as 429 never has the header, so it does not indicate an earlier release.
+    // An error response such as 429 never has the header. So only a successful response without the
+    // header indicates an earlier release.
     (cluster.is_some() || response.status().is_success()).then_some(cluster)
 }
 
@@ -68,8 +72,8 @@ fn order<'a>(
     tried.map(Ok).chain(refused.map(Err)).collect()
 }
 
-/// Checks the fence against the response itself, because its server may have missed the probe, or
-/// the address may have moved since.
+/// Fails if a response comes from a server that the fence refuses. The earlier probe is not enough:
+/// the server may not have answered the probe, or its address may belong to another server by now.
 pub(super) fn verify<A>(
     target: &JoinTarget,
     server: &str,
@@ -93,7 +97,8 @@ mod tests {
     fn the_newest_generation_is_tried_first_and_older_ones_never() {
         let servers = ["a", "b", "c"].map(String::from);
         // Each case has this machine's cluster as `ID/GENERATION`, the cluster that each server
-        // reports ("-" for no response), and the expected order ("!" for a refused server).
+        // reports ("-" for no response, "" for an earlier release), and the expected order ("!" for
+        // a refused server).
         for (own, headers, expected) in [
             ("", ["x/0", "x/0", "x/0"], "abc"),
             ("", ["-", "", "x/0"], "bca"),

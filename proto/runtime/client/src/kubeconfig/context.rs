@@ -1,7 +1,8 @@
 //! Resolves the current context of a kubeconfig into servers and credentials.
 //!
-//! Where `kube` differs from client-go, this follows client-go: base64 may be wrapped, a token file is trimmed and takes
-//! precedence over `token`, and static credentials take precedence over an exec plugin.
+//! Where `kube` differs from client-go, this follows client-go: base64 may contain line breaks, a
+//! token file is trimmed and takes precedence over `token`, and static credentials take precedence
+//! over an exec plugin.
 
 use super::{Kubeconfig, KubeconfigError, SERVERS, encode};
 use crate::connect::{self, Credential};
@@ -13,7 +14,7 @@ use secrecy::ExposeSecret as _;
 use std::sync::Arc;
 
 impl Kubeconfig {
-    /// The current context of a kubeconfig file's text.
+    /// Parses a kubeconfig file, and resolves its current context without running any plugin.
     pub fn parse(text: &str) -> Result<Self, KubeconfigError> {
         let kubeconfig = Context::current(&caravel_yaml::from_str(text)?)?.without_plugins()?;
         if kubeconfig.ca.is_empty() {
@@ -23,6 +24,7 @@ impl Kubeconfig {
     }
 }
 
+/// A kubeconfig's context, with the cluster and the user that it names.
 pub(super) struct Context {
     names: config::Context,
     pub cluster: Cluster,
@@ -67,6 +69,7 @@ impl Context {
     /// none.
     pub fn without_plugins(&self) -> Result<Kubeconfig, KubeconfigError> {
         let Self { names, cluster, .. } = self;
+        // Caravel lists the cluster's other API servers, for failover, in the extension `SERVERS`.
         let extensions = cluster.extensions.iter().flatten();
         let others = extensions
             .filter(|extension| extension.name == SERVERS)
@@ -93,7 +96,8 @@ impl Context {
         })
     }
 
-    /// Resolves the context, and blocks while its exec plugin runs, if it has one.
+    /// Resolves the context with any kind of credentials. If the user has an exec plugin, this
+    /// blocks while the plugin runs.
     pub fn with_plugins(self) -> Result<Kubeconfig, KubeconfigError> {
         connect::install_crypto();
         let mut kubeconfig = self.without_plugins()?;
@@ -140,7 +144,8 @@ impl Context {
         cluster.insecure_skip_tls_verify.take_if(|_| has_ca);
         cluster.tls_server_name.take_if(|name| name.is_empty());
         // No proxy is ever used. But if `proxy_url` is unset, kube's loader reads HTTPS_PROXY, and
-        // fails if it cannot parse that. So the loader gets a placeholder.
+        // fails if it cannot parse the value. So the loader gets a placeholder. An exec plugin is
+        // given the original value.
         let proxy_url = cluster.proxy_url.replace("/".to_owned());
         if proxy_url.as_ref().is_some_and(|url| !url.is_empty()) {
             tracing::warn!("the kubeconfig's proxy-url is not supported: connecting directly");
@@ -222,6 +227,8 @@ fn static_credential(user: &AuthInfo) -> Result<Credential, KubeconfigError> {
     Ok(Credential::Token(token.to_owned()))
 }
 
+/// Returns the PEM text from the base64 `data`, or else from the file at `path`. `what` names the
+/// value in errors.
 fn pem(
     data: Option<&str>,
     path: Option<&str>,

@@ -1,6 +1,7 @@
-//! Reads a list of kubeconfig files as kubectl does: missing files are skipped, and the first to define a name wins.
+//! Reads a list of kubeconfig files as kubectl does: missing files are skipped, and the first file
+//! that defines a name wins.
 //!
-//! `kube` merges the files. `caravel_yaml` parses them, as it does all YAML.
+//! The files are parsed by `caravel_yaml`, like all YAML in Caravel, and merged by `kube`.
 
 use super::context::Context;
 use super::{Kubeconfig, KubeconfigError};
@@ -11,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 pub struct Files {
     merged: config::Kubeconfig,
-    /// The original text, if there is only one file, it has no relative paths and its context is
-    /// not overridden.
+    /// The original text of the file. It is kept only for a single file that has no relative paths
+    /// and whose current context is not overridden.
     verbatim: Option<String>,
 }
 
@@ -49,6 +50,7 @@ impl Files {
             merged = merged.merge(file).map_err(KubeconfigError::Loader)?;
         }
         if context.is_some() {
+            // Fail early if the requested context does not exist.
             Context::current(&merged)?;
         }
         Ok(Self { merged, verbatim })
@@ -90,7 +92,8 @@ impl Files {
     }
 }
 
-/// Makes relative paths start at the directory of the file that names them. Returns whether there was one.
+/// Resolves the relative paths in `file` against the directory of `path`, from which `file` was
+/// read. Returns whether any path was relative.
 fn resolve_paths(file: &mut config::Kubeconfig, path: &Path) -> bool {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let clusters = file

@@ -6,6 +6,8 @@ use crate::connect;
 use std::path::Path;
 use tower::ServiceExt as _;
 
+/// Writes and loads a kubeconfig whose user has the YAML fields `user`. The file has a byte order
+/// mark and CRLF line endings, which must be accepted.
 fn load(directory: &Path, user: &str) -> Result<Kubeconfig, KubeconfigError> {
     let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
     std::fs::write(directory.join("ca.pem"), ca.cert.pem()).unwrap();
@@ -29,7 +31,7 @@ async fn header(kubeconfig: &Kubeconfig, name: &str) -> String {
 }
 
 #[test]
-fn a_list_is_merged_as_kubectl_merges_it() {
+fn a_list_of_files_is_merged_as_kubectl_merges_it() {
     let dir = tempfile::tempdir().unwrap();
     for (name, content) in [
         ("ca.pem", "CA"),
@@ -50,6 +52,7 @@ fn a_list_is_merged_as_kubectl_merges_it() {
     ] {
         std::fs::write(dir.path().join(name), content).unwrap();
     }
+    // The list is a value of `KUBECONFIG`, with a missing file and empty items.
     let list = ["gone", "empty", "a", "b", "c"]
         .map(|name| dir.path().join(name).display().to_string())
         .join("::");
@@ -68,6 +71,7 @@ async fn each_kind_of_user_sends_its_token() {
     std::fs::write(dir.path().join("token"), "from-file\r\n").unwrap();
     std::os::unix::fs::symlink("/bin/sh", dir.path().join("sh")).unwrap();
     let runs = dir.path().join("runs");
+    // The plugin appends a line to `runs` each time that it runs, and prints a token.
     let exec = format!(
         r#"exec: {{command: ./sh, interactiveMode: Never, args: [-c, 'echo >> "$0"; echo "$1"', {}, '{{"status": {{"token": "from-plugin"}}}}']}}"#,
         runs.display()
@@ -92,7 +96,7 @@ async fn each_kind_of_user_sends_its_token() {
 }
 
 #[test]
-fn the_server_has_kubectls_port_and_name() {
+fn the_port_defaults_to_443_and_tls_server_name_applies_only_to_the_configured_server() {
     let dir = tempfile::tempdir().unwrap();
     let kubeconfig = load(dir.path(), "").unwrap();
     assert_eq!(kubeconfig.server, "https://a.test:443");
@@ -138,6 +142,7 @@ fn a_certificate_plugin_runs_once() {
     let status = serde_json::json!({"clientCertificateData": cert.pem(), "clientKeyData": key.serialize_pem()});
     let file = dir.path().join("credential");
     std::fs::write(&file, serde_json::json!({"status": status}).to_string()).unwrap();
+    // The plugin deletes the file, so a second run would fail.
     let user = format!(
         r#"exec: {{command: sh, args: [-c, 'cat "$0" && rm "$0"', {}]}}"#,
         file.display()

@@ -1,4 +1,6 @@
 //! Tests the pool of HTTP/2 connections against a server that has the API server's stream limit.
+//!
+//! The pool opens at most `STREAMS` requests on each connection.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -75,6 +77,7 @@ impl Fixture {
         }
     }
 
+    /// Sends `count` requests at once, and returns their unread response bodies.
     async fn open(&self, path: &str, count: usize) -> Vec<Body> {
         let requests = (0..count).map(async |_| {
             let request = Request::get(path).body(Body::empty()).unwrap();
@@ -113,6 +116,7 @@ async fn readers_that_stall_do_not_block_the_connection() {
     let _stalled = fixture.open("/flood", 8).await;
     let mut reader = fixture.open("/flood", 1).await.remove(0);
     let mut read = 0;
+    // Read several times a stream's flow control window, while the stalled bodies stay unread.
     while read < 4 * super::STREAM_WINDOW as usize {
         let frame = reader.frame().await.unwrap().unwrap();
         read += frame.into_data().unwrap().len();
