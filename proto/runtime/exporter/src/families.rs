@@ -6,7 +6,7 @@ use prometheus::proto::MetricFamily;
 use prometheus::{GaugeVec, HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use std::sync::Arc;
 
-/// The label names and values of a family with a single series.
+/// The empty list of label names, or of label values, for a family that has only one series.
 pub const NO_LABELS: &[&str] = &[];
 
 /// A group of metric families. Its methods panic on a malformed name or unordered buckets, so pass

@@ -21,7 +21,8 @@ pub use requests::{Guard, Observation, RequestMetrics};
 /// Why a metric could not be registered or encoded.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
-    /// Two metrics of one name, or a malformed one: a programming error found at start.
+    /// Two metrics have the same name, or a metric is malformed. This is a programming error, which
+    /// shows at start-up.
     #[error("register metric: {0}")]
     Register(#[source] prometheus::Error),
     /// Text exposition failed.

@@ -22,6 +22,7 @@ pub(crate) fn families() -> Vec<MetricFamily> {
         .map(|field| field.parse().unwrap_or(0.0))
         .collect();
     // `number` is the field's number in proc(5). The first field after the command name is 3.
+    // Fields 14 and 15 are `utime` and `stime`, 22 is `starttime`, and 23 is `vsize`.
     let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0.0);
     if let Ok(counter) = Counter::new(
         "process_cpu_seconds_total",

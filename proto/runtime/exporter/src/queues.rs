@@ -18,7 +18,7 @@ pub struct QueueMetrics {
     longest: GaugeVec,
 }
 
-/// The metrics of one queue. Dropping this resets its gauges to zero.
+/// The metrics of one queue. Dropping this value resets the queue's gauges to zero.
 #[derive(Debug)]
 pub struct QueueMetric {
     depth: Gauge,
@@ -78,12 +78,12 @@ impl Default for QueueMetrics {
 impl QueueMetrics {
     /// Adds the metrics to `registry`.
     ///
-    /// # Errors
-    /// They are already registered.
+    /// # Errors The metrics are already registered.
     pub fn register(&self, registry: &Registry) -> Result<(), MetricsError> {
         registry.register(self.families.clone())
     }
 
+    /// Returns the metrics of the queue with this name.
     #[must_use]
     pub fn of(&self, queue: &str) -> QueueMetric {
         let name = &[queue];

@@ -1,5 +1,5 @@
-//! Counts of API requests under upstream's names (apiserver/pkg/endpoints/metrics), so that existing
-//! dashboards and alerts work: `apiserver_request_total`, `apiserver_request_duration_seconds`, ...
+//! The metrics of API requests, such as `apiserver_request_total`. They have upstream's names
+//! (apiserver/pkg/endpoints/metrics), so that existing dashboards and alerts work.
 
 use crate::{MetricsError, Registry};
 use prometheus::{HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGaugeVec, Opts};
@@ -35,7 +35,7 @@ pub struct Observation<'a> {
     pub code: u16,
     /// Whether it was a dry run.
     pub dry_run: bool,
-    /// Time until the response's head was ready.
+    /// Time until the response's headers were ready.
     pub took: Duration,
 }
 
@@ -50,7 +50,7 @@ impl RequestMetrics {
     /// # Errors
     /// They are already registered.
     pub fn new(registry: &Registry) -> Result<Self, MetricsError> {
-        let bad = MetricsError::Register;
+        let register_error = MetricsError::Register;
         let metrics = Self {
             total: IntCounterVec::new(
                 Opts::new(
@@ -59,7 +59,7 @@ impl RequestMetrics {
                 ),
                 &["code", "component", "dry_run", "group", "resource", "scope", "subresource", "verb", "version"],
             )
-            .map_err(bad)?,
+            .map_err(register_error)?,
             duration: HistogramVec::new(
                 HistogramOpts::new(
                     "apiserver_request_duration_seconds",
@@ -68,7 +68,7 @@ impl RequestMetrics {
                 .buckets(BUCKETS.to_vec()),
                 &["component", "dry_run", "group", "resource", "scope", "subresource", "verb", "version"],
             )
-            .map_err(bad)?,
+            .map_err(register_error)?,
             sli_duration: HistogramVec::new(
                 HistogramOpts::new(
                     "apiserver_request_sli_duration_seconds",
@@ -77,7 +77,7 @@ impl RequestMetrics {
                 .buckets(BUCKETS[3..].to_vec()),
                 &["component", "group", "resource", "scope", "subresource", "verb", "version"],
             )
-            .map_err(bad)?,
+            .map_err(register_error)?,
             inflight: IntGaugeVec::new(
                 Opts::new(
                     "apiserver_current_inflight_requests",
@@ -85,12 +85,12 @@ impl RequestMetrics {
                 ),
                 &["request_kind"],
             )
-            .map_err(bad)?,
+            .map_err(register_error)?,
             watching: IntGaugeVec::new(
                 Opts::new("apiserver_longrunning_requests", "Gauge of all active long-running apiserver requests broken out by verb, group, version, resource, scope and component."),
                 &["component", "group", "resource", "scope", "subresource", "verb", "version"],
             )
-            .map_err(bad)?,
+            .map_err(register_error)?,
             watch_events: IntCounterVec::new(
                 Opts::new(
                     "apiserver_watch_events_total",
@@ -98,7 +98,7 @@ impl RequestMetrics {
                 ),
                 &["group", "kind", "version"],
             )
-            .map_err(bad)?,
+            .map_err(register_error)?,
         };
         registry.register(metrics.watch_events.clone())?;
         registry.register(metrics.total.clone())?;

@@ -1,7 +1,8 @@
-//! This process's lasting warnings about its own set-up. Servers and nodes serve them at [`PATH`], and `caravel doctor` reports them.
+//! The warnings of this process about its own configuration and machine. Servers and nodes serve
+//! them at [`PATH`], and `caravel doctor` reports them.
 //!
-//! Use one for whatever stays wrong until an administrator acts. A log line scrolls away and an event expires; a [`Warning`] is
-//! listed exactly as long as its owner holds it.
+//! Use a [`Warning`] for a problem that lasts until an administrator acts. A log line scrolls away
+//! and an Event expires, but a warning is listed for exactly as long as the `Warning` value exists.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -19,11 +20,12 @@ const MAX_TEXT: usize = 1024;
 
 type Entries = Mutex<BTreeMap<u64, Entry>>;
 
+// `PerHost` works like `LazyLock`, but each host of a simulation has its own value.
 static ACTIVE: PerHost<Entries> = PerHost::new(Mutex::default);
 static CHECK: PerHost<OnceLock<Check>> = PerHost::new(OnceLock::new);
 
-/// A check that runs for each report, for faults that the process would not otherwise notice. It
-/// must limit its own time and concurrency.
+/// A check that runs for each report, for faults that the process would not otherwise notice. The
+/// check must limit its own time and concurrency.
 pub type Check = fn() -> Pin<Box<dyn Future<Output = Option<Warning>> + Send>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,7 +33,7 @@ pub type Check = fn() -> Pin<Box<dyn Future<Output = Option<Warning>> + Send>>;
 pub enum Severity {
     /// A configured feature does not work.
     Problem,
-    /// It works, but probably not as intended.
+    /// The feature works, but probably not as intended.
     Notice,
 }
 
@@ -66,7 +68,8 @@ impl Warning {
         Self::raise(Severity::Notice, message.into(), remedy.into())
     }
 
-    /// Logs the warning and keeps it until the process exits, for a setting that is read only at start.
+    /// Logs the warning and keeps it until the process exits. Use this for a setting that is read
+    /// only at start-up.
     pub fn until_restart(self) {
         if let Some(entry) = self.entries.lock().get(&self.id) {
             tracing::warn!("{}: {}", entry.message, entry.remedy);
