@@ -1,12 +1,13 @@
-//! The first part of each stream of the node feed, which sends nodes the Services, EndpointSlices
-//! and Nodes that they route by.
+//! The *node feed* streams to each node the Services, EndpointSlices and Nodes that it needs for
+//! routing. This module builds the initial part of such a stream, which brings the node up to date.
 //!
 //! A *table* is all those objects at one revision. A *checkpoint* is a table that is encoded once,
 //! in compressed *chunks*, and then serves both new nodes and nodes at any earlier revision.
 //!
-//! Its objects are sorted newest first, so a node that has an earlier revision needs only the first
-//! chunks. It also gets the list of all keys, and deletes the objects that are not in it. No
-//! history of changes is needed, so this works after a restart and on every server.
+//! A checkpoint's objects are sorted newest first, so a node that has an earlier revision needs
+//! only the first chunks. The node also gets the list of all keys, and deletes the objects that are
+//! not in that list. No history of changes is needed, so this works after a restart and on every
+//! server.
 
 use std::cmp::Reverse;
 
@@ -14,8 +15,8 @@ use crate::kind::Kind;
 use crate::operation::{Action, CHUNK_SIZE, Chunk, Encoder};
 use crate::table::Table;
 
-/// The size of the first group of objects. Each later group is twice as large, so a node receives
-/// at most about twice the bytes that it needs.
+/// The size in bytes of the first group of objects. Each later group is twice as large, so a node
+/// receives at most about twice the bytes that it needs.
 const FIRST_CHUNK: usize = 4 << 10;
 
 pub(crate) struct Checkpoint {

@@ -1,5 +1,5 @@
-//! The errors of reading and decoding the node feed, the stream in which a server sends nodes the
-//! Services, EndpointSlices and Nodes that they route by.
+//! The errors of reading and decoding the *node feed*. That is the stream in which a server sends
+//! each node the Services, EndpointSlices and Nodes that the node needs for routing.
 
 #[derive(Debug, thiserror::Error)]
 pub enum FeedError {

@@ -1,8 +1,9 @@
-//! A node's client of the node feed, the stream of the Services, EndpointSlices and Nodes that it
-//! routes by. The client reconnects with back-off, and resumes at its last revision.
+//! The client of the *node feed*: the stream of Services, EndpointSlices and Nodes that a node
+//! needs to route traffic. The client reconnects with back-off, and resumes at its last revision.
 //!
-//! The stream consists of *batches* of changes, which are returned still compressed. The first
-//! batch of each connection replaces the node's state (`replaces`), and later ones update it.
+//! The stream consists of *batches* of changes, which the client returns without decompressing
+//! them. The first batch of each connection replaces the node's state (`replaces`), and later ones
+//! update it.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::error::FeedError;
 use crate::frame::{Batch, HEARTBEAT, PATH, SILENCE, SINCE};
 
 /// The reconnect back-off. Its maximum is far below client-go's 30 s, because the node's Services
-/// are stale while it waits, and a reconnect is cheap.
+/// are stale during the wait, and a reconnect is cheap.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(3)).jittered();
 
 type Body = Box<dyn AsyncBufRead + Send + Unpin>;
@@ -41,11 +42,11 @@ impl Follower {
     }
 
     /// Waits for the next batch. After an error or a cancellation, the next call backs off and
-    /// reconnects. It does not back off if the server closed a stream that was at least one
-    /// [`HEARTBEAT`] old, because servers do that routinely.
+    /// reconnects. There is no back-off if the server closed a stream that had lasted for at least
+    /// one [`HEARTBEAT`] interval, because servers close such streams routinely.
     ///
     /// The first batch of a connection includes every write that was acknowledged before the
-    /// request.
+    /// connection was opened.
     pub async fn next(&mut self, client: &kube::Client) -> Result<Batch, FeedError> {
         let mut body = match self.body.take() {
             Some(body) => body,

@@ -1,5 +1,6 @@
-//! The request and the framing of the node feed, the stream in which a server sends a node the
-//! Services, EndpointSlices and Nodes that it routes by. The node's copy of them is its *table*.
+//! The request and the framing of the *node feed*. In this stream, a server sends a node the
+//! Services, EndpointSlices and Nodes that the node needs to route traffic. The node's copy of
+//! these objects is its *table*.
 //!
 //! The stream is a sequence of *batches*, each of which takes the table to a later revision. A
 //! batch is any number of *chunk* frames, which hold compressed operations on objects, followed by
@@ -56,7 +57,7 @@ pub(crate) fn commit(frame_type: u8, revision: u64, checksum: u128) -> Bytes {
     encode(frame_type, &payload.concat())
 }
 
-/// The step from one state of the cluster to a later one, still compressed.
+/// The changes from one revision of the table to a later one, still compressed.
 pub struct Batch {
     /// The batch includes every change up to this revision of the store.
     pub revision: u64,

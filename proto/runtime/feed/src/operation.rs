@@ -15,15 +15,15 @@ use crate::kind::Kind;
 /// A chunk is closed when it has this many bytes before compression.
 pub(crate) const CHUNK_SIZE: usize = 1 << 20;
 
-/// An encoded frame. The streams to nodes hold only weak references to it, so that a stalled node
-/// cannot keep it in memory.
+/// An encoded frame. The stream to each node holds only a weak reference, so that a stalled node
+/// cannot keep the frame in memory.
 pub(crate) type Chunk = Arc<Bytes>;
 
 pub(crate) enum Action<'a> {
     Put(&'a [u8]),
     Remove,
-    /// Keeps the node's copy of the object, if it has one. It is used when the server replaces the
-    /// whole table, which deletes every object that no operation names.
+    /// Keeps the node's copy of the object, if there is one. When the server replaces the whole
+    /// table, the node deletes every object that no operation names. This action prevents that.
     Keep,
     /// Replaces all but the first `prefix` and the last `suffix` bytes of the node's object.
     Splice {
@@ -46,7 +46,7 @@ impl<'a> Action<'a> {
     }
 }
 
-/// Takes the next operation from `input`. Returns `None` if it is malformed.
+/// Takes the next operation from `input`. Returns `None` if the operation is malformed.
 pub(crate) fn decode<'a>(input: &mut &'a [u8]) -> Option<(Kind, &'a str, Action<'a>)> {
     let kind = Kind::from_byte(input.try_get_u8().ok()?)?;
     let key = str::from_utf8(take_bytes(input)?).ok()?;

@@ -1,5 +1,5 @@
 //! Reduces a Service, EndpointSlice or Node to the fields that nodes read, before a server streams
-//! it to them. The result is still JSON of that kind.
+//! the object to the nodes. The result is still valid JSON for the object's kind.
 //!
 //! A change to any other field is not sent. Nodes of earlier releases read the same stream, so
 //! never remove a field from the lists below.
@@ -60,8 +60,8 @@ const NODE: Shape = Fields(&[
     ("status", Fields(&[("addresses", All), ("daemonEndpoints", All), ("conditions", READY)])),
 ]);
 
-/// A Node that shares its images with peers. Image names are most of a Node's size, so other Nodes
-/// omit them.
+/// A Node that shares its images with peers. Image names are most of a Node's size, so they are
+/// omitted for all other Nodes.
 #[rustfmt::skip] // a table
 const IMAGE_PEER: Shape = Fields(&[
     ("metadata", NODE_METADATA),
@@ -80,6 +80,7 @@ fn is_service_label(key: &str) -> bool {
 fn is_service_annotation(key: &str) -> bool {
     prefix(key) == "network.caravel.io"
         || key == "service.beta.kubernetes.io/load-balancer-source-ranges"
+        // Load balancer implementations spell their annotation for requested IPs in different ways.
         || key
             .to_lowercase()
             .replace('-', "")

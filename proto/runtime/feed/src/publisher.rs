@@ -1,14 +1,16 @@
 //! The server's side of the node feed, which streams Services, EndpointSlices and Nodes to every
-//! node. This decides what to send on each stream, and encodes it once for all streams that need
-//! it. It does no I/O.
+//! node. This module decides what to send on each stream, and encodes those bytes once for all
+//! streams that need them. It does no I/O.
 //!
 //! A *table* is all those objects at one revision. A *batch* takes a node from one table to a later
 //! one, and consists of compressed *chunks* and a final *commit* frame.
 //!
-//! A *version* is a published table. Its *churn* is the total size of all changes up to it, so the
-//! difference of two churns measures a stream's lag. A new stream gets the *checkpoint* (an encoded
-//! recent table) and the *tail* (the changes since). After that, it gets a *delta* from its version
-//! to the current one.
+//! A *version* is a published table. Its *churn* is the total size in bytes of all changes up to
+//! that version. So a stream's lag is the current churn minus the churn of the stream's version.
+//!
+//! A new stream gets the *checkpoint* (a recent table, already encoded) and the *tail* (the changes
+//! since the checkpoint). Each later batch is a *delta* from the stream's version to the current
+//! one.
 //!
 //! ```text
 //! open(since) -> checkpoint + tail, cursor at v7
@@ -35,7 +37,8 @@ pub(crate) const MAX_LAG: u64 = 32 << 20;
 pub(crate) const MAX_VERSIONS: usize = 256;
 /// Outdated chunks that are still being sent may use this many bytes, plus the size of the table.
 const MAX_IN_FLIGHT: usize = 16 << 20;
-/// The checkpoint is dropped when the changes since exceed the table's size divided by this.
+/// The checkpoint is dropped once the changes since it was made exceed `1 / CHECKPOINT_DIVISOR` of
+/// the table's size.
 const CHECKPOINT_DIVISOR: u64 = 8;
 /// A batch of up to this many bytes is copied into a single write.
 const SMALL_BATCH: usize = 4 << 10;
@@ -66,7 +69,7 @@ impl Delivery {
     }
 
     /// Returns the next bytes to send. Returns `None` if the whole batch is sent, or if
-    /// [`Publisher::trim`] has freed its remaining chunks.
+    /// [`Publisher::trim`] has freed the batch's remaining chunks.
     pub fn next_bytes(&mut self) -> Option<Bytes> {
         let mut joined = Vec::new();
         while let Some(chunk) = self.chunks.front() {
@@ -84,7 +87,7 @@ impl Delivery {
 
 #[derive(Default)]
 pub struct Publisher {
-    /// The store's revision, which also advances while the table stays the same.
+    /// The store's revision. It can advance while the table stays the same.
     revision: u64,
     current: Arc<Version>,
     /// The versions that lagging streams are at, oldest first.
@@ -93,7 +96,8 @@ pub struct Publisher {
     checkpoint: Option<(u64, Checkpoint)>,
     /// The changes from the checkpoint to the current table, as whole objects.
     tail: Option<Vec<Chunk>>,
-    /// The changes to the current table, by the churn of the table that they apply to.
+    /// The encoded deltas that lead to the current table, by the churn of the version that they
+    /// start from.
     deltas: BTreeMap<u64, Vec<Chunk>>,
     /// Chunks that no new batch uses, oldest first.
     outdated: Vec<Chunk>,
@@ -128,7 +132,8 @@ impl Publisher {
         true
     }
 
-    /// The first batch of a stream, for a node that has every change up to `since`. Zero gives a snapshot.
+    /// Returns the first batch of a stream, for a node that has every change up to the revision
+    /// `since`. If `since` is zero, the batch has the whole table.
     pub fn open(&mut self, since: u64) -> Delivery {
         // A node is ahead only if the datastore was rolled back.
         let since = if since > self.revision { 0 } else { since };
@@ -152,12 +157,14 @@ impl Publisher {
     pub fn advance(&mut self, cursor: &Cursor) -> Option<Delivery> {
         let from = cursor.0.upgrade()?;
         let to = &self.current.table;
+        // `Action::splice` encodes an update as a byte-level diff.
         let encode = || encode_changes(&from.table, to, Action::splice);
         self.deltas.entry(from.churn).or_insert_with(encode);
         Some(self.delivery(&self.deltas[&from.churn], UPDATE))
     }
 
-    /// Frees the tables and chunks that no stream needs, and the oldest of those that exceed a limit.
+    /// Frees the tables and chunks that no stream needs. If the remaining ones exceed a limit, the
+    /// oldest are freed too.
     pub fn trim(&mut self) {
         let churn = self.current.churn;
         self.earlier

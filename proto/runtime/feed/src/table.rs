@@ -1,5 +1,6 @@
-//! The Services, EndpointSlices and Nodes that servers stream to nodes, at one revision. Both sides
-//! keep such a *table*, and a *batch* is one message that takes a node to a later table.
+//! A *table* holds the Services, EndpointSlices and Nodes at one revision. Servers stream these
+//! objects to nodes, and both sides keep a table. A *batch* is one message, which updates a node's
+//! table to a later revision.
 //!
 //! Clones of a table share memory, so comparing two of them reads only their differences.
 
@@ -17,7 +18,8 @@ use crate::operation::{self, Action};
 
 #[derive(Clone)]
 pub(crate) struct Record {
-    /// On a server, the revision at which the JSON last changed, or a later one. It is 0 on a node.
+    /// On a server, the revision at which the JSON last changed, or a later revision. On a node,
+    /// this field is always 0.
     pub revision: u64,
     pub json: Arc<[u8]>,
     hash: u128,
@@ -102,6 +104,8 @@ impl Section {
         match action {
             Action::Put(json) => self.put(key, 0, json),
             Action::Remove => self.remove(key),
+            // A batch that replaces the table starts from an empty one. `Keep` copies an object
+            // over.
             Action::Keep => {
                 if let Some(record) = previous.records.get(key) {
                     self.insert(key, record.clone());
@@ -139,8 +143,8 @@ impl Table {
     /// Returns the table after `batch`. A large batch needs a lot of CPU time.
     ///
     /// # Errors
-    /// The batch is malformed, or the result differs from the server's table. The node then needs a
-    /// snapshot.
+    /// The batch is malformed, or the result differs from the server's table. The node must then
+    /// fetch the whole table.
     pub fn apply(&self, batch: &Batch) -> Result<Self, FeedError> {
         let mut next = if batch.replaces {
             Self::default()

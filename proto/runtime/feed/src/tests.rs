@@ -1,8 +1,9 @@
 //! Tests the node feed, which streams Services, EndpointSlices and Nodes from servers to nodes.
 //!
 //! A `Table` is all those objects at one revision, and a `Batch` takes a node to a later table. A
-//! server's `Publisher` encodes each batch as a `Delivery`: `open` returns the first of a stream,
-//! and `advance` the changes since the stream's `Cursor`. A `Follower` is the node's HTTP client.
+//! server's `Publisher` encodes each batch as a `Delivery`: `open` returns the first batch of a
+//! stream, and `advance` returns the changes since the stream's `Cursor`. `trim` frees the old
+//! tables that no stream needs or that exceed a limit. A `Follower` is the node's HTTP client.
 
 use std::convert::Infallible;
 use std::sync::mpsc;
@@ -70,6 +71,8 @@ async fn nodes_that_lag_and_change_servers_get_the_current_table() {
             let kind = Kind::ALL[random.random_range(0..3)];
             let key = random.random_range(0..6);
             let (table, server, cursor) = &mut nodes[random.random_range(0..4)];
+            // In the order of the arms: the node's server restarts, the node reconnects to a random
+            // server, an object is deleted, an object is written, or the node receives a batch.
             match random.random_range(0..30) {
                 0 => servers[*server] = Publisher::default(),
                 1..5 => (*server, *cursor) = (random.random_range(0..2), None),
@@ -99,7 +102,7 @@ async fn nodes_that_lag_and_change_servers_get_the_current_table() {
 }
 
 #[tokio::test]
-async fn a_restarted_server_sends_little_and_encodes_it_once() {
+async fn a_restarted_server_sends_only_changes_and_encodes_its_snapshot_once() {
     let mut store = table_with_services(2000);
     let snapshot = publisher_of(&store).open(0).size;
     let node = receive(&Table::default(), &mut publisher_of(&store).open(0))
@@ -120,6 +123,7 @@ async fn a_restarted_server_sends_little_and_encodes_it_once() {
         &store
     ));
 
+    // Equal pointers show that two streams share the same encoded bytes.
     let first = frames(&mut restarted.open(0));
     put(&mut store, Kind::Service, 9, "changed");
     restarted.publish(store);
@@ -165,13 +169,14 @@ async fn a_node_notices_a_restored_datastore() {
     assert!(matches!(ahead, Err(FeedError::Diverged)));
 }
 
+/// The server frees the data that it keeps for a stream once that stream lags too far behind.
 #[test]
 fn streams_that_are_not_read_lose_their_memory() {
     let mut large = vec![0; 1 << 20];
     StdRng::seed_from_u64(0).fill(&mut large[..]);
-    // The first case exceeds the limit on versions, and the second that on bytes of lag. Each has
-    // the object's size, the changes that fit the limit, and whether the oldest stream can still
-    // finish its batch.
+    // The first case exceeds the limit on versions, and the second exceeds the limit on bytes of
+    // lag. Each case has the object's size, the number of changes that fit the limit, and whether
+    // the oldest stream can still finish its batch.
     for (size, changes, keeps_chunks) in [
         (8, MAX_VERSIONS as u64, true),
         (large.len(), MAX_LAG >> 20, false),
@@ -198,7 +203,8 @@ fn streams_that_are_not_read_lose_their_memory() {
 async fn the_format_is_fixed_and_damage_is_an_error() {
     // Two operations: replace the middle of Service `k` with "b", and remove Node `n`.
     let operations = b"\x02\0\0\0\x01kS\0\0\0\x01\0\0\0\x01\0\0\0\x01b\x00\0\0\0\x01nR";
-    // The checksum is the first half of the SHA-256 of "abc".
+    // The frame that commits revision 7. Its checksum is the first half of the SHA-256 of "abc",
+    // which is the new content of `k`.
     let commit = b"\x02\0\0\0\x18\0\0\0\0\0\0\0\x07\xba\x78\x16\xbf\x8f\x01\xcf\xea\x41\x41\x40\xde\x5d\xae\x22\x23";
     let mut node = Table::default();
     node.section_mut(Kind::Service).put("k", 0, b"axxc");
@@ -252,6 +258,7 @@ async fn a_follower_backs_off_and_resumes_after_its_last_whole_batch() {
         let result = follower.next(&client).await.map(|batch| batch.revision);
         assert_eq!(result.map_err(|error| error.is_refusal()), expected);
     }
+    // Each request's query, and the longest back-off before that request.
     for (expected, max_millis) in [
         ("since=0", 0),
         ("since=0", 500),
