@@ -1,9 +1,11 @@
 //! The wall clock.
 //!
-//! It may jump, and differ between machines, so consensus, leases and deadlines must not depend on
-//! it. A server that finds its machine's clock wrong overrides it with [`expect`] (docs/adr/058).
+//! The wall clock may jump, and may differ between machines, so consensus, leases and deadlines
+//! must not depend on it. If a server finds that its machine's clock is wrong, it sets the correct
+//! time for this process with [`expect`] (docs/adr/058).
 //!
-//! In a build with test hooks, `CARAVEL_TEST_CLOCK` may name a file with seconds to add. The machine's clock is never set.
+//! In a build with test hooks, `CARAVEL_TEST_CLOCK` may name a file that contains a number of
+//! seconds to add to the time. The machine's clock is never set.
 
 use std::sync::{PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
@@ -15,6 +17,8 @@ use crate::per_host::PerHost;
 /// The largest difference at which two clocks agree. Also the leeway for a token's `nbf`.
 pub const TOLERANCE: Duration = Duration::from_secs(60);
 
+/// The time that [`expect`] has set. `PerHost` is a lazy static that has a separate value for each
+/// host in a simulation.
 static EXPECTED: PerHost<RwLock<Option<Reading>>> = PerHost::new(RwLock::default);
 
 /// A wall-clock time that advances with the monotonic clock, and so never jumps.
@@ -61,13 +65,14 @@ pub fn machine_now() -> Timestamp {
     Timestamp::try_from(machine()).unwrap_or(Timestamp::MAX)
 }
 
-/// The clock that the kernel stamps files with, for comparing with their times. Only in tests does it differ from [`machine`].
+/// The clock that the kernel stamps files with, for comparisons with file times. Only in tests does
+/// it differ from [`machine`].
 pub fn kernel() -> SystemTime {
     SystemTime::now()
 }
 
 /// Sets the expected time. From then on, the machine's clock is used only while it is within
-/// [`TOLERANCE`] of that.
+/// [`TOLERANCE`] of the expected time, which keeps advancing.
 pub fn expect(time: SystemTime) {
     *EXPECTED.write().unwrap_or_else(PoisonError::into_inner) = Some(Reading::new(time));
 }
@@ -115,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_is_overruled_only_if_it_disagrees() {
+    fn the_machine_clock_is_used_unless_it_is_far_from_the_expected_time() {
         let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
         for (machine, expected, used) in [
             (5, None, 5),

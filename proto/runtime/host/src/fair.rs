@@ -13,7 +13,8 @@ use tokio::sync::oneshot;
 
 pub struct FairSemaphore<K: Ord + Clone>(Arc<Mutex<State<K>>>);
 
-/// Dropping the permit passes it to the next holder in turn.
+/// Dropping the permit passes it to the next holder in turn. A permit that contains `None` is
+/// *disarmed*: dropping it does nothing.
 pub struct FairPermit<K: Ord + Clone>(Option<Arc<Mutex<State<K>>>>);
 
 struct State<K: Ord + Clone> {

@@ -1,8 +1,10 @@
 //! Replaces files atomically: a reader sees the old content or all of the new. Every function here blocks.
 //!
-//! The new content is written to `.caravel-*.part` in the same directory, which must exist. That file is always newly created, so
-//! links are not followed and concurrent writers do not mix. An error removes it. One that a crash has left is removed when the
-//! same file is replaced an hour or more later. Directory scans skip it with [`is_temporary`].
+//! The new content is written to a temporary file, `.caravel-*.part`, in the target's directory,
+//! which must exist. The temporary file is always newly created, so no link is followed and no two
+//! writers share it. It is removed after an error. If a crash leaves it behind, it is removed when
+//! the same target is replaced an hour or more later. Code that scans a directory can skip such
+//! files with [`is_temporary`].
 //!
 //! As with `open`, the umask applies to `mode`. Set an exact mode or another owner through [`Replacement::file`].
 
@@ -29,8 +31,9 @@ pub fn replace(path: impl AsRef<Path>, bytes: impl AsRef<[u8]>, mode: u32) -> io
     replacement.commit()
 }
 
-/// As [`replace`], but without `fsync`, so a power failure may leave the file old or empty. It
-/// works in processes whose seccomp filter forbids that call, such as the API load balancer.
+/// As [`replace`], but without `fsync`, so a power failure may leave the old content or an empty
+/// file. This function works in processes whose seccomp filter forbids `fsync`, such as the API
+/// load balancer.
 pub fn replace_unflushed(
     path: impl AsRef<Path>,
     bytes: impl AsRef<[u8]>,
@@ -69,7 +72,7 @@ pub fn is_unfinished(path: &Path) -> bool {
     usual_temporary(path).exists()
 }
 
-/// Removes `path`, and what an interrupted replacement has left of it.
+/// Removes `path`, and the temporary file that an interrupted replacement may have left.
 pub fn remove(path: &Path) -> io::Result<()> {
     // Usually there is no leftover.
     _ = fs::remove_file(usual_temporary(path));
@@ -119,7 +122,8 @@ impl Replacement {
         flush_directory(directory)
     }
 
-    /// Does not flush the directory, so a power failure may bring back the old content, though never a part of the new.
+    /// Like [`Self::commit`], but does not flush the directory. A power failure may then bring back
+    /// the old content, but never leaves partial new content.
     pub fn commit_content(self) -> io::Result<()> {
         flush(&self.file)?;
         self.commit_unflushed()
@@ -127,11 +131,13 @@ impl Replacement {
 
     pub fn commit_unflushed(mut self) -> io::Result<()> {
         let path = self.temporary.0.take().unwrap_or_default();
-        // After a long pause, another writer may have removed this file as abandoned, and a third one may be using its name.
+        // After a long pause, another writer may have removed this temporary file as abandoned, and
+        // a third writer may be using its name.
         if fs::symlink_metadata(&path)?.ino() != self.file.metadata()?.ino() {
             return Err(ErrorKind::NotFound.into());
         }
-        // A program that is open for writing cannot be executed.
+        // Close the file first. It may be a program, which cannot be executed while it is open for
+        // writing.
         drop(self.file);
         fs::rename(&path, &self.target).inspect_err(|_| _ = fs::remove_file(&path))
     }
@@ -164,8 +170,9 @@ fn usual_temporary(target: &Path) -> PathBuf {
     target.with_file_name(format!("{PREFIX}{name:.NAME_CHARS$}{SUFFIX}"))
 }
 
-/// Removes the temporary files that nobody has written to for an hour. A later replacement of the
-/// same file does this too, so call it for a directory in which no file name is written twice.
+/// Removes the temporary files that nobody has written to for an hour. Replacing the same target
+/// again does this too. So only a directory in which no target is replaced twice needs an explicit
+/// call.
 pub fn remove_abandoned(directory: &Path) {
     let is_abandoned = |metadata: Metadata| {
         let modified = metadata.modified();
@@ -173,7 +180,7 @@ pub fn remove_abandoned(directory: &Path) {
     };
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if is_temporary(entry.file_name()) && entry.metadata().is_ok_and(is_abandoned) {
-            // A leftover that stays only takes space.
+            // A failure is harmless, because the leftover only takes up disk space.
             _ = fs::remove_file(entry.path());
         }
     }

@@ -1,6 +1,8 @@
-//! A daemon's access to its host: the wall clock, randomness, tasks and threads (ADR 40), connections and file replacement.
+//! A daemon's access to its host: the wall clock, randomness, tasks and threads (ADR 40),
+//! connections and file replacement.
 //!
-//! `clippy.toml` forbids other crates the calls that this one wraps, so that a simulation can run many hosts in one thread.
+//! `clippy.toml` requires all other crates to use this crate's wrappers instead of the underlying
+//! calls, so that a simulation can run many hosts in one thread.
 #![allow(clippy::disallowed_methods)]
 
 mod backoff;
@@ -28,7 +30,8 @@ pub use spawn::{
     DedicatedThread, spawn, spawn_blocking, spawn_detached, spawn_thread, try_spawn_blocking,
 };
 
-/// The environment variables that this crate's test hooks read, which a daemon passes on to its child processes.
+/// The environment variables that this crate's test hooks read, which a daemon passes on to its
+/// child processes.
 pub const TEST_VARIABLES: &[&str] = &[
     #[cfg(feature = "test-hooks")]
     "CARAVEL_SLOW_POLLS",

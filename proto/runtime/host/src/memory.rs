@@ -1,8 +1,9 @@
 //! Divides a server's memory among the pools and caches that its clients can fill (ADR 47,
 //! `docs/project/pools.md`).
 //!
-//! Each has a [`Budget`], a percentage of the total. The rest is for Raft, the controllers and the
-//! allocator. Until [`set_total`] is called, only each pool's own maximum applies.
+//! Each pool or cache has a [`Budget`], which is a percentage of the total memory. The rest is for
+//! Raft, the controllers and the allocator. Until [`set_total`] is called, the budgets are
+//! unlimited, and only each pool's own fixed maximum applies.
 //!
 //! A [`Turn`] is a permit to work on one large decoded object. Turns limit how many such objects
 //! are in memory at once.
@@ -13,9 +14,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crate::fair::{FairPermit, FairSemaphore};
 use crate::per_host::PerHost;
 
-/// The lowest total. With less, the pools could not hold a few of the largest objects.
+/// The lowest value that `set_total` uses. With less memory, the pools could not hold a few of the
+/// largest objects.
 const MIN_TOTAL: usize = 512 << 20;
 
+/// The bytes that this process may use. `PerHost` is a static with one value for each simulated
+/// host.
 static TOTAL: PerHost<AtomicUsize> = PerHost::new(|| AtomicUsize::new(usize::MAX));
 
 /// The most memory that one write needs. An update holds up to five copies of its object, and no
@@ -51,18 +55,20 @@ pub const REGULAR_EXPRESSIONS: Budget = Budget(3);
 /// The default of `datastore-quota`.
 pub const STORED_OBJECTS: Budget = Budget(25);
 
-/// Sets the bytes that this process may use. Each pool adapts at its next use.
+/// Sets the bytes that this process may use. Each pool picks up its new budget the next time it is
+/// used.
 pub fn set_total(bytes: usize) {
     TOTAL.store(bytes.max(MIN_TOTAL), Relaxed);
 }
 
-/// Waits for a turn with an object that is large once it is decoded (ADR 96). Waiters are served
-/// round-robin by `component` and `namespace`. The caller must hold no other turn, or it could
-/// deadlock.
+/// Waits for a [`Turn`], which the caller needs before it decodes a large object (ADR 96). Waiters
+/// are served round-robin by `component` and `namespace`. The caller must hold no other turn, or it
+/// could deadlock.
 pub async fn large_object_turn(component: &'static str, namespace: &str) -> Turn {
     let count = (DECODING.bytes() / LARGEST_WRITE).clamp(1, MAX_TURNS);
     let semaphore = {
         let mut turns = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
+        // Replace the semaphore if the budget has changed.
         if turns.0 != count {
             *turns = (count, Arc::new(FairSemaphore::new(count)));
         }

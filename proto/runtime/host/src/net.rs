@@ -1,5 +1,5 @@
-//! Opens outgoing TCP connections. They fail in a simulation, which runs a whole cluster in one
-//! thread and must never reach the real network.
+//! Opens outgoing TCP connections. These functions fail in a simulation, which runs a whole cluster
+//! in one thread and must never reach the real network.
 
 use std::io;
 use std::net::SocketAddr;

@@ -7,7 +7,8 @@ use std::sync::OnceLock;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::simulation::Host;
 
-/// Whether this thread is currently running a simulated host. It is always false in a release.
+/// Whether this thread is currently running a simulated host. It is always false in a release
+/// build.
 #[inline]
 pub fn is_simulated() -> bool {
     #[cfg(any(test, feature = "test-hooks"))]

@@ -1,8 +1,8 @@
 //! Random values from a cryptographic generator, which is fit for keys and tokens.
 //!
-//! The kernel seeds a generator for each thread, and again in the child of a `fork`. In a
-//! simulation, each simulated daemon (*host*) has a generator with a fixed seed instead, so that
-//! runs can be repeated.
+//! Each thread has a generator that is seeded from the kernel, and is seeded again in the child of
+//! a `fork`. In a simulation, each simulated daemon (*host*) has a generator with a fixed seed
+//! instead, so that runs can be repeated.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
@@ -17,10 +17,12 @@ use rand::{Rng, RngExt as _, TryCryptoRng, TryRng};
 use uuid::Uuid;
 
 thread_local! {
-    /// Whether this thread's generator is a copy of the parent process's.
+    /// Whether this thread's generator was copied from the parent process by `fork`, and has not
+    /// been reseeded yet.
     static IS_INHERITED: Cell<bool> = const { Cell::new(false) };
 }
 
+/// Registers the `fork` handler on first use, and is true if that succeeded.
 static DETECTS_FORKS: LazyLock<bool> = LazyLock::new(|| {
     extern "C" fn in_child() {
         IS_INHERITED.set(true);
@@ -29,7 +31,7 @@ static DETECTS_FORKS: LazyLock<bool> = LazyLock::new(|| {
     unsafe { libc::pthread_atfork(None, None, Some(in_child)) == 0 }
 });
 
-/// A handle to the current host's generator.
+/// A handle to the current thread's generator, or in a simulation to the current host's.
 #[derive(Clone, Debug)]
 pub struct HostRng(());
 
@@ -64,6 +66,7 @@ fn with_generator<T>(draw: impl FnOnce(&mut dyn Rng) -> T) -> T {
     if IS_INHERITED.get() {
         IS_INHERITED.set(generator.reseed().is_err());
     }
+    // If the generator might repeat the parent's values, read from the kernel instead.
     if IS_INHERITED.get() || !*DETECTS_FORKS {
         return draw(&mut UnwrapErr(SysRng));
     }

@@ -14,16 +14,16 @@ use crate::watchdog;
 /// The CPU count in a simulation of a cluster, which must not depend on the real machine.
 const SIMULATED_CORES: usize = 2;
 
-/// The stack size. Parsing the most deeply nested schema that a request can hold overflows the
-/// default.
+/// The stack size of each thread. Tokio's default is too small to parse the most deeply nested
+/// schema that a request can hold.
 const STACK: usize = if cfg!(debug_assertions) {
     32 << 20
 } else {
     8 << 20
 };
 
-/// How long an idle blocking thread lives. It is short because idle threads are reused in rotation,
-/// so periodic file reads would keep many alive, each with its memory.
+/// How long an idle blocking thread lives. Tokio reuses idle threads in rotation. With a longer
+/// time, periodic file reads would keep many threads alive, each with its memory.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// The CPUs that this process may use: those of its affinity mask, or fewer if its cgroup (v1 or v2) has a CPU quota.

@@ -2,8 +2,9 @@
 //!
 //! A *holder* is the key that usage is charged to, such as a user or an address. A lone holder may
 //! use the whole pool. When the pool is full, the largest holder's newest permits are revoked to
-//! make room for a smaller holder, and its own requests are refused. A revoked permit no longer
-//! counts, so its owner must stop its work at once.
+//! make room for a smaller holder, and the largest holder's own requests are refused. A revoked
+//! permit's amount returns to the pool immediately, so the task that has the permit must stop its
+//! work at once. For example, with the holders a and b:
 //!
 //! ```text
 //! total 4, and a holds four permits of 1
@@ -58,7 +59,8 @@ impl<K: Ord + Clone> Pool<K> {
         Self::sized_by(move || total)
     }
 
-    /// A pool whose total can change. If it has shrunk, the largest holders lose the excess when a smaller one needs space.
+    /// A pool whose total can change. If the total has shrunk below the usage, the largest holders
+    /// lose the excess when a smaller holder next needs space.
     #[must_use]
     pub fn sized_by(total: impl Fn() -> usize + Send + 'static) -> Self {
         Self(Arc::new(Mutex::new(Ledger {
@@ -101,8 +103,8 @@ impl<K: Ord + Clone> Pool<K> {
         }
     }
 
-    /// As [`Pool::take`], but revoking the permit cancels `revoked`, such as the token that already
-    /// closes the owner's connection.
+    /// As [`Pool::take`], but the caller supplies the token `revoked`, which is cancelled when the
+    /// permit is revoked. It can be an existing token that closes the caller's connection.
     pub fn take_cancelling(
         &self,
         holder: K,
@@ -140,7 +142,8 @@ impl<K: Ord + Clone> Pool<K> {
 }
 
 impl<K: Ord + Clone> Permit<K> {
-    /// Takes `amount` more. Fails once the permit is revoked; a refusal leaves its size as it was.
+    /// Takes `amount` more. Fails if the permit has been revoked, or if the pool has no room for
+    /// this holder. After a failure, the permit's size is unchanged.
     pub fn grow(&self, amount: usize) -> Result<(), OverShare> {
         let mut ledger = self.pool.ledger();
         if self.is_revoked() {
@@ -252,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_of_many_clients_loses_its_oldest_permit() {
+    fn take_replacing_revokes_the_holders_own_oldest_permit() {
         let pool = Pool::new(2);
         let tokens = [(); 3].map(|()| CancellationToken::new());
         let _permits = tokens

@@ -1,9 +1,12 @@
 //! Simulated hosts. Each is the environment of one daemon, so that a test can run a whole cluster
 //! deterministically in one thread (ADR 82).
 //!
-//! While a host is *entered* ([`Host::enter`]), `PerHost` statics and random numbers are its own,
-//! blocking work runs inline, files are not flushed, and no thread or connection is created. Tasks
-//! do not remember their host. So enter the host whenever its Tokio runtime is run or dropped.
+//! While a host is *entered* ([`Host::enter`]), it supplies the random numbers, and the values of
+//! the statics that are declared as `PerHost`. Blocking work runs inline, files are not flushed,
+//! and no thread or connection is created.
+//!
+//! A Tokio task does not remember its host. So enter the host whenever its Tokio runtime is run or
+//! dropped.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -24,11 +27,12 @@ pub struct Host(Arc<State>);
 
 struct State {
     rng: Mutex<StdRng>,
-    /// The key is the static's address. The values are leaked, since a reference to a static may outlive the host.
+    /// This host's value of each `PerHost` static, by the static's address. The values are leaked,
+    /// since a reference to a static may outlive the host.
     values: Mutex<BTreeMap<usize, &'static (dyn Any + Sync)>>,
 }
 
-/// Dropping this guard returns to the host that was entered before, if any.
+/// Dropping this guard switches back to the host that was entered before, if any.
 #[must_use]
 pub struct Entered {
     previous: Option<Host>,
@@ -110,6 +114,7 @@ mod tests {
     #[test]
     fn a_corrected_clock_belongs_to_one_host() {
         let [one, other] = [1, 2].map(Host::new);
+        // `expect` sets the correct time. It replaces the machine's clock if that is far off.
         on_host(&one, || clock::expect(SystemTime::UNIX_EPOCH));
         let year = || clock::now().strftime("%Y").to_string();
         assert_eq!(on_host(&one, year), "1970");
@@ -127,7 +132,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn nothing_leaves_the_thread() {
+    async fn an_entered_host_creates_no_thread_and_no_connection() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let thread = || std::thread::current().id();

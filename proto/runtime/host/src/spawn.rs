@@ -1,7 +1,7 @@
 //! Starts tasks, threads and blocking work.
 //!
 //! A *simulated host* is a daemon in a deterministic simulation, in which a random seed decides the
-//! whole run. It runs everything in the simulation's one thread.
+//! whole run. A simulated host runs everything in the simulation's one thread.
 
 use std::{io, thread};
 
@@ -33,8 +33,9 @@ pub fn spawn_thread<T: Send + 'static>(
     thread::Builder::new().name(name.into()).spawn(work)
 }
 
-/// Runs finite `work` on a new thread that nobody joins, so that a hung system call holds up nothing else. A simulated host runs
-/// it before returning, so it must not wait for the caller.
+/// Runs finite `work` on a new thread that nobody joins, so that a hung system call holds up
+/// nothing else. On a simulated host, `work` runs before this function returns, so `work` must not
+/// wait for the caller.
 pub fn spawn_detached(name: &str, work: impl FnOnce() + Send + 'static) -> io::Result<()> {
     if is_simulated() {
         work();
@@ -43,9 +44,9 @@ pub fn spawn_detached(name: &str, work: impl FnOnce() + Send + 'static) -> io::R
     spawn_thread(name, work).map(drop)
 }
 
-/// A thread with its own scheduler, timers and sockets, which keeps running when every other worker
-/// is busy or blocked. Tasks and connections that its tasks create belong to it too. Dropping it
-/// cancels them all.
+/// A thread with its own Tokio runtime, which keeps running when every other worker is busy or
+/// blocked. Tasks and connections that are created on this thread stay on it. Dropping the
+/// `DedicatedThread` cancels all its tasks.
 ///
 /// On a simulated host it uses the current runtime instead, and its tasks stop with that runtime.
 pub struct DedicatedThread {
@@ -74,8 +75,8 @@ impl DedicatedThread {
         &self.handle
     }
 
-    /// Starts `work` at once. Dropping the returned future cancels it. A panic is resumed in the
-    /// caller.
+    /// Starts `work` at once. Dropping the returned future cancels `work`. A panic is resumed in
+    /// the caller.
     pub fn run<F>(&self, work: F) -> impl Future<Output = F::Output> + use<F>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -95,7 +96,8 @@ impl Drop for DedicatedThread {
     }
 }
 
-/// Runs `work` on the pool for blocking work. Unlike with `blocking`, the caller's other futures go on meanwhile.
+/// Runs `work` on the pool for blocking work. The other futures of the calling task keep running
+/// meanwhile, which is not so with [`crate::blocking`].
 pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     if is_simulated() {
         return work();
@@ -103,7 +105,8 @@ pub async fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send +
     resume_if_panicked(tokio::task::spawn_blocking(work).await).await
 }
 
-/// As [`spawn_blocking`], but `work` starts at once, and its panic is an error for the caller to handle.
+/// As [`spawn_blocking`], but `work` starts at once, and a panic in `work` is returned as an error
+/// for the caller to handle.
 pub fn try_spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {

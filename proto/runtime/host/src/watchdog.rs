@@ -1,10 +1,11 @@
-//! Reports each poll of an async task that uses more than 25 ms of CPU, with its stack. It is for
-//! debug builds in tests.
+//! Reports each poll of an async task that uses more than 25 ms of CPU, with the poll's stack
+//! trace. This watchdog is for debug builds in tests.
 //!
-//! Tokio's poll hooks are unstable, so this samples instead: a timer on each thread's CPU clock
-//! raises SIGPROF every 10 ms. Time that a thread waits for a core is therefore not counted. Two
-//! samples belong to the same poll if they find the same task, and its cooperative budget has
-//! fallen in between. `tests/slow-polls` turns the reports into function names.
+//! Tokio's poll hooks are unstable, so the watchdog takes samples instead: a timer on each thread's
+//! CPU clock raises SIGPROF every 10 ms. Time that a thread waits for a core is therefore not
+//! counted. Two samples belong to the same poll if they find the same task, and the task's
+//! cooperative budget has fallen in between. (Tokio refills that budget for each poll.)
+//! `tests/slow-polls` turns the reports into function names.
 #![allow(unsafe_code)]
 
 mod poll;
@@ -19,12 +20,13 @@ use std::time::Duration;
 
 use poll::{Poll, Sample};
 
-/// Names the file that reports are appended to.
+/// The environment variable that names the file that reports are appended to.
 const VARIABLE: &str = "CARAVEL_SLOW_POLLS";
 const PERIOD: libc::timespec = libc::timespec {
     tv_sec: 0,
     tv_nsec: 10_000_000,
 };
+/// The most stack frames in a report.
 const FRAMES: usize = 400;
 
 static REPORTS: OnceLock<File> = OnceLock::new();
@@ -33,6 +35,7 @@ static LOAD_ADDRESS: AtomicUsize = AtomicUsize::new(0);
 
 thread_local! {
     static TIMER: Cell<Option<libc::timer_t>> = const { Cell::new(None) };
+    /// The poll in which this thread's latest sample was taken.
     static POLL: Cell<Option<Poll>> = const { Cell::new(None) };
 }
 
@@ -70,11 +73,13 @@ fn start(reports: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Starts the calling thread's sampling timer, if the watchdog is enabled.
 pub(crate) fn watch_thread() {
     if REPORTS.get().is_none() {
         return;
     }
-    // Tokio's thread-local state allocates at its first use, which must not be in the handler.
+    // Tokio's thread-local state allocates at its first use, which must not happen in the signal
+    // handler.
     Sample::take(Duration::ZERO);
     let every = libc::itimerspec {
         it_interval: PERIOD,
@@ -111,6 +116,8 @@ pub(crate) fn release_thread() {
 extern "C" fn on_timer(_signal: libc::c_int) {
     // SAFETY: the pointer is to this thread's `errno`, which the interrupted code may be about to read.
     let errno = unsafe { *libc::__errno_location() };
+    // `after` continues the current poll or starts a new one. `overrun` returns the poll's CPU time
+    // if a report is due.
     let mut poll = Sample::take(cpu_time()).map(|sample| Poll::after(POLL.get(), sample));
     if let Some(used) = poll.as_mut().and_then(Poll::overrun) {
         // A report that cannot be written has nowhere else to go.
@@ -164,7 +171,7 @@ mod tests {
     }
 
     /// Imitates short polls that all fall between clock ticks, by blocking the signal. The sample
-    /// after them finds less budget than the one before, as if both were in one long poll.
+    /// after them finds less budget than the sample before them, as if both were in one long poll.
     async fn unsampled_polls() {
         let mask = |how| {
             // SAFETY: all zeros are a valid `sigset_t`, and the pointers are to that local.

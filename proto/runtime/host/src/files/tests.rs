@@ -22,6 +22,7 @@ fn count_temporary_files(path: &Path) -> usize {
     names.filter(|name| is_temporary(name)).count()
 }
 
+/// Writes `text` to a temporary file that will replace `path` once it is committed.
 fn begin(path: &Path, text: &str) -> Replacement {
     let mut replacement = Replacement::new(path, 0o600).unwrap();
     replacement.write_all(text.as_bytes()).unwrap();
@@ -29,7 +30,7 @@ fn begin(path: &Path, text: &str) -> Replacement {
 }
 
 #[test]
-fn content_and_mode_are_replaced_under_any_name() {
+fn content_and_mode_are_replaced_even_if_the_file_name_is_very_long() {
     let (_directory, path) = existing_file();
     for path in [path.with_file_name("\u{1f600}".repeat(63)), path] {
         replace(&path, "new", 0o600).unwrap();
@@ -57,6 +58,7 @@ fn links_are_not_followed() {
     let (_directory, other) = existing_file();
     let path = other.with_file_name("link");
     symlink(&other, &path).unwrap();
+    // Put a second link at the name that the temporary file would normally get.
     symlink(&other, usual_temporary(&path)).unwrap();
     replace_unflushed(&path, "new", 0o600).unwrap();
     assert_eq!([read(&path), read(&other)], ["new", "old"]);
@@ -82,6 +84,7 @@ fn abandoned_files_are_removed_and_cannot_be_committed() {
     let paused = [begin(&path, "a"), begin(&path, "b")];
     let neighbour = path.with_extension("part");
     let unrelated = File::create(&neighbour).unwrap();
+    // A temporary file counts as abandoned once it is old. The unrelated file is made as old.
     for file in [paused[0].file(), paused[1].file(), &unrelated] {
         file.set_modified(UNIX_EPOCH).unwrap();
     }
@@ -100,7 +103,7 @@ fn abandoned_files_are_removed_and_cannot_be_committed() {
 }
 
 #[test]
-fn removal_includes_an_interrupted_replacement() {
+fn removing_a_file_also_removes_its_temporary_file() {
     let (_directory, path) = existing_file();
     let _interrupted = begin(&path, "secret");
     assert!(is_unfinished(&path));

@@ -1,9 +1,9 @@
-//! Decides from periodic samples of a thread whether it is still in the same poll of an async task,
-//! so that tests can report slow polls.
+//! Decides from periodic samples of a thread whether the thread is still in the same poll of an
+//! async task, so that tests can report slow polls.
 //!
 //! Tokio gives each poll a fresh cooperative budget, which only falls during the poll. Blocking
-//! work has no budget. Each sample consumes one unit, so if the budget has not fallen since the
-//! last sample, a new poll has begun.
+//! work has an unlimited budget, and is not sampled. Each sample consumes one unit of the budget,
+//! so if the budget has not fallen since the last sample, a new poll has begun.
 
 use std::task::{self, Context, Waker};
 use std::time::Duration;
@@ -24,7 +24,8 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// Samples the current thread. Returns `None` outside a poll, and in blocking work.
+    /// Samples the current thread, whose CPU time is `at`. Returns `None` outside a poll, and in
+    /// blocking work.
     pub fn take(at: Duration) -> Option<Self> {
         let budget = remaining_budget()?;
         consume_budget();
@@ -44,8 +45,8 @@ fn remaining_budget() -> Option<u8> {
 }
 
 /// Consumes one unit of budget, and returns whether there was one. The budget is checked first,
-/// because `poll_proceed` would otherwise queue its waker. That allocates, and this runs in a
-/// signal handler.
+/// because `poll_proceed` would otherwise queue its waker. Queuing allocates memory, which is
+/// unsafe because this function runs in a signal handler.
 fn consume_budget() -> bool {
     let has_budget = has_budget_remaining();
     if has_budget
@@ -83,8 +84,8 @@ impl Poll {
         }
     }
 
-    /// Returns the poll's CPU time if a report is due: above `FIRST_REPORT`, and again each time
-    /// that this threshold has doubled.
+    /// Returns the poll's CPU time if a report is due. The first report is due above
+    /// `FIRST_REPORT`, and the threshold doubles after each report.
     pub fn overrun(&mut self) -> Option<Duration> {
         let used = self.last.at.saturating_sub(self.first);
         if used <= self.report_above {
