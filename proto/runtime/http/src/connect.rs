@@ -1,7 +1,9 @@
-//! Opens a connection for callers that speak TLS and HTTP themselves, through the proxy if there is one.
+//! Opens a connection for callers that speak TLS and HTTP themselves, through the HTTP proxy if
+//! one is configured.
 //!
-//! Webhooks, OIDC providers and Prometheus are often on the local network and missing from `NO_PROXY`. They are therefore also tried
-//! directly when the proxy fails or is slow: setting a proxy for image pulls must not stop admission or sign-in.
+//! Webhooks, OIDC providers and Prometheus are often on the local network and missing from
+//! `NO_PROXY`. A direct connection is therefore also tried when the proxy fails or is slow. Setting
+//! a proxy for image pulls must not stop admission or sign-in.
 
 use std::io;
 use std::pin::pin;
@@ -31,8 +33,8 @@ pub enum Route {
     Direct,
 }
 
-/// Connects to `host:port` and runs `handshake`. A route only counts as working once the handshake
-/// has succeeded, because a proxy may accept the tunnel and then break or intercept it.
+/// Connects to `host:port` and runs `handshake`. A route counts as working only once the handshake
+/// has succeeded, because a proxy may accept the tunnel and then break or intercept the tunnel.
 ///
 /// # Errors
 /// The proxy's failure, if there is a proxy and neither route works.
@@ -93,7 +95,7 @@ fn connector() -> HttpConnector {
 /// A connection to `host:port` that bypasses the proxy.
 ///
 /// # Errors
-/// A name that does not resolve, or no address that accepts.
+/// The name does not resolve, or none of its addresses accepts the connection.
 pub async fn connect_directly(authority: &str) -> io::Result<Box<dyn Stream>> {
     let target: Uri = format!("https://{authority}")
         .parse()

@@ -59,11 +59,12 @@ pub async fn exchange<T, E: From<ClientError>, F: Future<Output = Result<T, E>>>
     read: impl FnOnce(Response<Incoming>) -> F,
 ) -> Result<T, E> {
     let stream = secure(stream, server_name, protocol).await?;
+    // hyper would fail if the server responded before the request was sent.
     let stream = TokioIo::new(request_first::RequestFirst::new(stream));
     match protocol {
         Protocol::Http1 => {
             // Applications are tested against the kubelet's Go client, which capitalizes header
-            // names and accepts the malformed responses below.
+            // names and accepts malformed header lines.
             let handshake = http1::Builder::new()
                 .title_case_headers(true)
                 .allow_spaces_after_header_name_in_responses(true)
@@ -102,7 +103,8 @@ async fn secure(
     ))
 }
 
-/// Polls the connection until the response is read, so that it closes with the caller's future.
+/// Polls the connection until the response is read. No task is spawned, so the connection closes
+/// when the caller's future is dropped.
 async fn drive<T, E: From<ClientError>, F: Future<Output = Result<T, E>>>(
     connection: impl Future<Output = hyper::Result<()>>,
     response: impl Future<Output = hyper::Result<Response<Incoming>>>,

@@ -31,7 +31,8 @@ enum Hosts {
     /// An entry such as `*.corp`, which matches only subdomains.
     Subdomains(String),
     /// An entry such as `corp` or `.corp`, which matches the name and its subdomains. In Go,
-    /// `.corp` matches only subdomains. This follows curl and earlier releases of Caravel instead.
+    /// `.corp` matches only subdomains. Caravel deviates from Go here, and follows curl and its own
+    /// earlier releases.
     Domain(String),
 }
 
@@ -98,7 +99,7 @@ impl Proxies {
     }
 }
 
-/// `proxy.corp:3128` means `http://proxy.corp:3128`.
+/// Parses a proxy's URL. The scheme is optional: `proxy.corp:3128` means `http://proxy.corp:3128`.
 fn proxy_url(text: &str) -> Option<Url> {
     let text = text.trim();
     let scheme = if text.contains("://") { "" } else { "http://" };
@@ -162,7 +163,8 @@ impl Hosts {
             return Some(Self::Network(ip.to_canonical().into()));
         }
         let parent = text.strip_prefix("*.").or(text.strip_prefix('.'));
-        // Lower case and Punycode, as in a parsed URL.
+        // Convert the name to lower case and Punycode, so that it compares equal to the host of a
+        // parsed URL.
         let domain = Host::parse(parent.unwrap_or(text)).ok()?.to_string();
         Some(if text.starts_with("*.") {
             Self::Subdomains(domain)

@@ -1,8 +1,8 @@
 //! Follows redirects, and sends credentials only to the origin of the first URL.
 //!
-//! reqwest drops credentials only for the redirect that changes the origin. In `a/1 -> b/1 -> b/2`,
-//! it would send them to `b/2` again. So [`policy`] stops before that last redirect, and [`follow`]
-//! continues without the credentials.
+//! reqwest drops credentials only for the redirect that changes the origin. In the chain `a/1 ->
+//! b/1 -> b/2`, where `a` and `b` are origins, reqwest would send the credentials of `a` to `b/2`.
+//! So [`policy`] stops before that last redirect, and [`follow`] continues without the credentials.
 
 use http::{Method, header};
 use reqwest::redirect::Policy;
@@ -17,11 +17,14 @@ pub(crate) fn policy() -> Policy {
     })
 }
 
+/// Whether reqwest would send the credentials for `first` to another origin when it follows a
+/// redirect from `last` to `next`.
 fn restores_credentials(first: &Url, last: &Url, next: &Url) -> bool {
     next.origin() == last.origin() && next.origin() != first.origin()
 }
 
-/// Sends the request. Only GET and HEAD continue where the policy has stopped.
+/// Sends the request. If [`policy`] stops at a redirect, a GET or HEAD follows that redirect
+/// without credentials. Any other method returns the redirect as its response.
 pub(crate) async fn follow(request: RequestBuilder) -> reqwest::Result<Response> {
     let (client, request) = request.build_split();
     let mut request = request?;

@@ -1,4 +1,5 @@
-//! Retries with exponential back-off. Only failures since the last progress count, so a bad link still finishes a large transfer.
+//! Retries with exponential back-off. Only failures since the last progress count, so a large
+//! transfer still finishes over an unreliable network.
 
 use std::time::Duration;
 
@@ -103,6 +104,7 @@ mod tests {
 
     #[test]
     fn retry_after_is_honoured_up_to_a_limit() {
+        // The second column is the delay in milliseconds, or `None` if the caller gives up.
         for (text, expected) in [
             ("2", Some(2000)),
             ("3600", None),
@@ -121,6 +123,7 @@ mod tests {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
         let server = async {
+            // `None` closes the connection without a response.
             for status in [Some(503), None, Some(404)] {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let mut head = Vec::new();

@@ -21,7 +21,8 @@ use verifier::{Pool, Verifier};
 /// The CAs to trust. The bytes are PEM bundles, in which anything but certificates is skipped.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Roots {
-    /// The machine's CAs, which may be none. `SSL_CERT_FILE` and `SSL_CERT_DIR` replace them.
+    /// The machine's CAs, if it has any. The variables `SSL_CERT_FILE` and `SSL_CERT_DIR` override
+    /// them.
     #[default]
     System,
     Only(Vec<u8>),
@@ -31,7 +32,7 @@ pub enum Roots {
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Tls {
     pub roots: Roots,
-    /// PEM: the client's certificate, its intermediates and its private key.
+    /// The client's certificate, its intermediates and its private key, in PEM.
     pub identity: Option<Vec<u8>>,
     pub skip_verify: bool,
 }
@@ -100,7 +101,8 @@ fn certificates(pem: &[u8]) -> Vec<CertificateDer<'static>> {
         .collect()
 }
 
-/// Starts each block on a line of its own: editors add byte order marks, and `cat` joins files that lack a final newline.
+/// Removes byte order marks, which editors add, and starts each PEM block on a new line, because
+/// `cat` joins files that lack a final newline.
 fn normalized(pem: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(pem).replace('\u{feff}', "");
     text.replace("-----BEGIN ", "\n-----BEGIN ").into_bytes()

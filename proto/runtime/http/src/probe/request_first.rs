@@ -1,5 +1,6 @@
-//! Hides a response until the request has been sent. A minimal server, such as a loop around `nc`, responds as soon as it has
-//! accepted the connection, and hyper fails on bytes that it reads before it has written.
+//! A stream wrapper that delays reads until the first write. A minimal HTTP server, such as a loop
+//! around `nc`, responds as soon as it has accepted the connection. hyper fails if it reads a
+//! response before it has written the request.
 
 use std::io;
 use std::pin::Pin;

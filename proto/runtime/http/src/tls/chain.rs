@@ -1,9 +1,13 @@
 //! Verifies a certificate chain by the rules of Go's crypto/x509 (verify.go). It is the fallback
 //! for chains that webpki rejects.
 //!
-//! Unlike webpki, Go accepts a leaf that is itself trusted or is marked as a CA,
-//! `anyExtendedKeyUsage`, critical policies, and wildcards such as `*.local`. A CA with name or
-//! policy constraints is always rejected here, because only webpki evaluates those.
+//! Unlike webpki, Go accepts:
+//! - a leaf that is itself a trusted root, or is marked as a CA;
+//! - `anyExtendedKeyUsage`;
+//! - certificate policies that are marked critical;
+//! - wildcards such as `*.local`.
+//!
+//! This module rejects every CA with name or policy constraints, because it cannot evaluate them.
 
 use std::net::IpAddr;
 
@@ -35,7 +39,7 @@ pub(super) fn verify(
             now,
         };
         let mut budget = MAX_SIGNATURE_CHECKS;
-        if !issuers.lead_to_root(&parsed, 0, &mut budget) {
+        if !issuers.has_chain_to_root(&parsed, 0, &mut budget) {
             return Err(CertificateError::UnknownIssuer);
         }
     }
@@ -56,8 +60,10 @@ struct Issuers<'a> {
 }
 
 impl Issuers<'_> {
-    /// `depth` counts the intermediates up to and including `child`.
-    fn lead_to_root(&self, child: &X509Certificate<'_>, depth: u32, budget: &mut u32) -> bool {
+    /// Whether a valid chain leads from `child` to a root. `depth` counts the intermediates from
+    /// the leaf up to and including `child`. `budget` is the number of signature checks that
+    /// remain.
+    fn has_chain_to_root(&self, child: &X509Certificate<'_>, depth: u32, budget: &mut u32) -> bool {
         let roots = self.roots.iter().map(|root| (root, true));
         let intermediates = self.intermediates.iter().map(|issuer| (issuer, false));
         for (issuer, is_root) in roots.chain(intermediates) {
@@ -76,7 +82,7 @@ impl Issuers<'_> {
                 algorithms,
                 child.tbs_certificate.as_ref(),
                 &child.signature_value.data,
-            ) && (is_root || self.lead_to_root(issuer, depth + 1, budget))
+            ) && (is_root || self.has_chain_to_root(issuer, depth + 1, budget))
             {
                 return true;
             }
@@ -179,7 +185,7 @@ pub(super) fn public_key(
 }
 
 /// Whether any of `algorithms` verifies the signature. Trying them all is cheap, because webpki
-/// rejects those for another key type without computing anything.
+/// rejects an algorithm for another key type without computing anything.
 pub(super) fn is_signed_by(
     key: &SubjectPublicKeyInfoDer<'_>,
     algorithms: &[&dyn SignatureVerificationAlgorithm],

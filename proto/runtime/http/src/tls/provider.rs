@@ -1,6 +1,8 @@
-//! ring's cryptography, with the ECDSA variants that Go has and ring lacks: P-521 with any hash, and SHA-512 with any curve.
+//! A rustls crypto provider that extends `ring` with the ECDSA variants that Go supports and `ring`
+//! lacks: P-521 with any hash, and SHA-512 with any curve.
 //!
-//! Only for outgoing connections: these are too slow to offer to unauthenticated clients.
+//! The provider is only for outgoing connections, because the added algorithms are too slow to
+//! offer to unauthenticated clients.
 
 use std::sync::{Arc, LazyLock};
 
@@ -30,7 +32,7 @@ enum Hash {
 struct Ecdsa(Curve, Hash);
 
 /// The algorithms of the scheme `ECDSA_NISTP521_SHA512`. P-521 must come first, because in TLS 1.3
-/// rustls uses only the first. TLS 1.2 allows the scheme's hash with any curve.
+/// rustls uses only the first algorithm. TLS 1.2 allows the scheme's hash with any curve.
 const SHA512: &[&dyn SignatureVerificationAlgorithm] = &[
     &Ecdsa(Curve::P521, Hash::Sha512),
     &Ecdsa(Curve::P384, Hash::Sha512),

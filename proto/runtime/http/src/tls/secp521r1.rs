@@ -1,4 +1,5 @@
-//! ECDHE on P-521. A TLS 1.2 server with a P-521 certificate refuses a client that does not offer the curve.
+//! ECDHE on P-521. It is needed because a TLS 1.2 server with a P-521 certificate refuses a client
+//! that does not offer the curve.
 
 use p521::elliptic_curve::point::AffineCoordinates;
 use p521::elliptic_curve::sec1::ToSec1Point;

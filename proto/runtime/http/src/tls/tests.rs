@@ -15,10 +15,12 @@ const NOT_A_CA: &str = "-addext basicConstraints=CA:FALSE";
 
 /// Creates a chain of certificates, and connects to a server that presents the last one.
 ///
-/// Each entry of `chain` has the options of `openssl req -x509` for one certificate, which the
-/// previous one signs. Without `basicConstraints`, openssl marks a certificate as a CA. The client
-/// trusts the first certificate, unless `trusted` has the options for an unrelated one with the
-/// same subject, which it then trusts instead.
+/// Each entry of `chain` has the options of `openssl req -x509` for one certificate. Each
+/// certificate is signed by the previous one. Without `basicConstraints`, openssl marks a
+/// certificate as a CA.
+///
+/// The client trusts the first certificate. If `trusted` is set, the client instead trusts an
+/// unrelated certificate with the same subject, which is created with those options.
 fn handshake(chain: &[&str], server_options: &str, trusted: Option<&str>) -> Result<(), String> {
     let dir = tempfile::tempdir().unwrap();
     let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
@@ -94,7 +96,7 @@ fn issue(dir: &Path, name: &str, options: &str) {
 }
 
 #[test]
-fn what_go_accepts_is_accepted() {
+fn chains_that_are_valid_in_golang_are_accepted() {
     let leaf = &format!("{SAN} {NOT_A_CA}");
     for (chain, server_options) in [
         (&[SAN][..], ""),
@@ -114,6 +116,7 @@ fn what_go_accepts_is_accepted() {
             ],
             "",
         ),
+        // A critical certificatePolicies extension.
         (
             &[
                 "",
@@ -132,7 +135,7 @@ fn what_go_accepts_is_accepted() {
 }
 
 #[test]
-fn what_go_refuses_is_refused() {
+fn chains_that_are_invalid_in_golang_are_refused() {
     for (chain, trusted, expected) in [
         (&[SAN][..], Some(SAN), "UnknownIssuer"),
         (&["", SAN], Some(""), "UnknownIssuer"),
@@ -195,6 +198,7 @@ fn a_trusted_leaf_expires_and_bundles_are_read_leniently() {
     let dir = tempfile::tempdir().unwrap();
     issue(dir.path(), "own", &format!("-subj /CN=own {SAN}"));
     let pem = std::fs::read_to_string(dir.path().join("own.crt")).unwrap();
+    // A bundle with a byte order mark, no newline between certificates, CRLF, and a comment.
     let joined = format!("\u{feff}{}{}\n# end", pem.trim(), pem.replace('\n', "\r\n"));
     let found = certificates(joined.as_bytes());
     assert_eq!(found.len(), 2);

@@ -1,4 +1,5 @@
-//! Verifies a server's certificate with webpki, and falls back to Go's more lenient rules.
+//! Verifies a server's certificate with webpki, and falls back to the more lenient rules of Go's
+//! `crypto/x509`, which `chain::verify` implements.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -16,6 +17,8 @@ use super::{chain, provider};
 const RELOAD_SYSTEM_ROOTS: Duration = Duration::from_secs(30);
 static SYSTEM: Mutex<Option<(Instant, Arc<Pool>)>> = Mutex::new(None);
 
+/// Which CAs are trusted: the machine's (`System`), the given ones (`Only`), or both. `Skip`
+/// accepts any certificate.
 #[derive(Debug)]
 pub(super) enum Verifier {
     Skip,
@@ -24,6 +27,7 @@ pub(super) enum Verifier {
     SystemAnd(Pool),
 }
 
+/// A set of trusted certificates.
 #[derive(Debug)]
 pub(super) struct Pool {
     certificates: Vec<CertificateDer<'static>>,
@@ -80,8 +84,8 @@ impl Pool {
         };
         match chain::verify(leaf, intermediates, &self.certificates, name, now) {
             Ok(()) => Ok(()),
-            // webpki's reason, such as a CA certificate used as a leaf, would mislead: report the
-            // fallback's.
+            // webpki has refused something that the fallback may allow, such as a CA certificate
+            // used as a leaf. Its error would mislead, so report the fallback's error.
             Err(reason)
                 if matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) =>
             {
@@ -102,7 +106,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verify = |pool: &Pool| pool.verify(leaf, intermediates, name, now);
-        // The machine's CAs are read from files, and there are hundreds to parse.
+        // Loading the machine's CAs blocks, because hundreds of them are read from files and
+        // parsed.
         let verify_by_system = || {
             caravel_host::blocking(|| {
                 let pool = Pool::system();
@@ -182,6 +187,7 @@ mod tests {
             .worker_threads(1)
             .build()
             .unwrap();
+        // Holding this lock makes the verification below block, as a slow load would.
         let loading = SYSTEM.lock();
         let (sender, receiver) = std::sync::mpsc::channel();
         runtime.spawn(async move {

@@ -1,6 +1,8 @@
-//! The `TLS_ECDHE_*_WITH_AES_*_CBC_SHA` suites of TLS 1.2 (RFC 5246, 6.2.3.2), for HTTPS probes of servers that have no other.
+//! The `TLS_ECDHE_*_WITH_AES_*_CBC_SHA` suites of TLS 1.2 (RFC 5246, 6.2.3.2), for HTTPS probes of
+//! servers that support no other suite.
 //!
-//! The padding check is not constant in time. These suites must never be offered where the server is authenticated.
+//! The padding check is not constant-time. These suites are therefore only for probes, which do not
+//! verify the server. They must never be offered on a connection that authenticates the server.
 
 use std::marker::PhantomData;
 use std::sync::LazyLock;
@@ -85,9 +87,9 @@ struct Keys<C> {
     cipher: C,
 }
 
-/// rustls only knows AEAD ciphers, so this poses as one. A CBC key block holds both MAC keys and
-/// then both cipher keys, where an AEAD's holds keys and then IVs. So rustls passes the MAC key as
-/// the "key", and the cipher key as the "IV".
+/// rustls only knows AEAD ciphers, so `Cbc` poses as one. A CBC key block holds the two MAC keys
+/// and then the two cipher keys, whereas an AEAD's key block holds the two keys and then the two
+/// IVs. So rustls passes the MAC key as the "key", and the cipher key as the "IV".
 impl<C: Aes> Tls12AeadAlgorithm for Cbc<C> {
     fn encrypter(&self, mac: AeadKey, key: &[u8], _: &[u8]) -> Box<dyn MessageEncrypter> {
         Box::new(Keys::<C>::new(&mac, key))
