@@ -1,5 +1,5 @@
-//! Declares a *component*, which is a named, long-running loop of a daemon: how it starts, and what
-//! the supervisor does when it exits.
+//! A *component* is a named, long-running loop of a daemon. A [`Component`] declares how the loop
+//! starts, and what the supervisor does when the loop exits.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -13,6 +13,7 @@ type Run = BoxFuture<'static, Result<(), BoxError>>;
 
 #[must_use = "a component does nothing until it is supervised"]
 pub struct Component {
+    /// Tracks the component's state and health.
     pub(crate) monitor: Monitor,
     pub(crate) lifecycle: Lifecycle,
 }
@@ -41,8 +42,8 @@ impl Component {
         }
     }
 
-    /// A component that is restarted from its inputs, with back-off, after a panic, an error or a
-    /// return.
+    /// A component that is restarted, with back-off, after a panic, an error or a return. Each
+    /// start calls `run` with a clone of `inputs`.
     pub fn restarting<I, F>(
         name: &'static str,
         inputs: I,
@@ -70,9 +71,9 @@ impl Component {
         component
     }
 
-    /// As [`Self::restarting`], but it runs only while this server is the leader. `leadership` then
-    /// holds an *epoch*, which identifies the leader's term. The component restarts with each new
-    /// epoch.
+    /// As [`Self::restarting`], but it runs only while this server is the leader. During that time,
+    /// `leadership` holds an *epoch*, which identifies the leader's term. The component restarts
+    /// with each new epoch.
     pub fn while_leader<E, I, F>(
         name: &'static str,
         leadership: watch::Receiver<Option<E>>,
@@ -100,8 +101,9 @@ impl Component {
         self
     }
 
-    /// Gives the component time to finish at shutdown; it must watch the stop token itself. Other
-    /// components are dropped.
+    /// Gives the component time to finish at shutdown. The component must notice the shutdown
+    /// itself, by watching the daemon's cancellation token. The futures of other components are
+    /// simply dropped.
     pub fn graceful(mut self) -> Self {
         self.lifecycle.is_graceful = true;
         self
@@ -119,8 +121,8 @@ impl Component {
         self
     }
 
-    /// Lets a single poll take any time, as when unpacking an archive. Normally a very long poll
-    /// marks the component as stalled.
+    /// Lets a single poll of the component's future take any time, as when unpacking an archive.
+    /// Normally a very long poll marks the component as stalled.
     pub fn may_block(mut self) -> Self {
         self.monitor.may_block = true;
         self

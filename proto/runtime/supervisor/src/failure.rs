@@ -1,4 +1,4 @@
-//! The ways in which a component, one of a daemon's supervised loops, can exit.
+//! The ways in which a component can exit. A *component* is one of a daemon's supervised loops.
 
 use std::any::Any;
 use std::convert::Infallible;

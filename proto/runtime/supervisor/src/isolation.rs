@@ -1,6 +1,6 @@
-//! Isolates tasks that each serve one object, such as a pod. They belong to a *component*, one of a
-//! daemon's supervised loops. A panic in such a task is counted for its component, but fails
-//! neither the component nor the other tasks.
+//! Isolates tasks that each serve one object, such as a pod. Each task belongs to a *component*,
+//! one of a daemon's supervised loops, whose [`Monitor`] records its status. A panic in such a task
+//! is counted for its component, but fails neither the component nor the other tasks.
 
 use std::panic::AssertUnwindSafe;
 
@@ -12,9 +12,9 @@ use crate::supervise::RESTART;
 
 /// Runs `work`, and yields `None` if it panics.
 ///
-/// If `work` holds a `busy` guard past its deadline (an overdue *round*), the calling component is
-/// reported as stalled. A slow poll of `work` does not have that effect, because a tenant's object
-/// could cause one.
+/// If `work` holds a `busy` guard for too long, the calling component is reported as stalled. A
+/// slow poll of `work` is not reported as a stall, because a tenant could cause slow polls with one
+/// object.
 pub fn isolated<F: Future>(work: F) -> impl Future<Output = Option<F::Output>> + use<F> {
     let (monitor, work) = (Monitor::current().unwrap_or_default(), Box::pin(work));
     async move {
@@ -73,13 +73,14 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_task_that_hangs_in_a_round_stalls_its_component() {
+    async fn a_task_that_holds_a_busy_guard_too_long_stalls_its_component() {
         let monitor = Arc::new(Monitor::new("pods"));
         let component = async {
             caravel_host::spawn(isolated(async {
-                let _round = busy();
+                let _guard = busy();
                 std::future::pending::<()>().await;
             }));
+            // A guard may be held for 180 s.
             sleep(Duration::from_secs(181)).await;
         };
         monitor.clone().observe(component).await;

@@ -1,8 +1,8 @@
 //! Runs a daemon's components, and notices when one exits or stalls (ADR 83).
 //!
-//! A *component* is a named, long-running loop. A *round* is one unit of its work with a deadline:
-//! each poll of its future, or the lifetime of a [`busy`] guard. A component is *stalled* while a
-//! round is overdue.
+//! A *component* is a named, long-running loop. A *round* is one unit of its work that must finish
+//! by a deadline. Each poll of the component's future is a round, and so is the lifetime of a
+//! [`busy`] guard. A component is *stalled* while a round is overdue.
 //!
 //! ```text
 //! loop {

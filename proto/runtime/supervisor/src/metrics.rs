@@ -9,6 +9,8 @@ use std::sync::LazyLock;
 
 use crate::statuses::Statuses;
 
+/// Creates the set of metric families, and returns it with its health gauge and its restart
+/// counter.
 fn families() -> (Families, GaugeVec, IntCounterVec) {
     let mut families = Families::default();
     let healthy = families.gauge(

@@ -1,8 +1,8 @@
 //! Records the failures and progress of one *component*, a supervised loop of a daemon.
 //!
-//! A *round* is one unit of its work with a deadline: a poll of its future, or the lifetime of a
-//! [`busy`] guard. The component is *stalled* while a round is overdue. That is computed when the
-//! status is read, so it depends on no other task.
+//! A *round* is one unit of the component's work with a deadline: a poll of its future, or the
+//! lifetime of a [`busy`] guard. The component is *stalled* while a round is overdue. A stall is
+//! detected when the status is read, so the detection needs no watchdog task.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -33,7 +33,7 @@ pub(crate) struct Monitor {
     pub is_essential: bool,
     /// The component does not affect the node's readiness.
     pub is_auxiliary: bool,
-    /// The component's polls are not timed as rounds.
+    /// The component may block its thread, so its polls are not timed as rounds.
     pub may_block: bool,
     record: Mutex<Record>,
     #[cfg(any(test, feature = "test-hooks"))]
@@ -46,6 +46,7 @@ struct Record {
     started: Option<Instant>,
     restarts: u64,
     panics: u64,
+    /// The panics of the tasks that the component has spawned.
     task_panics: u64,
     failures_in_a_row: u32,
     last_failure: Option<String>,
@@ -142,8 +143,8 @@ impl Monitor {
     }
 }
 
-/// Attributes the polls and rounds of `work` to the calling component, in whichever task or thread
-/// it runs.
+/// Attributes the polls and rounds of `work` to the calling component, even if `work` runs in
+/// another task or thread.
 pub fn monitored<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F> {
     let (monitor, work) = (Monitor::current(), Box::pin(work));
     async move {
@@ -158,7 +159,8 @@ pub fn monitored<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F>
 #[must_use = "the round ends when this is dropped"]
 pub struct Busy(Option<(Arc<Monitor>, Instant)>);
 
-/// Begins a round of the calling component, which is stalled if the round lasts three minutes. Outside a component, it does nothing.
+/// Begins a round of the calling component. The component counts as stalled if the round lasts
+/// three minutes. Outside a component, this function does nothing.
 pub fn busy() -> Busy {
     busy_for(ROUND_LIMIT)
 }

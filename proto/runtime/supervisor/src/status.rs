@@ -6,13 +6,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// It waits for another component, or for this server to become the leader.
+    /// The component waits for another component, or for this server to become the leader.
     #[default]
     Waiting,
     Running,
-    /// One unit of its work has exceeded its time limit.
+    /// One unit of the component's work has exceeded its time limit.
     Stalled,
-    /// It has failed, and waits for its back-off.
+    /// The component has failed, and waits for its back-off.
     Restarting,
     Finished,
     /// A state that only a later release knows.
@@ -27,7 +27,7 @@ pub struct Status {
     pub state: State,
     /// The daemon stops if this component exits.
     pub essential: bool,
-    /// It does not affect the node's readiness.
+    /// The component does not affect the node's readiness.
     pub auxiliary: bool,
     pub restarts: u64,
     /// How many of the restarts followed a panic.
@@ -35,13 +35,13 @@ pub struct Status {
     /// The panics in tasks that serve a single object, such as a pod. They do not restart the
     /// component.
     pub task_panics: u64,
-    /// It has failed three times in a row, and has not run for a minute since.
+    /// The component has failed three times in a row, and has not stayed up for a minute since.
     pub crash_looping: bool,
     pub last_failure: Option<String>,
 }
 
 impl Status {
-    /// Why its health check fails.
+    /// Why the component's health check fails.
     pub fn problem(&self) -> Option<String> {
         let cause = self.last_failure.as_deref().unwrap_or_default();
         match self.state {
@@ -52,7 +52,7 @@ impl Status {
         }
     }
 
-    /// Whether it has a problem that one restart does not solve.
+    /// Whether the component has a problem that one restart does not solve.
     pub fn is_down(&self) -> bool {
         self.state == State::Stalled || self.crash_looping
     }

@@ -10,6 +10,7 @@ use crate::status::Status;
 /// The registry of components. Several supervisors may share one. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Statuses {
+    /// One monitor for each component, which tracks that component's status.
     monitors: Arc<Mutex<Vec<Arc<Monitor>>>>,
     /// A component that has panicked and is no longer listed.
     past_panic: Arc<OnceLock<String>>,
@@ -37,7 +38,8 @@ impl Statuses {
             .or_else(|| self.past_panic.get().cloned())
     }
 
-    /// Why a node with these components is not Ready. A single restart does not count.
+    /// Returns why the node is not Ready, if a component is stalled or keeps crashing. A single
+    /// restart does not count, and neither does a component that is marked `auxiliary`.
     pub fn unready(&self) -> Option<String> {
         let problems: Vec<_> = (self.list().iter())
             .filter(|status| status.is_down() && !status.auxiliary)

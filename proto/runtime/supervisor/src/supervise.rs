@@ -1,9 +1,9 @@
 //! Runs each *component*, a named loop of a daemon, as a task.
 //!
-//! A component that exits is restarted with back-off, unless it is *essential*, which stops the
-//! daemon, or *finite*, which may return. At shutdown, *graceful* components get time to finish,
-//! and the others are dropped. A component starts once all its *gates*, which are watched flags,
-//! are true.
+//! A component starts once all its *gates*, which are watch channels of booleans, are true. If it
+//! exits, it is restarted with back-off. There are two exceptions: the exit of an *essential*
+//! component stops the daemon, and a *finite* component may return without an error and stay
+//! finished. At shutdown, *graceful* components get time to finish, and the others are dropped.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -43,6 +43,7 @@ pub async fn supervise(
 ) -> Result<(), Stopped> {
     let mut tasks = JoinSet::new();
     let mut registrations = Vec::new();
+    // `monitor` records a component's status, and `lifecycle` says how to start and stop it.
     for Component { monitor, lifecycle } in components {
         let monitor = Arc::new(monitor);
         registrations.push(statuses.register(monitor.clone()));
@@ -65,7 +66,7 @@ async fn first_failure(tasks: &mut JoinSet<Option<Stopped>>) -> Stopped {
         match tasks.join_next().await {
             Some(Ok(Some(stopped))) => return stopped,
             Some(Ok(None)) => {}
-            // A destructor has panicked.
+            // `run` catches the panics of a component's work, so a destructor must have panicked.
             Some(Err(error)) => {
                 return Stopped {
                     name: "supervisor",
@@ -77,7 +78,8 @@ async fn first_failure(tasks: &mut JoinSet<Option<Stopped>>) -> Stopped {
     }
 }
 
-/// Returns `None` at shutdown, and when the component has finished.
+/// Runs and restarts one component. Returns `Some` if the daemon must stop because of it. Returns
+/// `None` at shutdown, or when a finite component has finished.
 async fn run(
     monitor: Arc<Monitor>,
     mut lifecycle: Lifecycle,
@@ -113,7 +115,8 @@ async fn run(
             tracing::error!("the component {name} stopped: {}", failure.summary());
             return Some(Stopped { name, failure });
         }
-        if monitor.record_failure(&failure) == 1 {
+        let consecutive_failures = monitor.record_failure(&failure);
+        if consecutive_failures == 1 {
             backoff.reset();
         }
         let delay = backoff.next_delay();

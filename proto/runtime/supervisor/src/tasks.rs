@@ -1,5 +1,5 @@
-//! Runs several tasks as one *component*, a supervised loop of a daemon, which fails when any of
-//! them exits.
+//! Runs several tasks as one *component*, which is a long-running part of a daemon that the
+//! supervisor monitors. The component fails when any of its tasks exits.
 
 use tokio::task::JoinSet;
 
@@ -25,12 +25,13 @@ impl Outcome for TaskEnded {
 }
 
 impl Tasks {
-    /// Starts a task. If it stalls, the calling component is reported as stalled.
+    /// Starts a task. If the task stalls, the calling component is reported as stalled.
     pub fn spawn(
         &mut self,
         name: &'static str,
         work: impl Future<Output: Outcome> + Send + 'static,
     ) {
+        // `Failure::of` runs the work, and turns any way in which it ends into a `Failure`.
         let work = monitored(Failure::of(Box::pin(work)));
         self.0.spawn(async move {
             let failure = work.await;

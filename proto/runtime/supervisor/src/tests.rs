@@ -1,9 +1,11 @@
 //! Tests the supervisor, which runs a daemon's named loops (*components*), on a paused clock.
 //!
-//! A *round* is a unit of work with a deadline of three minutes: one poll, or the lifetime of a
-//! `busy` guard. A component is *stalled* while a round is overdue. An *essential* component stops
-//! the daemon when it exits, an *auxiliary* one does not affect readiness, and a *finite* one may
-//! return. A *gate* is a flag that must be true before a component starts.
+//! A *round* is one poll of a component's future, or the lifetime of a `busy` guard. A component is
+//! *stalled* while a round has lasted for three minutes or more.
+//!
+//! An *essential* component stops the daemon when it exits, an *auxiliary* one does not affect
+//! readiness, and a *finite* one may return. A *graceful* one gets time to finish at shutdown. A
+//! *gate* is a flag that must be true before a component starts.
 
 use std::future::pending;
 use std::io;
@@ -33,6 +35,8 @@ async fn with_supervisor(components: Vec<Component>, test: impl AsyncFnOnce(&Sta
     assert_eq!(statuses.list(), []);
 }
 
+/// A component that waits forever. The second argument of `restarting` is the input that is cloned
+/// for each start.
 fn idle(name: &'static str) -> Component {
     Component::restarting(name, (), |()| pending::<()>())
 }
@@ -98,6 +102,8 @@ async fn restarts_back_off() {
 #[tokio::test(start_paused = true)]
 async fn only_a_crash_loop_fails_readiness_and_a_stable_minute_ends_it() {
     with_supervisor(vec![idle("a"), idle("b").auxiliary()], async |statuses| {
+        // Each step makes both components panic, waits for `wait` seconds, and then compares the
+        // reason why the daemon is not ready.
         let down = Some("component a keeps failing: panicked: injected by a test");
         for (wait, expected) in [
             (9.0, None),
@@ -149,8 +155,8 @@ async fn a_poll_that_does_not_return_is_a_stall() {
     for (may_block, expected) in [(false, State::Stalled), (true, State::Running)] {
         let (seen, mut state) = watch::channel(State::Unknown);
         let blocks = Component::essential("a", async move {
-            // Imitate a poll that takes 200 seconds. `advance` moves the clock in its first poll,
-            // so this task does not yield.
+            // Imitate a poll that takes 200 seconds. `advance` moves the clock when it is first
+            // polled, and `now_or_never` keeps this task from yielding afterwards.
             futures::FutureExt::now_or_never(tokio::time::advance(Duration::from_secs(200)));
             seen.send_replace(crate::monitor::Monitor::current().unwrap().status().state);
             pending::<()>().await;
@@ -166,7 +172,7 @@ async fn a_poll_that_does_not_return_is_a_stall() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_essential_component_stops_the_others_gracefully() {
+async fn the_exit_of_an_essential_component_stops_the_others_gracefully() {
     let (stop, flushed) = (CancellationToken::new(), CancellationToken::new());
     let flush = Component::restarting(
         "flush",
@@ -203,7 +209,7 @@ async fn a_gate_delays_the_start() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_leaders_component_runs_once_for_each_epoch() {
+async fn a_leader_only_component_runs_once_for_each_epoch() {
     // The value is the *epoch*, which identifies a leader's term. It is `None` on a follower.
     let (elect, leadership) = watch::channel(None);
     let runs = Arc::new(Mutex::new(Vec::new()));
@@ -270,6 +276,7 @@ async fn the_panic_of_a_worker_is_remembered_after_its_supervisor_has_stopped() 
 #[tokio::test(start_paused = true)]
 async fn a_round_in_another_task_stalls_its_component() {
     let component = Component::restarting("a", (), |()| {
+        // `monitored` attributes the spawned task's rounds to this component.
         caravel_host::spawn(crate::monitored(async {
             let _round = busy();
             pending::<()>().await;
