@@ -29,9 +29,9 @@ pub type Stream = tokio_rustls::client::TlsStream<TcpStream>;
 #[allow(deprecated)] // ring has no post-quantum key exchange: docs/status.md.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
-        // Prefer the cheaper curves, as Go does. rustls prefers P-384, which takes most of a
-        // handshake's CPU time. That matters after a server's restart, when all nodes connect at
-        // once.
+        // Prefer the cheaper curves, as Go does. By default rustls prefers P-384, which would take
+        // most of a handshake's CPU time. That matters after a server's restart, when all nodes
+        // connect at once.
         kx_groups: vec![X25519, SECP256R1, SECP384R1],
         ..rustls::crypto::ring::default_provider()
     }
@@ -55,7 +55,8 @@ pub fn server() -> ConfigBuilder<ServerConfig, WantsVerifier> {
         .expect("ring supports both versions")
 }
 
-/// Connects to `host`, a name or an IP address, which is also the server name. The caller sets the deadline.
+/// Connects to `host`, which is a name or an IP address and is also used as the TLS server name.
+/// The caller must apply a timeout.
 ///
 /// # Errors
 /// A host that cannot be reached, or a failed handshake.

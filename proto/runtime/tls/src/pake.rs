@@ -5,10 +5,10 @@
 //! and a *proof* is an HMAC under the key that results from the two.
 //!
 //! ```text
-//! server   an offer for each of its secrets          Session::offer
-//! client   a share and a proof for each offer        reply
-//! server   its own proof, if one of those is valid   Session::verify
-//! client   checks the server's proof                 Verifier::accepts
+//! server   an offer for each of its secrets                Session::offer
+//! client   a share and a proof for each offer              reply
+//! server   its own proof, if any client proof is valid     Session::verify
+//! client   checks the server's proof                       Verifier::accepts
 //! ```
 //!
 //! The transcript includes a value that only the two ends of this connection can compute, so the
@@ -33,8 +33,8 @@ type Exchange = Spake2<Ed25519Group>;
 pub struct Binding([u8; 32]);
 
 impl Binding {
-    /// Returns `None` for versions before TLS 1.3, in which a proxy can give two connections the
-    /// same value.
+    /// Returns `None` for versions before TLS 1.3. In those versions, a proxy can give two
+    /// connections the same binding.
     #[must_use]
     pub fn of<Data>(connection: &ConnectionCommon<Data>) -> Option<Self> {
         if connection.protocol_version() != Some(ProtocolVersion::TLSv1_3) {
@@ -56,10 +56,11 @@ pub struct Reply {
     pub proof: Vec<u8>,
 }
 
-/// The server's side of a connection's only exchange.
+/// The server's side of the protocol, which runs at most once on a connection.
 pub struct Session {
     binding: Binding,
-    /// The exchanges in progress. It is `None` until offers are made, and empty after verification.
+    /// The SPAKE2 state of each offer. It is `None` until offers are made, and empty after
+    /// verification.
     offered: Mutex<Option<Vec<Exchange>>>,
 }
 
@@ -84,9 +85,9 @@ impl Session {
 
     /// Returns an offer for each secret, or `None` if offers were already made on this connection.
     ///
-    /// List the least privileged secret first. Verification stops at the first valid proof. A
-    /// client that knows this secret then cannot use the same, successful exchange to test a guess
-    /// of the more privileged one.
+    /// List the least privileged secret first. Verification stops at the first valid proof, so a
+    /// client that proves the first secret learns nothing about the second. In the opposite order,
+    /// that client could test a guess of the more privileged secret in each successful exchange.
     pub fn offer(&self, secrets: &[&str]) -> Option<Vec<Vec<u8>>> {
         let mut offered = self.offered();
         if offered.is_some() {

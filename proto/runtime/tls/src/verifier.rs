@@ -18,14 +18,16 @@ pub struct Presented<'a> {
 }
 
 impl Presented<'_> {
-    /// The same certificates, to be verified at another time than this machine's.
+    /// The same certificates, to be verified as of `now` instead of this machine's current time.
     #[must_use]
     pub fn at(&self, now: UnixTime) -> Self {
         Self { now, ..*self }
     }
 
+    /// Verifies the certificates with the verifier `trusted`.
+    ///
     /// # Errors
-    /// A chain or a name that `trusted` refuses.
+    /// Fails if `trusted` refuses the chain or the name.
     pub fn verify(&self, trusted: &dyn ServerCertVerifier) -> Result<ServerCertVerified, Error> {
         trusted.verify_server_cert(
             self.leaf,
