@@ -25,7 +25,7 @@ use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long to wait after an error in a tunnel. If the tunnel is marked as failed in that time,
+/// How long to delay an error from a tunnel. If the tunnel is marked as failed in that time,
 /// [`Dialer::connect`] waits for its replacement instead of returning the error.
 const TUNNEL_FAILURE_DELAY: Duration = Duration::from_secs(1);
 
@@ -42,8 +42,8 @@ pub struct Node {
 pub struct Connection {
     pub stream: Stream,
     pub is_tunnelled: bool,
-    /// Whether the certificate's subject is the node. It is false if the peer has a server's
-    /// certificate, whose subject names no node.
+    /// Whether the subject of the peer's certificate is the node. This is false if the peer has the
+    /// certificate of a control-plane server, whose subject names no node.
     pub names_node: bool,
     /// The `notBefore` and `notAfter` of the node's certificate, in Unix time.
     pub validity: (i64, i64),
@@ -103,9 +103,11 @@ impl Dialer {
     pub async fn connect(&self, node: &Node) -> io::Result<Connection> {
         loop {
             let entry = self.tunnels.get(&node.name);
+            // Completes when the node's tunnel opens, fails or is replaced.
             let changed = (self.tunnels).changed(&node.name, tunnels::version(entry.as_ref()));
             let attempt = Box::pin(async {
                 match entry.map(|entry| entry.sender) {
+                    // The node has no tunnel.
                     None => self.connect_directly(node).await,
                     Some(Some(sender)) => self.connect_through_tunnel(sender, node).await,
                     // The tunnel has failed, and the node is expected to open a new one.
@@ -141,9 +143,9 @@ impl Dialer {
         node: &Node,
     ) -> io::Result<Connection> {
         let attempt = async {
-            // Verify the node's name, because its certificate omits an address that another machine
-            // also has. Fall back to the address for a name such as `1`, which is not a valid DNS
-            // name.
+            // Verify the certificate against the node's name. The node's address may be missing
+            // from the certificate, if another machine has the same address. Use the address only
+            // for a name such as `1`, which is not a valid DNS name.
             let name = ServerName::try_from(node.name.clone())
                 .ok()
                 .filter(|name| matches!(name, ServerName::DnsName(_)));
@@ -196,7 +198,7 @@ impl Dialer {
     }
 
     /// Decides whether to accept a tunnel offer that came from `source` and is repeated every
-    /// `period`. Returns `None` if no new tunnel is needed.
+    /// `period`. Returns the memory reserved for the tunnel, or `None` if no new tunnel is needed.
     ///
     /// The node's address is only probed if the offer came from that address, so a node cannot
     /// direct the probe at another machine. The exception is an offer from loopback, which comes
@@ -216,8 +218,8 @@ impl Dialer {
             self.probe(node, period).await
         } else {
             // The offer passed through NAT, or through a proxy in front of the servers. With a
-            // proxy, the node also sends offers to the server's own address, so use the result of a
-            // recent probe for one of those.
+            // proxy, the node also sends offers to the server's own address, and those trigger a
+            // probe. Use the result of such a probe, if it is recent.
             let probed = self.probed.lock();
             (probed.get(&node.name))
                 .is_some_and(|(host, until)| *host == node.host && Instant::now() < *until)
@@ -227,6 +229,7 @@ impl Dialer {
             return Ok(None);
         }
         let current = self.tunnels.get(&node.name);
+        // `offer.open` lists the node's open tunnels. One of them may already lead to this server.
         if current.is_some_and(|entry| entry.sender.is_some() && offer.open.contains(&entry.id)) {
             return Ok(None);
         }
@@ -246,7 +249,7 @@ impl Dialer {
         is_reached
     }
 
-    /// Forgets old probes.
+    /// Forgets the expired results of probes.
     pub fn sweep(&self) {
         let now = Instant::now();
         self.probed.lock().retain(|_, (_, until)| now < *until);
@@ -257,17 +260,17 @@ impl Dialer {
 async fn connect(host: &str, port: u16) -> io::Result<tokio::net::TcpStream> {
     let stream = caravel_host::net::connect((host, port)).await?;
     stream.set_nodelay(true)?;
-    let probes = socket2::TcpKeepalive::new()
+    let keepalive = socket2::TcpKeepalive::new()
         .with_time(std::time::Duration::from_secs(15))
         .with_interval(std::time::Duration::from_secs(5));
-    socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;
+    socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
     Ok(stream)
 }
 
 #[cfg(test)]
 mod tests {
     #[tokio::test]
-    async fn a_direct_connection_probes_a_silent_node() {
+    async fn a_direct_connection_has_tcp_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
         let stream = super::connect("127.0.0.1", port).await.unwrap();

@@ -1,4 +1,5 @@
-//! Fake nodes for the simulation: a function answers each HTTP request, without TLS or sockets.
+//! Fake nodes for the simulated cluster. A handler function responds to each HTTP request that a
+//! server sends to a node, without TLS or sockets.
 //!
 //! Each connection has a task, which ends when the client drops its stream.
 
@@ -23,8 +24,8 @@ type Handler = dyn Fn(String, Request<Bytes>) -> Responding + Send + Sync;
 pub struct Nodes(Arc<Handler>);
 
 impl Nodes {
-    /// `handler` gets the node's name and the request. It runs in a task of the simulated server
-    /// that sent the request. If it fails, the connection is closed.
+    /// `handler` gets the node's name and the request, and runs in a task of the simulated server
+    /// that sent the request. If the handler fails, the connection is closed.
     pub fn new<F>(handler: impl Fn(String, Request<Bytes>) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = io::Result<Response<Bytes>>> + Send + 'static,

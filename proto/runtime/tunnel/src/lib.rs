@@ -1,10 +1,10 @@
-//! How a server connects to a node: directly, or through a tunnel that the node has opened (ADR
-//! 64).
+//! Connects a server to a node, either directly or through a tunnel that the node has opened
+//! (ADR 64).
 //!
-//! A node offers a tunnel to each server, which accepts it only if it cannot reach the node. The
-//! tunnel is HTTP/2 in reverse, with the server as the client. For each `CONNECT` request, the node
-//! opens a TCP connection to its own API. That stream carries the same mutual TLS as a direct
-//! connection.
+//! A node offers a tunnel to each server. The server accepts only if it cannot reach the node
+//! directly. The tunnel is HTTP/2 in reverse, with the server as the client. For each `CONNECT`
+//! request, the node opens a TCP connection to its own kubelet API. The request's stream then
+//! carries the same mutual TLS as a direct connection.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod dialer;

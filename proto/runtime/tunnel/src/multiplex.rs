@@ -17,23 +17,24 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 const MAX_STREAMS: u32 = 2048;
-/// Bytes that either side buffers for a stream that is not read.
+/// The most bytes that either side buffers for a stream whose data is not being read.
 const STREAM_WINDOW: u32 = 128 << 10;
-/// Large enough that unread streams cannot block the others.
+/// The connection's window is so large that unread streams cannot block the other streams.
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (MAX_STREAMS + 1);
 const SEND_BUFFER: usize = 32 << 10;
 const MAX_HEADERS: u32 = 4 << 10;
-/// The server sends a ping after this much silence. The node sends none and relies on TCP
-/// keepalive, because its own pings would keep the keepalive timer from firing.
+/// The server sends a ping after this much silence. The node detects a dead tunnel with TCP
+/// keepalive instead. It sends no pings, because they would keep the keepalive timer from firing.
 const PING_AFTER: Duration = Duration::from_secs(10);
 /// The wait for a ping's reply. It is long because replies may queue behind data on a slow link.
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// The authority of every `CONNECT`. The node ignores it.
+/// The `host:port` in every `CONNECT` request. The node ignores this value.
 const TARGET: &str = "kubelet:0";
 
 pub(crate) type Sender = client::conn::http2::SendRequest<Empty<Bytes>>;
 
-/// The server's end. The connection closes when the sender and all streams are dropped.
+/// Starts the Caravel server's end of a tunnel. The connection closes when the sender and all
+/// streams are dropped.
 pub(crate) async fn connect(io: impl Io, tasks: &Tasks) -> hyper::Result<Sender> {
     let (sender, connection) = client::conn::http2::Builder::new(tasks.clone())
         .timer(TokioTimer::new())
@@ -43,7 +44,8 @@ pub(crate) async fn connect(io: impl Io, tasks: &Tasks) -> hyper::Result<Sender>
         .max_header_list_size(MAX_HEADERS)
         .max_concurrent_streams(0)
         // Remove the limit on resets. h2 counts every stream that is dropped with data in flight,
-        // over the connection's whole life, so it would eventually close a healthy tunnel.
+        // over the connection's whole life, so with a limit h2 would eventually close a healthy
+        // tunnel.
         .max_local_error_reset_streams(None)
         .keep_alive_interval(PING_AFTER)
         .keep_alive_timeout(PING_TIMEOUT)
@@ -54,7 +56,8 @@ pub(crate) async fn connect(io: impl Io, tasks: &Tasks) -> hyper::Result<Sender>
     Ok(sender)
 }
 
-/// A connection to the node's API. The error's kind is `ConnectionAborted` if the tunnel has failed.
+/// Opens a connection to the node's API through the tunnel. The error's kind is `ConnectionAborted`
+/// if the tunnel has failed.
 pub(crate) async fn open(mut sender: Sender) -> io::Result<TokioIo<Upgraded>> {
     let aborted = |error| io::Error::new(io::ErrorKind::ConnectionAborted, error);
     let request = Request::connect(TARGET).body(Empty::new());
@@ -67,7 +70,8 @@ pub(crate) async fn open(mut sender: Sender) -> io::Result<TokioIo<Upgraded>> {
     Ok(TokioIo::new(stream))
 }
 
-/// The node's end: connects each stream to `api`, whatever its target.
+/// Runs the node's end of a tunnel. It connects each stream to `api`, whichever target the
+/// `CONNECT` request names.
 pub(crate) async fn serve(io: impl Io, api: SocketAddr, tasks: Tasks) -> hyper::Result<()> {
     let mut builder = server::conn::http2::Builder::new(tasks.clone());
     let service = hyper::service::service_fn(move |request| {

@@ -1,6 +1,6 @@
-//! A node's side of a *tunnel*, through which a server that cannot reach the node directly connects
-//! to the node's API. The node *offers* the tunnel with an HTTP upgrade request, and serves it if
-//! the server accepts.
+//! A node's side of a *tunnel*. A server that cannot reach a node directly connects to the node's
+//! API through such a tunnel. The node *offers* the tunnel with an HTTP upgrade request, and serves
+//! the tunnel if the server accepts.
 
 use crate::protocol::{Advice, Offer, PATH};
 use crate::spawn::Tasks;
@@ -28,6 +28,8 @@ pub struct Tunnel {
 
 impl Tunnel {
     pub(crate) fn serve(io: impl Io, api: SocketAddr) -> Self {
+        // Cancelling `tasks.close` stops all the tunnel's tasks. That happens when `serving` ends,
+        // or when the `Tunnel` is dropped.
         let tasks = Tasks::default();
         let serving = multiplex::serve(io, api, tasks.clone());
         let close = tasks.close.clone().drop_guard();
@@ -50,8 +52,9 @@ impl Tunnel {
     }
 }
 
-/// Offers a tunnel over `io`, a TLS connection to the server `host` with the node's certificate.
-/// The tunnel can only reach `api`. The caller sets the deadline.
+/// Offers a tunnel over `io`, a TLS connection to the server `host` that is authenticated with the
+/// node's certificate. The tunnel can reach only `api`, the address of the node's API. The caller
+/// must apply a timeout.
 ///
 /// # Errors
 /// A failed connection.

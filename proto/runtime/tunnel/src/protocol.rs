@@ -1,6 +1,6 @@
-//! The HTTP upgrade request by which a node *offers* a tunnel, through which a server can connect
-//! back to the node's API. The server responds with 101 if it accepts, and with 204 if it needs no
-//! new tunnel. The node repeats its offer periodically.
+//! The tunnel handshake. A node *offers* a tunnel with an HTTP upgrade request, so that the server
+//! can connect back to the node's API. The server responds with 101 if it accepts the offer, and
+//! with 204 if it needs no new tunnel. The node repeats its offer periodically.
 
 use http::{HeaderMap, HeaderValue, header};
 use std::time::Duration;
@@ -21,21 +21,22 @@ pub const MAX_TUNNELS: usize = 32;
 
 /// The request header with the offer's ID, followed by the IDs of the open tunnels.
 const IDS: &str = "caravel-tunnels";
+/// The response header with [`Advice::servers`].
 const SERVERS: &str = "caravel-servers";
 const MAX_SERVERS: usize = 8;
 
 const MIN_PERIOD: Duration = Duration::from_secs(15);
 const MAX_PERIOD: Duration = Duration::from_secs(600);
-/// The period grows by this much per node, so that each server gets about 25 offers a second in a
-/// large cluster.
+/// The period between offers grows by this much per node, so that each server gets about 25 offers
+/// a second in a large cluster.
 const PERIOD_PER_NODE: Duration = Duration::from_millis(40);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
     /// The ID that the tunnel gets if it is accepted.
     pub id: u64,
-    /// The IDs of the node's open tunnels. A node may reach one server under two URLs, and that
-    /// server declines the offer if it finds its own tunnel here.
+    /// The IDs of the node's open tunnels. A node may reach one server under two URLs, so a server
+    /// declines the offer if one of these tunnels already leads to that server.
     pub open: Vec<u64>,
 }
 
@@ -67,7 +68,7 @@ impl Offer {
 pub struct Advice {
     /// The time until the node's next offer.
     pub period: Duration,
-    /// The public URLs of servers, for a node outside their network.
+    /// The servers' public URLs, for a node that is outside the servers' network.
     pub servers: Vec<String>,
 }
 

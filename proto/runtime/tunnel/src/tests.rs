@@ -1,7 +1,8 @@
 //! Tests how a server's `Dialer` connects to nodes, which listen on loopback.
 //!
-//! A node *offers* a tunnel, through which the server can connect back to it. The server accepts
-//! only if it cannot reach the node directly. Each fake node API sends the node's name, and then an
+//! A node *offers* a tunnel, through which the server can connect back to the node. The server
+//! accepts the offer only if its *probe*, an attempt to connect to the node directly, cannot
+//! confirm that the node is reachable. Each fake node API sends the node's name, and then an
 //! endless stream of zeros.
 
 use crate::node::Tunnel;
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The source address of an offer that has passed through NAT, and so is not the node's own.
 const NAT: [u8; 4] = [192, 0, 2, 1];
+/// The interval at which a node says that it repeats its offer.
 const PERIOD: Duration = Duration::from_secs(3600);
 
 struct Cluster {
@@ -43,6 +45,7 @@ impl Cluster {
         }
     }
 
+    /// Starts a fake API with the certificate of the node `name`, and returns its address.
     async fn start_api(&self, name: &'static str) -> SocketAddr {
         let mut params = CertificateParams::new([name.into(), "127.0.0.1".into()]).unwrap();
         (params.distinguished_name).push(DnType::CommonName, format!("system:node:{name}"));
@@ -66,8 +69,8 @@ impl Cluster {
         address
     }
 
-    /// Whether the server accepts an offer from `source`, by a node whose `open` tunnels have these
-    /// IDs.
+    /// Whether the server accepts an offer that arrives from the address `source`. `open` has the
+    /// IDs of the tunnels that the node already has.
     async fn accepts_offer(&self, node: &Node, source: impl Into<IpAddr>, open: &[u64]) -> bool {
         let open = open.to_vec();
         let offer = Offer { id: 0, open };
@@ -75,7 +78,8 @@ impl Cluster {
         considered.await.unwrap().is_some()
     }
 
-    /// Opens a tunnel to `api`. Returns the node's end, and a token that makes the server close it.
+    /// Opens a tunnel to `api`. Returns the node's end, and a token that makes the server close the
+    /// tunnel.
     async fn open_tunnel(
         &self,
         node: &Node,
@@ -88,12 +92,14 @@ impl Cluster {
         let (server_end, node_end) = tokio::io::duplex(64 << 10);
         let revoke = CancellationToken::new();
         tokio::spawn(reservation.run(server_end, revoke.clone().cancelled_owned()));
+        // Wait until the server has registered the tunnel, after which it declines further offers.
         while self.accepts_offer(node, NAT, &[id]).await {
             tokio::task::yield_now().await;
         }
         (Tunnel::serve(node_end, api), revoke)
     }
 
+    /// Connects to a node, and checks that the API which responds sends that node's name.
     async fn connect(&self, node: &Node) -> Connection {
         let mut connection = self.dialer.connect(node).await.unwrap();
         let first = connection.stream.read_u8().await.unwrap();
@@ -115,7 +121,7 @@ async fn read_one_mib(connection: &mut Connection) -> std::io::Result<usize> {
 }
 
 #[tokio::test]
-async fn nodes_with_one_address_are_told_apart() {
+async fn nodes_with_the_same_address_are_distinguished_by_their_certificates() {
     let cluster = Cluster::new();
     let shared = cluster.start_api("a").await;
     let [a, b, c] = ["a", "b", "c"].map(|name| node(name, shared));
@@ -145,13 +151,14 @@ async fn the_server_does_not_probe_an_address_that_the_offer_did_not_come_from()
 }
 
 #[tokio::test]
-async fn a_node_that_is_reached_directly_loses_its_tunnel_after_the_last_stream() {
+async fn the_tunnel_of_a_directly_reachable_node_closes_after_its_last_stream() {
     let cluster = Cluster::new();
     let api = cluster.start_api("a").await;
     let a = node("a", api);
     let (tunnel, _) = cluster.open_tunnel(&a, 1, api).await;
     let mut session = cluster.connect(&a).await;
-    // A probe can time out on a busy machine.
+    // An offer from the node's own address makes the server probe the node, and decline the offer
+    // if the probe succeeds. Retry, because a probe can time out on a busy machine.
     while cluster.accepts_offer(&a, api.ip(), &[]).await {}
     assert!(!cluster.accepts_offer(&a, NAT, &[]).await);
     assert!(!cluster.connect(&a).await.is_tunnelled);
@@ -160,6 +167,7 @@ async fn a_node_that_is_reached_directly_loses_its_tunnel_after_the_last_stream(
     tunnel.closed().cancelled().await;
 }
 
+/// Streams that nobody reads do not block the other streams of the same tunnel.
 #[tokio::test]
 async fn unread_streams_block_no_other() {
     let cluster = Cluster::new();
@@ -177,6 +185,7 @@ async fn unread_streams_block_no_other() {
     read_one_mib(&mut unread[0]).await.unwrap();
 }
 
+/// A node's new tunnel replaces its old tunnel, and revoking a tunnel closes the tunnel's streams.
 #[tokio::test]
 async fn a_node_has_one_tunnel_and_a_revoked_one_ends_its_streams() {
     let cluster = Cluster::new();

@@ -1,5 +1,5 @@
-//! A server's tunnels, by node. A *tunnel* is an HTTP/2 connection that a node has opened, and
-//! through which the server connects to that node's API if it cannot reach it directly.
+//! A server's tunnels, by node. A *tunnel* is an HTTP/2 connection that a node has opened. A server
+//! that cannot reach the node directly connects to the node's API through the tunnel.
 
 use crate::Io;
 use crate::multiplex::{self, Sender};
@@ -13,7 +13,8 @@ use tokio_util::sync::CancellationToken;
 
 /// The memory of one tunnel, including the two streams on which the node's metrics are scraped.
 const TUNNEL_BYTES: usize = 256 << 10;
-/// After a tunnel has failed, connections wait this long for the next one before they are tried directly.
+/// After a tunnel has failed, new connections to the node wait this long for a new tunnel. They
+/// then try to reach the node directly.
 const RECONNECT_WAIT: Duration = Duration::from_secs(15);
 
 #[derive(Clone)]
@@ -54,12 +55,13 @@ impl Tunnels {
         let _ = entries.wait_for(|all| version(all.get(node)) != from).await;
     }
 
-    /// Stops opening streams on the node's tunnel, which closes after its last one.
+    /// Stops opening streams on the node's tunnel, which closes once its last stream has ended.
     pub fn retire(&self, node: &str) {
         self.entries
             .send_if_modified(|all| all.remove(node).is_some());
     }
 
+    /// Reserves memory for a tunnel. If the pool later revokes the permit, the tunnel is closed.
     pub fn reserve(&self, node: &str, id: u64) -> Result<Reservation, OverShare> {
         let tasks = Tasks::default();
         let close = tasks.close.clone();
@@ -72,14 +74,14 @@ impl Tunnels {
         })
     }
 
-    /// Applies `keeps` to the node's entry, and removes the entry if that returns false. Returns
-    /// false and does nothing if the entry is not that of tunnel `id`.
-    fn update(&self, node: &str, id: u64, keeps: impl FnOnce(&mut Entry) -> bool) -> bool {
+    /// Calls `edit` on the node's entry, and removes the entry if `edit` returns false. Returns
+    /// whether the entry belongs to tunnel `id`, and does nothing if it does not.
+    fn update(&self, node: &str, id: u64, edit: impl FnOnce(&mut Entry) -> bool) -> bool {
         self.entries.send_if_modified(|all| {
             let Some(entry) = all.get_mut(node).filter(|entry| entry.id == id) else {
                 return false;
             };
-            if !keeps(entry) {
+            if !edit(entry) {
                 all.remove(node);
             }
             true
@@ -134,6 +136,7 @@ impl Reservation {
         if is_current {
             tracing::info!(node, "the node's tunnel has closed");
             tokio::time::sleep(RECONNECT_WAIT).await;
+            // Remove the entry, unless the node has reconnected.
             tunnels.update(&node, id, |entry| entry.sender.is_some());
         }
     }
