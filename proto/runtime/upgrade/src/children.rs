@@ -18,13 +18,14 @@ pub fn inherited() -> Vec<Pid> {
         let pid = entry.file_name().to_str()?.parse().ok()?;
         let stat = std::fs::read(entry.path().join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
+        // The parent's ID is the second field after the command name, which is in parentheses.
         let parent = stat.rsplit_once(") ")?.1.split(' ').nth(1)?;
         (parent.parse() == Ok(getpid().as_raw())).then(|| Pid::from_raw(pid))
     };
     processes.flatten().filter_map(child).collect()
 }
 
-/// Returns when all have exited.
+/// Reaps each of `children` when it exits, and returns when all have exited.
 pub async fn reap(mut children: Vec<Pid>) {
     while !children.is_empty() {
         children.retain(|child| {

@@ -1,10 +1,11 @@
-//! Serves the calls of `caravel upgrade apply` in a daemon. The caller has checked that they come
-//! from an administrator.
+//! Handles, in a daemon, the API calls that the command `caravel upgrade apply` sends. The code
+//! that invokes [`serve`] must have checked that the call comes from an administrator.
 //!
-//! The new binary is uploaded to a *staging* directory and verified. `Start` then records an
-//! *order*, the instructions for a *trial*, and shuts the daemon down. During the trial, the new
-//! binary runs as a child of the old one, its *supervisor*. It is installed if `Confirm` arrives in
-//! time. Otherwise the old binary runs again.
+//! The new binary is uploaded to a *staging* directory and verified. The call `Start` then shuts
+//! the daemon down for a *trial*, in which the new binary runs as a child process of the old
+//! binary, its *supervisor*. An [`Order`] tells the supervisor which binary to try, and for how
+//! long. The new binary is installed if the call `Confirm` arrives in time. Otherwise the old
+//! binary runs again.
 
 mod preflight;
 #[cfg(test)]
@@ -29,6 +30,7 @@ use tokio_util::sync::CancellationToken;
 /// because all their daemons start from the same file.
 pub const INSTALL_PATH: &str = "CARAVEL_INSTALL_PATH";
 
+/// `PerHost` acts as a plain static, except that each simulated machine has its own value.
 static INSTALLER: PerHost<OnceLock<Installer>> = PerHost::new(OnceLock::new);
 
 pub struct Settings {
@@ -45,6 +47,7 @@ pub struct Settings {
 pub struct Installer {
     settings: Settings,
     staging: Staging,
+    /// A random ID that changes with each start of the daemon.
     instance: String,
     /// The checksum of the running binary.
     running: OnceLock<Checksum>,
@@ -53,7 +56,7 @@ pub struct Installer {
     restart: CancellationToken,
 }
 
-/// Makes this process accept upgrades, and deletes the files of an interrupted one.
+/// Makes this process accept upgrades, and deletes the files of an interrupted upgrade.
 pub fn start(settings: Settings) -> &'static Installer {
     let installer = INSTALLER.get_or_init(|| Installer::new(settings));
     if Trial::current().is_none()
@@ -64,7 +67,8 @@ pub fn start(settings: Settings) -> &'static Installer {
     installer
 }
 
-/// Deletes the uploads beside the binary `installed`, once its daemons have exited.
+/// Deletes the staging directories next to the binary at `installed`. Call it only after the
+/// daemons that run this binary have exited.
 ///
 /// # Errors
 /// A directory cannot be deleted.
@@ -73,7 +77,8 @@ pub fn remove_uploads(installed: &Path) -> std::io::Result<()> {
     daemons.try_for_each(|daemon| Staging::new(installed.to_owned(), daemon).clear())
 }
 
-/// Completes when the daemon must shut down, and then execute its [`Installer::order`].
+/// Completes when an upgrade asks the daemon to shut down. After its shutdown, the daemon must
+/// carry out [`Installer::order`].
 pub async fn restart_requested() {
     match INSTALLER.get() {
         Some(installer) => installer.restart.cancelled().await,
@@ -86,7 +91,7 @@ pub fn rollback() -> Option<String> {
     std::env::var(ROLLBACK).ok()
 }
 
-/// Returns the status as JSON.
+/// Handles one call, and returns the daemon's upgrade status as JSON.
 ///
 /// # Errors
 /// The call is refused or has failed.
@@ -142,6 +147,7 @@ impl Installer {
                     let why = format!("the upload has only {} bytes", upload.bytes);
                     return Err(CallError::Refused(why));
                 }
+                // The version is set only by verification, which must be repeated after a write.
                 upload.version = None;
                 blocking(|| self.staging.write(*offset, *size, body))?;
                 upload.bytes = offset + body.len() as u64;
@@ -179,6 +185,8 @@ impl Installer {
         Ok(self.running.get_or_init(|| found))
     }
 
+    /// Returns why this daemon cannot be upgraded remotely, if there is a reason. An obstacle is
+    /// `intended` if it is deliberate and not a fault.
     async fn obstacle(&self) -> Option<Obstacle> {
         let obstacle = |intended, message| Some(Obstacle { intended, message });
         let installed = &self.staging.installed;
@@ -226,7 +234,8 @@ impl Installer {
         if !upload
             .is_some_and(|staged| staged.sha256 == checksum.as_str() && staged.version.is_some())
         {
-            // The client repeats the call if the old binary exits before it responds.
+            // The client repeats the call if the old binary exits before responding. The new binary
+            // is then already running, so the repeated call succeeds.
             if self.running()? == checksum {
                 return Ok(());
             }
@@ -242,8 +251,9 @@ impl Installer {
         Ok(())
     }
 
-    /// Whether this is a server on trial that has not been the leader yet. Its controllers are then
-    /// untested, so it cannot be confirmed.
+    /// Whether this is a server on trial that has not been the leader yet. Controllers run only on
+    /// the leader, so the new binary's controllers are still untested, and the trial cannot be
+    /// confirmed.
     fn must_lead(&self) -> bool {
         Trial::current().is_some() && readiness::must_lead(self.settings.daemon)
     }
@@ -262,6 +272,7 @@ impl Installer {
         let Some(trial) = Trial::current() else {
             return Ok(());
         };
+        // Refuse to confirm if one of the daemon's tasks has panicked during the trial.
         readiness::check_panics()?;
         let confirmed = trial.confirm();
         confirmed.map_err(|errno| CallError::Io("signal the supervisor".to_owned(), errno.into()))

@@ -1,5 +1,5 @@
-//! Finds the package manager that owns a file. Such a file is never replaced, because the package
-//! manager would restore its own version.
+//! Finds the package manager that owns a file. An upgrade never replaces such a file, because the
+//! package manager would restore its own version.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -21,8 +21,10 @@ const QUERIES: &[(&str, &[&str])] = &[
 ];
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Returns the name of the package manager that owns `file`, if there is one.
+///
 /// # Errors
-/// The package manager that did not respond in time.
+/// A package manager did not respond in time. The error is its name.
 pub(crate) async fn owner(file: &Path) -> Result<Option<&'static str>, &'static str> {
     if let Some((_, name)) = STORES.iter().find(|(store, _)| file.starts_with(store)) {
         return Ok(Some(name));
@@ -44,7 +46,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_a_packages_file_has_an_owner() {
+    async fn only_a_file_from_a_package_has_an_owner() {
         let own = tempfile::NamedTempFile::new().unwrap();
         assert_eq!(owner(own.path()).await, Ok(None));
         let in_store = Path::new("/nix/store/x-caravel/bin/caravel");

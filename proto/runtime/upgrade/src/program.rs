@@ -16,7 +16,7 @@ impl Checksum {
     /// # Errors
     /// The file cannot be read.
     pub fn of(path: &Path) -> io::Result<Self> {
-        // Unlike sha2, ring is fast also on CPUs without SHA instructions.
+        // Unlike sha2, ring is fast even on CPUs without SHA instructions.
         let mut hasher = digest::Context::new(&digest::SHA256);
         let mut file = BufReader::with_capacity(64 << 10, File::open(path)?);
         while !file.fill_buf()?.is_empty() {
@@ -54,7 +54,7 @@ impl std::fmt::Display for Checksum {
     }
 }
 
-/// A file that is not a supported binary. The message follows the file's name.
+/// A file that is not a supported binary. The caller prints the message after the file's name.
 #[derive(Debug, thiserror::Error)]
 pub enum UnsupportedFile {
     #[error("is a binary for an unsupported architecture")]
@@ -70,7 +70,7 @@ pub enum UnsupportedFile {
 /// The architecture of a file that starts with `head`, as [`std::env::consts::ARCH`] names it.
 ///
 /// # Errors
-/// The file is not a supported binary. The message is meant to follow the file's name.
+/// The file is not a supported binary.
 pub fn architecture(head: &[u8]) -> Result<&'static str, UnsupportedFile> {
     // The field `e_machine` of the ELF header.
     const MACHINE: std::ops::Range<usize> = 18..20;

@@ -1,5 +1,5 @@
 //! The requests by which `caravel upgrade apply` replaces a daemon's binary, and their responses.
-//! The two ends run different releases, so fields are only ever added.
+//! The command and the daemon may be of different releases, so fields are only ever added.
 //!
 //! The new binary is uploaded, verified, and started on *trial*. It is only installed if the trial
 //! is confirmed in time. Otherwise the old binary runs again.
@@ -16,6 +16,7 @@ pub const PATH: &str = "/caravel/upgrade/";
 pub const ON_BEHALF_OF: &str = "impersonate-user";
 /// The largest body of an upload.
 pub const CHUNK: usize = 1 << 20;
+/// The size limit of the binary.
 pub const MAX_PROGRAM: u64 = 1 << 30;
 pub const MAX_RESPONSE: usize = 64 << 10;
 pub const MAX_TRIAL: Duration = Duration::from_secs(3600);
@@ -26,15 +27,18 @@ pub enum Call {
     Status,
     /// Like `Status`, but also checks for an [`Obstacle`].
     Inspect,
-    /// The body is the part of the program at `offset`.
+    /// The body is the part of the new binary at `offset`. `size` and `checksum` describe the whole
+    /// binary.
     Upload {
         checksum: Checksum,
         offset: u64,
         size: u64,
     },
-    /// Verifies the upload's checksum, and runs it once on the daemon's configuration.
+    /// Verifies the upload's checksum, and runs the uploaded binary once against the daemon's
+    /// configuration.
     Verify(Checksum),
-    /// Restarts the daemon with the upload, and rolls back unless that is confirmed within the time.
+    /// Restarts the daemon with the uploaded binary. The daemon rolls back unless `Confirm` arrives
+    /// within the given time.
     Start(Checksum, Duration),
     Confirm(Checksum),
 }
@@ -54,7 +58,7 @@ pub struct Status {
     /// DNS server, and reported its node Ready.
     pub node_ready: bool,
     /// Whether this is a server on trial that has not been the leader yet. It ignores
-    /// [`Call::Confirm`] until it has.
+    /// [`Call::Confirm`] until it has been the leader.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub must_lead: bool,
     pub upload: Option<Upload>,

@@ -1,6 +1,6 @@
 //! Records the evidence that this process works. In an upgrade, a new binary runs on *trial*, and
 //! is only installed once that evidence confirms it. The Node's Ready condition is not enough,
-//! because it may still be the one that the old binary reported.
+//! because the old binary may have reported it.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,10 +12,12 @@ use crate::protocol::CallError;
 
 type FindPanic = Box<dyn Fn() -> Option<String> + Send + Sync>;
 
+// `PerHost` is like `LazyLock`, except that in a simulation each host has its own value.
 static FIND_PANIC: PerHost<OnceLock<FindPanic>> = PerHost::new(OnceLock::new);
 static HAS_LED: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static RUNS_CONTAINERS: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static REPORTED_READY: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
+/// The helper processes that do not run from this binary yet.
 static STARTING: PerHost<Mutex<BTreeSet<&'static str>>> = PerHost::new(Mutex::default);
 
 /// Records that this server has been the leader, and has run the controllers and the scheduler.
@@ -23,13 +25,14 @@ pub fn has_led() {
     HAS_LED.store(true, Ordering::Relaxed);
 }
 
-/// Whether a daemon of this kind still has to call [`has_led`].
+/// Whether this process must still become the leader before its trial can be confirmed. `daemon` is
+/// its subcommand. That never applies to `node`, which runs no server.
 pub(crate) fn must_lead(daemon: &str) -> bool {
     daemon != "node" && !HAS_LED.load(Ordering::Relaxed)
 }
 
 /// Registers `find`, which returns the name of a component (a supervised loop of the daemon) that
-/// has panicked. If it finds one, the trial is not confirmed.
+/// has panicked. If any has panicked, the trial is not confirmed.
 pub fn watch_panics(find: impl Fn() -> Option<String> + Send + Sync + 'static) {
     FIND_PANIC.get_or_init(|| Box::new(find));
 }
@@ -43,7 +46,7 @@ pub(crate) fn check_panics() -> Result<(), CallError> {
     }
 }
 
-/// Records whether the last test container ran.
+/// Records whether the node's last attempt to run a test container succeeded.
 pub fn runs_containers(runs: bool) {
     RUNS_CONTAINERS.store(runs, Ordering::Relaxed);
 }
@@ -53,9 +56,10 @@ pub fn reported_ready(ready: bool) {
     REPORTED_READY.store(ready, Ordering::Relaxed);
 }
 
-/// Records whether a helper process (DNS, the Ingress proxy or the API load balancer) runs from
-/// this binary or is not needed. The Node's condition cannot tell: it stays Ready while the old
-/// binary's helper still serves.
+/// Records the state of a helper process: the DNS server, the Ingress proxy or the API load
+/// balancer. `runs` is true if the helper runs from this binary, and also if it is not needed. The
+/// Node's condition does not show this, because it stays Ready while the old binary's helper still
+/// serves.
 pub fn service_runs(name: &'static str, runs: bool) {
     let mut starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
     if runs {

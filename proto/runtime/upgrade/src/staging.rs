@@ -1,5 +1,5 @@
-//! The directory that receives the new binary in an upgrade. It is beside the installed binary, so
-//! that installing is one rename.
+//! The directory that receives the new binary in an upgrade. The directory is next to the installed
+//! binary, so that installing takes only one rename.
 
 use crate::program::Checksum;
 use crate::protocol::{CHUNK, CallError};
@@ -14,6 +14,7 @@ const RESERVE: u64 = 64 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Staging {
+    /// The path of the installed binary.
     pub installed: PathBuf,
     directory: PathBuf,
 }
@@ -32,11 +33,13 @@ impl Staging {
         self.installed.parent().unwrap_or(Path::new("/"))
     }
 
+    /// The path of the uploaded binary.
     pub fn program(&self) -> PathBuf {
         self.directory.join("caravel")
     }
 
-    /// The file in which the new binary writes why it exits, if it fails before it is installed.
+    /// The file to which the new binary writes its error, if it is started and fails before it has
+    /// been installed.
     pub fn error_file(&self) -> PathBuf {
         self.directory.join("error")
     }
@@ -48,7 +51,8 @@ impl Staging {
         fs::remove_dir_all(&self.directory)
     }
 
-    /// Replaces any earlier upload with an empty one.
+    /// Replaces any earlier upload with an empty file. Fails if the disk has no room for `size`
+    /// bytes.
     pub fn begin(&self, size: u64) -> Result<(), CallError> {
         let free = || {
             self.clear()?;
@@ -69,6 +73,7 @@ impl Staging {
         created.map(drop).map_err(self.failed("create"))
     }
 
+    /// Writes one chunk of the upload. `size` is the size of the whole binary.
     pub fn write(&self, offset: u64, size: u64, chunk: &[u8]) -> Result<(), CallError> {
         if chunk.len() > CHUNK || offset + chunk.len() as u64 > size {
             let why = "the part is too large, or extends past the end of the binary";

@@ -3,8 +3,10 @@
 //! then is the installed file replaced, so a crash, a kill or a power failure before that leaves
 //! the old binary.
 //!
-//! By `exec`, the daemon's process becomes the supervisor, and afterwards the new or the old
-//! daemon. The init system sees one process throughout.
+//! The daemon's process calls `exec` to become the supervisor. After the trial it calls `exec`
+//! again, to become the new or the old daemon. The init system therefore sees one process
+//! throughout. `RUNNING` is `/proc/self/exe`, which is the old binary until the new one is
+//! executed.
 
 use crate::program::RUNNING;
 use crate::staging::Staging;
@@ -21,18 +23,21 @@ use std::time::Duration;
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
+/// The environment variable that passes an [`Order`] to the supervisor.
 const ORDER: &str = "CARAVEL_UPGRADE_ORDER";
-/// The environment variable that holds the reason for a rollback, in the old binary that runs
-/// again.
+/// The environment variable that tells the restarted old daemon why the upgrade was rolled back.
 pub(crate) const ROLLBACK: &str = "CARAVEL_UPGRADE_ROLLBACK";
 /// How long a daemon may take to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(20);
+/// The most bytes that are read from the new binary's error file.
 const MAX_ERROR: u64 = 1024;
 
 /// The instructions for a trial, which a daemon passes to the supervisor that it executes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
+    /// The paths of the uploaded new binary and of the installed binary.
     pub(crate) staging: Staging,
+    /// How long the supervisor waits for the confirmation.
     pub(crate) timeout: Duration,
     /// The highest version of the Raft log format that the old binary reads.
     pub(crate) level: u32,
@@ -60,11 +65,11 @@ impl Order {
         }
     }
 
-    /// Runs the trial, and then executes the new or the old binary. It only returns `Ok` if the
-    /// init system has stopped the daemon.
+    /// Runs the trial, and then replaces this process with the new or the old binary. Returns `Ok`
+    /// instead if the init system has stopped the daemon.
     ///
     /// # Errors
-    /// Not even the old program can be executed.
+    /// The rollback fails, because the old binary cannot be executed.
     pub fn supervise(&self) -> io::Result<ExitCode> {
         let outcome = tokio::runtime::Builder::new_current_thread()
             .enable_all()
@@ -82,6 +87,7 @@ impl Order {
             Ok(Outcome::Failed(reason)) => reason,
             Err(error) => format!("start the new binary: {error}"),
         };
+        // An environment variable cannot hold a null byte.
         let reason = reason.replace('\0', "");
         Err(daemon(RUNNING.as_ref()).env(ROLLBACK, reason).exec())
     }
@@ -117,10 +123,12 @@ impl Order {
                 Outcome::Failed(format!("the new binary was not confirmed within {} s", self.timeout.as_secs()))
             }
         };
+        // The child is stopped even after a confirmation, because this process becomes the daemon.
         send(&child, Signal::SIGTERM);
         if tokio::time::timeout(GRACE, child.wait()).await.is_err() {
             child.kill().await?;
         }
+        // A request to stop that has arrived meanwhile overrides the outcome.
         Ok(tokio::select! {
             biased;
             _ = terminated() => Outcome::Terminated,
@@ -168,7 +176,8 @@ fn send(child: &Child, signal: Signal) {
     }
 }
 
-/// A process that was executed as `/proc/self/exe` is called `exe`, and `pgrep caravel` would miss it.
+/// Renames this process to `caravel` if it is called `exe`. A process gets that name when it is
+/// executed as `/proc/self/exe`, and `pgrep caravel` would then miss it.
 pub fn restore_process_name() {
     if prctl::get_name().is_ok_and(|name| name.as_c_str() == c"exe") {
         _ = prctl::set_name(c"caravel");

@@ -1,6 +1,7 @@
-//! In an upgrade, the new binary first runs on *trial*, as a child of the old binary, its
-//! *supervisor*. This is the information that the supervisor passes to it in an environment
-//! variable. The two are of different releases, so fields are only ever added.
+//! In an upgrade, the new binary first runs on *trial*, as a child process of the old binary, which
+//! is called the *supervisor*. The supervisor passes a [`Trial`] to the child in an environment
+//! variable. The two binaries are of different releases, so fields may be added to `Trial`, but
+//! never changed or removed.
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::getppid;
@@ -23,15 +24,15 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// The trial that this process is on, if any. Its child processes inherit the variable, but get
-    /// `None`.
+    /// Returns the trial that this process is on, if any. Children of this process inherit the
+    /// variable, but get `None`, because their parent is not the supervisor.
     pub fn current() -> Option<Self> {
         let trial: Self = serde_json::from_str(&std::env::var(VARIABLE).ok()?).ok()?;
         (getppid().as_raw() == trial.supervisor).then_some(trial)
     }
 
-    /// Records why this process exits, so that the upgrade command can show it. It is also in the
-    /// log.
+    /// Records why this process exits, so that the upgrade command can show the reason. A failure
+    /// to write the file is ignored, because the reason is also in the log.
     pub fn record_error(&self, message: &str) {
         _ = std::fs::write(&self.error_file, message);
     }
@@ -44,7 +45,7 @@ impl Trial {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_recorded_variable_is_read_and_written() {
+    fn the_fixture_of_the_variable_round_trips() {
         let recorded = include_str!("../../../../tests/upgrade/formats/upgrade-trial.json");
         let trial: super::Trial = serde_json::from_str(recorded).unwrap();
         let expected: serde_json::Value = serde_json::from_str(recorded).unwrap();

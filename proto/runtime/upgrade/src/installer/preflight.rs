@@ -1,5 +1,5 @@
-//! Before an upgrade stops anything, this lets the new binary check the daemon's flags and
-//! configuration. That also shows that the binary can run on this machine.
+//! Runs the new binary before an upgrade stops anything, so that it checks the daemon's flags and
+//! configuration. A successful run also shows that the binary works on this machine.
 
 use crate::protocol::CallError;
 use std::path::Path;
@@ -11,7 +11,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// The most characters that are kept of the binary's output.
 const MAX_TEXT: usize = 1000;
 
-/// Returns the program's version.
+/// Runs the new binary `program` with this daemon's arguments, and returns the version that it
+/// prints.
 pub(super) async fn run(program: &Path) -> Result<String, CallError> {
     let mut command = Command::new(program);
     command.args(["upgrade", "preflight", "--"]);

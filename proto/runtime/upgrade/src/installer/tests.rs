@@ -4,7 +4,7 @@
 use super::*;
 use std::fs;
 
-/// A binary that passes verification, in which it must print its version.
+/// A binary that passes verification, which runs the binary and expects it to print its version.
 const GOOD_BINARY: &[u8] = b"#!/bin/sh\necho 9.9.9\n";
 
 struct Machine {
@@ -33,6 +33,7 @@ impl Machine {
         served.map_err(|error| error.to_string())
     }
 
+    /// Uploads `part` at `offset`, as a piece of the binary `program`.
     async fn upload(&self, program: &[u8], offset: usize, part: &[u8]) -> Result<Status, String> {
         let call = Call::Upload {
             checksum: checksum(program),
@@ -43,11 +44,12 @@ impl Machine {
     }
 
     async fn start(&self, program: &[u8]) -> Result<Status, String> {
+        // The duration is the time after which an unconfirmed upgrade is rolled back.
         let call = Call::Start(checksum(program), Duration::from_secs(1));
         self.call(call, &[]).await
     }
 
-    /// Whether no restart has been ordered, and no file is left.
+    /// Whether the installer has requested no restart, and has left no file behind.
     fn is_untouched(&self) -> bool {
         self.installer.order().is_none() && fs::read_dir(&self.directory).unwrap().count() == 0
     }
@@ -68,6 +70,7 @@ fn assert_refused(result: Result<Status, String>, expected: &str) {
 #[tokio::test]
 async fn starting_the_running_program_again_does_nothing() {
     let machine = Machine::new(false);
+    // `running` is the checksum of the binary that the daemon is running.
     machine
         .installer
         .running
@@ -92,6 +95,7 @@ async fn only_a_whole_and_verified_program_is_started() {
         "past the end",
     );
     assert_refused(machine.upload(b"other", 2, b"her").await, "another upgrade");
+    // A part may be uploaded again, after which the binary must be verified again.
     for _ in 0..2 {
         machine
             .upload(GOOD_BINARY, 5, &GOOD_BINARY[5..])
@@ -107,11 +111,13 @@ async fn only_a_whole_and_verified_program_is_started() {
     }
     assert_refused(machine.start(b"other").await, "not uploaded");
     machine.start(GOOD_BINARY).await.unwrap();
+    // Cancelling the token `restart` tells the daemon to restart.
     assert!(machine.installer.restart.is_cancelled());
     assert_refused(
         machine.upload(GOOD_BINARY, 0, GOOD_BINARY).await,
         "in progress",
     );
+    // Starting the new binary does not install it yet.
     assert!(!machine.installer.staging.installed.exists());
 }
 
@@ -136,6 +142,7 @@ async fn a_bad_program_is_deleted() {
 async fn a_machine_that_opted_out_stores_nothing() {
     let machine = Machine::new(true);
     let status = machine.call(Call::Inspect, &[]).await.unwrap();
+    // The obstacle to an upgrade is reported as deliberate, and not as a fault.
     assert!(status.obstacle.unwrap().intended);
     assert_refused(
         machine.upload(GOOD_BINARY, 0, GOOD_BINARY).await,
