@@ -1,10 +1,14 @@
-//! XChaCha20-Poly1305 for data at rest, compiled once.
+//! A non-generic wrapper of XChaCha20-Poly1305, for encrypting data at rest.
 //!
-//! The library is generic, so it gets the optimization level of the crate that calls it. This crate is optimized in every profile.
+//! The `chacha20poly1305` crate is generic, so its code is compiled with the optimization level of
+//! the calling crate. This wrapper is a crate of its own so that it can be optimized in every build
+//! profile.
 
 use chacha20poly1305::{AeadInOut as _, KeyInit as _, XChaCha20Poly1305};
 
+/// The length of a nonce, in bytes.
 pub const NONCE: usize = 24;
+/// The length of an authentication tag, in bytes.
 pub const TAG: usize = 16;
 
 pub struct Cipher(XChaCha20Poly1305);
@@ -22,7 +26,8 @@ impl Cipher {
             .into()
     }
 
-    /// Decrypts a nonce, a ciphertext and a tag in place, and returns the plaintext. `None` if they are not authentic.
+    /// Decrypts `message` in place, and returns the plaintext. `message` consists of the nonce, the
+    /// ciphertext and the tag. Returns `None` if it is not authentic.
     pub fn decrypt<'a>(&self, associated: &[u8], message: &'a mut [u8]) -> Option<&'a [u8]> {
         let (nonce, rest) = message.split_first_chunk_mut::<NONCE>()?;
         let (text, tag) = rest.split_last_chunk_mut::<TAG>()?;
