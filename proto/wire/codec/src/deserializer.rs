@@ -35,8 +35,9 @@ impl<'s, 'de> Deserializer<'s, 'de> {
         }
     }
 
-    /// Opens a struct, and returns false if its fields come as a list, which releases up to 0.4.0
-    /// accepted for a PodPreset.
+    /// Consumes the opening bracket of a struct. Returns true for a JSON object, and false if the
+    /// fields are given as a list. A list is allowed only for a PodPreset, because releases up to
+    /// 0.4.0 accepted that.
     #[inline(never)]
     fn open_struct(&mut self, name: &str, expected: &dyn Expected) -> Result<bool> {
         match (self.source.value()?, name) {
@@ -86,10 +87,10 @@ impl<'de> de::Deserializer<'de> for &mut Deserializer<'_, 'de> {
             Token::List => visitor.visit_seq(self),
             Token::Object => {
                 let value = visitor.visit_map(&mut *self)?;
-                // A visitor may return before the object ends. That of `serde_json::Value` does so
-                // after the special key `$serde_json::private::RawValue`. Consume the closing brace
-                // here, and if more members follow, fail with the message that serde_json gives in
-                // this case.
+                // A visitor may return before the object ends. The visitor of `serde_json::Value`
+                // does so after the special key `$serde_json::private::RawValue`. Consume the
+                // closing brace here, and if more members follow, fail with the message that
+                // serde_json gives in this case.
                 if !self.has_object_ended && self.source.key()?.is_some() {
                     return Err(Error::custom("trailing comma"));
                 }
@@ -141,6 +142,7 @@ impl<'de> de::Deserializer<'de> for &mut Deserializer<'_, 'de> {
         }
         match self.source.value()? {
             Token::String(text) => {
+                // `clamp` replaces a time before the year 0 with the start of that year.
                 visitor.visit_newtype_struct(StrDeserializer::new(crate::time::clamp(&text)))
             }
             other => Err(invalid_type(&other, &"a timestamp string")),
@@ -199,7 +201,7 @@ impl<'de> SeqAccess<'de> for &mut Deserializer<'_, 'de> {
 
 /// Reads a struct whose fields are given as a JSON list, in the order of their declaration.
 ///
-/// The deserializer is replaced by `None` at the end of the list. If the list is shorter than the
+/// The inner deserializer is set to `None` at the end of the list. If the list is shorter than the
 /// struct, a derived visitor still requests the remaining fields, and those requests must not read
 /// past the list.
 struct Positional<'d, 's, 'de>(Option<&'d mut Deserializer<'s, 'de>>);

@@ -1,5 +1,6 @@
-//! The public functions that decode and encode Kubernetes types. Each only calls a function that
-//! this crate has already compiled for the type, so that callers do not compile serde's code again.
+//! The public functions that decode and encode Kubernetes types. Each of them only forwards to a
+//! function that this crate has already compiled for the type, so that callers do not compile
+//! serde's code again.
 //!
 //! `passes::count` lets tests count how often an operation traverses a whole object.
 
@@ -9,7 +10,8 @@ use crate::json_source::JsonSource;
 use crate::passes::{self, Pass};
 use crate::source::Source;
 
-/// A type whose codec is compiled in this crate; `kinds.rs` lists them. Callers use the functions below.
+/// A type whose codec is compiled in this crate; `kinds.rs` lists these types. Callers use the
+/// functions below.
 pub trait Codec: Sized {
     #[doc(hidden)]
     const COMPILED: Compiled<Self>;
@@ -32,7 +34,7 @@ pub fn from_slice<T: Codec>(json: &[u8]) -> Result<T, Error> {
     from_source(&mut source).map_err(|error| source.locate(error))
 }
 
-/// Decodes a whole document. An error has no position.
+/// Decodes a whole document. Unlike with [`from_slice`], an error has no line and column.
 pub fn from_source<T: Codec>(source: &mut dyn Source<'_>) -> Result<T, Error> {
     passes::count(Pass::Parse);
     (T::COMPILED.decode)(source)
@@ -59,7 +61,7 @@ fn without_position(error: Error) -> Error {
     Error::io(std::io::Error::other(text))
 }
 
-/// Encodes as compact JSON. A whole object begins with its `apiVersion` and `kind`.
+/// Encodes as compact JSON. A top-level API object begins with its `apiVersion` and `kind`.
 pub fn to_vec<T: Codec>(object: &T) -> Vec<u8> {
     passes::count(Pass::Encode);
     (T::COMPILED.to_vec)(object).expect(ENCODABLE)
@@ -71,8 +73,8 @@ pub fn to_value<T: Codec>(object: &T) -> Value {
     (T::COMPILED.to_value)(object).expect(ENCODABLE)
 }
 
-/// Clones an object with code that is compiled only once. A derived `clone` is inlined, so calling
-/// that from generic code would compile it again in each crate.
+/// Clones an object with code that is compiled only once. A derived `clone` is inlined, so generic
+/// code that called it directly would compile it again in each crate.
 pub fn clone<T: Codec>(object: &T) -> T {
     passes::count(Pass::Clone);
     (T::COMPILED.clone)(object)

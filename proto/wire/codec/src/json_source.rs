@@ -1,4 +1,6 @@
-//! Reads JSON as a [`Source`]. Escapes, long strings, unusual numbers and the wording of syntax errors are left to serde_json.
+//! Reads JSON as a [`Source`], a stream of tokens from which objects are decoded. The common cases
+//! are parsed here. Escapes, long strings, unusual numbers and the wording of syntax errors are
+//! left to serde_json.
 
 use std::borrow::Cow;
 
@@ -39,7 +41,7 @@ impl<'a> JsonSource<'a> {
         }
     }
 
-    /// Whether a container is open.
+    /// Whether the reader is inside an object or a list.
     pub fn is_nested(&self) -> bool {
         self.depth > 0
     }
@@ -90,8 +92,8 @@ impl<'a> JsonSource<'a> {
         }
     }
 
-    /// Consumes either the `closing` bracket, and returns false, or the comma before the next
-    /// element.
+    /// Returns whether the current object or list has another element. If so, this consumes the
+    /// comma before that element. Otherwise it consumes the `closing` bracket.
     fn has_more(&mut self, closing: u8) -> Result<bool> {
         let is_first = std::mem::take(&mut self.is_first);
         if self.eat(closing) {
@@ -128,6 +130,7 @@ impl<'a> JsonSource<'a> {
             self.offset = end + 1;
             return Ok(Cow::Borrowed(text));
         }
+        // Go back to the opening quote, so that serde_json sees the whole string.
         self.offset -= 1;
         self.delegate().map(Cow::Owned)
     }
@@ -139,6 +142,7 @@ impl<'a> JsonSource<'a> {
             .take(SHORT_NUMBER)
             .take_while(|byte| byte.is_ascii_digit())
             .count();
+        // The fast path: an unsigned integer without leading zeros, directly before a delimiter.
         if let (digits @ ([b'0'] | [b'1'..=b'9', ..]), [b',' | b'}' | b']', ..]) =
             rest.split_at(length)
         {

@@ -1,6 +1,6 @@
-//! Compiles the JSON codec of every kind, and of the parts of objects that are encoded on their
-//! own. It is compiled only here, so that other crates do not each instantiate serde's generic
-//! code.
+//! Implements [`Codec`] for every kind, and for the parts of objects that are encoded on their own,
+//! such as `PodSpec`. A codec is a table of functions that decode, encode and clone one type.
+//! Other crates call these functions, so serde's generic code is instantiated only in this crate.
 
 use crate::deserializer::Deserializer;
 use crate::json::{Codec, Compiled};

@@ -1,6 +1,8 @@
-//! Counts a thread's passes over objects, for the tests that bound the cost of each operation.
+//! Counts how often a thread parses, encodes or copies a whole API object. Tests use the counts to
+//! bound the cost of each operation.
 //!
-//! A function that reads, writes or copies a whole object calls [`count`]. Without the feature `test-hooks`, that does nothing.
+//! Each function that makes such a *pass* over an object calls [`count`]. Without the feature
+//! `test-hooks`, `count` does nothing.
 
 #[derive(Clone, Copy)]
 pub enum Pass {

@@ -15,8 +15,9 @@ pub struct PodPreset {
     pub spec: PodPresetSpec,
 }
 
-/// The settings that are added to new pods that match `selector`. Do not reorder the fields: a spec
-/// may be a JSON list of them, which earlier releases accepted.
+/// The settings that are added to new pods that match `selector`. Do not reorder the fields.
+/// Earlier releases accepted a spec that is written as a JSON array of its fields in this order,
+/// and that must keep working.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PodPresetSpec {
@@ -27,8 +28,8 @@ pub struct PodPresetSpec {
     pub volume_mounts: Vec<VolumeMount>,
 }
 
-/// Writes the keys in sorted order, as every generated type does, because the code that computes
-/// `managedFields` relies on that.
+/// Writes the keys in sorted order, as the types of `k8s-openapi` do. The code that computes
+/// `managedFields` relies on that order.
 impl Serialize for PodPresetSpec {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut fields = serializer.serialize_struct("PodPresetSpec", 5)?;
@@ -88,7 +89,7 @@ mod tests {
     use super::PodPreset;
 
     #[test]
-    fn fields_may_be_positional() {
+    fn fields_may_be_given_as_a_json_array() {
         let decode = |json: &str| crate::from_slice::<PodPreset>(json.as_bytes()).ok();
         let named = decode(r#"{"spec":{"env":[{"name":"A"}]}}"#).unwrap();
         for json in [

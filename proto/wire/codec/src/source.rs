@@ -1,6 +1,6 @@
-//! The stream of JSON tokens that Kubernetes types are decoded from. To add an input format or a
-//! check, implement [`Source`]. A new serde deserializer would compile the decoder of every type
-//! again.
+//! The stream of JSON tokens that Kubernetes types are decoded from. To add an input format, or a
+//! check on the input, implement [`Source`] and not a new serde `Deserializer`. Each `Deserializer`
+//! would make the compiler generate the decoding code of every type again.
 
 use std::borrow::Cow;
 
@@ -27,15 +27,17 @@ pub enum Peeked {
     Other,
 }
 
-/// One document in JSON's data model. It is not read any further after an error.
+/// One document in JSON's data model. After an error, the caller reads no further.
 pub trait Source<'a> {
     fn peek(&mut self) -> Peeked;
     fn value(&mut self) -> Result<Token<'a>>;
     /// Consumes the next value with all that it contains.
     fn skip(&mut self) -> Result<()>;
-    /// The next key of the open object. `None` closes the object.
+    /// Reads the next key of the current object. At the object's end, it consumes the end and
+    /// returns `None`.
     fn key(&mut self) -> Result<Option<Cow<'a, str>>>;
-    /// Whether the open list has another item. `false` closes the list.
+    /// Whether the current list has another item. At the list's end, it consumes the end and
+    /// returns `false`.
     fn item(&mut self) -> Result<bool>;
     /// Fails if anything follows the document.
     fn end(&mut self) -> Result<()>;

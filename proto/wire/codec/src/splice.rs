@@ -7,7 +7,8 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-/// The object without `metadata.managedFields`, which is often half of it and which only field management reads.
+/// The object without `metadata.managedFields`, which often makes up half of an object's size, and
+/// which only field management reads.
 pub fn without_managed_fields(json: &[u8]) -> Cow<'_, [u8]> {
     without(json, &["metadata", "managedFields"])
 }
@@ -26,6 +27,7 @@ pub fn find<'a>(json: &'a [u8], path: &[&str]) -> Option<&'a [u8]> {
     Some(json[value].trim_ascii_end())
 }
 
+/// Returns the offset of the `{` or `,` before the member at `path`, and the range of its value.
 fn locate(json: &[u8], path: &[&str]) -> Option<(usize, Range<usize>)> {
     let (mut before, mut value) = (0, after_space(json, 0));
     for key in path {
@@ -34,7 +36,7 @@ fn locate(json: &[u8], path: &[&str]) -> Option<(usize, Range<usize>)> {
     Some((before, value..value_end(json, value)?))
 }
 
-/// The bytes to remove: the member at `path` and one comma.
+/// The bytes to remove: the member at `path` and one adjacent comma, if there is any.
 pub fn span(json: &[u8], path: &[&str]) -> Option<Range<usize>> {
     let (before, Range { end, .. }) = locate(json, path)?;
     Some(match (json.get(before)?, json.get(end)?) {
@@ -130,6 +132,7 @@ mod tests {
             let expected = if expected.is_empty() { json } else { expected };
             let cut = without(json.as_bytes(), &["a", "b"]);
             assert_eq!(String::from_utf8_lossy(&cut), expected);
+            // Truncated input must not cause a panic.
             for end in 0..json.len() {
                 assert!(without(&json.as_bytes()[..end], &["a", "b"]).len() <= end);
             }

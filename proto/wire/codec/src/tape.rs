@@ -11,7 +11,8 @@
 //! 4      "b":3      5
 //! ```
 //!
-//! It is meant for JSON that this program wrote. It is not a validator, but it never panics.
+//! The parser is meant for JSON that this program wrote. It accepts some invalid JSON, but never
+//! panics.
 
 use std::cmp::Ordering;
 use std::sync::LazyLock;
@@ -54,7 +55,8 @@ impl<'a> Tape<'a> {
         }
     }
 
-    /// Indexes the value at `start`, and returns its end.
+    /// Indexes the value at the offset `start`, and returns the offset of its end. `key` is as in
+    /// [`Token`].
     fn value(&mut self, key: usize, start: usize, depth: usize) -> Option<usize> {
         let json = self.json.as_bytes();
         let index = self.tokens.len();
@@ -83,6 +85,8 @@ impl<'a> Tape<'a> {
         Some(end)
     }
 
+    /// Indexes the members or items from the offset `at`, and returns the offset after the closing
+    /// bracket `close`.
     fn children(&mut self, mut at: usize, close: u8, depth: usize) -> Option<usize> {
         let json = self.json.as_bytes();
         loop {
@@ -103,6 +107,7 @@ impl<'a> Tape<'a> {
     }
 }
 
+/// Returns the offset after the closing quote of the string that opens at `quote`.
 fn string_end(json: &[u8], quote: usize) -> Option<usize> {
     let mut at = quote + 1;
     loop {
@@ -191,7 +196,7 @@ impl<'a> Node<'a> {
         self.children().find(|child| child.key() == key)
     }
 
-    /// Appends this member, with its key, to the object that is open in `out`.
+    /// Appends this member, with its key, to the unfinished JSON object at the end of `out`.
     #[inline]
     pub fn copy_member(self, out: &mut String) {
         let Token { key, end, .. } = self.token();
@@ -208,7 +213,7 @@ pub fn separate(out: &mut String) {
     }
 }
 
-/// Begins a member of the object that is open in `out`. The key is already escaped.
+/// Begins a member of the unfinished JSON object at the end of `out`. The key is already escaped.
 #[inline]
 pub fn begin_member(out: &mut String, key: &str) {
     separate(out);

@@ -1,12 +1,14 @@
-//! Keeps times within RFC 3339, which has no year before 0. `k8s-openapi` would write one in a form that no client reads.
+//! Keeps times within RFC 3339, which has no year before 0. `k8s-openapi` would write an earlier
+//! year in a form that no client reads.
 
 use k8s_openapi::jiff::Timestamp;
 
 const EARLIEST: Timestamp = Timestamp::constant(-62_167_219_200, 0);
 const EARLIEST_TEXT: &str = "0000-01-01T00:00:00Z";
 
-/// Replaces a time before year 0 by that year's start. Any other text is returned as it is.
+/// Replaces a time before year 0 with the start of year 0. Any other text is returned as it is.
 pub fn clamp(text: &str) -> &str {
+    // Any other first character means a year of at least 1000, or a text that is not a time.
     if !text.starts_with(['0', '+', '-']) {
         return text;
     }
@@ -17,7 +19,8 @@ pub fn clamp(text: &str) -> &str {
     text
 }
 
-/// Releases up to 0.4.0 stored a negative year with fewer than the six digits that it needs.
+/// Parses a time whose negative year has fewer than the six digits that the parser requires.
+/// Releases up to 0.4.0 stored such times.
 fn with_short_year(text: &str) -> Option<Timestamp> {
     let (year, rest) = text.strip_prefix('-')?.split_once('-')?;
     format!("-{year:0>6}-{rest}").parse().ok()

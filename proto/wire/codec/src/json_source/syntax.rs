@@ -1,7 +1,7 @@
-//! Lets serde_json parse malformed JSON, only to get its error message.
+//! Lets serde_json parse malformed JSON, only to get serde_json's error message.
 //!
-//! It parses into a type that stores nothing. A `Value` would allocate the whole document, and
-//! `IgnoredAny` would miss excessive nesting and invalid strings.
+//! The JSON is parsed into a type that stores nothing. A `Value` would allocate the whole
+//! document, and `IgnoredAny` would miss excessive nesting and invalid strings.
 
 use std::fmt;
 

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 
 use crate::Codec;
 
-/// The bytes that an edit inserts at each position, in place of 0, 1 or 3 bytes.
+/// An edit removes 0, 1 or 3 bytes at some position, and inserts one of these in their place.
 const INSERTED: &[&[u8]] = &[
     b"",
     b" ",
@@ -40,8 +40,9 @@ const INSERTED: &[&[u8]] = &[
     b"99999999999999999999",
 ];
 
-/// Hides the one intended difference: the codec clamps a time before year 0 to the start of year 0.
-/// These are the negative years that the edits can produce.
+/// Hides the one intended difference from serde_json: the codec clamps a time before year 0 to the
+/// start of year 0. The times in the `match` are those with a negative year that the edits can
+/// produce.
 fn without_negative_year(json: &[u8]) -> Vec<u8> {
     let parts = json.split(|byte| *byte == b'"').map(|part| match part {
         b"-2026-01-02T03:04:05Z" | b"-026-01-02T03:04:05Z" | b"-6-01-02T03:04:05Z" => {
@@ -59,7 +60,8 @@ fn compare<T: Codec + DeserializeOwned + PartialEq + Debug>(json: &[u8]) {
         serde_json::from_slice::<T>(&without_negative_year(json)),
     ) {
         (Ok(ours), Ok(theirs)) => assert_eq!(ours, theirs, "{shown}"),
-        // If a document has both a wrong type and a syntax error, either may be reported.
+        // The messages must be equal, apart from the position. But if a document has both a wrong
+        // type and a syntax error, either error may be reported.
         (Err(ours), Err(theirs)) => {
             let is_syntax_error = super::syntax::check(json)
                 .is_err_and(|syntax| ours.to_string() == syntax.to_string() || theirs.is_data());
