@@ -1,5 +1,5 @@
-//! The gRPC protocols between a node and its plugins and tools. Package, service and method names and field numbers are upstream's; only what
-//! the node uses is declared.
+//! The gRPC protocols between a node and its plugins and tools. Package, service and method names
+//! and field numbers are the same as upstream's. Only the parts that the node uses are declared.
 
 #![allow(missing_docs, clippy::all, clippy::pedantic)] // generated code
 
