@@ -1,9 +1,14 @@
-//! Adds the keys that Go writes even when they are unset: fields without `omitempty`, and structs,
-//! which `omitempty` never drops. Clients that index raw JSON rely on them.
+//! Adds the JSON keys that Kubernetes' Go types write even when they are unset: fields without
+//! `omitempty`, and structs, which `omitempty` never drops. Clients that index raw JSON rely on
+//! these keys.
 //!
 //! A document with all these keys is *complete*. For example, a container without `resources` gets
-//! `"resources":{}`. A complete document begins with `kind`, as Go's do, and an incomplete one with
-//! `apiVersion`, so a read can tell them apart without parsing. See `docs/adr/037-*`.
+//! `"resources":{}`. A complete document begins with the key `kind`, as in Go's output, and an
+//! incomplete document begins with `apiVersion`. The two can therefore be told apart without
+//! parsing. See `docs/adr/037-*`.
+//!
+//! A `Message` describes the fields of one Go struct. A field's `unset` says what Go writes if the
+//! field is unset: nothing, `null` or the zero value.
 
 use std::fmt;
 
@@ -25,9 +30,9 @@ pub fn complete(json: &[u8]) -> Option<Vec<u8>> {
     Output::of(json).map(|output| output.json)
 }
 
-/// Completes the document if it lacks only nulls, which decode like absent keys. Otherwise it is
-/// returned unchanged, because a stored `{}` or `""` would make the object differ from the one that
-/// was written.
+/// Completes the document only if every missing key would get `null`, which decodes like an absent
+/// key. Otherwise the document is returned unchanged, because an added `{}` or `""` would make the
+/// stored object differ from the object that the client wrote.
 pub fn complete_for_storage(json: Vec<u8>) -> Vec<u8> {
     match Output::of(&json) {
         Some(output) if !output.added_zero => output.json,
@@ -101,7 +106,7 @@ impl Output {
         self.json.push(b':');
     }
 
-    /// Adds the missing members to the open object.
+    /// Writes the fields of `message` that are not in `present` into the unfinished JSON object.
     fn add_missing(&mut self, message: Message, present: &[&str]) {
         for field in message.fields() {
             match (field.form, field.ty, field.unset) {
@@ -144,6 +149,7 @@ enum Shape {
     Document,
     /// A message, or a list of messages.
     Message,
+    /// A map whose values are messages.
     Map,
 }
 

@@ -10,7 +10,7 @@ use crate::Error;
 use crate::descriptor::{Field, Form, Message, Type};
 use crate::wire::{Reader, Wire};
 
-/// The nesting limit for messages. The API server allows JSON bodies 120 levels, and each level
+/// The nesting limit for messages. The API server limits JSON bodies to 120 levels. Each level
 /// corresponds to at most one message, so no valid object exceeds this.
 const MAX_DEPTH: usize = 128;
 
@@ -87,6 +87,7 @@ impl Decoder {
                 self.key(field.name)?;
                 self.list(ty, values)
             }
+            // Each map entry is a message with the key in field 1 and the value in field 2.
             (Form::Map, ty) => {
                 self.key(field.name)?;
                 self.json.push(b'{');
@@ -97,6 +98,7 @@ impl Decoder {
                 self.json.push(b'}');
                 Ok(())
             }
+            // If a non-repeated field occurs several times, the last value wins.
             (_, ty) => match values
                 .next_back()
                 .filter(|value| !is_omitted(field, *value))
@@ -142,6 +144,13 @@ impl Decoder {
         )
     }
 
+    /// Writes one value. Kubernetes wraps its special types in messages, whose fields are read by
+    /// number:
+    ///
+    /// - `Quantity`, `Raw` (embedded JSON) and `Strings`: the content is field 1.
+    /// - `IntOrString`: field 1 is 1 for a string, field 2 is the integer, and field 3 the string.
+    /// - `SchemaOrArray` and `SchemaOrStrings`: field 1 is a single schema, and field 2 the list.
+    /// - `SchemaOrBool`: field 1 is the boolean, and field 2 the schema.
     fn value(&mut self, ty: Type, value: Wire<'_>) -> Result<(), Error> {
         let schema = || Type::Message(Message::schema());
         match ty {
@@ -208,6 +217,7 @@ pub(crate) fn zero(ty: Type) -> Wire<'static> {
     }
 }
 
+/// Reads a time, which has its seconds in field 1 and its nanoseconds in field 2.
 pub(crate) fn timestamp(value: Wire<'_>) -> Result<jiff::Timestamp, Error> {
     let nanos = i32::try_from(value.integer_field(2)?)
         .ok()

@@ -1,11 +1,13 @@
-//! Message descriptors, parsed from `messages.tsv` on first use. `tests/round_trip.rs` fails if a
-//! served kind has a field that is missing there.
+//! The protobuf message descriptors of the Kubernetes API, parsed from `messages.tsv` on first use.
+//! `tests/round_trip.rs` fails if a served kind has a field that is missing from that file.
 //!
 //! A line `@API_VERSION<tab>PACKAGE` names the package of a group version. A line
-//! `PACKAGE.Message<tab>FIELD;FIELD` describes a message. A field is `NUMBER JSON_NAME` and two
-//! characters: its [`Form`] and its [`Type`], whose variants document their characters. The type
-//! `m` is followed by a message's name, in which a leading dot means the same package. An optional
-//! last word says what Go writes in JSON if the field is [`Unset`]. For example:
+//! `PACKAGE.Message<tab>FIELD;FIELD` describes a message.
+//!
+//! A field is `NUMBER JSON_NAME`, followed by one character for its [`Form`] and one for its
+//! [`Type`]. The characters are listed at the variants of those enums. The type `m` is followed by
+//! a message's name, in which a leading dot means the same package. An optional last word says what
+//! Go writes in JSON if the field is [`Unset`]. For example:
 //!
 //! ```text
 //! 3 restartPolicy ?s               a string that JSON omits if it is empty
@@ -39,9 +41,9 @@ pub(crate) enum Type {
     Time,
     /// `U`
     MicroTime,
-    /// `R`: a message around JSON bytes (FieldsV1, RawExtension, JSON).
+    /// `R`: a message that wraps JSON bytes (FieldsV1, RawExtension, JSON).
     Raw,
-    /// `V`: a message around a list of strings (ExtraValue, Verbs).
+    /// `V`: a message that wraps a list of strings (ExtraValue, Verbs).
     Strings,
     /// `A`: in a CRD, a schema or a list of schemas.
     SchemaOrArray,
@@ -180,7 +182,8 @@ impl Message {
         }
     }
 
-    /// The message of an OpenAPI definition, whose name ends with the message's: `io.k8s.api.core.v1.Pod` is `core.v1.Pod`.
+    /// Returns the message for an OpenAPI definition. The message's name is the last three parts of
+    /// the definition's name: `io.k8s.api.core.v1.Pod` is `core.v1.Pod`.
     pub(crate) fn defined_as(definition: &str) -> Option<Message> {
         let (dot, _) = definition.rmatch_indices('.').nth(2)?;
         TABLE.names.get(&definition[dot + 1..]).copied()
@@ -195,7 +198,7 @@ impl Message {
         &TABLE.fields[self.0]
     }
 
-    /// Returns the field with this JSON name, or the inline field whose message contains it.
+    /// Returns the field with this JSON name, or the inline field whose message has such a field.
     pub(crate) fn member(self, name: &str) -> Option<&'static Field> {
         self.fields()
             .iter()

@@ -1,7 +1,11 @@
 //! Transcodes JSON to protobuf in one pass, without building a tree.
 //!
-//! Nulls and members that the message lacks are skipped, as a Go client that read the JSON would
-//! skip them.
+//! A JSON member is skipped if it is null, or if the protobuf message has no such field. A Go
+//! client would skip those members too.
+//!
+//! Types with a custom JSON form, such as `Quantity`, are small messages in protobuf. The literal
+//! field numbers in this file are those of Kubernetes' `.proto` files. The `SchemaOr*` types occur
+//! in CRDs, and hold either a schema or another kind of value.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -32,6 +36,7 @@ pub(crate) fn message(
 struct FieldWriter<'a> {
     out: &'a mut Writer,
     number: u32,
+    /// Whether the field is a single value, a repeated field or a map.
     form: Form,
     ty: Type,
 }
@@ -65,8 +70,9 @@ fn members<'de, A: MapAccess<'de>>(
     Ok(())
 }
 
-/// Encodes one JSON member. Each member of an inline message is wrapped in its own copy of that
-/// message, and decoders merge the copies.
+/// Encodes one JSON member. An *inline* message is nested in protobuf, but in JSON its fields are
+/// members of the parent. Each such member is written in a separate copy of the nested message, and
+/// protobuf decoders merge the copies.
 fn member<'de, A: MapAccess<'de>>(
     out: &mut Writer,
     message: Message,
@@ -110,6 +116,7 @@ impl<'de> DeserializeSeed<'de> for FieldWriter<'_> {
         if !matches!((self.form, self.ty), (Form::Single, Type::Raw)) {
             return json.deserialize_any(self);
         }
+        // A raw type, such as `RawExtension`, is a message whose field 1 holds the JSON text.
         let raw = <&RawValue>::deserialize(json)?.get();
         self.out.message(self.number, |out| {
             if raw != "null" {
@@ -184,6 +191,8 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
                 out.bytes(3, value.as_bytes());
             }),
             Type::Time | Type::MicroTime => {
+                // `clamp` replaces a time before year 0. The message's fields are `seconds` and
+                // `nanos`.
                 let nanos = caravel_codec::time::clamp(value)
                     .parse::<jiff::Timestamp>()
                     .map_err(E::custom)?
@@ -213,6 +222,7 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let (number, map) = (self.number, &mut map);
         match (self.form, self.ty) {
+            // Each map entry is a message with the key in field 1 and the value in field 2.
             (Form::Map, ty) => {
                 while let Some(Key(key)) = map.next_key()? {
                     self.out.message(number, |out| {
@@ -228,6 +238,7 @@ impl<'de> Visitor<'de> for FieldWriter<'_> {
             (_, Type::SchemaOrArray | Type::SchemaOrStrings) => self.out.message(number, |out| {
                 out.message(1, |out| members(out, Message::schema(), map))
             }),
+            // The fields are `allows`, which is true here, and `schema`.
             (_, Type::SchemaOrBool) => self.out.message(number, |out| {
                 out.integer(1, 1);
                 out.message(2, |out| members(out, Message::schema(), map))

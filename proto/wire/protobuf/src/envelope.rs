@@ -1,6 +1,9 @@
-//! Encodes and decodes whole objects, lists and watch events. An object's envelope is a magic
-//! number and a `runtime.Unknown`, which has the kind in field 1 and the object's message in field
-//! 2.
+//! Encodes and decodes whole objects, lists and watch events. A *document* is an object in its
+//! envelope: a magic number followed by a `runtime.Unknown`, which has the kind in field 1 and the
+//! object's message in field 2.
+//!
+//! A `Message` is the schema of a protobuf message. `passes::count` only counts transcodings for
+//! tests.
 
 use caravel_codec::passes::{self, Pass};
 use caravel_codec::source::Source;
@@ -43,7 +46,7 @@ fn open(document: &[u8]) -> Result<Envelope<'_>, Error> {
     })
 }
 
-/// Returns the JSON tokens of a document without transcoding it. Reading them fails for some
+/// Returns the JSON tokens of a document without transcoding it. Reading the tokens fails for some
 /// unusual documents that [`to_json`] accepts.
 pub fn tokens(document: &[u8]) -> Result<impl Source<'_>, Error> {
     let Envelope {
@@ -54,7 +57,7 @@ pub fn tokens(document: &[u8]) -> Result<impl Source<'_>, Error> {
     Ok(ProtobufSource::new(type_meta, message, bytes))
 }
 
-/// Transcodes a protobuf document to JSON. It fails if that exceeds about `limit` bytes.
+/// Transcodes a protobuf document to JSON. Fails if the JSON exceeds about `limit` bytes.
 pub fn to_json(document: &[u8], limit: usize) -> Result<Vec<u8>, Error> {
     passes::count(Pass::Transcode);
     let envelope = open(document)?;
@@ -69,14 +72,15 @@ pub fn to_json(document: &[u8], limit: usize) -> Result<Vec<u8>, Error> {
     Ok(decoder.json)
 }
 
-/// Transcodes a JSON document to protobuf. Its `apiVersion` and `kind` select the message.
+/// Transcodes a JSON object to a protobuf document. The object's `apiVersion` and `kind` select the
+/// message.
 pub fn from_json(json: &[u8]) -> Result<Vec<u8>, Error> {
     let mut out = Writer(Vec::with_capacity(json.len()));
-    document(&mut out, json)?;
+    write_document(&mut out, json)?;
     Ok(out.0)
 }
 
-fn document(out: &mut Writer, json: &[u8]) -> Result<(), Error> {
+fn write_document(out: &mut Writer, json: &[u8]) -> Result<(), Error> {
     passes::count(Pass::Transcode);
     let text = |name| serde_json::from_slice::<&str>(splice::find(json, &[name])?).ok();
     // Discovery documents have no apiVersion.
@@ -85,11 +89,11 @@ fn document(out: &mut Writer, json: &[u8]) -> Result<(), Error> {
         text("kind").unwrap_or_default(),
     );
     let message = message_of(api_version, kind)?;
-    begin(out, api_version, kind);
+    write_magic_and_kind(out, api_version, kind);
     encode::message(out, 2, message, json)
 }
 
-fn begin(out: &mut Writer, api_version: &str, kind: &str) {
+fn write_magic_and_kind(out: &mut Writer, api_version: &str, kind: &str) {
     out.0.extend_from_slice(MAGIC);
     out.message(1, |out| {
         out.bytes(1, api_version.as_bytes());
@@ -114,7 +118,8 @@ pub fn watch_frame_of(event: &str, document: &[u8]) -> Result<Vec<u8>, Error> {
     Ok(out.0)
 }
 
-/// Encodes a list in parts, so that its items need not be joined first. The document is the head followed by the items.
+/// Encodes a list in parts, so that its items need not be joined first. The list's document is the
+/// result of [`List::head`], followed by the items.
 pub struct List<'a> {
     api_version: &'a str,
     kind: &'a str,
@@ -132,10 +137,11 @@ impl<'a> List<'a> {
         })
     }
 
-    /// Extracts a list item from a document that [`from_json`] returned. It equals what
+    /// Extracts a list item from a document that [`from_json`] returned. The result equals what
     /// [`List::push`] would append for the same object.
     pub fn item_of(document: &[u8]) -> Result<&[u8], Error> {
         let mut fields = Reader(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
+        // Skip the kind. The remaining field has the number 2, like the items of a list.
         fields.next()?;
         Ok(fields.0)
     }
@@ -154,7 +160,7 @@ impl<'a> List<'a> {
     pub fn head(&self, metadata: &[u8], items: usize) -> Result<Vec<u8>, Error> {
         let (mut out, mut meta) = (Writer::default(), Writer::default());
         encode::message(&mut meta, 1, message_of("v1", "ListMeta")?, metadata)?;
-        begin(&mut out, self.api_version, &format!("{}List", self.kind));
+        write_magic_and_kind(&mut out, self.api_version, &format!("{}List", self.kind));
         out.header(2, meta.0.len() + items);
         out.0.extend(meta.0);
         Ok(out.0)

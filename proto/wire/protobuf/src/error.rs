@@ -1,4 +1,4 @@
-//! Why an object cannot be transcoded.
+//! The errors of converting an object between JSON and Kubernetes' protobuf encoding.
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum Error {

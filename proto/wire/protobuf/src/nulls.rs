@@ -1,6 +1,7 @@
 //! Copies JSON whose values are already indexed (as [`Node`]s), and adds the nulls that Go writes
-//! for unset fields without `omitempty`. The result equals that of `complete_for_storage`, which
-//! would have to parse the JSON again.
+//! for unset fields without `omitempty`. The result equals that of `complete_for_storage`, but that
+//! function would have to parse the JSON again. A protobuf descriptor, [`Message`], lists a type's
+//! fields, and says what Go writes for each unset field.
 
 use caravel_codec::tape::{Node, begin_member, separate};
 
@@ -18,7 +19,7 @@ impl NullWriter {
         Message::of(api_version, kind).map(Self)
     }
 
-    /// Appends a member to the object that is open in `out`.
+    /// Appends a member to the unfinished JSON object at the end of `out`.
     pub fn copy_member(self, member: Node<'_>, out: &mut String) -> Option<()> {
         if (member.is_object() || member.is_array())
             && let Some(field) = field(self.0, member.key())
@@ -31,10 +32,12 @@ impl NullWriter {
         Some(())
     }
 
-    /// Appends the nulls that the open object lacks.
+    /// Appends the nulls that the unfinished object in `out` lacks. `is_present` tells whether that
+    /// object has a field.
     pub fn add_missing(self, is_present: &dyn Fn(&str) -> bool, out: &mut String) -> Option<()> {
         for field in self.0.fields() {
             match (field.form, field.ty, field.unset) {
+                // The fields of an inlined Go struct are members of the same JSON object.
                 (Form::Inline, Type::Message(inner), _) => {
                     Self(inner).add_missing(is_present, out)?
                 }

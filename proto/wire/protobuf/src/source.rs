@@ -1,9 +1,11 @@
-//! Presents a protobuf message as a stream of JSON tokens, so that it can be decoded without being
-//! transcoded.
+//! Presents a protobuf message as a stream of JSON tokens, so that it can be decoded without first
+//! being transcoded to JSON text. In this file, a [`Wire`] is a field's raw value, and a [`Reader`]
+//! iterates over the fields in a slice of bytes.
 //!
-//! It fails on input that Go's encoder never writes, such as a repeated field whose items are not
-//! adjacent, and on the special types of CRDs and reviews. The caller then falls back to
-//! transcoding, which gives better errors. The caller must limit the depth and size.
+//! This source fails on input that Go's encoder never writes, such as a repeated field whose items
+//! are not adjacent. It also fails on the types with a custom JSON form that CRDs and review kinds
+//! contain. The caller then falls back to transcoding, which gives better errors. The caller must
+//! limit the depth and size.
 
 use std::borrow::Cow;
 
@@ -24,7 +26,7 @@ pub(crate) struct ProtobufSource<'a> {
     open: Vec<(Container, Reader<'a>)>,
     /// The value that is emitted next. It is `None` if that value must be read from `raw`.
     next: Option<Next<'a>>,
-    /// JSON inside the message, such as `fieldsV1`.
+    /// Reads JSON text that is embedded in the message, such as `fieldsV1`.
     raw: JsonSource<'a>,
 }
 
@@ -33,7 +35,7 @@ enum Container {
         fields: &'static [Field],
         /// One bit for each field that has been read, to detect a field that occurs again later.
         seen: u128,
-        /// Whether the fields are members of the enclosing JSON object.
+        /// Whether JSON inlines this message, so that its fields belong to the enclosing object.
         is_inline: bool,
     },
     List(Type),
@@ -122,6 +124,7 @@ impl<'a> ProtobufSource<'a> {
             let field = match *container {
                 Container::List(_) => return Err(Error::WireType),
                 Container::Map(ty) => {
+                    // A map entry has its key in field 1, and its value in field 2.
                     self.set_next(ty, value.field(2)?.unwrap_or(zero(ty)))?;
                     return value.text_field(1).map(Some);
                 }
@@ -173,7 +176,7 @@ impl<'a> ProtobufSource<'a> {
 }
 
 /// Returns a reader over the adjacent occurrences of a field at the start of `from`. `reader` has
-/// consumed the first one, and is advanced past the last.
+/// already consumed the first occurrence, and is advanced past the last.
 fn adjacent_values<'a>(
     from: &'a [u8],
     reader: &mut Reader<'a>,
@@ -193,6 +196,7 @@ fn scalar(ty: Type, value: Wire<'_>) -> Result<Token<'_>, Error> {
         Type::Integer => Token::Signed(value.integer()?),
         Type::Bytes => Token::String(STANDARD.encode(value.bytes()?).into()),
         Type::Quantity => Token::String(value.text_field(1)?.into()),
+        // Field 1 is the type: 1 for a string in field 3, or 0 for an integer in field 2.
         Type::IntOrString if value.integer_field(1)? == 1 => {
             Token::String(value.text_field(3)?.into())
         }

@@ -21,7 +21,7 @@ impl<'a> Wire<'a> {
         std::str::from_utf8(self.bytes()?).map_err(|_| Error::Utf8)
     }
 
-    /// Integers are 64-bit two's complement on the wire, also the 32-bit ones.
+    /// On the wire, all integers are 64-bit two's complement, even those of 32-bit fields.
     pub(crate) fn integer(self) -> Result<i64, Error> {
         match self {
             Wire::Number(number) => Ok(number.cast_signed()),
@@ -84,6 +84,8 @@ impl<'a> Reader<'a> {
             return Ok(None);
         }
         let tag = self.varint()?;
+        // The low three bits are the wire type, and the rest is the field number, which cannot be
+        // 0.
         let value = match tag & 7 {
             _ if tag >> 3 == 0 => return Err(Error::WireType),
             0 => Wire::Number(self.varint()?),
@@ -142,12 +144,15 @@ impl Writer {
         result
     }
 
+    /// Writes the length of the message that begins at `start` into the byte before it.
     fn set_length(&mut self, start: usize) {
         let end = self.0.len();
         if end - start < 0x80 {
             self.0[start - 1] = (end - start) as u8;
             return;
         }
+        // Encode the length at the end of the buffer and copy it out. Then shift the message, put
+        // the length before it, and drop the one byte that is left over.
         self.varint((end - start) as u64);
         let (mut length, size) = ([0; 10], self.0.len() - end);
         length[..size].copy_from_slice(&self.0[end..]);

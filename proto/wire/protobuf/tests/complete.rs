@@ -1,8 +1,8 @@
 //! Tests that `complete` adds the JSON keys that Go writes even for unset fields. The expected
 //! documents have the same keys as kube-apiserver's responses.
 //!
-//! `complete_for_storage` only completes a document that lacks nothing but nulls. The column
-//! `is_stored_complete` says whether that is the case.
+//! `complete_for_storage` completes a document only if every missing key would be `null`. The
+//! column `is_stored_complete` says whether it completes the case's document.
 
 use caravel_protobuf::{complete, complete_for_storage, is_complete};
 use serde_json::{Value, json};
@@ -77,6 +77,8 @@ fn unset_fields_are_written_as_go_writes_them() {
             serde_json::from_slice::<Value>(&completed).unwrap(),
             document(api_version, kind, expected)
         );
+        // `is_complete` recognizes the output of `complete` by its first key, so it is false for
+        // `given` even if no key is missing.
         assert!(is_complete(&completed) && !is_complete(&given));
         assert_eq!(complete(&completed).as_ref(), Some(&completed));
         let stored = complete_for_storage(given.clone());

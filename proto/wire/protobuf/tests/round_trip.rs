@@ -1,5 +1,6 @@
-//! Every served kind survives JSON to protobuf to JSON. Objects are generated from the OpenAPI schema, which knows nothing of the
-//! protobuf descriptors, so a field that these lack or mistype fails here.
+//! Tests that every served kind is unchanged after a conversion from JSON to protobuf and back. The
+//! objects are generated from the OpenAPI schema, which is independent of the protobuf descriptors.
+//! So the test fails if a descriptor lacks a field or gives it the wrong type.
 
 use caravel_api::kinds::KINDS;
 use caravel_protobuf::{List, from_json, is_known, to_json};
@@ -14,7 +15,8 @@ const LIMIT: usize = 64 << 20;
 /// The fields that have no protobuf field number, and so are lost. Each is given as the prefix and
 /// the suffix of its path.
 const JSON_ONLY: [(&str, &str); 3] = [
-    // These versions reuse the schemas of autoscaling/v2, which has gained fields that they lack.
+    // These versions reuse the schemas of autoscaling/v2, which has gained fields that the beta
+    // versions lack.
     ("autoscaling/v2beta", ".conditions.observedGeneration"),
     ("autoscaling/v2beta", ".tolerance"),
     // The descriptors lack this field so far. Caravel's nodes do not set it.
@@ -77,6 +79,7 @@ impl Generator {
     }
 }
 
+/// Appends to `found` the path of each field in which the two values differ.
 fn differences(path: &str, sent: &Value, received: &Value, found: &mut Vec<String>) {
     match (sent, received) {
         (Value::Object(a), Value::Object(b)) => {
@@ -98,6 +101,7 @@ fn differences(path: &str, sent: &Value, received: &Value, found: &mut Vec<Strin
 #[test]
 fn every_kind_and_its_list_round_trip() {
     let mut lost = Vec::new();
+    // PodPreset is skipped: Kubernetes dropped it in 1.20, and it has no protobuf descriptor.
     for resource_type in KINDS
         .iter()
         .filter(|resource_type| resource_type.kind != "PodPreset")

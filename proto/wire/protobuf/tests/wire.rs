@@ -52,6 +52,7 @@ fn objects_and_watch_frames_have_upstreams_bytes() {
 
 #[test]
 fn zero_values_are_omitted_as_go_omits_them() {
+    // The numbers in parentheses are protobuf field numbers.
     // A name (1), an empty namespace (3), an empty creationTimestamp (8), and a deletionTimestamp
     // (9) of 0 seconds.
     let metadata = field(
@@ -114,6 +115,7 @@ fn broken_documents_are_refused() {
     let config_map = |object: &[u8]| document("v1", "ConfigMap", &[object]);
     // Field 28 of a schema is `not`, which holds another schema.
     let deep = (0..200).fold(Vec::new(), |inner, _| field(28, &[&inner]));
+    // In raw bytes, the first is a tag: 10 is field 1 with a length, and 8 is field 1 as a varint.
     for (document, error) in [
         (b"{}".to_vec(), Error::Magic),
         (document("v1", "Nothing", &[]), unknown("v1", "Nothing")),
