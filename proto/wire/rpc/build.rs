@@ -1,5 +1,5 @@
-//! Generates the Rust side of `proto/` without `protoc`, and saves the descriptors for gRPC
-//! reflection.
+//! Generates Rust code from the `.proto` files without `protoc`, and saves their descriptors for
+//! gRPC reflection.
 
 use protox::prost::Message as _;
 use std::path::Path;

@@ -1,4 +1,5 @@
-//! The gRPC interface of a Caravel server, generated from `proto/`. Types and stubs only; no behaviour.
+//! The gRPC interface of a Caravel server, generated from `proto/`. This crate also has the names
+//! of a few headers and annotations that servers and nodes share.
 
 /// A header of `/readyz`'s response, which is present ("true") if the server is the leader. Load
 /// balancers then prefer the other servers.
@@ -8,11 +9,13 @@ pub const LEADS: &str = "caravel-leads";
 /// restore or reset of the cluster raises.
 pub const CLUSTER: &str = "caravel-cluster";
 
-/// A header of `/readyz`'s response: the address that the request came from, by which a node notices NAT.
+/// A header of `/readyz`'s response: the address that the request came from. A node compares it
+/// with its own address to detect NAT.
 pub const SOURCE: &str = "caravel-source";
 
 /// An annotation of the default ServiceCIDR, with the cluster's current network settings. If a
-/// node's own [`node_settings`] differ from it, the node calls `SignNode` to get the new ones.
+/// node's own [`node_settings`] differ from this value, the node calls `SignNode` to get the new
+/// ones.
 pub const NODE_SETTINGS: &str = "network.caravel.io/node-settings";
 
 /// An annotation like [`NODE_SETTINGS`], for `ClusterConfig.network`. It is separate because nodes
