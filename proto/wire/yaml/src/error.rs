@@ -1,4 +1,8 @@
-//! A YAML error with its field path and position: `rules[0].name: missing field `as` at line 7 column 17`.
+//! A YAML error with its field path and position. It prints as in this example:
+//!
+//! ```text
+//! rules[0].name: missing field `as` at line 7 column 17
+//! ```
 
 use std::fmt;
 

@@ -1,8 +1,8 @@
 //! A safe wrapper around libyaml's event parser.
 //!
 //! Kubernetes uses go-yaml, whose scanner is a port of libyaml, so the two accept the same syntax.
-//! It is looser than the YAML 1.2 that other parsers enforce: it allows `[tar, -f, -]`, and a
-//! quoted string that continues without indentation.
+//! That syntax is looser than the YAML 1.2 that other parsers enforce. It allows `[tar, -f, -]`,
+//! and a quoted string that continues without indentation.
 #![allow(unsafe_code)]
 
 use std::ffi::CStr;
@@ -13,7 +13,8 @@ use libyaml_rs as sys;
 use crate::error::{Error, Position};
 
 /// The limit on the total bytes of `%TAG` directives. libyaml compares each directive with all
-/// others and copies its prefix for every use, so more would cost quadratic time and memory.
+/// others and copies its prefix for every use, so a larger total would cost quadratic time and
+/// memory.
 const MAX_DIRECTIVES: usize = 1024;
 
 pub(crate) enum Event {
@@ -36,8 +37,8 @@ pub(crate) enum Event {
 }
 
 pub(crate) struct Events<'a> {
-    /// An owned pointer from a `Box`. The parser points into itself, so it never moves and no
-    /// reference to it is kept.
+    /// An owned pointer from a `Box`. The parser points into itself, so it must never move, and no
+    /// Rust reference to it is kept.
     parser: *mut sys::yaml_parser_t,
     input: &'a str,
 }
@@ -50,8 +51,9 @@ impl<'a> Events<'a> {
             return Err(Error::new("too many %TAG directives"));
         }
         let parser = Box::into_raw(Box::<sys::yaml_parser_t>::new_uninit()).cast();
-        // SAFETY: `parser` is allocated for its type and initialized first, which cannot fail: the crate aborts when it is out
-        // of memory. `input` outlives the parser by `'a`.
+        // SAFETY: `parser` is allocated for its type and is initialized before any other use.
+        // Initialization cannot fail, because libyaml-rs aborts when it is out of memory. The
+        // lifetime `'a` makes `input` outlive the parser.
         unsafe {
             _ = sys::yaml_parser_initialize(parser);
             sys::yaml_parser_set_encoding(parser, sys::YAML_UTF8_ENCODING);
@@ -85,7 +87,8 @@ impl<'a> Events<'a> {
             )
         };
         let mut problem = problem.unwrap_or_else(|| "invalid YAML".to_owned());
-        // The parser may report the problem a line late, so check the context's line too.
+        // The parser may report the problem a line late, so also look for an invisible character in
+        // the line where the enclosing construct began.
         let marks = [parser.problem_mark, parser.context_mark]
             .map(|mark| self.input.lines().nth(mark.line as usize));
         problem.extend(marks.into_iter().flatten().find_map(invisible_cause));
@@ -115,7 +118,7 @@ impl Drop for Events<'_> {
     }
 }
 
-/// Explains characters that look like spaces in an editor.
+/// Returns a hint if the line has a character that looks like a space in an editor, but is not one.
 fn invisible_cause(line: &str) -> Option<&'static str> {
     if line.trim_start_matches(' ').starts_with('\t') {
         return Some(" (the line is indented with a tab; use spaces)");
@@ -143,7 +146,7 @@ unsafe fn text(pointer: *const u8) -> Option<String> {
 }
 
 /// # Safety
-/// `event` is as `yaml_parser_parse` left it.
+/// `event` was initialized by `yaml_parser_parse`, and has not been changed since.
 unsafe fn copied(event: &sys::yaml_event_t) -> Event {
     // SAFETY: `type_` says which member of the union is set, and a scalar's `value` has `length` bytes.
     unsafe {

@@ -22,7 +22,8 @@ pub enum Step<'a> {
 /// Whether the schema has a string at this path.
 type IsString<'a> = &'a dyn Fn(&[Step<'_>]) -> bool;
 
-/// The first document as JSON; `null` if there is none. Like kube-apiserver, it does not look at further documents.
+/// Converts the first document to JSON, or returns `null` if there is none. Further documents are
+/// ignored, as in kube-apiserver.
 pub fn to_json(yaml: &[u8], is_string: IsString<'_>) -> Result<Vec<u8>, Error> {
     let text = decode(yaml)?;
     let first = next(&mut Tree::new(&text)?, is_string)?;
@@ -105,6 +106,8 @@ impl<'a> Writer<'a, '_> {
         let text = self.tree.text(node).unwrap_or_default();
         match self.tree.value(node).unwrap_or(Scalar::Null) {
             Scalar::String(text) => self.put(text),
+            // An ambiguous scalar, such as `no` or `0123`, is a string in YAML 1.2 but not in YAML
+            // 1.1.
             _ if is_ambiguous(text) && (self.is_string)(&self.path) => self.put(text),
             Scalar::Null => self.put(&()),
             Scalar::Bool(value) => self.put(&value),

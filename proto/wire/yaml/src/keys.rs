@@ -12,7 +12,8 @@ const MAX_WARNINGS: usize = 100;
 /// The warnings about a manifest's keys: at most 100 of each kind, sorted by line.
 #[derive(Debug, Default)]
 pub struct KeyWarnings {
-    /// Keys that a mapping sets twice, as `line 9: key "foo" already set in map`. Overriding a merged key is not a duplicate.
+    /// Keys that a mapping sets twice, as `line 9: key "foo" already set in map`. A key that
+    /// overrides one from a merge (`<<`) is not a duplicate.
     pub duplicate: Vec<String>,
     /// Keys such as `no` and `010`, which become `false` and `8`.
     pub converted: Vec<String>,

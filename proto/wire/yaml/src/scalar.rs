@@ -40,8 +40,9 @@ pub(crate) fn resolve(text: &str) -> Scalar<'_> {
     special.unwrap_or(Scalar::String(text))
 }
 
-/// Whether YAML 1.2 reads this scalar as a string although YAML 1.1 does not: `no`, `0123`, `1_000`, `0XF`.
-/// Releases up to 0.2.0 read YAML 1.2, so where a string is expected these stay strings.
+/// Whether YAML 1.2 reads this scalar as a string although YAML 1.1 does not, such as `no`, `0123`,
+/// `1_000` or `0XF`. Caravel's releases up to 0.2.0 parsed YAML 1.2, so such a scalar stays a
+/// string in a field that expects a string.
 pub(crate) fn is_ambiguous(text: &str) -> bool {
     let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
     match resolve(text) {
@@ -78,7 +79,8 @@ fn integer(text: &str) -> Option<Scalar<'static>> {
 }
 
 fn float(text: &str) -> Option<Scalar<'static>> {
-    // Rust also reads `inf` and `nan`, and rounds what is too large to infinity; to go-yaml those are strings.
+    // Rust also parses `inf` and `nan`, and rounds a number that is too large to infinity. go-yaml
+    // treats all of these as strings.
     let value = text.parse::<f64>().ok().filter(|value| value.is_finite());
     value.map(Scalar::Float)
 }

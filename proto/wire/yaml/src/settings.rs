@@ -1,4 +1,5 @@
-//! Reads a file of `KEY: VALUE` settings with each scalar as it was typed, so that `1.10` does not become `1.1`.
+//! Reads a file of `KEY: VALUE` settings and keeps each scalar as the text that the user wrote, so
+//! that `1.10` does not become `1.1`.
 
 use serde_json::Value;
 
@@ -10,7 +11,7 @@ pub struct Setting {
     pub key: String,
     /// The key's line, counted from 1.
     pub line: u32,
-    /// Null, a string, a list of such values, or an empty object for any mapping.
+    /// Null, a string, or a list of such values. A nested mapping becomes an empty object.
     pub value: Value,
 }
 
@@ -28,7 +29,8 @@ pub fn settings(text: &str) -> Result<Vec<Setting>, Error> {
         return Err(Error::new("expected lines of KEY: VALUE").at(root.position));
     }
     let mut entries = Vec::new();
-    if tree.entries(root, &mut entries)? {
+    let has_merge_key = tree.entries(root, &mut entries)?;
+    if has_merge_key {
         let mut seen = std::collections::HashSet::new();
         entries.reverse();
         entries.retain(|[key, _]| seen.insert(tree.text(*key)));

@@ -9,6 +9,8 @@ use serde_json::{Value, json};
 
 use super::*;
 
+/// Parses YAML as for an API request. The second argument of `to_json` says which paths are string
+/// fields, and this function declares none.
 fn read(yaml: impl AsRef<[u8]>) -> Result<Value, String> {
     let json = to_json(yaml.as_ref(), &|_| false).map_err(|error| error.to_string())?;
     Ok(serde_json::from_slice(&json).unwrap())
@@ -37,7 +39,7 @@ fn scalars_are_yaml_1_1() {
 }
 
 #[test]
-fn structure() {
+fn keys_merges_blocks_and_documents_are_parsed() {
     #[rustfmt::skip]
     let cases = [
         ("{80: a, yes: b, 010: c, 1.50: d, 1e7: e}", json!({"80": "a", "true": "b", "8": "c", "1.5": "d", "1e+07": "e"})),
@@ -122,7 +124,7 @@ fn ambiguous_scalars_stay_strings_in_string_fields() {
 }
 
 #[test]
-fn configuration_is_read_by_its_types() {
+fn configuration_scalars_are_parsed_by_the_type_of_their_field() {
     #[derive(Debug, Default, PartialEq, serde::Deserialize)]
     #[serde(default, deny_unknown_fields)]
     struct File {
@@ -154,11 +156,12 @@ fn configuration_is_read_by_its_types() {
         let error = from_str::<File>(text).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+    // `Entries` is an ordered map, which rejects a repeated key.
     assert!(from_str::<Entries<u8>>("a: 1\na: 1").is_err());
 }
 
 #[test]
-fn written_as_kubectl_prints() {
+fn yaml_is_written_in_the_style_of_kubectl() {
     let value =
         json!({"a": [{"b": "yes", "c": "0644"}, [1]], "d": {"e": "x\nz\n", "f": {}}, "on": "a b"});
     let expected =
@@ -212,7 +215,7 @@ fn duplicate_keys_are_named_with_their_line() {
 }
 
 #[test]
-fn invisible_characters_are_skipped_or_named() {
+fn byte_order_marks_are_skipped_and_errors_name_other_invisible_characters() {
     let joined = crate::decode("\u{feff}a: 1\n---\n\u{feff}b: 2\n".as_bytes()).unwrap();
     assert_eq!(joined, "a: 1\n---\nb: 2\n");
     for (text, cause) in [

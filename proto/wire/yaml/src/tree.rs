@@ -1,7 +1,8 @@
 //! Parses YAML documents into a compact tree.
 //!
-//! An alias shares its anchor's node, but the size and depth that it expands to count against the
-//! limits. So any later walk over the tree is bounded, even for input such as the "billion laughs".
+//! An alias shares its anchor's node, but counts against the limits with the size and depth that it
+//! would have if expanded. So any later walk over the tree is bounded, even for input such as the
+//! "billion laughs".
 
 use std::collections::HashMap;
 
@@ -124,6 +125,7 @@ impl<'a> Tree<'a> {
                     anchor,
                 } => {
                     let node = self.scalar(&text, plain, tag.as_deref(), at);
+                    // Allow for two quotes and a separator.
                     let bytes = text.len() + 3;
                     (
                         node.map_err(|e| e.at(at))?,
@@ -132,7 +134,8 @@ impl<'a> Tree<'a> {
                     )
                 }
                 Event::Alias(anchor) => {
-                    // An anchor is known once its node has ended, so no node can contain itself.
+                    // An anchor is registered only after its node has ended, so no node can contain
+                    // itself.
                     let (node, extent) = *anchors
                         .get(&anchor)
                         .ok_or_else(|| Error::new("unknown anchor referenced").at(at))?;
@@ -227,7 +230,7 @@ impl<'a> Tree<'a> {
         self.value(node) == Some(Scalar::Null)
     }
 
-    /// A sequence's items, or a mapping's keys and values in turn.
+    /// A sequence's items, or a mapping's alternating keys and values.
     pub(crate) fn children(&self, node: Node) -> &[Node] {
         match node.kind {
             Kind::Sequence | Kind::Mapping => {
@@ -237,8 +240,9 @@ impl<'a> Tree<'a> {
         }
     }
 
-    /// Appends a mapping's entries with its `<<` keys expanded, so that the last entry of a key is the one that counts.
-    /// Returns whether anything was merged.
+    /// Appends a mapping's entries to `into`, and expands its `<<` merge keys. The order is such
+    /// that, if a key occurs several times, its last entry is the valid one. Returns whether
+    /// anything was merged.
     pub(crate) fn entries(&self, node: Node, into: &mut Vec<[Node; 2]>) -> Result<bool, Error> {
         let mut merged = false;
         for &[key, value] in self.children(node).as_chunks::<2>().0 {

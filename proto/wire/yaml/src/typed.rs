@@ -1,9 +1,10 @@
 //! Deserializes a YAML configuration file into a Rust type, whose fields decide how each scalar is
 //! read.
 //!
-//! `no` is false for a boolean and "no" for a string. `0644` is 420 for a number and "0644" for a
-//! string. For an untyped field, such as a `serde_json::Value`, both stay strings, as in earlier
-//! releases. Null is the type's zero value. Errors name the field and the line.
+//! For example, the scalar `no` is false in a boolean field and "no" in a string field. `0644` is
+//! 420 in a numeric field and "0644" in a string field. Such a scalar is *ambiguous*. In an untyped
+//! field, such as a `serde_json::Value`, it stays a string, as in earlier releases. A null is read
+//! as the zero value of the field's type. Errors name the field and the line.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -48,6 +49,7 @@ impl Reader<'_, '_> {
         }
     }
 
+    /// Visits the node with the type that YAML itself gives it, whatever the field expects.
     fn resolved<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         match self.tree.value(self.node) {
             Some(Scalar::Null) => visitor.visit_unit(),
@@ -124,11 +126,11 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
             return self.resolved(visitor);
         }
         let mut entries = Vec::new();
-        let merged = self.tree.entries(self.node, &mut entries)?;
+        let has_merge_key = self.tree.entries(self.node, &mut entries)?;
         entries.reverse();
-        // A merge key (`<<`) is meant to be overridden, so keep only the last entry of each key. In
-        // a mapping without one, the Rust type decides whether a key may repeat.
-        if merged {
+        // The entries that a merge key (`<<`) brings in may be overridden, so keep only the last
+        // entry of each key. Without a merge key, the Rust type decides whether a key may repeat.
+        if has_merge_key {
             let mut seen = HashSet::new();
             entries.retain(|[key, _]| seen.insert(self.tree.text(*key)));
         }
@@ -208,7 +210,8 @@ impl<'de> MapAccess<'de> for Members<'_, '_> {
     }
 }
 
-/// A mapping in the order of its file. A key that repeats is an error.
+/// A mapping whose entries keep the order that they have in the file. A key that repeats is an
+/// error.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entries<T>(pub Vec<(String, T)>);
 

@@ -1,5 +1,5 @@
-//! JSON values as YAML, laid out as kubectl prints it. A string is quoted wherever a YAML 1.1 or 1.2 reader could take it
-//! for something else.
+//! Writes JSON values as YAML, laid out as kubectl prints it. A string is quoted wherever a YAML
+//! 1.1 or 1.2 reader could take it for another type.
 
 use std::fmt::Write as _;
 
@@ -7,7 +7,8 @@ use serde_json::Value;
 
 use crate::scalar::{Scalar, resolve};
 
-/// Deeper collections are written on one line, so that indentation cannot multiply the size.
+/// Collections with more indentation than this are written on one line, so that indentation
+/// cannot multiply the output's size.
 const MAX_INDENT: usize = 64;
 /// A longer key needs the explicit `? ` form.
 const MAX_SIMPLE_KEY: usize = 1000;
@@ -32,7 +33,8 @@ fn pad(out: &mut String, indent: usize) {
     out.extend(std::iter::repeat_n(' ', indent));
 }
 
-/// Writes from the current column, which for a collection is `indent`, through the end of its last line.
+/// Writes `value` in block style, including its final line break. For a collection, the caller has
+/// already indented the first line to `indent`.
 fn block(out: &mut String, value: &Value, indent: usize) {
     match value {
         Value::Array(items) if is_nested(value, indent) => {
@@ -90,6 +92,7 @@ fn key(out: &mut String, name: &str, write: fn(&mut String, &str)) -> bool {
     explicit
 }
 
+/// Writes `value` in flow style, on one line.
 fn flow(out: &mut String, value: &Value) {
     match value {
         Value::Array(items) => {
@@ -139,6 +142,7 @@ fn string(out: &mut String, text: &str) {
     let numeric = text.starts_with(|c: char| c.is_ascii_digit())
         && (text.contains(':') || text.get(4..5) == Some("-") || text.starts_with("0x"))
         || text.parse::<f64>().is_ok();
+    // `resolve` returns the type that this crate's reader would give the unquoted text.
     let plain = text.starts_with(|c: char| c.is_alphanumeric() || c == '/' || c == '_')
         && !text.ends_with([' ', ':'])
         && !text.contains(": ")
