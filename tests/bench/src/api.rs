@@ -1,6 +1,7 @@
 //! A load generator for any Kubernetes API server (docs/benchmarks.md).
 //!
-//! Rates and latencies are measured at the client. A failed request ends the run, so that no figure hides one.
+//! Rates and latencies are measured at the client. A failed request ends the run, so that no result
+//! can hide a failure.
 
 mod clients;
 mod config_maps;
@@ -34,7 +35,7 @@ pub struct Args {
     endpoint: Endpoint,
     #[command(flatten)]
     control_plane: ControlPlane,
-    /// It is created if it does not exist
+    /// The namespace to use, which is created if it does not exist
     #[arg(long, default_value = "bench")]
     namespace: String,
     #[command(subcommand)]
@@ -47,9 +48,9 @@ enum Workload {
     Create(Load),
     /// Get one ConfigMap repeatedly
     Get(Load),
-    /// List 500 ConfigMaps repeatedly, in a namespace that had none
+    /// Create 500 ConfigMaps and list them repeatedly. The namespace must not have any yet
     ListConfigMaps(Load),
-    /// Create ConfigMaps, and time their events at each watcher
+    /// Create ConfigMaps, and measure how long their events take to reach each watcher
     Watch {
         #[arg(long)]
         watchers: usize,
@@ -58,7 +59,7 @@ enum Workload {
     },
     /// Create pods that no scheduler binds
     SeedPods(Load),
-    /// Patch the status of bound pods as a kubelet does, twice for each
+    /// Patch the status of bound pods as a kubelet does, twice for each pod
     Status(Load),
     /// List the namespace's pods repeatedly, without pagination
     List {

@@ -1,4 +1,5 @@
-//! Pods bound a second on simulated nodes, counted from the first pod's creation.
+//! Measures how many pods the scheduler binds per second on simulated nodes. The time starts when
+//! the first pod is created.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -10,7 +11,7 @@ use serde_json::{Value, json};
 use crate::cpu::ControlPlane;
 use crate::simulated::{Api, PODS, ZONE, pod_spec};
 
-/// Pods that share a label, as those of one Deployment do.
+/// The most pods in a *group*. They share a label, as the pods of one Deployment do.
 const GROUP: usize = 100;
 
 #[derive(clap::Args)]
@@ -30,11 +31,12 @@ pub struct Args {
 #[derive(Clone, Copy, PartialEq, clap::ValueEnum)]
 enum Case {
     Plain,
-    /// Each group requires different nodes and prefers one zone
+    /// The pods of a group must be on different nodes, and prefer the same zone
     Affinity,
     /// Each group requires a skew of at most 1 over the zones
     Spreading,
-    /// Every node is full, and each pod needs one victim; at most one pod for each node
+    /// Every node is full, so each pod must preempt another; at most one pod is created for each
+    /// node
     Preemption,
 }
 
@@ -50,6 +52,7 @@ pub async fn run(mut args: Args) -> Result<()> {
             Some(class),
         )
         .await?;
+        // A node has 4 CPUs, so two pods that request 2 CPUs each fill it.
         let victim = |index| {
             let mut spec = pod_spec("2");
             spec["nodeName"] = format!("node-{}", index / 2).into();
@@ -57,6 +60,7 @@ pub async fn run(mut args: Args) -> Result<()> {
         };
         api.create(PODS, 2 * args.nodes, victim).await?;
     }
+    // `bound` streams the names of pods as they are bound, and `meter` measures CPU time.
     let bound = api.bound().await?.take(args.pods).map_ok(drop);
     let meter = args.control_plane.meter()?;
     let begun = Instant::now();

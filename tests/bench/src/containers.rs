@@ -1,8 +1,12 @@
-//! Containers over one root file system, started in turn by Caravel's shim and by the engines that are installed.
+//! Compares how long Caravel's shim and other OCI runtimes (*engines*, such as crun and runc) take
+//! to start a container. They take turns, and all use the same root file system. Each measurement
+//! ends when the container's process is running.
 //!
-//! Ours: the time of `Runtime::start` in a sandbox that is there (a pod's first container finds it there too), that
-//! is spawning the shim, mounting the overlay, libcontainer's create and start, the report back. An engine: the time
-//! of `ENGINE run --detach`, which makes its namespaces itself and mounts no overlay. Both end when the process runs.
+//! - For Caravel, it is the time of `Runtime::start`: spawning the shim, mounting the overlay,
+//!   libcontainer's create and start, and the shim's reply. The sandbox already exists, as it does
+//!   for a pod's first container. Creating a sandbox is measured separately.
+//! - For an engine, it is the time of `ENGINE run --detach`, which creates the namespaces itself
+//!   and mounts no overlay.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -59,9 +63,9 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut theirs = vec![Vec::new(); args.engines.len()];
     let result = async {
         for n in 0..args.count {
-            ours.push(shim(&shims, &args.rootfs, n).await?);
+            ours.push(time_shim_start(&shims, &args.rootfs, n).await?);
             for (engine, times) in args.engines.iter().zip(&mut theirs) {
-                times.push(by_engine(engine, &args.work.join(engine), n)?);
+                times.push(time_engine_start(engine, &args.work.join(engine), n)?);
             }
         }
         anyhow::Ok(())
@@ -92,7 +96,7 @@ fn command() -> Vec<String> {
     ["/bin/sleep", "600"].map(str::to_owned).to_vec()
 }
 
-async fn shim(shims: &Arc<Shims>, rootfs: &Path, n: usize) -> anyhow::Result<Duration> {
+async fn time_shim_start(shims: &Arc<Shims>, rootfs: &Path, n: usize) -> anyhow::Result<Duration> {
     let id = format!("bench-{n}");
     let spec = ContainerSpec {
         id: id.clone(),
@@ -109,7 +113,8 @@ async fn shim(shims: &Arc<Shims>, rootfs: &Path, n: usize) -> anyhow::Result<Dur
     Ok(elapsed)
 }
 
-/// The engine's own default bundle, over our root and without a terminal.
+/// Writes the engine's default OCI bundle to `dir`, changed to run `command()` in `rootfs` without
+/// a terminal.
 fn bundle(engine: &str, rootfs: &Path, dir: &Path) -> anyhow::Result<()> {
     std::fs::create_dir_all(dir)?;
     let status = Command::new(engine).arg("spec").current_dir(dir).status();
@@ -128,10 +133,11 @@ fn bundle(engine: &str, rootfs: &Path, dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn by_engine(engine: &str, bundle: &Path, n: usize) -> anyhow::Result<Duration> {
+fn time_engine_start(engine: &str, bundle: &Path, n: usize) -> anyhow::Result<Duration> {
     let id = format!("caravel-bench-{}-{n}", std::process::id());
     let mut run = Command::new(engine);
-    // A detached engine gives its own streams to the container: none of ours may wait for it.
+    // With `--detach`, the container inherits the engine's standard streams. Use /dev/null, so that
+    // the container does not hold this process's streams open.
     run.args(["run", "--detach", "--bundle"])
         .arg(bundle)
         .arg(&id);
@@ -151,7 +157,8 @@ fn by_engine(engine: &str, bundle: &Path, n: usize) -> anyhow::Result<Duration> 
     Ok(elapsed)
 }
 
-/// The groups above the pods', which the runtime keeps for the next pod. Emptied by now; best effort.
+/// Removes the parent cgroups of the pods, which the runtime keeps for the next pod. They are empty
+/// by now. Failures are ignored.
 fn remove_cgroups(parent: &str) {
     let Ok(controllers) = std::fs::read_dir("/sys/fs/cgroup") else {
         return;

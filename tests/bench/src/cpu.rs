@@ -1,11 +1,12 @@
-//! The CPU time of processes, in user space and in the kernel, with that of their exited threads.
+//! Measures the CPU time that processes spend in user space and in the kernel, including the time
+//! of threads that have exited.
 
 use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use serde_json::{Value, json};
 
-/// The unit of `/proc/PID/stat`.
+/// The unit of the times in `/proc/PID/stat`.
 const TICK: Duration = Duration::from_millis(10);
 
 #[derive(Clone, clap::Args)]
@@ -32,7 +33,8 @@ impl ControlPlane {
     }
 }
 
-/// The CPU times at the start of a workload.
+/// The CPU times at the start of a workload. `server` is the control plane, and `client` is this
+/// process.
 pub struct Meter<'a> {
     control_plane: &'a ControlPlane,
     server: CpuTime,
@@ -40,9 +42,11 @@ pub struct Meter<'a> {
 }
 
 impl Meter<'_> {
-    /// Microseconds for each operation since the start. `kernel_us` is part of `server_us`.
+    /// Returns the CPU time used since the start, in microseconds per operation. `kernel_us` is
+    /// part of `server_us`.
     pub fn per_operation(&self, operations: usize) -> Result<Value> {
         let now = self.control_plane.meter()?;
+        // Convert to microseconds per operation, rounded to two decimals.
         let each = |used: Duration| (used.as_secs_f64() * 1e8 / operations as f64).round() / 100.0;
         Ok(json!({
             "server_us": each(now.server.total.saturating_sub(self.server.total)),
@@ -70,6 +74,8 @@ pub fn time(pids: &[u32]) -> Result<CpuTime> {
     Ok(sum)
 }
 
+/// Parses `utime` and `stime` from `/proc/PID/stat`. They are the 12th and 13th fields after the
+/// command name, which is in parentheses.
 fn ticks(stat: &str) -> Option<(u32, u32)> {
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(11);
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
@@ -78,7 +84,7 @@ fn ticks(stat: &str) -> Option<(u32, u32)> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_command_may_contain_anything() {
+    fn the_command_name_may_contain_spaces_and_parentheses() {
         let stat = "7 (a) b) S 1 7 7 0 -1 4194560 90 0 0 0 12 34 56 78 20 0";
         assert_eq!(super::ticks(stat), Some((12, 34)));
         assert_eq!(super::ticks("7 (a) S 1"), None);

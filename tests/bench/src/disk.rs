@@ -1,4 +1,5 @@
-//! What this disk can do at best: appends to one file, each followed by `fdatasync`, one after another.
+//! Measures the raw latency and rate of durable writes on a disk. It appends records to one file
+//! sequentially, and calls `fdatasync` after each.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -15,8 +16,10 @@ pub struct Args {
     /// The file to write; it is removed at the end
     #[arg(long)]
     file: PathBuf,
+    /// The bytes in each record
     #[arg(long, default_value_t = 1024)]
     size: usize,
+    /// How long to measure
     #[arg(long, default_value_t = 3)]
     seconds: u64,
 }

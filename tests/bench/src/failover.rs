@@ -1,6 +1,8 @@
-//! From the failure of the leader to the next put that is accepted, whoever answers etcd's KV service.
+//! Measures the time from the leader's failure until the cluster accepts a put again. It works with
+//! any server that implements etcd's KV service.
 //!
-//! A put that was handed to the dead leader may wait for long, so that new ones begin all the time, at every other server.
+//! A put that was forwarded to the dead leader may hang for a long time. The benchmark therefore
+//! keeps starting new puts at all remaining servers, without waiting for the earlier puts.
 
 use std::time::{Duration, Instant};
 
@@ -20,19 +22,19 @@ use tonic_prost::ProstCodec;
 
 use crate::kv::{PUT, PutRequest, PutResponse};
 
-/// Between the beginnings of two puts at one server.
-const PACE: Duration = Duration::from_millis(5);
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The time between the starts of two puts at one server.
+const PUT_INTERVAL: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
 pub struct Args {
-    /// Process of the server that leads
+    /// Process ID of the leader
     #[arg(long, required_unless_present = "fault")]
     leader: Option<i32>,
     /// Shell command that makes the leader fail, instead of `kill -9`
     #[arg(long, conflicts_with = "leader")]
     fault: Option<String>,
-    /// `http://host:port` of the others
+    /// `http://host:port` of each of the other servers
     #[arg(long, value_delimiter = ',')]
     others: Vec<String>,
 }
@@ -42,8 +44,8 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     for target in args.others {
         let endpoint = Endpoint::from_shared(target)?.tcp_nodelay(true);
         let channel = endpoint.connect().await.context("connect")?;
-        let before = timeout(PATIENCE, put(channel.clone())).await;
-        before?.context("a put before the leader is killed")?;
+        let first_put = timeout(TIMEOUT, put(channel.clone())).await;
+        first_put?.context("a put before the leader is killed")?;
         others.push(channel);
     }
     if let Some(fault) = args.fault {
@@ -56,10 +58,10 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     }
     let accepted = async {
         let mut puts = JoinSet::new();
-        let mut turns = tokio::time::interval(PACE);
+        let mut ticker = tokio::time::interval(PUT_INTERVAL);
         loop {
             tokio::select! {
-                _ = turns.tick() => for other in &others {
+                _ = ticker.tick() => for other in &others {
                     puts.spawn(put(other.clone()));
                 },
                 Some(done) = puts.join_next() => if matches!(done, Ok(Ok(()))) {
@@ -68,7 +70,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
             }
         }
     };
-    let took = timeout(PATIENCE, accepted).await;
+    let took = timeout(TIMEOUT, accepted).await;
     let took = took.context("no put is accepted after the leader was killed")?;
     println!(
         "{}",

@@ -1,4 +1,7 @@
-//! Nodes that are none: each has a port of its own that answers `/metrics/resource` for pods of a known load.
+//! Fake nodes for benchmarking the metrics gatherer. Each node listens on its own port, and serves
+//! `/metrics/resource` for pods with a known load.
+//!
+//! The first `--dead` nodes accept connections, but never respond.
 
 use anyhow::{Context, Result};
 use bytes::Bytes;
@@ -32,12 +35,13 @@ pub struct Args {
     dead: usize,
 }
 
-/// Milli-cores that a pod uses.
+/// The CPU that a pod uses, in millicores.
 pub fn load(pod: usize) -> u64 {
     20 * (1 + pod as u64 % 10)
 }
 
-/// The nodes' ports, a line each, and the certificates of who may ask.
+/// The files that the fake nodes share with the gatherer: the nodes' ports, one per line, the CA,
+/// and the gatherer's client certificate and key.
 pub struct Shared {
     pub ports: PathBuf,
     pub ca: PathBuf,
@@ -56,10 +60,11 @@ impl Shared {
     }
 }
 
-/// A socket for each node and each connection: more than a shell allows by default.
+/// Raises the limit on open files to its maximum. Each node and each connection needs a socket,
+/// which exceeds a shell's default limit.
 pub fn many_files() -> Result<()> {
-    let (_, most) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, most, most).context("allow more open files")
+    let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE)?;
+    setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).context("allow more open files")
 }
 
 pub async fn run(args: Args) -> Result<()> {
@@ -79,11 +84,13 @@ pub async fn run(args: Args) -> Result<()> {
     std::fs::write(&shared.ca, authority.ca_pem())?;
     std::fs::write(&shared.certificate, client.cert_pem)?;
     std::fs::write(&shared.key, client.key_pem)?;
-    // Last: who waits for it finds everything.
+    // Write the ports file last, so that a process that waits for it finds the other files too.
     std::fs::write(&shared.ports, ports)?;
     std::future::pending().await
 }
 
+/// Accepts the connections of one node. A dead node has no `acceptor`, and only keeps its
+/// connections open.
 async fn serve(listener: TcpListener, acceptor: Option<TlsAcceptor>, node: usize, pods: usize) {
     let mut silent = Vec::new();
     while let Ok((stream, _)) = listener.accept().await {
@@ -102,7 +109,9 @@ async fn answer(stream: TcpStream, acceptor: TlsAcceptor, node: usize, pods: usi
         return;
     };
     let service = service_fn(|_: Request<Incoming>| async move {
-        Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(page(node, pods)))))
+        Ok::<_, Infallible>(Response::new(Full::new(Bytes::from(metrics_text(
+            node, pods,
+        )))))
     });
     let connection = hyper::server::conn::http1::Builder::new();
     let _ = connection
@@ -110,8 +119,8 @@ async fn answer(stream: TcpStream, acceptor: TlsAcceptor, node: usize, pods: usi
         .await;
 }
 
-/// As a real node writes it.
-fn page(node: usize, pods: usize) -> String {
+/// Builds the response for `/metrics/resource`, in the format of a real node.
+fn metrics_text(node: usize, pods: usize) -> String {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let now = now.unwrap_or(Duration::ZERO);
     let (seconds, at) = (now.as_secs_f64() % 1e7, now.as_millis());
@@ -126,19 +135,23 @@ fn page(node: usize, pods: usize) -> String {
     for (index, family) in families.iter().enumerate() {
         let _ = writeln!(text, "# HELP {family} [STABLE] x\n# TYPE {family} gauge");
         for pod in 0..pods {
+            // The first three families are per container.
             let container = if index < 3 { "container=\"main\"," } else { "" };
-            let of = format!(
+            let labels = format!(
                 "{container}namespace=\"ns-{}\",pod=\"pod-{node}-{pod}\"",
                 pod % 10
             );
             let _ = match index {
+                // CPU usage.
                 0 | 3 => writeln!(
                     text,
-                    "{family}{{{of}}} {:.9} {at}",
+                    "{family}{{{labels}}} {:.9} {at}",
                     seconds * load(pod) as f64 / 1000.0
                 ),
-                2 => writeln!(text, "{family}{{{of}}} 1000.000000000"),
-                _ => writeln!(text, "{family}{{{of}}} {} {at}", 4096 * (1000 + pod)),
+                // Start time.
+                2 => writeln!(text, "{family}{{{labels}}} 1000.000000000"),
+                // Memory.
+                _ => writeln!(text, "{family}{{{labels}}} {} {at}", 4096 * (1000 + pod)),
             };
         }
     }

@@ -1,10 +1,10 @@
-//! Latencies as the figures that are printed: milliseconds with microseconds behind the point.
+//! Summarizes measured latencies for printing, in milliseconds with three decimals.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// The value below which `share` of the sorted values lie (nearest rank).
+/// Returns a percentile in milliseconds, by the nearest-rank method. `share` is from 0 to 1.
 fn percentile(sorted: &[Duration], share: f64) -> f64 {
     let rank = (sorted.len() as f64 * share).ceil() as usize;
     sorted
@@ -21,7 +21,7 @@ pub fn per_second(count: usize, elapsed: Duration) -> f64 {
     (count as f64 / elapsed.as_secs_f64()).round()
 }
 
-/// Number, median, p99 and extremes of `values`.
+/// Returns the count, minimum, median, 99th percentile and maximum of `values`, as JSON.
 pub fn summary(mut values: Vec<Duration>) -> Value {
     values.sort_unstable();
     json!({
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_measured_is_no_figure() {
+    fn the_percentiles_of_no_values_are_null() {
         assert!(summary(Vec::new())["p50_ms"].is_null());
     }
 }

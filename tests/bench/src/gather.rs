@@ -1,4 +1,10 @@
-//! The gatherer over `fake-nodes`: what it costs, how old the data is, and whether it is true.
+//! Benchmarks the `Gatherer`, which scrapes resource usage from nodes, against the simulated nodes
+//! of the `fake-nodes` command. It reports the gatherer's CPU and memory use, the age of the
+//! scraped data, and whether that data is accurate.
+//!
+//! `Shared` holds the paths of the files that `fake-nodes` writes: its ports and the client's
+//! certificates. `--seconds` is the duration of the measurement, which begins once every node has
+//! been scraped.
 
 use crate::fake_nodes::{Shared, load, many_files};
 use crate::figures::summary;
@@ -30,6 +36,7 @@ pub struct Args {
 }
 
 pub async fn run(args: Args) -> Result<()> {
+    // Raise the limit on open files.
     many_files()?;
     let nodes = nodes(&args.dir)?;
     let (usages, progress) = (Arc::new(Usages::default()), Arc::new(Progress::default()));
@@ -40,35 +47,37 @@ pub async fn run(args: Args) -> Result<()> {
         hurry: Arc::default(),
         listener: None,
     };
-    let (memory, started) = (resident()?, Instant::now());
-    let there = nodes.clone();
-    tokio::spawn(gatherer.run(move || there.clone()));
+    let (memory_before, started) = (resident_mib()?, Instant::now());
+    let targets = nodes.clone();
+    tokio::spawn(gatherer.run(move || targets.clone()));
+    // Wait until every node has been scraped twice or has failed.
     while !progress.is_known() {
         sleep(Duration::from_millis(50)).await;
     }
-    let known = started.elapsed();
-    let (processor, since) = (processor()?, Instant::now());
+    let warm_up = started.elapsed();
+    let (cpu_before, since) = (cpu_time()?, Instant::now());
     let mut ages = Vec::new();
     while since.elapsed().as_secs() < args.seconds {
-        // Not in step with the nodes' own moments.
+        // The odd interval keeps the samples from falling into step with the nodes' scrapes.
         sleep(Duration::from_millis(1730)).await;
         ages.extend(nodes.iter().filter_map(|node| {
             let usage = usages.of_node(&node.name)?.node()?;
             Some(age(&usage))
         }));
     }
-    let spent = (self::processor()? - processor).as_secs_f64() / since.elapsed().as_secs_f64();
-    let told = nodes
+    let cpu_share = (cpu_time()? - cpu_before).as_secs_f64() / since.elapsed().as_secs_f64();
+    let reporting = nodes
         .iter()
         .filter(|node| usages.of_node(&node.name).is_some());
-    let told = told.count();
-    let (right, wrong) = judged(&usages, &nodes, args.pods);
+    let reporting = reporting.count();
+    let (right, wrong) = count_accurate(&usages, &nodes, args.pods);
     let figures = json!({
-        "cpu_percent": (spent * 1e4).round() / 1e2,
-        "resident_mib": ((resident()? - memory) * 10.0).round() / 10.0,
-        "known_after_s": (known.as_secs_f64() * 10.0).round() / 10.0,
+        "cpu_percent": (cpu_share * 1e4).round() / 1e2,
+        "resident_mib": ((resident_mib()? - memory_before) * 10.0).round() / 10.0,
+        "known_after_s": (warm_up.as_secs_f64() * 10.0).round() / 10.0,
         "nodes": nodes.len(),
-        "told": told,
+        // The number of nodes with usage data.
+        "told": reporting,
         "pods_within_5_percent": right,
         "pods_wrong": wrong,
         "age": summary(ages),
@@ -108,12 +117,13 @@ fn client(shared: &Shared) -> Result<Arc<rustls::ClientConfig>> {
 
 fn age(usage: &Usage) -> Duration {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let told = Duration::from_millis(u64::try_from(usage.at).unwrap_or(0));
-    now.unwrap_or_default().saturating_sub(told)
+    let measured_at = Duration::from_millis(u64::try_from(usage.at).unwrap_or(0));
+    now.unwrap_or_default().saturating_sub(measured_at)
 }
 
-/// Pods whose rate is as their load, and those whose is not.
-fn judged(usages: &Usages, nodes: &[Node], pods: usize) -> (usize, usize) {
+/// Counts the pods whose reported CPU usage is within 5% of their simulated `load`, in millicores,
+/// and the pods for which it is not.
+fn count_accurate(usages: &Usages, nodes: &[Node], pods: usize) -> (usize, usize) {
     let (mut right, mut wrong) = (0, 0);
     for (index, node) in nodes.iter().enumerate() {
         let Some(window) = usages.of_node(&node.name) else {
@@ -134,7 +144,7 @@ fn judged(usages: &Usages, nodes: &[Node], pods: usize) -> (usize, usize) {
     (right, wrong)
 }
 
-fn processor() -> Result<Duration> {
+fn cpu_time() -> Result<Duration> {
     let used = getrusage(UsageWho::RUSAGE_SELF)?;
     let micros =
         |time: nix::sys::time::TimeVal| (time.tv_sec() * 1_000_000 + time.tv_usec()) as u64;
@@ -143,7 +153,7 @@ fn processor() -> Result<Duration> {
     ))
 }
 
-fn resident() -> Result<f64> {
+fn resident_mib() -> Result<f64> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
     let kib = line.and_then(|line| line.split_whitespace().next());

@@ -1,5 +1,6 @@
-//! The part of etcd's KV service that the durable-write rows use, as it is on the wire (`etcdserverpb` in etcd's
-//! `rpc.proto`). Fields that neither side reads are left out; protobuf skips them.
+//! The protobuf messages of etcd's KV service that the benchmarks of durable writes use
+//! (`etcdserverpb` in etcd's `rpc.proto`). Fields that the benchmarks do not need are left out,
+//! since protobuf skips unknown fields.
 
 use bytes::Bytes;
 

@@ -1,7 +1,8 @@
-//! A Caravel store behind etcd's KV service, so that one client can load both over the same protocol.
+//! Serves a Caravel store through etcd's KV service, so that one client can benchmark both Caravel
+//! and etcd over the same protocol.
 //!
-//! A put is one committed transaction of one object (acknowledged = flushed); a range waits for the read barrier
-//! first, as etcd's linearizable default does. What it must never do: acknowledge what the store has not.
+//! A Put commits one object in one transaction, and must be acknowledged only after the store has
+//! flushed it. A Range is a linearizable read, as it is by default in etcd.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -85,7 +86,7 @@ impl tower::Service<http::Request<Body>> for Kv {
 
 async fn put(store: Store, request: PutRequest) -> Result<Response<PutResponse>, Status> {
     let name = text(&request.key)?;
-    // An object of the shape the store keeps: as much JSON around the payload as a small ConfigMap has.
+    // The store holds only Kubernetes objects, so wrap the value in the JSON of a small ConfigMap.
     let json = format!(
         r#"{{"metadata":{{"name":"{name}","namespace":"bench","uid":"{name}"}},"data":{{"x":"{}"}}}}"#,
         text(&request.value)?
@@ -135,7 +136,8 @@ fn header(revision: u64) -> ResponseHeader {
     }
 }
 
-/// The load sends letters, digits and dashes only: they need no escape inside JSON.
+/// Accepts only letters, digits and dashes, which need no escaping in JSON. The benchmark's client
+/// sends nothing else.
 fn text(bytes: &Bytes) -> Result<&str, Status> {
     std::str::from_utf8(bytes)
         .ok()

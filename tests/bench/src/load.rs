@@ -1,4 +1,5 @@
-//! Clients that put or read 1 KB values through etcd's KV service as fast as they are answered.
+//! Benchmarks a datastore through etcd's KV service. Concurrent clients put or read values, of 1 KB
+//! by default. Each client sends its next request as soon as it has a response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,21 +25,22 @@ pub struct Args {
     target: String,
     #[arg(long, default_value_t = 1)]
     clients: usize,
-    /// HTTP/2 connections that the clients share
+    /// The number of HTTP/2 connections that the clients share
     #[arg(long, default_value_t = 1)]
     connections: usize,
-    /// Seconds measured, after one to warm up
+    /// The seconds to measure, after one second of warm-up
     #[arg(long, default_value_t = 5)]
     seconds: u64,
     #[arg(long, default_value_t = 1024)]
     size: usize,
-    /// Different keys, drawn at random
+    /// The number of distinct keys, from which each request picks one at random
     #[arg(long, default_value_t = 10_000)]
     keys: u64,
     /// Read instead of write
     #[arg(long)]
     range: bool,
-    /// Write so many times, key after key and from the first again, instead of for a time
+    /// Make this many writes instead of running for a fixed time. The keys are written in order,
+    /// wrapping around
     #[arg(long)]
     fill: Option<u64>,
     #[command(flatten)]
@@ -54,6 +56,7 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     let measuring = Arc::new(AtomicBool::new(args.fill.is_some()));
     let end = Arc::new(AtomicBool::new(false));
     let next = Arc::new(AtomicU64::new(0));
+    // The meter measures CPU time. A timed run restarts it after the warm-up.
     let mut meter = args.control_plane.meter()?;
     let filling = Instant::now();
     let mut clients = tokio::task::JoinSet::new();
@@ -92,17 +95,18 @@ pub async fn run(args: Args) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One client: a request at a time. An error ends the run, so that no figure hides one.
+/// Runs one client, which sends one request at a time, and returns its latencies. An error fails
+/// the run, so that the results cannot hide errors.
 async fn client(
     args: Args,
-    number: u64,
+    client_number: u64,
     channel: Channel,
     measuring: Arc<AtomicBool>,
     end: Arc<AtomicBool>,
     next: Arc<AtomicU64>,
 ) -> anyhow::Result<Vec<Duration>> {
     let mut grpc = Grpc::new(channel);
-    let mut random = Random(number.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
+    let mut random = Random(client_number.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
     let mut latencies = Vec::new();
     while !end.load(Ordering::Relaxed) {
         let number = match args.fill {
@@ -116,7 +120,8 @@ async fn client(
             None => random.next(),
         };
         let key = Bytes::from(format!("object-{}", number % args.keys));
-        // Made before the clock starts: etcd and Caravel get the same incompressible letters.
+        // The value is generated before the clock starts. It consists of random letters, so that
+        // compression favours neither etcd nor Caravel.
         let value = if args.range {
             Bytes::new()
         } else {
@@ -144,7 +149,7 @@ async fn client(
     Ok(latencies)
 }
 
-/// xorshift64*: cheap enough not to be what is measured.
+/// An xorshift64* generator, which is too cheap to affect the measurement.
 struct Random(u64);
 
 impl Random {

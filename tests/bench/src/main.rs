@@ -1,6 +1,8 @@
-//! The measuring half of `tests/bench/run`: what a shell cannot time well. Each command prints one JSON object.
+//! Takes the measurements for the benchmark script `tests/bench/run` that a shell cannot time well.
+//! Each command prints one JSON object.
 //!
-//! It asserts nothing about speed. Whatever has a peer is driven by the same code as its peer.
+//! This program only measures, and asserts nothing about speed. Where Caravel is compared with
+//! another program, such as etcd, the same code generates the load for both.
 
 mod api;
 mod binds;
@@ -22,10 +24,13 @@ mod webhook;
 
 use clap::Parser;
 
-/// The one of the program that is measured.
+/// The same allocator as in the `caravel` executable.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
+// The `Kv` commands compare datastores through etcd's key-value API. `KvLoad` and `Api` generate
+// load against any server of their API. `FakeNodes` simulates nodes that serve metrics, and
+// `Gather` scrapes them.
 #[derive(Parser)]
 enum Command {
     /// Serve a Caravel store behind etcd's KV service, without TLS, as `etcd` itself does by default

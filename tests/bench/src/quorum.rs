@@ -1,6 +1,9 @@
-//! One server of a quorum of three, each a process of its own, over mutual TLS on loopback: what `kv-serve` serves when it is
-//! given a number. The first makes everybody's certificates and invites the others; a file each tells them. One that was
-//! killed comes back by that file. Who leads writes its number to `leader`.
+//! Opens the store for the benchmark command `kv-serve`. With `--server NUMBER`, the store is one
+//! of three replicas, which run as separate processes and connect over mutual TLS on loopback.
+//!
+//! Server 1 creates the certificates of all servers, and writes an *invitation* file for each
+//! server into a shared directory. A server reads its invitation to join the cluster, and again
+//! after a restart. The leader writes its number to the file `leader` in that directory.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -34,19 +37,19 @@ pub struct Args {
     peer: SocketAddr,
 }
 
-/// What a server must be told to join.
+/// The certificates and the cluster ID that a server needs in order to join.
 #[derive(Serialize, Deserialize)]
 struct Invitation {
     ca: String,
     certificate: String,
     key: String,
     cluster: u128,
-    /// Where the first one is.
+    /// The peer address of server 1.
     first: String,
 }
 
 impl Invitation {
-    fn of(shared: &Path, number: u64) -> PathBuf {
+    fn path(shared: &Path, number: u64) -> PathBuf {
         shared.join(format!("{number}.json"))
     }
 
@@ -66,7 +69,7 @@ impl Invitation {
         };
         let new = shared.join(format!("{number}.new"));
         std::fs::write(&new, serde_json::to_vec(&invitation)?)?;
-        Ok(std::fs::rename(new, Self::of(shared, number))?)
+        Ok(std::fs::rename(new, Self::path(shared, number))?)
     }
 
     fn tls(&self) -> PeerTls {
@@ -94,17 +97,17 @@ pub async fn open(args: Args, dir: &Path) -> anyhow::Result<Opened> {
     };
     std::fs::create_dir_all(shared).context("create the directory shared by the servers")?;
     let opened = if dir.join("data").exists() {
-        again(dir, shared, number, args.peer).await
+        restart(dir, shared, number, args.peer).await
     } else if number == 1 {
-        first(dir, shared, args.peer).await
+        create_cluster(dir, shared, args.peer).await
     } else {
-        other(dir, shared, number, args.peer).await
+        join_cluster(dir, shared, number, args.peer).await
     }?;
     let (mut leadership, file) = (opened.store.leadership(), shared.join("leader"));
     tokio::spawn(async move {
         while leadership.wait_for(Option::is_some).await.is_ok() {
-            let told = std::fs::write(&file, number.to_string());
-            if told.is_err() || leadership.wait_for(Option::is_none).await.is_err() {
+            let written = std::fs::write(&file, number.to_string());
+            if written.is_err() || leadership.wait_for(Option::is_none).await.is_err() {
                 break;
             }
         }
@@ -112,14 +115,19 @@ pub async fn open(args: Args, dir: &Path) -> anyhow::Result<Opened> {
     Ok(opened)
 }
 
-async fn again(dir: &Path, shared: &Path, number: u64, peer: SocketAddr) -> anyhow::Result<Opened> {
-    let file = std::fs::read(Invitation::of(shared, number))?;
+async fn restart(
+    dir: &Path,
+    shared: &Path,
+    number: u64,
+    peer: SocketAddr,
+) -> anyhow::Result<Opened> {
+    let file = std::fs::read(Invitation::path(shared, number))?;
     let known: Invitation = serde_json::from_slice(&file)?;
-    let (opened, _) = begin(dir, number, Some(known.cluster), peer, known.tls()).await?;
+    let (opened, _) = start_replica(dir, number, Some(known.cluster), peer, known.tls()).await?;
     Ok(opened)
 }
 
-async fn first(dir: &Path, shared: &Path, peer: SocketAddr) -> anyhow::Result<Opened> {
+async fn create_cluster(dir: &Path, shared: &Path, peer: SocketAddr) -> anyhow::Result<Opened> {
     let authority = Authority::create(DEFAULT_ISSUER)?;
     let tls = |id| -> anyhow::Result<PeerTls> {
         let issued = authority.issue_peer(id)?;
@@ -129,37 +137,43 @@ async fn first(dir: &Path, shared: &Path, peer: SocketAddr) -> anyhow::Result<Op
             key: issued.key_pem,
         })
     };
-    let own = tls(1)?;
-    let (opened, _) = begin(dir, 1, None, peer, own.clone()).await?;
+    let own_tls = tls(1)?;
+    let (opened, _) = start_replica(dir, 1, None, peer, own_tls.clone()).await?;
     let me = opened.store.identity();
-    let here = peer.to_string();
-    Invitation::write(shared, 1, own, &here, me.cluster)?;
+    let own_address = peer.to_string();
+    Invitation::write(shared, 1, own_tls, &own_address, me.cluster)?;
     let own = Member {
         id: me.node,
         incarnation: me.incarnation,
-        peer_address: here.clone(),
+        peer_address: own_address.clone(),
         ..Member::default()
     };
+    // The roster is the list of servers in the store. An invitation reserves an ID in it.
     roster::write(&opened.store, &own).await?;
     for _ in 1..SERVERS {
         let id = roster::invite(&opened.store, "bench").await?;
-        Invitation::write(shared, id, tls(id)?, &here, me.cluster)?;
+        Invitation::write(shared, id, tls(id)?, &own_address, me.cluster)?;
     }
     Ok(opened)
 }
 
-async fn other(dir: &Path, shared: &Path, number: u64, peer: SocketAddr) -> anyhow::Result<Opened> {
-    let file = Invitation::of(shared, number);
-    let told = async {
+async fn join_cluster(
+    dir: &Path,
+    shared: &Path,
+    number: u64,
+    peer: SocketAddr,
+) -> anyhow::Result<Opened> {
+    let file = Invitation::path(shared, number);
+    let invited = async {
         while !file.exists() {
             sleep(POLL).await;
         }
     };
-    timeout(INVITED_WITHIN, told)
+    timeout(INVITED_WITHIN, invited)
         .await
         .context("nobody invited this server")?;
     let invitation: Invitation = serde_json::from_slice(&std::fs::read(file)?)?;
-    let (opened, transport) = begin(
+    let (opened, transport) = start_replica(
         dir,
         number,
         Some(invitation.cluster),
@@ -174,13 +188,15 @@ async fn other(dir: &Path, shared: &Path, number: u64, peer: SocketAddr) -> anyh
         name: format!("server-{number}"),
         peer_address: peer.to_string(),
         api_url: String::new(),
+        // The highest feature level (version of the log formats) that this binary supports.
         supports: opened.store.supports().0,
     };
     let first = Target {
         id: 1,
         address: invitation.first,
     };
-    // One change at a time: while another server is admitted, this one is told to try again.
+    // The membership changes one server at a time. While another server is being admitted, the
+    // request fails with `FailedPrecondition` and is retried.
     let admitted = async {
         loop {
             match transport.admit(&first, request.clone()).await {
@@ -198,7 +214,9 @@ async fn other(dir: &Path, shared: &Path, number: u64, peer: SocketAddr) -> anyh
     Ok(opened)
 }
 
-async fn begin(
+/// Opens the store and listens for the other servers. If `cluster` is `None`, a new cluster is
+/// created.
+async fn start_replica(
     dir: &Path,
     node_id: u64,
     cluster: Option<u128>,

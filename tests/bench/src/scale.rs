@@ -1,6 +1,10 @@
-//! A large cluster of simulated nodes, each with its own certificate, connections and watches (docs/benchmarks.md).
+//! Benchmarks a server with a large cluster of simulated nodes, each with its own certificate,
+//! connections and watches (docs/benchmarks.md).
 //!
-//! It prints a line for each phase: nodes join, workloads fill the cluster, steady state, a zone fails, the server restarts.
+//! The benchmark prints a line of JSON for each phase: the nodes join, workloads fill the cluster,
+//! the cluster runs in a steady state, a zone fails, and the server restarts. An *application* is a
+//! set of replicas with a Service and a PodDisruptionBudget (*budget*). A node is *current* once
+//! its watches have caught up with the server.
 
 mod client;
 mod failures;
@@ -30,16 +34,18 @@ use node::Cluster;
 use stats::{Phases, STATS};
 use workloads::Workloads;
 
+/// The number of concurrent requests that create applications.
 const CLIENTS: usize = 8;
-/// As in Kubernetes' own load test.
+/// There is one namespace for this many nodes, as in Kubernetes' own load test.
 const NODES_PER_NAMESPACE: usize = 100;
 /// Applications are created as long as fewer pods than this are waiting to run.
 const PENDING: usize = 2_000;
-/// How many nodes of a full cluster open their watches at a time.
+/// With `--failures-only`, how many nodes open their remaining watches at a time.
 const OPENING: usize = 128;
 /// The time for all nodes to become current after a failure.
 const RECOVERY: Duration = Duration::from_secs(240);
 
+// `kubeconfig` and `server_pid` are those of the server under test.
 #[derive(clap::Args)]
 pub struct Args {
     /// The server's, with `node-token` beside it. The server listens on 127.0.0.1:6443
@@ -70,6 +76,7 @@ pub async fn run(args: Args) -> Result<()> {
         (1..=args.pods).contains(&args.services),
         "each Service needs a pod"
     );
+    // Raise the limit on open files.
     crate::fake_nodes::many_files()?;
     caravel_client::connect::install_crypto();
     let server = SocketAddr::from((Ipv4Addr::LOCALHOST, 6443));
@@ -79,6 +86,7 @@ pub async fn run(args: Args) -> Result<()> {
         server,
         token: token.trim().parse()?,
         nodes: args.nodes,
+        // A node watches only its pods until it gets one of these permits.
         openings: Semaphore::new(if args.failures_only { 0 } else { args.nodes }),
         leases: DedicatedThread::start("leases")?,
     });
@@ -93,6 +101,8 @@ pub async fn run(args: Args) -> Result<()> {
     let nodes =
         stream::iter(0..args.nodes).map(|index| Box::pin(node::start(cluster.clone(), index)));
     let mut nodes: Vec<_> = nodes.buffered(4 * CLIENTS).try_collect().await?;
+    // In a very large cluster the nodes are *light*: they open fewer connections than real nodes,
+    // to stay within the server's limit.
     let are_light = args.nodes > node::MAX_WITH_ALL_CONNECTIONS;
     phases.end("join", json!({"light_nodes": are_light}))?;
 
@@ -101,6 +111,7 @@ pub async fn run(args: Args) -> Result<()> {
 
     if args.failures_only {
         open_watches(&cluster).await;
+        // `marker` makes a write, and returns the revision that the nodes must reach.
         until_current(&nodes, marker(&admin).await?).await;
         phases.end("watches", json!({}))?;
     }
@@ -129,6 +140,7 @@ pub async fn run(args: Args) -> Result<()> {
     server.kill().await?;
     zone.context("not every node is current after the zone failed")??;
     restart.context("not every node is current after the restart")??;
+    // `fail_zone` has removed the failed nodes from `nodes`. Only those may be NotReady.
     ensure!(
         not_ready == Some(args.nodes - nodes.len()),
         "healthy nodes are NotReady"
@@ -148,6 +160,8 @@ fn admin(args: &Args, server: SocketAddr) -> Result<Arc<Client>> {
     }))
 }
 
+/// Lets the nodes open their remaining watches, at most `OPENING` nodes at a time. Each node
+/// already has one watch, for its pods.
 async fn open_watches(cluster: &Cluster) {
     for opened in 1..=cluster.nodes {
         cluster.openings.add_permits(1);
@@ -156,7 +170,9 @@ async fn open_watches(cluster: &Cluster) {
     }
 }
 
-/// Returns when every pod runs. A Service or a budget that comes after its pods is reconciled once, and not for each of them.
+/// Creates the applications, and returns when every pod is running. `expose` creates an
+/// application's Service and budget. With `pods_first`, that happens after the pods are running, so
+/// the server reconciles each Service and budget only once, and not once per pod.
 async fn fill(admin: &Client, workloads: &Workloads, pods_first: bool) -> Result<()> {
     let until_running = |pods: usize| until(move || STATS.running.get() >= pods);
     let creations = stream::iter(0..workloads.applications).map(async |index| {

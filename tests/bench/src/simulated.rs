@@ -1,4 +1,5 @@
-//! Nodes that exist only as objects of the API, and the requests that the measurements on them share.
+//! An API client for the benchmarks that use simulated nodes. A simulated node is only a Node
+//! object, with no daemon behind it.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 
 pub const PODS: &str = "/api/v1/namespaces/default/pods";
 pub const ZONE: &str = "topology.kubernetes.io/zone";
-const CLIENTS: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;
 
 #[derive(Clone)]
 pub struct Api {
@@ -42,7 +43,8 @@ impl Api {
         Ok(Api { client })
     }
 
-    /// An error ends the run, so that no figure hides one.
+    /// Sends a request. A failure is returned and aborts the benchmark, so that a reported result
+    /// never includes failed requests.
     pub async fn send(&self, method: &str, path: &str, body: Option<Value>) -> Result<String> {
         let format = if method == "PATCH" {
             "application/strategic-merge-patch+json"
@@ -57,14 +59,15 @@ impl Api {
             .uri(path)
             .header("content-type", format)
             .body(body)?;
-        let answer = self.client.request_text(request).await;
-        answer.with_context(|| format!("{method} {path}"))
+        let response = self.client.request_text(request).await;
+        response.with_context(|| format!("{method} {path}"))
     }
 
     pub async fn get(&self, path: &str) -> Result<Value> {
         Ok(serde_json::from_str(&self.send("GET", path, None).await?)?)
     }
 
+    /// Creates `count` objects concurrently. `object` builds each one from its index.
     pub async fn create(
         &self,
         path: &str,
@@ -74,19 +77,19 @@ impl Api {
         let requests =
             stream::iter(0..count).map(|index| self.send("POST", path, Some(object(index))));
         requests
-            .buffer_unordered(CLIENTS)
+            .buffer_unordered(CONCURRENT_REQUESTS)
             .map_ok(drop)
             .try_collect()
             .await
     }
 
-    /// Polls a list until all its items pass.
-    pub async fn until_all(&self, path: &str, pass: impl Fn(&Value) -> bool) -> Result<()> {
+    /// Polls a list until `predicate` is true for all its items.
+    pub async fn until_all(&self, path: &str, predicate: impl Fn(&Value) -> bool) -> Result<()> {
         while !self.get(path).await?["items"]
             .as_array()
             .context("no list")?
             .iter()
-            .all(&pass)
+            .all(&predicate)
         {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
@@ -101,7 +104,7 @@ impl Api {
             .parse()?)
     }
 
-    /// The names of pods as they are bound, from now on.
+    /// Starts a watch that yields the name of each pod when the pod is bound to a node.
     pub async fn bound(&self) -> Result<impl Stream<Item = Result<String>> + use<>> {
         let path = format!(
             "{PODS}?watch=true&fieldSelector=spec.nodeName!%3D&resourceVersion={}",
@@ -122,17 +125,18 @@ impl Api {
         ))])))
     }
 
-    /// Ready nodes of four cores in ten zones. They have no address, so nothing connects to them.
+    /// Creates Ready nodes with four cores each, spread over ten zones, and waits until each has a
+    /// pod CIDR and no taints. The nodes have no address, so nothing connects to them.
     pub async fn add_nodes(&self, count: usize) -> Result<()> {
         let node = |index| {
             let (name, now) = (
                 format!("node-{index}"),
                 format!("{:.0}", jiff::Timestamp::now()),
             );
-            let room = json!({"cpu": "4", "memory": "32Gi", "pods": "110"});
+            let resources = json!({"cpu": "4", "memory": "32Gi", "pods": "110"});
             json!({"apiVersion": "v1", "kind": "Node",
                 "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name, ZONE: format!("zone-{}", index % 10)}},
-                "status": {"capacity": room, "allocatable": room,
+                "status": {"capacity": resources, "allocatable": resources,
                     "conditions": [{"type": "Ready", "status": "True", "lastHeartbeatTime": now, "lastTransitionTime": now}]}})
         };
         self.create("/api/v1/nodes", count, node).await?;

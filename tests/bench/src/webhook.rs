@@ -1,4 +1,5 @@
-//! An admission webhook that allows everything, so that the API server's share of a call is what is measured.
+//! An admission webhook that allows every request and does no other work, so that a benchmark
+//! measures only the API server's cost of calling a webhook.
 
 use std::path::PathBuf;
 

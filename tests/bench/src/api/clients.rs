@@ -1,4 +1,5 @@
-//! Concurrent clients that share a number of requests. Each sends its next request when it has the previous response.
+//! Runs concurrent benchmark clients that take their requests from one queue. Each client sends its
+//! next request when it has received the previous response.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -15,21 +16,21 @@ use super::namespace::Namespace;
 use super::requests::{Protocol, Request};
 use crate::figures::{per_second, summary};
 
-/// Clients on one HTTP/2 connection.
+/// The most clients that share one HTTP/2 connection.
 const STREAMS: usize = 64;
 
 #[derive(Clone, Copy, clap::Args)]
 pub struct Load {
     #[arg(long)]
     pub clients: NonZeroUsize,
-    /// The requests of all clients together
+    /// The total number of requests of all clients
     #[arg(long)]
     pub count: usize,
     #[arg(long, value_enum, default_value = "json")]
     pub protocol: Protocol,
 }
 
-/// They are connected, and their requests are encoded.
+/// Clients that are ready to start: they are connected, and their requests are encoded.
 pub struct Clients {
     connections: Vec<Connection>,
     queue: Arc<Queue>,
@@ -48,7 +49,8 @@ pub struct Timing {
 }
 
 impl Load {
-    /// `request` gets each request's index.
+    /// Connects the clients to the API server of the benchmark's `namespace`, and encodes all
+    /// requests. `request` builds the request with a given index.
     pub async fn prepare(
         self,
         namespace: &Namespace,
@@ -87,12 +89,14 @@ impl Clients {
     /// Sends the requests, and returns their rate, latencies and CPU time.
     pub async fn measure(self, namespace: &Namespace) -> Result<Value> {
         let requests = &self.queue.requests;
-        let writes = requests.iter().any(|request| request.is_write);
+        let has_writes = requests.iter().any(|request| request.is_write);
         let meter = namespace.control_plane.meter()?;
         let start = Instant::now();
         let timings = self.send().await?;
         let per_s = per_second(timings.len(), start.elapsed());
-        if writes {
+        // Wait for the work that the control plane does after responding, so that its CPU time
+        // counts.
+        if has_writes {
             namespace.control_plane.settle().await;
         }
         let cpu = meter.per_operation(timings.len())?;

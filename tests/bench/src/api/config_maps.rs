@@ -1,4 +1,5 @@
-//! The workloads that create, get and list ConfigMaps of 1 KB.
+//! The benchmarks that create, get and list ConfigMaps of 1 KB. A [`Load`] gives the number of
+//! clients and their total number of requests.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -14,7 +15,7 @@ pub fn name(run_id: i64, index: usize) -> String {
     format!("c-{run_id}-{index}")
 }
 
-/// The names are numbered from `first`.
+/// Prepares clients that create `load.count` ConfigMaps, whose names are numbered from `first`.
 pub async fn writers(namespace: &Namespace, load: Load, first: usize) -> Result<Clients> {
     let run_id = namespace.run_id;
     let request = |index: usize| {

@@ -1,4 +1,4 @@
-//! One client's connection. It never retries a request.
+//! The connection of one benchmark client to the API server. It never retries a request.
 
 use anyhow::{Context as _, Result, bail};
 use bytes::Bytes;
@@ -29,10 +29,10 @@ pub struct Connection {
 impl Connection {
     pub async fn open(endpoint: &Endpoint) -> Result<Self> {
         let sender = Box::pin(handshake(endpoint)).await?;
-        Self::over(endpoint, Sender::Http1(sender)).await
+        Self::warmed_up(endpoint, Sender::Http1(sender)).await
     }
 
-    /// Connects `count` clients. With HTTP/2, `streams` of them share a connection.
+    /// Connects `count` clients. With HTTP/2, each connection is shared by `streams` clients.
     pub async fn open_many(
         endpoint: &Endpoint,
         protocol: Protocol,
@@ -41,6 +41,7 @@ impl Connection {
     ) -> Result<Vec<Self>> {
         let mut clients = Vec::new();
         while clients.len() < count {
+            // `Protocol::Json` uses HTTP/1.1, and all other protocols use HTTP/2.
             if protocol == Protocol::Json {
                 clients.push(Self::open(endpoint).await?);
                 continue;
@@ -50,14 +51,15 @@ impl Connection {
             let (sender, connection) = Box::pin(handshake).await?;
             tokio::spawn(connection);
             for _ in 0..streams.min(count - clients.len()) {
-                clients.push(Self::over(endpoint, Sender::Http2(sender.clone())).await?);
+                clients.push(Self::warmed_up(endpoint, Sender::Http2(sender.clone())).await?);
             }
         }
         Ok(clients)
     }
 
-    /// Makes a first request, so that the server's side of the handshake is not measured either.
-    async fn over(endpoint: &Endpoint, sender: Sender) -> Result<Self> {
+    /// Wraps `sender` and makes a first request, so that the server has finished its side of the
+    /// handshake before the measurement begins.
+    async fn warmed_up(endpoint: &Endpoint, sender: Sender) -> Result<Self> {
         let mut connection = Self {
             endpoint: endpoint.clone(),
             host: endpoint.server.to_string(),
@@ -69,7 +71,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Returns at the headers of a successful response. Any other status is an error.
+    /// Sends `request`, and returns the unread body as soon as the headers of a successful response
+    /// arrive. Any other status is an error.
     pub async fn send(&mut self, request: &Request, accept: &str) -> Result<Incoming> {
         let Request { method, path, .. } = request;
         let body = Full::new(request.body.clone());
@@ -105,7 +108,7 @@ impl Connection {
         Ok(response.into_body())
     }
 
-    /// Returns the whole response body, in JSON and undecoded.
+    /// Sends a JSON request, and returns the whole response body without decoding it.
     pub async fn call(&mut self, method: Method, path: &str, body: String) -> Result<Bytes> {
         let content_type = if method == Method::PATCH {
             MERGE_PATCH

@@ -1,6 +1,9 @@
-//! Many watchers of the ConfigMaps that concurrent clients create.
+//! Measures watch fan-out: concurrent clients create ConfigMaps, and many watchers receive the
+//! events.
 //!
-//! Watchers count events without decoding them. Events arrive in the order of their resource versions, which identifies their requests.
+//! Watchers count events without decoding them. Events arrive in the order of their resource
+//! versions. So once the create requests are sorted by resource version, the nth event belongs to
+//! the nth request.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -19,7 +22,7 @@ use super::objects::{Event, Object};
 use super::requests::{Protocol, Request};
 use crate::figures::{per_second, summary};
 
-/// Watches on one HTTP/2 connection, as of a controller.
+/// The number of watches that share one HTTP/2 connection, as a controller's watches do.
 const STREAMS: usize = 10;
 /// The pause between opening the watches and the first write.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -49,6 +52,7 @@ pub async fn run(namespace: &Namespace, watchers: usize, load: Load) -> Result<V
     let writers = config_maps::writers(namespace, load, 0).await?;
     tokio::time::sleep(PAUSE).await;
 
+    // The meter measures CPU time.
     let meter = namespace.control_plane.meter()?;
     let start = Instant::now();
     let mut posts = writers.send().await?;
@@ -76,7 +80,8 @@ pub async fn run(namespace: &Namespace, watchers: usize, load: Load) -> Result<V
     Ok(json!({"per_s": per_s, "post_to_delivery": summary(delays), "cpu": cpu}))
 }
 
-/// Returns when each event arrived, and the last version. kube-apiserver closes a watch that lags, which is then resumed.
+/// Returns the arrival time of each event, and the last resource version. If the server closes the
+/// watch, as kube-apiserver does when a watcher lags, the watch is resumed.
 async fn watch(
     mut connection: Connection,
     path: String,
@@ -117,14 +122,14 @@ fn take_event(buffer: &mut BytesMut, protocol: Protocol) -> Option<BytesMut> {
     (length <= buffer.len()).then(|| buffer.split_to(length))
 }
 
-/// An `ERROR` event does not decode.
+/// Returns the resource version of the event's object. It fails for an `ERROR` event.
 fn resource_version(event: &[u8], protocol: Protocol) -> Result<String> {
     let object: Object = match protocol {
         Protocol::Json | Protocol::JsonHttp2 | Protocol::Grpc => {
             serde_json::from_slice::<Event>(event)?.object
         }
         Protocol::Protobuf => {
-            // The object's document is the event's last field.
+            // The object is the event's last field, and starts with these magic bytes.
             let start = memchr::memmem::find(event, b"k8s\0").context("no object")?;
             serde_json::from_slice(&caravel_protobuf::to_json(&event[start..], usize::MAX)?)?
         }

@@ -1,4 +1,5 @@
-//! Turns an HTTP request into the equivalent gRPC call, so that one client measures both.
+//! Turns an HTTP request into the equivalent gRPC call, so that the same benchmark client can
+//! measure both protocols.
 
 use anyhow::{Result, bail, ensure};
 use caravel_rpc::cluster::v1::{
@@ -52,7 +53,7 @@ pub fn call(request: Request) -> Result<Request> {
         }
         (method, _) => bail!("{method} {} is not measured over gRPC", request.path),
     };
-    // A message follows its compression flag and its length.
+    // A gRPC frame consists of a compression flag, the message's length and the message.
     let length = u32::try_from(message.len())?.to_be_bytes();
     Ok(Request {
         method: Method::POST,
@@ -63,7 +64,8 @@ pub fn call(request: Request) -> Result<Request> {
     })
 }
 
-/// A failed call has the HTTP status 200. Its own status is in the response's headers or trailers.
+/// Fails if the headers or trailers in `metadata` report a gRPC error. The HTTP status is 200 even
+/// for a failed call.
 pub fn check_status(metadata: &HeaderMap) -> Result<()> {
     let code = metadata.get("grpc-status");
     ensure!(

@@ -1,4 +1,4 @@
-//! The namespace in which a workload runs.
+//! The namespace in which an API benchmark creates its objects.
 
 use std::time::Duration;
 
@@ -14,17 +14,18 @@ const NAMESPACES: &str = "/api/v1/namespaces";
 
 pub struct Namespace {
     pub endpoint: Endpoint,
+    /// The control plane's processes, whose CPU time is measured.
     pub control_plane: ControlPlane,
-    /// The path of its ConfigMaps.
+    /// The API path of the namespace's ConfigMaps.
     pub config_maps: String,
-    /// The path of its pods.
+    /// The API path of the namespace's pods.
     pub pods: String,
-    /// Keeps the names of this run apart from those of earlier runs.
+    /// A number for object names, so that they differ from those of earlier runs.
     pub run_id: i64,
 }
 
 impl Namespace {
-    /// Creates it if necessary, and waits for the service account that pods need.
+    /// Creates the namespace if necessary, and waits for the service account that pods need.
     pub async fn ensure(
         endpoint: Endpoint,
         control_plane: ControlPlane,

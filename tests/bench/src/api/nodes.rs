@@ -1,4 +1,4 @@
-//! Node objects without a kubelet.
+//! Creates Node objects that have no kubelet, so that benchmarks can schedule pods.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +15,16 @@ use crate::simulated::ZONE;
 
 const NODES: &str = "/api/v1/nodes";
 const NAME_PREFIX: &str = "bench-node-";
-/// The nodes send no heartbeats, so a workload must finish before the grace period of the node lifecycle controller expires.
+/// How long to wait for the not-ready taints to be removed. It is short because the nodes send no
+/// heartbeats: the benchmark must finish before the node lifecycle controller marks them as
+/// unreachable.
 const TAINT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub fn name(run_id: i64, index: usize) -> String {
     format!("{NAME_PREFIX}{run_id}-{index}")
 }
 
-/// Returns when they are schedulable.
+/// Creates `count` nodes, and waits until they are schedulable.
 pub async fn create(namespace: &Namespace, count: usize, load: Load) -> Result<()> {
     let request = |index| Request::create(NODES, node(namespace.run_id, index), Protocol::Json);
     let clients = Load { count, ..load }.prepare(namespace, request).await?;
@@ -41,7 +43,8 @@ fn node(run_id: i64, index: usize) -> String {
     json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": labels}, "status": status}).to_string()
 }
 
-/// Waits for the controller to remove the not-ready taint of the new nodes, and removes it from the rest.
+/// Waits for the node lifecycle controller to remove the not-ready taint from the new nodes. After
+/// `TAINT_TIMEOUT`, removes the remaining taints directly.
 async fn untaint(endpoint: &Endpoint) -> Result<()> {
     let mut connection = Connection::open(endpoint).await?;
     let start = Instant::now();

@@ -1,4 +1,4 @@
-//! Lists and watch events of any kind, with only the fields that the workloads read.
+//! Lists and watch events of any kind, with only the fields that the benchmarks read.
 
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -15,7 +15,7 @@ pub struct Event {
     pub object: Object,
 }
 
-/// An `ERROR` event does not decode, which fails its watch.
+/// `ERROR` is left out on purpose: such an event cannot be decoded, so the watch fails.
 #[derive(Clone, Copy, PartialEq, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum EventType {

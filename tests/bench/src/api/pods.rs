@@ -1,4 +1,4 @@
-//! The workloads that create, list and start pods.
+//! The benchmarks that create, list and start pods.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +22,7 @@ fn name(run_id: i64, index: usize) -> String {
     format!("p-{run_id}-{index}")
 }
 
+/// Prepares clients that create `load.count` pods with this `schedulerName`.
 pub async fn writers(namespace: &Namespace, load: Load, scheduler: &str) -> Result<Clients> {
     let request = |index: usize| {
         let json = pod(&name(namespace.run_id, index), "schedulerName", scheduler);
@@ -30,12 +31,15 @@ pub async fn writers(namespace: &Namespace, load: Load, scheduler: &str) -> Resu
     load.prepare(namespace, request).await
 }
 
+/// Measures the creation of pods that stay Pending, because they name a scheduler that does not
+/// exist.
 pub async fn seed(namespace: &Namespace, load: Load) -> Result<Value> {
     let clients = writers(namespace, load, "nobody").await?;
     clients.measure(namespace).await
 }
 
-/// Times consistent lists over HTTP/1.1 until their last byte. The first is also reported alone, because no cache helps it.
+/// Measures `count` consistent lists of the pods over HTTP/1.1, each until its last byte. The first
+/// list is also reported separately, because it runs with cold caches.
 pub async fn list(namespace: &Namespace, count: usize, protobuf: bool) -> Result<Value> {
     let accept = if protobuf {
         caravel_protobuf::MEDIA_TYPE
@@ -46,6 +50,7 @@ pub async fn list(namespace: &Namespace, count: usize, protobuf: bool) -> Result
     let request = Request::get(&namespace.pods);
     let mut latencies = Vec::new();
     let mut bytes = 0;
+    // The meter measures CPU time.
     let meter = namespace.control_plane.meter()?;
     for _ in 0..count {
         let sent = Instant::now();
@@ -57,6 +62,7 @@ pub async fn list(namespace: &Namespace, count: usize, protobuf: bool) -> Result
     Ok(json!({"bytes": bytes, "first_ms": first_ms, "latency": summary(latencies), "cpu": cpu}))
 }
 
+/// Starts `count` pods, one at a time, and measures how long each takes to be bound and to run.
 pub async fn start(namespace: &Namespace, count: usize) -> Result<Value> {
     let path = &namespace.pods;
     let mut connection = Connection::open(&namespace.endpoint).await?;
@@ -73,12 +79,12 @@ pub async fn start(namespace: &Namespace, count: usize) -> Result<Value> {
         let body = pod(&pod_name, "schedulerName", DEFAULT_SCHEDULER);
         let post = connection.call(Method::POST, path, body);
         let binding = events.until(|event| event.object.is_bound());
-        let (_, (_, bound)) = tokio::try_join!(post, binding)?;
-        let (_, running) = events
+        let (_, (_, bound_at)) = tokio::try_join!(post, binding)?;
+        let (_, running_at) = events
             .until(|event| event.object.status.phase == "Running")
             .await?;
-        to_bound.push(bound - sent);
-        to_running.push(running - sent);
+        to_bound.push(bound_at - sent);
+        to_running.push(running_at - sent);
 
         connection
             .call(Method::DELETE, &format!("{path}/{pod_name}"), String::new())

@@ -1,4 +1,5 @@
-//! Requests, encoded before a measurement starts. Pods and their status are written as Go clients and kubelets write them.
+//! The benchmark's requests, which are encoded before a measurement starts. Pods are encoded as a
+//! Go client would send them, and status patches as a kubelet would.
 
 use anyhow::Result;
 use bytes::Bytes;
@@ -7,7 +8,7 @@ use serde_json::{Value, json};
 
 pub const JSON: &str = "application/json";
 const POD: &str = include_str!("../../requests/pod.json");
-/// A kubelet's two patches of a pod that starts.
+/// The two status patches that a kubelet sends while a pod starts.
 const STATUS: [&str; 2] = [
     include_str!("../../requests/status-creating.json"),
     include_str!("../../requests/status-running.json"),
@@ -68,7 +69,7 @@ impl Request {
         })
     }
 
-    /// `step` is below [`STATUS_WRITES`].
+    /// A kubelet's status patch. `step` selects the patch, and must be less than [`STATUS_WRITES`].
     pub fn status(pod_path: &str, uid: &str, ip: &str, step: usize) -> Self {
         let patch = STATUS[step].replace('\n', "");
         Self {
@@ -81,14 +82,16 @@ impl Request {
     }
 }
 
-/// `field` is `nodeName` or `schedulerName`.
+/// Returns the JSON of a pod whose spec sets `field` to `value`. `field` is `nodeName` or
+/// `schedulerName`.
 pub fn pod(name: &str, field: &str, value: &str) -> String {
     POD.replace('\n', "")
         .replace("$NAME", name)
         .replace("$PLACEMENT", &format!("\"{field}\":\"{value}\""))
 }
 
-/// Go's protobuf encoder writes every scalar field that is not a pointer.
+/// Adds the unset fields with their zero values, because Go's protobuf encoder writes every scalar
+/// field that is not a pointer.
 fn with_zero_values(json: &str) -> Result<Vec<u8>> {
     let mut object: Value = serde_json::from_str(json)?;
     let metadata = json!({"generateName": "", "namespace": "", "selfLink": "", "uid": "", "resourceVersion": "", "generation": 0});
@@ -122,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_values_are_sent_and_mean_nothing() {
+    fn zero_values_are_sent_but_do_not_change_the_decoded_object() {
         let json = pod("a", "nodeName", "b");
         let plain = from_json(json.as_bytes()).unwrap();
         let sent = Request::create("/", json, Protocol::Protobuf).unwrap().body;

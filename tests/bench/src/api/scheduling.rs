@@ -1,4 +1,5 @@
-//! Pods bound per second while they are created, on Node objects without a kubelet. It needs a new namespace.
+//! Measures how many pods the scheduler binds per second while clients create them. The nodes are
+//! Node objects without a kubelet. The benchmark needs a new namespace.
 
 use std::collections::HashSet;
 use std::time::Instant;
@@ -14,6 +15,8 @@ use super::watch::Watch;
 use super::{nodes, pods};
 use crate::figures::per_second;
 
+/// Creates `nodes` Nodes and `load.count` pods. Returns the rate, and the CPU time per pod.
+/// `settle` pauses, so that the control plane can finish its background work.
 pub async fn run(namespace: &Namespace, nodes: usize, load: Load) -> Result<Value> {
     nodes::create(namespace, nodes, load).await?;
     namespace.control_plane.settle().await;
@@ -26,7 +29,8 @@ pub async fn run(namespace: &Namespace, nodes: usize, load: Load) -> Result<Valu
     Ok(json!({"per_s": per_second(load.count, end - start), "cpu": cpu}))
 }
 
-/// Returns the time at which `count` pods were bound. kube-apiserver closes watches under this load, so it lists again as an informer does.
+/// Returns the time at which `count` pods were bound. kube-apiserver closes watches under this
+/// load, so this function then lists the pods again, as an informer does.
 async fn until_bound(namespace: &Namespace, count: usize) -> Result<Instant> {
     let mut connection = Connection::open(&namespace.endpoint).await?;
     'list: loop {

@@ -1,4 +1,5 @@
-//! The status patches with which kubelets report that pods are starting, and then running. It needs a new namespace.
+//! Benchmarks the status patches with which kubelets report that pods are starting, and then
+//! running. The benchmark needs a namespace without pods.
 
 use std::net::Ipv4Addr;
 
@@ -15,6 +16,7 @@ const PODS_PER_NODE: usize = 30;
 const FIRST_IP: Ipv4Addr = Ipv4Addr::new(10, 64, 0, 1);
 
 pub async fn run(namespace: &Namespace, load: Load) -> Result<Value> {
+    // `load.count` is the number of requests, and each pod gets `STATUS_WRITES` of them.
     let count = load.count.div_ceil(STATUS_WRITES);
     nodes::create(namespace, count.div_ceil(PODS_PER_NODE), load).await?;
     let create = |index: usize| {
@@ -22,6 +24,7 @@ pub async fn run(namespace: &Namespace, load: Load) -> Result<Value> {
         let json = pod(&format!("p-{index}"), "nodeName", &node);
         Request::create(&namespace.pods, json, load.protocol)
     };
+    // `prepare` connects the clients, and builds one request for each index.
     let creators = Load { count, ..load }.prepare(namespace, create).await?;
     creators.send().await?;
     let mut connection = Connection::open(&namespace.endpoint).await?;
@@ -31,8 +34,10 @@ pub async fn run(namespace: &Namespace, load: Load) -> Result<Value> {
         "found {} pods, not {count}",
         pods.len()
     );
+    // Let the control plane become idle before the measurement.
     namespace.control_plane.settle().await;
 
+    // Every pod gets its first status before any pod gets its second.
     let patch = |index: usize| {
         let metadata = &pods[index % count].metadata;
         let path = format!("{}/{}", namespace.pods, metadata.name);

@@ -1,4 +1,5 @@
-//! A watch on a connection of its own. Every event is decoded, after its time of arrival is taken.
+//! A benchmark's watch, on a connection of its own. An event's time of arrival is recorded before
+//! the event is decoded, so that the time excludes the decoding.
 
 use std::time::Instant;
 

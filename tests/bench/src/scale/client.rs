@@ -1,4 +1,5 @@
-//! One HTTP/2 connection of a simulated node, from the node's own address. It records all requests.
+//! The API client of a simulated node. It has one HTTP/2 connection, from the node's own address,
+//! and records its requests in `STATS`.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -22,7 +23,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use super::stats::{Class, Held, STATS};
 
-/// A request that takes longer, with its retries, has failed.
+/// A request fails if it takes longer than this, including its retries.
 const DEADLINE: Duration = Duration::from_secs(60);
 const PING_AFTER: Duration = Duration::from_secs(30);
 pub const RETRY: Duration = Duration::from_secs(1);
@@ -32,7 +33,7 @@ pub const STRATEGIC: &str = "application/strategic-merge-patch+json";
 
 type Body = Full<Bytes>;
 
-/// What the connections of one node share.
+/// The addresses and TLS settings that the connections of one node share.
 #[derive(Clone)]
 pub struct Target {
     pub server: SocketAddr,
@@ -119,14 +120,15 @@ impl Client {
             .inspect_err(|error| STATS.fail(error))
     }
 
-    /// Requests `/readyz`. It is not recorded, since so many cheap requests would lower the percentiles.
+    /// Requests `/readyz`. It is not recorded, since so many cheap requests would lower the
+    /// percentiles.
     pub async fn probe(&self) -> Result<()> {
         let request = Request::get("/readyz").body(Bytes::new())?;
         self.send(request).await?.into_body().collect().await?;
         Ok(())
     }
 
-    /// This connection, for the code of a real node.
+    /// Wraps this connection in a `kube::Client`, so that the real node's code can use it.
     pub fn kube(self: &Arc<Self>) -> kube::Client {
         let client = self.clone();
         let service = tower::service_fn(move |request| {
@@ -138,6 +140,8 @@ impl Client {
         with_retries(ClientBuilder::new(service, "default")).expect("its back-off is valid")
     }
 
+    /// Sends a request of the `kube::Client`, and records it as a retry, a watch or a page of a
+    /// list.
     async fn forward(
         self: Arc<Self>,
         request: Request<kube::client::Body>,
@@ -147,6 +151,8 @@ impl Client {
         let begun = Instant::now();
         let request = Request::from_parts(head, body.collect_bytes().await?);
         let response = self.send(request).await?;
+        // Each `Held` counts as one open watch until the response body is dropped. The paths below
+        // `/caravel/` serve streams that replace watches.
         let mut open = Vec::<Held>::new();
         if response.status() != StatusCode::OK {
             STATS.retries.add(1);
@@ -166,7 +172,7 @@ impl Client {
         Ok(response.map(|body| body.map_frame(count).boxed_unsync()))
     }
 
-    /// Returns at the response's headers.
+    /// Sends the request, and returns as soon as the response's headers arrive.
     async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Incoming>> {
         *request.uri_mut() = format!("https://{}{}", self.target.server, request.uri()).parse()?;
         request
@@ -209,7 +215,8 @@ fn retry_after(response: &Response<Incoming>) -> Option<Duration> {
     Some(Duration::from_secs(seconds.to_str().ok()?.parse().ok()?))
 }
 
-/// The task ends when the connection's senders and responses are dropped.
+/// Runs the connection in a task, which ends when the connection's senders and responses are
+/// dropped.
 fn drive(connection: impl Future + Send + 'static) {
     tokio::spawn(async {
         let _open = STATS.connections.hold();

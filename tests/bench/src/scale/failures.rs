@@ -1,4 +1,7 @@
-//! The two failures of the large cluster, and the time until every node is current again.
+//! Injects two failures into the large-cluster benchmark: the loss of a zone, and a restart of the
+//! server. It measures the time until every simulated node is *current* again, which means that the
+//! node has received the latest Services and EndpointSlices and watches its pods. The results are
+//! stored in `figures`, in seconds.
 
 use std::collections::{HashMap, HashSet};
 use std::path::Path;
@@ -34,7 +37,8 @@ fn seconds_since(start: Instant) -> Value {
     json!((start.elapsed().as_secs_f64() * 10.0).round() / 10.0)
 }
 
-/// Creates a Service, and returns its revision.
+/// Creates a Service as a marker, and returns its revision. A node that has reached this revision
+/// has all earlier changes.
 pub async fn marker(admin: &Client) -> Result<u64> {
     let path = "/api/v1/namespaces/default/services";
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"generateName": "marker-"}, "spec": {"ports": [{"port": 80}]}});
@@ -44,14 +48,15 @@ pub async fn marker(admin: &Client) -> Result<u64> {
     Ok(version.context("no resourceVersion")?.parse()?)
 }
 
-/// Waits until every node has the feed up to `revision`, and watches its pods.
+/// Waits until every node has received the changes up to `revision`, and watches its pods.
 pub async fn until_current(nodes: &[Node], revision: u64) {
     let has_feed = |node: &Node| node.revision.load(Relaxed) >= revision;
     until(|| nodes.iter().all(has_feed)).await;
     until(|| STATS.pod_watches.get() >= nodes.len()).await;
 }
 
-/// Stops a zone's nodes. `detected_s` is mostly their grace period, and the other figures count from its end.
+/// Stops a zone's nodes. `detected_s` is the time until the first of their endpoints stops being
+/// ready, which is mostly the nodes' grace period. The other figures count from that moment.
 pub async fn fail_zone(
     admin: &Arc<Client>,
     nodes: &mut Vec<Node>,
@@ -62,7 +67,8 @@ pub async fn fail_zone(
     let failed: HashSet<String> = failed.map(|node| node.name).collect();
     let slices = Api::<EndpointSlice>::all(admin.kube()).watcher(Config::default());
     let mut slices = slices.default_backoff().boxed();
-    // By UID, for the slices that have any.
+    // For each EndpointSlice's UID, the number of its endpoints that are still ready on a failed
+    // node. Slices without such endpoints have no entry.
     let mut stale_endpoints = HashMap::new();
     let mut is_listed = false;
     let mut detected = None;
@@ -117,7 +123,7 @@ pub async fn restart(server: u32, command: &[String]) -> Result<Child> {
     child.with_context(|| format!("running {program}"))
 }
 
-/// The figures count from `killed`.
+/// Measures the recovery after the server's restart. The figures count from `killed`.
 pub async fn recover(
     admin: &Client,
     nodes: &[Node],

@@ -1,4 +1,7 @@
-//! One simulated node: it joins, registers, renews its Lease, reports its status and opens the watches of a real node.
+//! One simulated node: it joins, registers, renews its Lease, reports its status and opens the same
+//! watches as a real node.
+//!
+//! The *feed* is the stream through which a node receives Services, EndpointSlices and Nodes.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -23,37 +26,41 @@ use super::{pods, watches};
 use crate::simulated::ZONE;
 
 const ZONES: usize = 10;
-/// One machine cannot decode the feed for all nodes. This one is not in the zone that fails.
+/// The index of the only node that decodes the feed, because one machine is too slow to decode it
+/// for all nodes. This node is not in zone 0, whose failure the benchmark simulates.
 const DECODING_NODE: usize = 1;
-/// A server with two cores accepts 16,384 connections, and a real node has seven. In a larger cluster than this, nodes are light:
-/// they have three, and do not probe `/readyz`.
+/// A server with two cores accepts 16,384 connections, and a real node has seven. So in a cluster
+/// with more nodes than this, each simulated node has only three connections, and does not probe
+/// `/readyz`.
 pub const MAX_WITH_ALL_CONNECTIONS: usize = 2_300;
-const PROBE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-const RENEWAL: Duration = Duration::from_secs(10);
-const REPORT: Duration = Duration::from_secs(300);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
+const STATUS_INTERVAL: Duration = Duration::from_secs(300);
 
-/// What all nodes share.
+/// The state that all simulated nodes share.
 pub struct Cluster {
     pub server: SocketAddr,
     pub token: JoinToken,
     pub nodes: usize,
-    /// A node watches only its pods until it gets a permit.
+    /// A node needs one of these permits to open the feed and its other watches. Until then, it
+    /// watches only its pods.
     pub openings: Semaphore,
-    /// As on a real node, watches cannot delay the Lease.
+    /// The thread that renews the Leases, so that watches cannot delay a renewal, as on a real
+    /// node.
     pub leases: DedicatedThread,
 }
 
-/// Dropping it closes its connections.
+/// A running simulated node. Dropping it closes its connections.
 pub struct Node {
     pub name: String,
     pub zone: usize,
-    /// How far it has received the feed.
+    /// The last revision that the node has received from the feed.
     pub revision: Arc<AtomicU64>,
     _tasks: JoinSet<()>,
 }
 
-/// Returns when the node is registered.
+/// Starts a simulated node, and returns once it is registered.
 pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     let name = format!("node-{index}");
     let target = join(&cluster, &name, index).await?;
@@ -70,7 +77,8 @@ pub async fn start(cluster: Arc<Cluster>, index: usize) -> Result<Node> {
     let (sender, events) = mpsc::channel(256);
     let mut tasks = JoinSet::new();
     tasks.spawn(watches::bound_pods(name.clone(), kube.clone(), sender));
-    // The nodes of a real cluster start at different times.
+    // Spread the nodes' periodic writes over time, as in a real cluster. `offset` is a fraction of
+    // each interval.
     let offset = index as f64 / cluster.nodes as f64;
     let renewals = renew(Client::new(&target), name.clone(), offset);
     tasks.spawn_on(renewals, cluster.leases.handle());
@@ -115,11 +123,13 @@ async fn join(cluster: &Cluster, name: &str, index: usize) -> Result<Target> {
     let signed = Box::pin(caravel_client::join(&target, request)).await?;
     Ok(Target {
         server: cluster.server,
+        // Each node connects from its own loopback address.
         source: Ipv4Addr::from(u32::from(Ipv4Addr::new(127, 1, 0, 1)) + index as u32),
         tls: client::tls(&signed.ca_certificates, &signed.client_certificate, &key)?,
     })
 }
 
+/// Waits until the node has a pod CIDR, and returns its first address.
 async fn subnet(client: &Client, name: &str) -> Result<Ipv4Addr> {
     loop {
         let node = client.get(&format!("/api/v1/nodes/{name}")).await?;
@@ -135,7 +145,7 @@ async fn subnet(client: &Client, name: &str) -> Result<Ipv4Addr> {
 
 async fn renew(client: Arc<Client>, name: String, offset: f64) {
     let path = format!("{LEASES}/{name}");
-    sleep(RENEWAL.mul_f64(offset)).await;
+    sleep(RENEWAL_INTERVAL.mul_f64(offset)).await;
     loop {
         let patch = json!({"spec": renewal(&name)});
         drop(
@@ -143,7 +153,7 @@ async fn renew(client: Arc<Client>, name: String, offset: f64) {
                 .call(Class::Lease, "PATCH", &path, MERGE, Some(&patch))
                 .await,
         );
-        sleep(RENEWAL).await;
+        sleep(RENEWAL_INTERVAL).await;
     }
 }
 
@@ -152,13 +162,13 @@ async fn probe(client: Arc<Client>) {
         STATS
             .retries
             .add(usize::from(client.probe().await.is_err()));
-        sleep(PROBE).await;
+        sleep(PROBE_INTERVAL).await;
     }
 }
 
 async fn report(client: Arc<Client>, name: String, offset: f64) {
     let path = format!("/api/v1/nodes/{name}/status");
-    sleep(REPORT.mul_f64(offset)).await;
+    sleep(STATUS_INTERVAL.mul_f64(offset)).await;
     loop {
         let patch = json!({"status": status()});
         drop(
@@ -166,7 +176,7 @@ async fn report(client: Arc<Client>, name: String, offset: f64) {
                 .call(Class::Other, "PATCH", &path, STRATEGIC, Some(&patch))
                 .await,
         );
-        sleep(REPORT).await;
+        sleep(STATUS_INTERVAL).await;
     }
 }
 
@@ -174,7 +184,7 @@ fn renewal(name: &str) -> Value {
     json!({"holderIdentity": name, "leaseDurationSeconds": 40, "renewTime": format!("{:.6}", Timestamp::now())})
 }
 
-/// Without an address, so the server does not connect to the node.
+/// Builds a node's status. It has no address, so that the server does not connect to the node.
 fn status() -> Value {
     let now = format!("{:.0}", Timestamp::now());
     let resources =

@@ -1,4 +1,5 @@
-//! The requests that a node makes to start and stop its pods.
+//! Simulates the API requests that a node makes to start and stop its pods, for the scale
+//! benchmark. No container runs.
 
 use std::collections::HashSet;
 use std::net::Ipv4Addr;
@@ -21,12 +22,12 @@ const ATTEMPTS: usize = 3;
 /// Handles one pod at a time. `subnet` is the first address of the node's /24.
 pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiver<PodEvent>) {
     let mut started = HashSet::new();
-    let mut hosts = (2..255).cycle();
+    let mut host_numbers = (2..255).cycle();
     while let Some(event) = events.recv().await {
         let (Event::Apply(pod) | Event::InitApply(pod) | Event::Delete(pod)) = &*event else {
             continue;
         };
-        let [namespace, name, uid] = identity(pod);
+        let [namespace, name, uid] = namespace_name_and_uid(pod);
         let path = format!("/api/v1/namespaces/{namespace}/pods/{name}");
         if matches!(*event, Event::Delete(_)) {
             started.remove(uid);
@@ -40,7 +41,8 @@ pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiv
                 );
             }
         } else if started.insert(uid.to_owned()) {
-            let address = Ipv4Addr::from(u32::from(subnet) + hosts.next().unwrap_or_default());
+            let address =
+                Ipv4Addr::from(u32::from(subnet) + host_numbers.next().unwrap_or_default());
             for _ in 0..ATTEMPTS {
                 if Box::pin(start(&client, pod, &path, address)).await.is_ok() {
                     STATS.running.add(1);
@@ -52,14 +54,15 @@ pub async fn run(client: Arc<Client>, subnet: Ipv4Addr, mut events: mpsc::Receiv
     }
 }
 
-fn identity(pod: &Pod) -> [&str; 3] {
+fn namespace_name_and_uid(pod: &Pod) -> [&str; 3] {
     let metadata = &pod.metadata;
     [&metadata.namespace, &metadata.name, &metadata.uid]
         .map(|field| field.as_deref().unwrap_or_default())
 }
 
+/// Reads what a kubelet needs to start the pod, requests its token, and reports it as running.
 async fn start(client: &Client, pod: &Pod, path: &str, address: Ipv4Addr) -> Result<()> {
-    let [namespace, name, uid] = identity(pod);
+    let [namespace, name, uid] = namespace_name_and_uid(pod);
     let prefix = format!("/api/v1/namespaces/{namespace}");
     for volume in pod
         .spec
@@ -97,6 +100,7 @@ async fn start(client: &Client, pod: &Pod, path: &str, address: Ipv4Addr) -> Res
     Ok(())
 }
 
+/// Builds the status patch of a pod that is running and ready.
 fn running(uid: &str, address: Ipv4Addr) -> Value {
     let now = format!("{:.0}", Timestamp::now());
     let conditions = [

@@ -1,4 +1,5 @@
-//! The counters and latencies of all simulated nodes, and the resource use of a process.
+//! Collects the results of the scale benchmark: the counters and request latencies of all simulated
+//! nodes, and the server's CPU and memory usage. They are printed after each phase.
 
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
@@ -11,13 +12,15 @@ use serde_json::{Value, json};
 use crate::figures::summary;
 
 pub static STATS: LazyLock<Stats> = LazyLock::new(Stats::default);
-/// Failures that are printed in each phase.
+/// The maximum number of failures that are printed in each phase.
 const PRINTED: usize = 3;
 
+/// The classes of requests whose latencies are reported separately.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Class {
+    /// A renewal of a node's Lease.
     Lease,
-    /// One page of a list, until its headers.
+    /// One page of a list. Its latency is the time until the response's headers arrive.
     Page,
     Other,
 }
@@ -25,7 +28,7 @@ pub enum Class {
 #[derive(Default)]
 pub struct Counter(AtomicUsize);
 
-/// Counts as one until it is dropped.
+/// A guard that adds one to a counter until the guard is dropped.
 pub struct Held(&'static Counter);
 
 impl Counter {
@@ -55,18 +58,22 @@ impl Drop for Held {
 
 #[derive(Default)]
 pub struct Stats {
+    /// The latencies, indexed by [`Class`].
     latencies: Mutex<[Vec<Duration>; 3]>,
     failures: Counter,
     pub retries: Counter,
+    /// The bytes of response bodies that were received.
     pub bytes: Counter,
-    /// Messages of the feed.
+    /// The messages that were received on the nodes' *feeds*. A feed is one stream of the changes
+    /// to Services, EndpointSlices and Nodes.
     pub batches: Counter,
     /// Watches and feeds that failed, or could not be opened.
     pub interruptions: Counter,
-    // The following last across phases.
+    // The counters above are reset after each phase, and those below are not.
     pub connections: Counter,
     pub watches: Counter,
     pub pod_watches: Counter,
+    /// The number of pods that have been reported as running.
     pub running: Counter,
 }
 
@@ -84,8 +91,10 @@ impl Stats {
 
 /// Prints a line of JSON for each phase.
 pub struct Phases {
+    /// The server's process ID.
     server: u32,
     begun: Instant,
+    /// The CPU seconds that the server and this process had used when the phase began.
     cpu: [f64; 2],
 }
 
@@ -98,6 +107,7 @@ impl Phases {
         })
     }
 
+    /// Prints the phase's own `figures` together with the common ones, and starts the next phase.
     pub fn end(&mut self, name: &str, mut figures: Value) -> Result<()> {
         let before = std::mem::replace(self, Self::new(self.server)?);
         let [lease, page, other] = std::mem::take(&mut *STATS.latencies.lock());

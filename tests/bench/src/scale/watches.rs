@@ -1,4 +1,6 @@
-//! The feeds and watches of a node, by a real node's clients and with its retries.
+//! Opens the watches and feeds of a simulated node, with the same client code and the same retries
+//! as a real node. A *feed* is a stream that the server computes for nodes, in place of several
+//! watches.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -25,7 +27,7 @@ use tokio::time::sleep;
 use super::client::{Client, Target};
 use super::stats::STATS;
 
-/// The streams of [`open`], [`bound_pods`] and [`feed`].
+/// The number of streams that [`open`], [`bound_pods`] and [`feed`] open together.
 pub const PER_NODE: usize = 12;
 const POLICY_RETRY: Duration = Duration::from_millis(500);
 
@@ -44,6 +46,9 @@ impl Connector for OneServer {
     }
 }
 
+/// Starts the node's watches, except for its pods and the feed of Services. `agent` is the client
+/// of the node's kubelet. On a real node, some other components have their own connections. With
+/// `shares_connections`, all of these but DNS use the agent's.
 pub async fn open(
     node: &str,
     agent: kube::Client,
@@ -58,27 +63,28 @@ pub async fn open(
     tasks.spawn(Reflector::<ServiceCIDR>::new(api.clone()).run().map(drop));
     tasks.spawn(Reflector::<StorageClass>::new(api).run().map(drop));
 
-    let [renewal, servers, ingress] = [(); 3].map(|()| {
+    let [certificate_renewal, server_discovery, ingress] = [(); 3].map(|()| {
         if shares_connections {
             agent.clone()
         } else {
             Client::new(target).kube()
         }
     });
-    let bundles = Api::<ClusterTrustBundle>::all(renewal.clone());
+    let bundles = Api::<ClusterTrustBundle>::all(certificate_renewal.clone());
     tasks.spawn(with_backoff(bundles, Config::default()));
-    let settings = Api::<ServiceCIDR>::all(renewal);
+    let settings = Api::<ServiceCIDR>::all(certificate_renewal);
     tasks.spawn(with_backoff(settings, named("kubernetes")));
-    let servers = Api::<EndpointSlice>::namespaced(servers, "default");
+    let servers = Api::<EndpointSlice>::namespaced(server_discovery, "default");
     tasks.spawn(with_backoff(servers, named("kubernetes")));
-    // It watches IngressClasses and Ingresses.
+    // `demand` watches IngressClasses and Ingresses.
     tasks.spawn(caravel_ingress::demand(&ingress, node).count().map(drop));
     let dns = Api::<ConfigMap>::namespaced(Client::new(target).kube(), "kube-system");
     tasks.spawn(with_backoff(dns, named("kube-dns")));
     tasks
 }
 
-/// Publishes the revision up to which the node has the Services, EndpointSlices and Nodes. Decoding verifies the feed's checksums.
+/// Reads the feed of Services, EndpointSlices and Nodes, and stores the revision of each received
+/// batch in `revision`. With `decodes`, each batch is also decoded, which verifies its checksums.
 pub async fn feed(client: kube::Client, revision: Arc<AtomicU64>, decodes: bool) {
     let mut follower = Follower::default();
     let mut table = Table::default();
@@ -91,7 +97,7 @@ pub async fn feed(client: kube::Client, revision: Arc<AtomicU64>, decodes: bool)
         if decodes {
             match caravel_host::blocking(|| table.apply(&batch)) {
                 Ok(next) => table = next,
-                // This node never becomes current again, which fails the run.
+                // This node's revision then stops advancing, which fails the benchmark.
                 Err(error) => return eprintln!("the feed is corrupt: {error}"),
             }
         }
@@ -99,7 +105,7 @@ pub async fn feed(client: kube::Client, revision: Arc<AtomicU64>, decodes: bool)
     }
 }
 
-/// Retries as the agent does.
+/// Watches the pods that are bound to `node`, and retries as a real node does.
 pub async fn bound_pods(node: String, agent: kube::Client, consumer: mpsc::Sender<PodEvent>) {
     let api = NodeApi::connect(Arc::new(OneServer(agent)), Transport::Multiplexed).await;
     let config = Config::default().fields(&format!("spec.nodeName={node}"));
@@ -113,6 +119,7 @@ pub async fn bound_pods(node: String, agent: kube::Client, consumer: mpsc::Sende
                 Ok(event) => drop(consumer.send(event).await),
                 Err(error) => {
                     STATS.interruptions.add(1);
+                    // If the watch cannot be resumed, list the pods again after a back-off.
                     if !Box::pin(api.resumes(&error)).await {
                         break;
                     }
@@ -124,7 +131,7 @@ pub async fn bound_pods(node: String, agent: kube::Client, consumer: mpsc::Sende
     }
 }
 
-/// Retries as the other parts of a node do.
+/// Runs a watch with kube's default back-off, as a real node's other components do.
 async fn with_backoff<K: Resource + Codec + Send + 'static>(api: Api<K>, config: Config) {
     let mut events = api.watcher(config).default_backoff().boxed();
     while let Some(event) = events.next().await {
@@ -132,7 +139,8 @@ async fn with_backoff<K: Resource + Codec + Send + 'static>(api: Api<K>, config:
     }
 }
 
-/// The cluster has no NetworkPolicies, so there is nothing to decode.
+/// Reads and discards the feed of NetworkPolicies. The cluster has none, so there is nothing to
+/// decode.
 async fn policies(client: kube::Client) {
     loop {
         let stream = async {

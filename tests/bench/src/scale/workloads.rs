@@ -1,4 +1,5 @@
-//! The applications of the large cluster: each is a Deployment, a Service and a PodDisruptionBudget in a namespace with a quota.
+//! Creates the applications of the scale benchmark. Each application is a Deployment, a Service and
+//! a PodDisruptionBudget, in a namespace with a ResourceQuota.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use super::client::{Client, STRATEGIC};
 use super::stats::Class;
 use crate::simulated::pod_spec;
 
-/// One application in so many mounts a claim.
-const WITH_CLAIM: usize = 10;
+/// One in this many applications mounts a PersistentVolumeClaim.
+const APPLICATIONS_PER_CLAIM: usize = 10;
 
 pub struct Workloads {
     pub namespaces: usize,
@@ -48,7 +49,7 @@ impl Workloads {
         let mut pod = pod_spec("100m");
         // Pods leave a failed node as soon as it is tainted.
         pod["tolerations"] = json!([{"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 0}]);
-        if (index / self.namespaces).is_multiple_of(WITH_CLAIM) {
+        if (index / self.namespaces).is_multiple_of(APPLICATIONS_PER_CLAIM) {
             let volume = json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": {"storageClassName": "",
                 "capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteMany"], "hostPath": {"path": "/simulated"}}});
             client.post("/api/v1/persistentvolumes", &volume).await?;
@@ -73,7 +74,7 @@ impl Workloads {
             .await
     }
 
-    /// Creates an application's Service and budget.
+    /// Creates an application's Service and PodDisruptionBudget.
     pub async fn expose(&self, client: &Client, index: usize) -> Result<()> {
         let name = format!("app-{index}");
         let labels = json!({"app": name});
@@ -101,7 +102,8 @@ impl Workloads {
         Ok(())
     }
 
-    /// Adds one pod to an application.
+    /// Adds one pod to an application. `turn` counts the calls, which go through the applications
+    /// in rotation. Errors are ignored.
     pub async fn grow(&self, client: &Client, turn: usize) {
         let index = turn % self.applications;
         let path = format!(
