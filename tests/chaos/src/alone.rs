@@ -13,20 +13,20 @@ use std::time::{Duration, SystemTime};
 
 const WRITERS: u64 = 8;
 /// The number of writers that write large objects. They pause between writes, or they would crowd
-/// out the small ones.
+/// out the writers of small objects.
 const LARGE_WRITERS: u64 = 3;
 const PAUSE: Duration = Duration::from_millis(20);
 /// The number of objects of each writer of small objects.
 const NAMES: u64 = 2000;
 
 /// Runs until the process is killed. With `eager`, changes are moved from the log to the database
-/// almost at once. `reclaim` does that too, and also overwrites a few objects again and again, so
+/// almost at once. `reclaim` implies `eager`, and also overwrites a few objects again and again, so
 /// that the store keeps defragmenting itself.
 pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool, eager: bool) -> anyhow::Result<()> {
     let mut config = StoreConfig::single(dir, keys);
     let limits = &mut config.limits;
-    // With the default delay, the process would be killed before any change is moved from the log
-    // to the database.
+    // `behind` sets how long changes stay only in the log. With its defaults, the process would be
+    // killed before any change is moved to the database.
     limits.behind.span = Duration::from_secs(5);
     limits.behind.lag = Duration::ZERO;
     if reclaim || eager {
@@ -70,6 +70,7 @@ pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool, eager: bool) -> any
 async fn write(store: Store, writer: u64, first_number: u64) -> anyhow::Result<()> {
     for count in 0.. {
         let number = first_number + count;
+        // Multiplying by the prime 7919 scatters the sizes and the names.
         let (name, length) = if writer < LARGE_WRITERS {
             tokio::time::sleep(PAUSE).await;
             let length = 100_000 + number * 7919 % 1_000_000;

@@ -1,6 +1,6 @@
 //! The API client of the chaos tests, for one server. It reports exactly what is known about a
-//! write: that it succeeded, that it had no effect, or that its outcome is unknown. It therefore
-//! never retries a write or fails over to another server.
+//! write: that it succeeded, that it had no effect, or that its outcome is unknown. The client
+//! therefore never retries a write or fails over to another server.
 //!
 //! The *load* is the tests' background traffic. It writes ConfigMaps, and its operations are
 //! recorded in a *history*, which is checked afterwards.
@@ -33,7 +33,8 @@ pub struct Client {
     disk_full_refusals: Arc<AtomicU64>,
 }
 
-/// A ConfigMap of the load. Each update appends a value, so `values` lists all its writes in order.
+/// The state of one ConfigMap of the load. Each update appends a value, so `values` lists all
+/// writes to the ConfigMap in order.
 #[derive(Clone, Debug)]
 pub struct Register {
     pub values: Vec<String>,
@@ -193,7 +194,8 @@ impl Client {
     }
 
     /// Reads the wall clock of the server's machine, in seconds since 1970. It uses the `Date`
-    /// header, because the timestamps of objects use the cluster's agreed time instead.
+    /// header, because the timestamps of objects come from a time that the servers agree on, not
+    /// from this machine's clock.
     pub async fn clock(&self) -> anyhow::Result<i64> {
         let request = Request::get("/livez").body(Body::empty())?;
         let response = tokio::time::timeout(CONNECT_TIMEOUT * 5, self.http.send(request)).await??;
@@ -236,7 +238,8 @@ impl Client {
         self.write_outcome(response)
     }
 
-    /// Appends `value` to the object, on the condition that it is unchanged since `read`.
+    /// Appends `value` to the object, on the condition that the object still has the revision in
+    /// `read`.
     pub async fn update(
         &self,
         namespace: &str,
@@ -255,7 +258,7 @@ impl Client {
     }
 
     /// Classifies the response to a write. By the API's conventions, 401, 429, 503 and 507 mean
-    /// that the write had no effect. After 500 or 504 it may have had one.
+    /// that the write had no effect. After 500 or 504, the write may have taken effect.
     fn write_outcome(&self, response: Result<(StatusCode, Value), NoResponse>) -> Outcome {
         match response {
             Ok((StatusCode::OK | StatusCode::CREATED, value)) => {
@@ -277,7 +280,7 @@ impl Client {
                 Outcome::Refused
             }
             Ok((status, value)) => {
-                // No fault explains a status other than 500 or 504, so report it.
+                // No injected fault explains a status other than 500 or 504, so report it.
                 if !matches!(status.as_u16(), 500 | 504) {
                     eprintln!("     a write got the status {status}: {value}");
                 }
@@ -357,6 +360,7 @@ fn object(namespace: &str, name: &str, values: &[String], revision: Option<u64>)
         "data": {"values": values.join(" "), "padding": "x".repeat(padding)}})
 }
 
+/// Parses a ConfigMap of the load.
 pub fn register(object: &Value) -> Option<Register> {
     let values = object["data"]["values"].as_str()?.split(' ');
     Some(Register {
@@ -369,6 +373,7 @@ pub fn revision(object: &Value) -> Option<u64> {
     object["metadata"]["resourceVersion"].as_str()?.parse().ok()
 }
 
+/// The outcome of an operation that succeeded and returned `register`.
 fn done(register: &Register) -> Outcome {
     match register.values.last() {
         Some(value) => Outcome::Done {

@@ -1,5 +1,6 @@
-//! An in-memory file system that simulates power failures. It tracks what `fsync` has made durable,
-//! and `fuse.rs` mounts it. Files and directories are identified by their inode numbers.
+//! An in-memory file system that simulates power failures, and tracks what `fsync` has made
+//! durable. `fuse.rs` mounts this file system. Files and directories are identified by their inode
+//! numbers.
 //!
 //! Readers see a write at once. As in POSIX, nothing is guaranteed for data that was not synced. At
 //! a power failure:
@@ -46,7 +47,7 @@ struct EntryChange {
     after: Option<u64>,
     /// Whether this is the second half of an atomic exchange, and is undone only together with the
     /// first.
-    is_joined: bool,
+    completes_exchange: bool,
 }
 
 /// The effects of a power failure.
@@ -111,8 +112,8 @@ impl Disk {
         Ok(())
     }
 
-    pub fn node(&self, number: u64) -> Option<&Node> {
-        self.nodes.get(&number)
+    pub fn node(&self, inode: u64) -> Option<&Node> {
+        self.nodes.get(&inode)
     }
 
     pub fn child(&self, dir: u64, name: &str) -> Option<u64> {
@@ -123,14 +124,15 @@ impl Disk {
     }
 
     pub fn create(&mut self, dir: u64, name: &str, node: Node) -> u64 {
-        let number = self.next;
+        let inode = self.next;
         self.next += 1;
-        self.nodes.insert(number, node);
-        self.set_entry(dir, name, Some(number));
-        number
+        self.nodes.insert(inode, node);
+        self.set_entry(dir, name, Some(inode));
+        inode
     }
 
-    /// Points `name` to another inode, or removes it. The change can be undone until it is synced.
+    /// Points `name` to the inode `after`, or removes the name. A power failure may undo the change
+    /// until it is synced.
     pub fn set_entry(&mut self, dir: u64, name: &str, after: Option<u64>) {
         let before = self.set_name(dir, name, after);
         self.unsynced_entries.push(EntryChange {
@@ -138,7 +140,7 @@ impl Disk {
             name: name.to_owned(),
             before,
             after,
-            is_joined: false,
+            completes_exchange: false,
         });
     }
 
@@ -148,22 +150,23 @@ impl Disk {
         self.set_entry(dir, first, of_second);
         self.set_entry(dir, second, of_first);
         if let Some(last) = self.unsynced_entries.last_mut() {
-            last.is_joined = true;
+            last.completes_exchange = true;
         }
     }
 
+    /// Changes a directory entry without recording the change. Returns the previous inode.
     fn set_name(&mut self, dir: u64, name: &str, after: Option<u64>) -> Option<u64> {
         let Some(Node::Dir(names)) = self.nodes.get_mut(&dir) else {
             return None;
         };
         match after {
-            Some(number) => names.insert(name.to_owned(), number),
+            Some(inode) => names.insert(name.to_owned(), inode),
             None => names.remove(name),
         }
     }
 
-    pub fn write(&mut self, number: u64, at: usize, bytes: &[u8]) -> bool {
-        let Some(Node::File(file)) = self.nodes.get_mut(&number) else {
+    pub fn write(&mut self, inode: u64, at: usize, bytes: &[u8]) -> bool {
+        let Some(Node::File(file)) = self.nodes.get_mut(&inode) else {
             return false;
         };
         let end = at + bytes.len();
@@ -175,8 +178,8 @@ impl Disk {
         true
     }
 
-    pub fn resize(&mut self, number: u64, length: usize) -> bool {
-        let Some(Node::File(file)) = self.nodes.get_mut(&number) else {
+    pub fn resize(&mut self, inode: u64, length: usize) -> bool {
+        let Some(Node::File(file)) = self.nodes.get_mut(&inode) else {
             return false;
         };
         file.save_old_sectors(length, file.bytes.len());
@@ -185,18 +188,18 @@ impl Disk {
     }
 
     /// The number of a file's sectors that were written since its last sync.
-    pub fn unsynced(&self, number: u64) -> usize {
-        match self.nodes.get(&number) {
+    pub fn unsynced(&self, inode: u64) -> usize {
+        match self.nodes.get(&inode) {
             Some(Node::File(file)) => file.versions.len(),
             _ => 0,
         }
     }
 
-    pub fn sync(&mut self, number: u64) {
+    pub fn sync(&mut self, inode: u64) {
         if self.ignores_sync {
             return;
         }
-        let is_dir = match self.nodes.get_mut(&number) {
+        let is_dir = match self.nodes.get_mut(&inode) {
             Some(Node::File(file)) => {
                 file.versions.clear();
                 file.durable_len = file.bytes.len();
@@ -207,9 +210,9 @@ impl Disk {
         };
         self.unsynced_entries.retain(|change| {
             if is_dir {
-                change.dir != number
+                change.dir != inode
             } else {
-                change.after != Some(number)
+                change.after != Some(inode)
             }
         });
     }
@@ -229,10 +232,11 @@ impl Disk {
     fn lose_power(&mut self, choose: &mut dyn FnMut(usize) -> usize) -> Losses {
         let mut losses = Losses::default();
         let mut kept = choose(self.unsynced_entries.len());
+        // Never keep only the first half of an exchange.
         kept += usize::from(
             self.unsynced_entries
                 .get(kept)
-                .is_some_and(|change| change.is_joined),
+                .is_some_and(|change| change.completes_exchange),
         );
         for undone in self.unsynced_entries.split_off(kept).into_iter().rev() {
             self.set_name(undone.dir, &undone.name, undone.before);
@@ -260,6 +264,7 @@ impl File {
         }
     }
 
+    /// Applies a power failure to this file. `choose` is as in `Disk::lose_power`.
     fn cut(&mut self, choose: &mut dyn FnMut(usize) -> usize, losses: &mut Losses) {
         let (short, long) = (
             self.durable_len.min(self.bytes.len()),
@@ -344,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn lose_discards_all_unsynced_changes() {
+    fn a_total_loss_discards_all_unsynced_changes() {
         let mut disk = Disk::default();
         let file = disk.create(ROOT, "a", Node::File(File::default()));
         disk.write(file, 0, &[1; SECTOR]);

@@ -1,5 +1,5 @@
 //! Injects disk and clock faults into the servers of a *lab*, a test cluster on one machine, and
-//! undoes them. A `host` is the name of one of its servers.
+//! undoes them. A `host` is the name of one of the lab's servers.
 
 use crate::lab::Lab;
 use anyhow::{Context as _, ensure};
@@ -35,7 +35,8 @@ pub enum How {
     Truncate,
 }
 
-/// Damage to one of a server's files. `file` is an index into their sorted paths, and wraps around.
+/// Damage to one of a server's files. `file` is an index into the sorted list of the files, modulo
+/// the list's length.
 #[derive(Clone, Copy, Debug)]
 pub struct Damage {
     how: How,
@@ -125,7 +126,8 @@ impl Faults {
         self.disk_of(host)?.send(&command).await.map(drop)
     }
 
-    /// Makes pending slow syncs fail. A process cannot be killed while it waits for one.
+    /// Makes pending slow syncs fail. That is needed before a kill, because a process cannot be
+    /// killed while it waits for a sync.
     pub async fn fail(&mut self, host: &str) -> anyhow::Result<()> {
         self.disk_of(host)?.send("fail").await.map(drop)
     }
@@ -133,9 +135,10 @@ impl Faults {
     /// Discards a random part of the unsynced changes, or `all` of them. Returns a summary.
     pub async fn cut_power(&mut self, host: &str, all: bool) -> anyhow::Result<String> {
         let seed: u64 = rand::rng().random_range(0..1 << 32);
-        let command = match all {
-            true => "lose".to_owned(),
-            false => format!("cut {seed}"),
+        let command = if all {
+            "lose".to_owned()
+        } else {
+            format!("cut {seed}")
         };
         let response = self.disk_of(host)?.send(&command).await?;
         let numbers: Vec<&str> = response.split(' ').collect();
@@ -157,7 +160,8 @@ impl Faults {
         lab.sh(host, &script).await
     }
 
-    /// Fills that file system. `dd` must fail, which it does when no space is left.
+    /// Fills the small file system from [`Self::shrink`]. `dd` writes until it fails for lack of
+    /// space, so the script negates its exit status.
     pub async fn fill(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         ensure!(
             self.small_disks.iter().any(|name| name == host),
@@ -225,7 +229,7 @@ impl Faults {
     }
 
     /// Resets a server's clock, and moves its datastore back to the real disk. If the datastore was
-    /// on another file system, this stops the server.
+    /// on another file system, the server is stopped first.
     pub async fn undo_faults(&mut self, lab: &Lab, host: &str) -> anyhow::Result<()> {
         if self.moved_clocks.iter().any(|name| name == host) {
             std::fs::remove_file(lab.clock(host)).ok();

@@ -1,7 +1,8 @@
 //! Carries out the [`Step`]s of a chaos scenario on a *lab*, a test cluster on one machine, and
-//! checks that each took effect. Steps name servers by *role* (`who`), an index into `roles`. The
-//! *load* is the background traffic. `load.mark(text, took_leader_away)` records a fault in its
-//! *history*, the log of operations that is checked afterwards.
+//! checks that each took effect. Steps name servers by *role* (`who`), an index into `roles`.
+//!
+//! The *load* is the clients' background traffic, whose operations are logged and checked
+//! afterwards. `load.mark(text, leader_lost)` adds an event, such as a fault, to that log.
 
 use crate::client::Client;
 use crate::faults::{Faults, StartResult};
@@ -20,9 +21,9 @@ use tokio::time::{Instant, sleep, timeout};
 /// The timeout of most waits. It is generous, because it is not a performance target.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// With a connected majority, writes must resume within this time, even on a busy machine.
-const GO_ON: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size in bytes of the objects that fill a disk.
-const BULK: usize = 300_000;
+const BULK_BYTES: usize = 300_000;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 mod behind;
@@ -38,16 +39,16 @@ pub struct Field<'a> {
     /// The servers' names as of the last [`Step::Roles`], with the leader first.
     pub roles: Vec<String>,
     /// When a server was last paused, on the load's clock.
-    paused: u64,
-    /// Whether a link of the leader is cut. Links between followers may carry no traffic.
-    busy_cut: bool,
+    paused_at: u64,
+    /// Whether a link of the leader is cut. Only such a cut is certain to drop packets.
+    is_leader_link_cut: bool,
     faults: Faults,
-    /// While a disk is full, the rounds of large writes so far. They use up sled's free space.
+    /// While a disk is full, the rounds of large writes, which fill the database's own free space.
     bulk: Option<usize>,
     backup: Option<restore::Backup>,
-    /// Whether the leader was killed only after a follower had finished installing its snapshot.
+    /// Whether the last `Step::Installing` failed to kill the leader during a snapshot transfer.
     late: bool,
-    /// An open watch, which its server must close once it has lost contact with the leader.
+    /// An open watch, which its server must close after losing contact with the leader.
     watch: Option<http::Response<Body>>,
     pub restored: Option<Restored>,
     pub notes: Vec<String>,
@@ -67,8 +68,8 @@ impl<'a> Field<'a> {
             load,
             clients,
             roles: vec![],
-            paused: 0,
-            busy_cut: false,
+            paused_at: 0,
+            is_leader_link_cut: false,
             faults: Faults::default(),
             bulk: None,
             backup: None,
@@ -119,7 +120,7 @@ impl<'a> Field<'a> {
                 self.lab.lab("pause", &[&name]).await?;
                 self.load
                     .mark_since(since, format!("paused {name}"), *who == LEADER);
-                self.paused = since;
+                self.paused_at = since;
                 let status = self.lab.status().await?;
                 ensure!(
                     status
@@ -136,10 +137,10 @@ impl<'a> Field<'a> {
                     let (from, to) = (self.name(*from)?, self.name(*to)?);
                     self.lab.lab("cut", &["--one-way", &from, &to]).await?;
                 }
-                self.busy_cut |= links.iter().any(|(a, b)| [*a, *b].contains(&LEADER));
-                let fault = deposes(links, self.clients.len());
+                self.is_leader_link_cut |= links.iter().any(|(a, b)| [*a, *b].contains(&LEADER));
+                let leader_lost = deposes(links, self.clients.len());
                 let what = format!("cut {links:?} of {:?}", self.roles);
-                self.load.mark_since(since, what, fault);
+                self.load.mark_since(since, what, leader_lost);
                 let cuts = self.lab.status().await?.cuts.len() - before;
                 ensure!(
                     cuts == links.len(),
@@ -161,8 +162,8 @@ impl<'a> Field<'a> {
             Step::Heal => {
                 let cuts = self.lab.status().await?.cuts;
                 let dropped: u64 = cuts.iter().map(|cut| cut.dropped).sum();
-                let busy = std::mem::take(&mut self.busy_cut);
-                ensure!(dropped > 0 || !busy, "the cuts dropped no packet");
+                let must_drop = std::mem::take(&mut self.is_leader_link_cut);
+                ensure!(dropped > 0 || !must_drop, "the cuts dropped no packet");
                 self.lab.lab("heal", &[]).await?;
                 self.load.mark("healed".to_owned(), false);
             }
@@ -186,9 +187,11 @@ impl<'a> Field<'a> {
             }
             Step::Written(count) => {
                 let since = self.load.now();
-                self.within(GO_ON, "writes are accepted", async |field: &Self| {
-                    Ok(field.load.written_since(since) >= *count)
-                })
+                self.within(
+                    RECOVERY_TIMEOUT,
+                    "writes are accepted",
+                    async |field: &Self| Ok(field.load.written_since(since) >= *count),
+                )
                 .await?;
             }
             Step::Unwritten(time) => {
@@ -207,15 +210,15 @@ impl<'a> Field<'a> {
                 ensure!(watch.status() == 200, "a watch: {}", watch.status());
                 self.watch = Some(watch);
             }
-            Step::OutOfTouch(who) => self.out_of_touch(*who).await?,
-            Step::Refused => self.refused().await?,
+            Step::OutOfTouch(who) => self.check_partitioned(*who).await?,
+            Step::Refused => self.check_writes_refused().await?,
             Step::Clock(who, seconds) => {
                 let name = self.name(*who)?;
                 self.faults.move_clock(self.lab, &name, *seconds)?;
-                let is = self.date(&name).await?;
+                let offset = self.clock_offset(&name).await?;
                 ensure!(
-                    (is - seconds).abs() < 600,
-                    "the clock of {name} differs by {is} s and not by {seconds} s; only a program with the feature test-hooks can move it"
+                    (offset - seconds).abs() < 600,
+                    "the clock of {name} differs by {offset} s and not by {seconds} s; only a program with the feature test-hooks can move it"
                 );
                 self.load
                     .mark(format!("moved the clock of {name} by {seconds} s"), false);
@@ -223,6 +226,7 @@ impl<'a> Field<'a> {
             Step::Loose(who) => {
                 for name in self.names(who)? {
                     self.lab.lab("stop", &[&name]).await?;
+                    // Move the data to a FUSE disk, which can be slowed down or lose power.
                     self.faults.loosen(self.lab, &name).await?;
                     self.lab.lab("start", &[&name]).await?;
                     self.ready().await?;
@@ -276,7 +280,7 @@ impl<'a> Field<'a> {
         Ok(())
     }
 
-    /// Repeats `round` until its fault is not `late`.
+    /// Repeats `round` until it kills the leader in time, during a snapshot transfer.
     async fn in_time(&mut self, round: &[Step], tries: usize) -> anyhow::Result<()> {
         for _ in 0..tries {
             for step in round {
@@ -292,6 +296,7 @@ impl<'a> Field<'a> {
     /// Kills these servers, and discards a random part of their unsynced writes, or `all` of them.
     async fn cut_power(&mut self, names: Vec<String>, all: bool) -> anyhow::Result<()> {
         for name in &names {
+            // Fail any delayed `fsync`, during which the process could not be killed.
             self.faults.fail(name).await?;
         }
         let what = format!("cut the power of {names:?}");
@@ -303,14 +308,14 @@ impl<'a> Field<'a> {
         Ok(())
     }
 
-    /// Kills these servers. `what` and `fault` are passed on to `load.mark_since`.
-    async fn kill(&self, names: &[String], what: String, fault: bool) -> anyhow::Result<()> {
+    /// Kills these servers, and logs that as the event `what`.
+    async fn kill(&self, names: &[String], what: String, leader_lost: bool) -> anyhow::Result<()> {
         let since = self.load.now();
         for name in names {
             self.lab.kill(name)?;
         }
-        self.load.mark_since(since, what, fault);
-        // The lab's own command waits until the processes have exited.
+        self.load.mark_since(since, what, leader_lost);
+        // Unlike `Lab::kill`, the `kill` command waits until the processes have exited.
         for name in names {
             self.lab.lab("kill", &[name]).await?;
         }
@@ -350,7 +355,7 @@ impl<'a> Field<'a> {
         self.within(STEP_TIMEOUT, what, condition).await
     }
 
-    /// Polls until `condition` holds. After `time` it fails, with `what` as the message.
+    /// Polls until `condition` holds. Fails after `time`, with `what` as the message.
     async fn within(
         &self,
         time: Duration,
@@ -381,7 +386,9 @@ impl<'a> Field<'a> {
         {
             for client in self.clients.values() {
                 let name = format!("bulk-{count}-{}", client.server);
-                client.write_large(self.load.namespace(), &name, BULK).await;
+                client
+                    .write_large(self.load.namespace(), &name, BULK_BYTES)
+                    .await;
             }
             self.bulk = Some(count + 1);
         }
@@ -411,8 +418,9 @@ impl<'a> Field<'a> {
         .await
     }
 
-    /// Resumes a paused server that has requests waiting in its socket. It may still believe that
-    /// it is the leader, and the history's checks show whether its responses are correct.
+    /// Resumes a paused server that has requests waiting in its socket. The server may still
+    /// believe that it is the leader. The later check of the log shows whether it responded
+    /// correctly.
     async fn resume(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let resume = async {
@@ -425,10 +433,10 @@ impl<'a> Field<'a> {
         let send = self.load.send_to_paused(&self.clients[&name]);
         let ((), resumed_at) = tokio::join!(biased; send, resume);
         let resumed_at = resumed_at?;
-        let paused = self.paused;
+        let paused_at = self.paused_at;
         let waited = move |operation: &Operation| {
             operation.server == name
-                && operation.invoked >= paused
+                && operation.invoked >= paused_at
                 && operation.invoked < resumed_at
                 && operation.returned > resumed_at
         };
@@ -454,7 +462,7 @@ impl<'a> Field<'a> {
     }
 
     /// Checks that a partitioned server becomes unready, closes its watches, and returns 503.
-    async fn out_of_touch(&mut self, who: usize) -> anyhow::Result<()> {
+    async fn check_partitioned(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let client = self.clients[&name].clone();
         let begun = Instant::now();
@@ -484,7 +492,7 @@ impl<'a> Field<'a> {
     }
 
     /// Checks that writes are refused with 507 while the disks are full, and that reads succeed.
-    async fn refused(&mut self) -> anyhow::Result<()> {
+    async fn check_writes_refused(&mut self) -> anyhow::Result<()> {
         let since = self.load.now();
         let refusals = |field: &Self| {
             field
@@ -520,14 +528,13 @@ impl<'a> Field<'a> {
     }
 
     /// The seconds by which a server's clock is ahead of this machine's.
-    async fn date(&self, name: &str) -> anyhow::Result<i64> {
+    async fn clock_offset(&self, name: &str) -> anyhow::Result<i64> {
         let shown = self.clients[name].clock().await?;
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?;
         Ok(shown - now.as_secs() as i64)
     }
 
-    /// Damages a server's files and starts it. It must serve, or refuse to start and name the
-    /// damage.
+    /// Damages a server's files and restarts it. It must serve, or exit and name the damage.
     async fn damage(&mut self, name: &str, damage: crate::faults::Damage) -> anyhow::Result<()> {
         self.lab.lab("stop", &[name]).await?;
         let description = self.faults.damage(self.lab, name, damage).await?;

@@ -1,6 +1,6 @@
-//! Controls the *lab* under test, a cluster on one machine whose hosts are sets of Linux
-//! namespaces. It uses the `caravel` commands that an operator would use, and the files in the
-//! lab's directory.
+//! Controls the *lab* under test. A lab is a cluster on one machine, in which each host is a set of
+//! Linux namespaces. This module uses the `caravel` commands that an operator would use, and the
+//! files in the lab's directory.
 
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
@@ -12,7 +12,8 @@ use std::time::Duration;
 use tokio::process::Command;
 
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
-/// The file on a host that holds the seconds by which its server's clock is moved.
+/// The path of the clock file inside a host. The file holds the offset of the server's clock, in
+/// seconds.
 const CLOCK: &str = "/etc/caravel/clock";
 
 pub struct Lab {
@@ -33,7 +34,7 @@ pub struct Host {
 /// A network link that is cut.
 #[derive(Clone, Debug, Deserialize)]
 pub struct Cut {
-    /// The number of packets that it has dropped.
+    /// The number of packets that were dropped on this link.
     pub dropped: u64,
 }
 
@@ -117,8 +118,8 @@ impl Lab {
         self.dir.join("hosts").join(host).join("etc/clock")
     }
 
-    /// A server's datastore directory, as seen from outside the host. Mounts inside the host do not
-    /// cover it.
+    /// A server's datastore directory, as seen from outside the host. A file system that a test
+    /// mounts over the directory inside the host is not visible at this path.
     pub fn store(&self, host: &str) -> PathBuf {
         self.dir.join("hosts").join(host).join("lib/server/db")
     }
@@ -127,21 +128,22 @@ impl Lab {
         std::fs::remove_dir_all(self.store(host)).context("empty a server's disk")
     }
 
-    /// Returns the log line that tells how a server's last start ended: its fatal error, or that it
-    /// is up. A message about a repair during that start is put before it.
+    /// Returns the log line with the result of a server's last start: either a fatal error, or "the
+    /// server is up". If that start repaired something, the repair's log line is prepended.
     pub fn startup_result(&self, host: &str) -> anyhow::Result<String> {
         let log = std::fs::read_to_string(self.dir.join("logs").join(format!("{host}.log")))?;
         let lines: Vec<&str> = log.lines().collect();
         let is_result =
             |line: &&&str| line.contains("caravel: ") || line.contains("the server is up");
-        let from = lines.iter().rposition(|line| is_result(&line));
-        // A server logs its repairs before it logs that it is up.
+        let result_index = lines.iter().rposition(|line| is_result(&line));
+        // A server logs its repairs before it logs that it is up. Search the last lines, back to
+        // the previous shutdown.
         let repair = lines[lines.len().saturating_sub(60)..]
             .iter()
             .rev()
             .take_while(|line| !line.contains("received a shutdown signal"))
             .find(|line| line.contains("repaired: "));
-        let last = from.map_or("", |from| lines[from]);
+        let last = result_index.map_or("", |index| lines[index]);
         Ok(repair.map_or(last.to_owned(), |repair| format!("{repair} {last}")))
     }
 

@@ -1,12 +1,13 @@
 //! The background load of the chaos tests. Workers create, update and read ConfigMaps, and record
 //! each operation with its outcome, to be checked afterwards.
 //!
-//! Each update appends a unique value to the values that it has read. At the end, the objects
-//! themselves therefore show which writes took effect, in which order, and how often.
+//! Each update appends a unique value to the list of values that the worker has read from the
+//! object. At the end, the objects themselves therefore show which writes took effect, in which
+//! order, and how often. A `Register` is one object's list of values and its revision.
 //!
 //! Workers compete for a few shared objects, one per *slot*, named `r{slot}-{generation}`. Once an
-//! object has [`MAX_VALUES`] values, its slot moves on to the next generation, and the first worker
-//! that finds that object missing creates it.
+//! object has [`MAX_VALUES`] values, its slot moves on to the next generation. The first worker
+//! that finds the new generation's object missing creates it.
 //!
 //! A *pinned* worker always uses the same server. A *roaming* one picks a server for each request.
 
@@ -36,6 +37,7 @@ pub struct LoadSettings {
 }
 
 pub struct Load {
+    /// One client for each server.
     clients: Vec<Client>,
     namespace: String,
     settings: LoadSettings,
@@ -125,8 +127,8 @@ impl Load {
         self.begun.elapsed().as_nanos() as Time
     }
 
-    /// Records an event. `fault` says whether it took the leader away, so that the time until the
-    /// next acknowledged write is measured.
+    /// Records an event. `fault` is true if the event left the cluster without its leader. For such
+    /// an event, the time until the next acknowledged write is measured.
     pub fn mark(&self, what: String, fault: bool) -> Time {
         self.mark_since(self.now(), what, fault)
     }
@@ -194,8 +196,9 @@ impl Load {
         )
     }
 
-    /// Sends one read and one write to a paused server. The workers that are pinned to it may all
-    /// be stuck in operations that began before the pause.
+    /// Sends one read and one write to a server whose process is paused. The workers that are
+    /// pinned to that server cannot be relied on for this, because all may be stuck in operations
+    /// that began before the pause.
     pub async fn send_to_paused(&self, client: &Client) {
         let time_limit = self.settings.pinned_timeout;
         let shared = format!("r0-{}", self.generations[0].load(Ordering::Relaxed));
@@ -206,8 +209,9 @@ impl Load {
         );
     }
 
-    /// Runs a worker that writes objects of its own and never reads. A worker that reads first
-    /// would block on its read, so a paused server would find no writes waiting when it resumes.
+    /// Runs a worker that writes objects of its own and never reads. The other workers read first,
+    /// and block on that read while a server's process is paused. Without this worker, the server
+    /// would find no writes waiting when it resumes.
     async fn write_only(&self, worker: usize, client: &Client) {
         let time_limit = self.settings.pinned_timeout;
         let mut known: Option<(String, Register)> = None;
@@ -254,13 +258,13 @@ impl Load {
     /// Runs one worker. Those with even numbers are pinned, and half of these only write.
     async fn work(&self, worker: usize) {
         if worker.is_multiple_of(4) {
-            let home = &self.clients[worker / 4 % self.clients.len()];
-            return self.write_only(worker, home).await;
+            let pinned_client = &self.clients[worker / 4 % self.clients.len()];
+            return self.write_only(worker, pinned_client).await;
         }
-        let home = worker
+        let pinned_client = worker
             .is_multiple_of(2)
             .then(|| &self.clients[worker / 2 % self.clients.len()]);
-        let time_limit = if home.is_some() {
+        let time_limit = if pinned_client.is_some() {
             self.settings.pinned_timeout
         } else {
             self.settings.roaming_timeout
@@ -272,11 +276,15 @@ impl Load {
             let generation = self.generations[slot].load(Ordering::Relaxed);
             let key = format!("r{slot}-{generation}");
             let read = self
-                .read(home.unwrap_or_else(random_client), &key, time_limit)
+                .read(
+                    pinned_client.unwrap_or_else(random_client),
+                    &key,
+                    time_limit,
+                )
                 .await;
             count += 1;
             let value = format!("{worker}.{count}");
-            let writer = home.unwrap_or_else(random_client);
+            let writer = pinned_client.unwrap_or_else(random_client);
             let mut was_served = read.is_some();
             match read {
                 Some(Some(read)) if read.values.len() >= MAX_VALUES => {

@@ -1,9 +1,9 @@
 //! `caravel-chaos` injects faults into a real cluster under load, and checks the responses that its
 //! clients got. The cluster is a *lab*: its hosts are Linux namespaces on one machine.
 //!
-//! `scenario` lists the faults, `run` carries them out, and `verdict` has the checks. These share
-//! no code with Caravel. They read only the *history*, the record of all client operations, which
-//! is also saved so that the command `check` can repeat them.
+//! `scenario` lists the faults, `run` carries them out, and `verdict` has the checks. The checks
+//! share no code with Caravel. They read only the *history*, which is the record of all client
+//! operations. The history is also saved, so that the command `check` can repeat the checks.
 
 mod alone;
 mod client;
@@ -151,6 +151,8 @@ async fn run_scenarios(args: &RunArgs) -> anyhow::Result<ExitCode> {
         power: args.power,
         damages: args.damages,
     };
+    // A roaming worker picks a server for each request. A pinned worker always uses the same
+    // server, so its timeout must outlast a pause of that server.
     let settings = load::LoadSettings {
         workers: args.workers,
         pace: Duration::from_millis(args.pace),

@@ -1,6 +1,7 @@
-//! Runs one chaos scenario on a *lab*, a test cluster on one machine. It starts the load and the
-//! watchers, carries out the steps, undoes all faults, and then checks the *history*, the record of
-//! all client operations.
+//! Runs one chaos scenario on a *lab*, a test cluster on one machine. It starts the *load*, which
+//! is a set of workers that read and write objects, and the clients that watch those objects. It
+//! then carries out the steps, undoes all faults, and checks the *history*, the record of all
+//! client operations.
 //!
 //! A step fails the run if its fault had no visible effect, because such a run would pass without
 //! testing anything.
@@ -37,7 +38,8 @@ pub async fn run(
     let load = Load::new(servers.clone(), &namespace, settings);
     let running_watchers = Watchers::start(&servers, &namespace, watchers);
     let mut workers = load.start();
-    // The `Field` carries out the steps. The first one waits for 20 acknowledged writes.
+    // The `Field` carries out the steps. Before the scenario's steps, wait for 20 acknowledged
+    // writes.
     let mut field = Field::new(lab, load.clone(), clients);
     let mut failure = field.step(&Step::Written(20)).await.err();
     if failure.is_none() {
@@ -54,10 +56,12 @@ pub async fn run(
     }
     let undone = field.undo_faults().await;
     load.stop();
+    // `pinned_timeout` is the longest request timeout that a worker uses.
     let workers_exited = timeout(settings.pinned_timeout + STEP_TIMEOUT, async {
         while workers.join_next().await.is_some() {}
     })
     .await;
+    // A mark records when a step was performed.
     let (mut operations, marks) = load.take();
     let collected = async {
         undone.context("undo the faults")?;
@@ -72,6 +76,7 @@ pub async fn run(
         operations,
         marks,
         end: vec![],
+        // This is set if the scenario has restored the cluster from a backup.
         restored: field.restored.take(),
     };
     let (watched, lagging_watchers) = match collected {

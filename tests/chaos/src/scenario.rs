@@ -1,6 +1,7 @@
 //! The chaos scenarios. Each is a list of [`Step`]s, which `field.rs` carries out on a test cluster
 //! while clients keep reading and writing (the *load*). A step names a server by its *role*: 0 is
-//! the server that was the leader at the last `Step::Roles`, and the others follow by name.
+//! the server that was the leader at the last `Step::Roles`, and the other servers are numbered
+//! from 1 in the order of their names.
 
 use crate::faults::How;
 use std::time::Duration;
@@ -9,6 +10,7 @@ mod distance;
 mod partitions;
 
 pub const LEADER: usize = 0;
+/// The roles of the first and the second follower.
 pub const FIRST: usize = 1;
 pub const SECOND: usize = 2;
 const ALL: [usize; 3] = [LEADER, FIRST, SECOND];
@@ -22,7 +24,8 @@ pub enum Step {
     Stop(usize),
     Start(Vec<usize>),
     Pause(usize),
-    /// Resumes a paused server, which must respond to the reads and writes that waited for it.
+    /// Resumes a paused server, which must then respond to the reads and writes that were sent to
+    /// it during the pause.
     Resume(usize),
     /// Cuts these network links, each in the direction (from, to).
     Cut(Vec<(usize, usize)>),
@@ -30,7 +33,8 @@ pub enum Step {
     Delay(Vec<(usize, usize)>),
     /// Checks that the leader has not changed since `Roles`.
     SameLeader,
-    /// Heals all links. If a link of the leader was cut, it must have dropped packets.
+    /// Heals all links. If a link of the leader was cut, also checks that the cuts really dropped
+    /// packets.
     Heal,
     /// Waits until the leader has changed since `Roles`.
     OtherLeader,
@@ -48,7 +52,8 @@ pub enum Step {
     Rejoin(usize),
     /// Opens a watch on the server, for a later `OutOfTouch`.
     Watch(usize),
-    /// Checks that a partitioned server is unready, serves nothing, and has closed that watch.
+    /// Checks that a partitioned server is unready, serves nothing, and has closed the watch that
+    /// `Watch` opened.
     OutOfTouch(usize),
     /// Sets the server's clock this many seconds ahead.
     Clock(usize, i64),
@@ -72,30 +77,33 @@ pub enum Step {
         how: How,
         trials: usize,
     },
-    /// Empties the server's disk. It must return as a new member, and not under its old ID.
+    /// Empties the server's disk. The server must return as a new member, and not under its old ID.
     Wipe(usize),
     /// Heals only the links between these two servers.
     Mend(usize, usize),
     /// Saves a backup under load, and records which objects it must contain.
     Backup,
-    /// Kills all servers, and restores the backup on this one. A server with the old data must be
-    /// refused. The other two then join as new members.
+    /// Kills all servers, and restores the backup on the given server. A server with the old data
+    /// must be refused. The other two servers then join as new members.
     Restore(usize),
     /// Writes until the leader has purged log entries that this partitioned follower lacks.
     Outgrow(usize),
     /// Heals all links, and kills the leader while it sends this follower a snapshot. The kill is
     /// *late* if the snapshot is already installed.
     Installing(usize),
-    /// Runs `round`, and repeats it while its kill is late, up to `tries` times.
+    /// Runs `round`, which contains an `Installing` step. If that step's kill is late, repeats the
+    /// round, up to `tries` times.
     InTime {
         round: Vec<Step>,
         tries: usize,
     },
-    /// Waits until this partitioned leader considers the nodes dead. They must stay ready.
+    /// Waits until this partitioned leader tries to mark a node as not ready, because it sees no
+    /// heartbeats. All nodes must stay ready.
     Overdue(usize),
     /// Checks for this long that all nodes are ready.
     NodesStay(Duration),
-    /// Waits up to this long for the server to report that it is the leader. It need not.
+    /// Waits up to this long for the server to report that it is the leader. The step succeeds even
+    /// if the server never does.
     Claims(usize, Duration),
 }
 
@@ -187,6 +195,7 @@ pub const SCENARIOS: &[Scenario] = &[
         why: "every combination of one-way cuts between three servers, relative to the leader",
         servers: 3,
         steps: |length| {
+            // Each mask is a nonempty subset of the six `LINKS`.
             sample((1..=63).collect(), length.cuts)
                 .flat_map(|mask| cut_round(mask, length))
                 .collect()
@@ -416,9 +425,10 @@ pub const SCENARIOS: &[Scenario] = &[
         why: "a voter loses power before its vote is on its disk, and then reconnects to the former leader",
         servers: 3,
         steps: |length| {
-            // Cutting `voter` off first leaves its log shorter, so only `candidate` can win the
-            // election. If `voter` granted its vote before syncing it, it would forget the vote and
-            // give the old leader a second majority.
+            // Cutting `voter` off first leaves `voter` with a shorter log, so only `candidate` can
+            // win the election. If `voter` granted its vote before syncing the vote to disk, the
+            // power failure would erase the vote. `voter` would then follow the old leader again,
+            // and two leaders would each have a majority.
             let (candidate, voter) = (FIRST, SECOND);
             vec![
                 Step::Roles,
@@ -448,8 +458,8 @@ pub const SCENARIOS: &[Scenario] = &[
         servers: 3,
         steps: |_| {
             vec![
-                // Let the nodes renew their Leases under this leader, so that its grace period
-                // counts from those renewals and not from its election.
+                // Let the nodes renew their Leases under this leader, so that the nodes' grace
+                // period counts from those renewals and not from the leader's election.
                 Step::Load(Duration::from_secs(15)),
                 Step::Roles,
                 Step::Cut(vec![

@@ -18,6 +18,7 @@ pub struct Verdict {
     pub operations: usize,
     pub acknowledged: usize,
     pub refused: usize,
+    /// The number of writes whose client never learned the outcome.
     pub unknown: usize,
     /// The number of acknowledged writes that are missing from the objects at the end.
     pub lost: usize,
@@ -27,7 +28,7 @@ pub struct Verdict {
     /// The number of consistent reads that missed a write which was acknowledged before they began.
     pub stale: usize,
     pub keys: usize,
-    /// For each fault that took the leader away, the milliseconds until writes succeeded again, or
+    /// For each fault that removed the leader, the milliseconds until writes succeeded again, or
     /// `None` if they never did.
     pub recoveries: Vec<Option<u64>>,
     pub watch: WatchFigures,
@@ -68,6 +69,8 @@ pub fn judge(history: &History) -> Verdict {
             verdict
         }
     };
+    // A mark records something that was done to the cluster. `fault` means that it removed the
+    // leader.
     let faults = history.marks.iter().filter(|mark| mark.fault);
     verdict.recoveries = faults
         .map(|mark| recovery(&history.operations, mark))
@@ -130,12 +133,12 @@ fn judge_part(history: &History, last_kept: u64) -> Verdict {
 
 /// Checks that the final objects contain each acknowledged write once, and no refused write.
 fn check_writes_kept(history: &History, last_kept: u64, verdict: &mut Verdict) {
-    let end: BTreeMap<&str, &[String]> = history
+    let final_objects: BTreeMap<&str, &[String]> = history
         .end
         .iter()
         .map(|object| (object.key.as_str(), &object.values[..]))
         .collect();
-    for (key, values) in &end {
+    for (key, values) in &final_objects {
         let mut distinct = BTreeSet::new();
         for value in values.iter().filter(|value| !distinct.insert(*value)) {
             verdict
@@ -147,7 +150,7 @@ fn check_writes_kept(history: &History, last_kept: u64, verdict: &mut Verdict) {
         let Some(value) = operation.value() else {
             continue;
         };
-        let is_there = end
+        let is_there = final_objects
             .get(operation.key.as_str())
             .is_some_and(|values| values.iter().any(|v| v == value));
         match operation.outcome {
@@ -233,8 +236,9 @@ fn in_time_order(operations: &[Operation]) -> impl Iterator<Item = (&Operation, 
         .map(|(_, phase, i)| (&operations[i], phase))
 }
 
-/// The milliseconds from the start of `fault` to the first acknowledgment of a write that began
-/// after that start, and returned after the fault was fully injected.
+/// The milliseconds from the start of `fault` to the first acknowledgment of a later write. The
+/// write must have begun after the fault's injection began (`since`), and returned after the
+/// injection was complete (`at`).
 fn recovery(operations: &[Operation], fault: &Mark) -> Option<u64> {
     let after = operations.iter().filter(|operation| {
         operation.invoked >= fault.since
@@ -246,8 +250,9 @@ fn recovery(operations: &[Operation], fault: &Mark) -> Option<u64> {
         .min()
 }
 
-/// Checks that each watcher saw every change once and in order, except for those that it skipped by
-/// relisting. `lagging_watchers` is the number that never saw the run's last write.
+/// Checks that each watcher saw every change once and in order, except for the changes that it
+/// skipped by relisting. `lagging_watchers` is the number of watchers that never saw the run's last
+/// write.
 pub fn judge_watches(
     watched: &Watched,
     history: &History,

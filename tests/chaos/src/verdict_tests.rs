@@ -1,14 +1,15 @@
 //! Tests of the checks that judge a *history*, the record of a chaos run's client operations. A
 //! correct history passes, and each check detects its kind of violation.
 //!
-//! Times are in nanoseconds. Each update appends its value to the object, and `end` has the objects
-//! at the end of the run.
+//! Times are in nanoseconds. Each update appends its value to the object. A history's field `end`
+//! has the objects as they are at the end of the run, and `marks` has events such as injected
+//! faults.
 
 use super::*;
 use crate::history::{Final, Kept, Mark, Restored};
 
 /// Builds a write that starts and returns at `times`. The value `a` is a create, and `a>b` is an
-/// update that expects `a` and appends `b`.
+/// update that appends `b` if the object's last value is `a`.
 fn write(key: &str, times: (Time, Time), value: &str, outcome: Outcome) -> Operation {
     let action = match value.split_once('>') {
         Some((expected, value)) => Action::Update {
@@ -81,6 +82,7 @@ fn a_good_run_passes() {
         ),
         (2, 1, 0, 0)
     );
+    // The recovery from the one fault took 2 ms.
     assert_eq!(verdict.recoveries, [Some(2)]);
 }
 
@@ -158,13 +160,15 @@ fn a_restore_discards_exactly_the_writes_after_the_backup() {
     let verdict = judge(&restored_history());
     assert_eq!(verdict.violations, [""; 0]);
     let figures = (verdict.acknowledged, verdict.after_backup, verdict.lost);
-    // The restored object counts as one more acknowledged write.
+    // The acknowledged writes are `a`, `b`, `d`, and the restore of the object, which counts as
+    // one.
     assert_eq!(figures, (4, 1, 0));
 
     type Corruption = fn(&mut History);
     fn restored(history: &mut History) -> &mut Restored {
         history.restored.as_mut().unwrap()
     }
+    // Each case is a part of the expected message, and a change that makes the history wrong.
     let cases: [(&str, Corruption); 6] = [
         ("lost:", |history| restored(history).objects.clear()),
         ("later than the backup", |history| {
@@ -177,7 +181,9 @@ fn a_restore_discards_exactly_the_writes_after_the_backup() {
         ("stale", |history| {
             history.operations[5].outcome = Outcome::Absent
         }),
-        ("and is", |history| history.end[0].values = vec!["d".into()]),
+        ("came back as", |history| {
+            history.end[0].values = vec!["d".into()]
+        }),
     ];
     for (expected, corrupt) in cases {
         let mut history = restored_history();

@@ -1,6 +1,9 @@
-//! The watch clients of the chaos tests. Each lists the test's objects once, and then watches from
-//! the last revision that it has seen. It moves to another server when one fails, and relists only
-//! after 410 Gone. What they saw is checked at the end of the run.
+//! The watch clients of the chaos tests. Each watcher lists the test's objects once, and then
+//! watches from the last revision that it has seen. It moves to another server when its server
+//! fails, and relists only after 410 Gone. The events that the watchers received are checked at the
+//! end of the run.
+//!
+//! Each of the test's objects is a *register*: a list to which every write appends a unique value.
 
 use crate::client::{Client, register, revision};
 use http_body_util::BodyExt as _;
@@ -28,8 +31,8 @@ pub enum Seen {
 pub struct Watched {
     /// What each watcher has received, in order.
     pub watchers: Vec<Mutex<Vec<Seen>>>,
-    /// The change at each revision, as the first watcher to see it saw it: the object's name, and
-    /// the value that was appended.
+    /// The change at each revision, as first reported by any watcher: the object's name, and the
+    /// value that was appended.
     pub changes: Mutex<BTreeMap<u64, (String, String)>>,
     /// Descriptions of unexpected events, and of events on which watchers disagree.
     pub anomalies: Mutex<Vec<String>>,
@@ -55,8 +58,8 @@ impl Watchers {
         Self { watched, tasks }
     }
 
-    /// Waits until all watchers have seen `revision`, for at most `within`, and stops them. Also
-    /// returns the number that have not seen it.
+    /// Waits until all watchers have seen `revision`, for at most `within`, and stops them. Returns
+    /// what they received, and the number of watchers that have not seen `revision`.
     pub async fn end(mut self, revision: u64, within: Duration) -> (Arc<Watched>, usize) {
         let end = tokio::time::Instant::now() + within;
         let lagging = || {

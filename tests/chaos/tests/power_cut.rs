@@ -1,9 +1,9 @@
-//! Cuts the power of a store while it starts or writes. Afterwards it must open again, and have
-//! every write that it acknowledged.
+//! Cuts the power of a store while it starts or writes. Afterwards the store must open again, and
+//! still have every write that it acknowledged.
 //!
 //! The store runs in a child process, on a FUSE file system that discards a random part of the
 //! unsynced changes at a power failure. Each object holds a number that rises with every write. The
-//! variable `POWER_CUTS` sets the number of repetitions.
+//! environment variable `POWER_CUTS` sets the number of repetitions.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -15,10 +15,10 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_caravel-chaos");
-/// How long the store writes before each power failure. After five seconds it begins to move
-/// changes from the log to the database, so some runs are longer than that.
+/// How long the store writes before each power failure. Some runs are longer than five seconds,
+/// because only then does the store begin to move changes from its log to its database, sled.
 const RUN_MILLIS: [u64; 5] = [100, 5_500, 700, 6_500, 7_500];
-/// An upper bound on the changes to the disk during a start, which makes about 50.
+/// An upper bound on the number of disk changes while the store starts. A start makes about 50.
 const MAX_STEPS: u64 = 200;
 const TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -59,6 +59,7 @@ impl Disk {
     /// Simulates a power failure. Returns a description for the messages of failed assertions.
     fn cut(&mut self) -> String {
         let seed: u32 = rand::random();
+        // The response has three numbers, which the description labels.
         let losses = self.send(&format!("cut {seed}"));
         format!("seed {seed}, sectors unsynced, lost, names: {losses}")
     }
@@ -93,9 +94,11 @@ impl StoreProcess {
         let (opened, found) = mpsc::channel();
         let wrote = Some(thread::spawn(move || {
             let mut lines = output.lines().map_while(Result::ok).peekable();
-            let has = objects(iter::from_fn(|| lines.next_if(|line| line != "open")));
+            // The store prints the objects that it found, then the line `open`, and then its
+            // writes.
+            let recovered = objects(iter::from_fn(|| lines.next_if(|line| line != "open")));
             if lines.next().is_some() {
-                let _ = opened.send(has);
+                let _ = opened.send(recovered);
             }
             objects(lines)
         }));
@@ -106,6 +109,7 @@ impl StoreProcess {
         }
     }
 
+    /// Kills the store, and returns the writes that it had acknowledged.
     fn kill(&mut self) -> Objects {
         self.child.kill().unwrap();
         self.child.wait().unwrap();
@@ -168,6 +172,7 @@ impl Machine {
         self.dir.path().join("new/store")
     }
 
+    /// Asserts that `found` has every acknowledged write.
     fn check(&self, found: &Objects) {
         for (name, number) in &self.acknowledged {
             let (has, cut) = (found.get(name), &self.last_cut);
@@ -195,7 +200,7 @@ impl Machine {
     }
 
     /// Opens and checks the store, and cuts the power `run_millis` after `file` has appeared in its
-    /// directory. The file `guard` exists as soon as the store is open.
+    /// directory. Pass the store's file `guard` to wait only until the store is open.
     fn run(&mut self, file: &str, run_millis: u64, flags: &[&str]) {
         let store = self.open(flags);
         let deadline = Instant::now() + TIMEOUT;
@@ -207,15 +212,16 @@ impl Machine {
         self.cut(store);
     }
 
-    /// Starts the store, and cuts the power at change number `changes` to the disk. If `sectors` is
-    /// above 0, only syncs of at least that many sectors count. Returns whether the store had
-    /// opened by then.
+    /// Starts the store, and cuts the power once it has made `changes` changes to the disk. If
+    /// `sectors` is above 0, only syncs of at least that many sectors count. Returns whether the
+    /// store had opened by then.
     fn run_until_change(&mut self, changes: u64, sectors: usize, flags: &[&str]) -> bool {
         self.disk.send(&format!("limit {changes} {sectors}"));
         let mut store = StoreProcess::start(&self.data(), self.keys.path(), flags);
         let deadline = Instant::now() + TIMEOUT;
         loop {
             let has_ended = store.child.try_wait().unwrap().is_some();
+            // `left` returns how many changes remain until the limit.
             if self.disk.send("left") == "0" {
                 break;
             }
@@ -281,8 +287,8 @@ fn a_store_survives_a_power_failure_while_it_writes_large_objects() {
     let Some(mut machine) = Machine::new() else {
         return;
     };
-    // The power fails just before a sync of at least 1,000 sectors, which is about one of sled's
-    // segments. `--eager` moves changes from the log to sled at once.
+    // The power fails just before a sync of at least 1,000 sectors, which is about the size of one
+    // sled segment. `--eager` moves changes from the log to sled at once.
     for _ in 0..cuts(8) {
         machine.run_until_change(rand::random_range(1..16), 1000, &["--eager"]);
     }
@@ -290,8 +296,8 @@ fn a_store_survives_a_power_failure_while_it_writes_large_objects() {
     assert!(!machine.acknowledged.is_empty());
 }
 
-/// Yields the number of each disk change of a start `times` times, because what a power failure
-/// loses is random.
+/// Yields the numbers from 1 to `MAX_STEPS`, each repeated `times` times. A step is repeated
+/// because a power failure loses random changes.
 fn steps(times: usize) -> impl Iterator<Item = u64> {
     (1..=MAX_STEPS).flat_map(move |step| iter::repeat_n(step, times))
 }

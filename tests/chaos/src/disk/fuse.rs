@@ -4,14 +4,14 @@
 //! Each line on standard input is a command, and gets one line of response:
 //! - `slow MS`: each sync takes this many milliseconds.
 //! - `lie`: syncs do nothing.
-//! - `fail`: slow syncs fail at once, until the next power failure. This lets a test kill a process
-//!   that waits for one, which is not possible while the sync lasts.
+//! - `fail`: slow syncs fail at once, until the next power failure. A process cannot be killed
+//!   while it waits for a sync, so a test needs this command to kill such a process.
 //! - `limit N SECTORS`: the Nth change (a write, a sync or a change of a directory) and all later
 //!   ones fail, until the next power failure. If SECTORS is above 0, only syncs of at least that
 //!   many sectors count.
 //! - `left`: responds with the number of changes until that limit.
 //! - `cut SEED`: a power failure that loses a random part of the unsynced changes.
-//! - `lose`: a power failure that loses all of them.
+//! - `lose`: a power failure that loses all unsynced changes.
 //! - `end`: unmounts the disk.
 
 use super::{Disk, File, Node, ROOT};
@@ -80,8 +80,9 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
         fuser::MountOption::DefaultPermissions,
     ];
     config.n_threads = Some(THREADS);
-    // Open the real directory before the mount covers it. If a broken server keeps the mount busy,
-    // the path would still lead to this process's own file system, and using it would deadlock.
+    // Open the real directory before the mount covers it. If a broken Caravel server keeps the
+    // mount busy at the end, `dir` still leads to this process's own FUSE file system. Writing the
+    // contents back through that path would deadlock.
     let covered = std::fs::File::open(dir)?;
     let session =
         fuser::spawn_mount(filesystem, dir, &config).context("mount (is there /dev/fuse?)")?;
@@ -116,6 +117,7 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
                     Some(seed) => disk.lock().cut(seed.parse()?),
                     None => disk.lock().lose(),
                 };
+                // `names` is the number of changes to directory entries that were undone.
                 writeln!(
                     stdout,
                     "{} {} {}",
@@ -135,7 +137,7 @@ pub fn serve(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes the real directory `to` an exact copy of the disk's directory `number`.
+/// Makes the real directory `to` an exact copy of the disk's directory with the inode `number`.
 fn copy_out(disk: &Disk, number: u64, to: &Path) -> std::io::Result<()> {
     let Some(Node::Dir(names)) = disk.node(number) else {
         return Ok(());
@@ -240,7 +242,8 @@ impl FuseDisk {
 
 impl Filesystem for FuseDisk {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        // The parts of a large write must arrive in order, so that `limit` always fails the same ones.
+        // The parts of a large write must arrive in order, so that `limit` always fails the same
+        // parts.
         config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         Ok(())
     }

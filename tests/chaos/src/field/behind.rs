@@ -2,7 +2,8 @@
 //! that waits for a server to report itself as the leader.
 //!
 //! `who` is a server's *role*: an index into `roles`, the list of server names with the leader
-//! first.
+//! first. A `Field` is the state of one run of a scenario. It has the test cluster (`lab`), the
+//! clients' traffic (`load`), and the `notes` for the report.
 
 use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use anyhow::ensure;
@@ -12,15 +13,15 @@ use tokio::time::{Instant, sleep};
 
 /// The size of the objects that fill the log.
 const OBJECT_BYTES: usize = 900_000;
-const AT_ONCE: usize = 3;
+const CONCURRENT_WRITES: usize = 3;
 /// The fewest objects that are written, so that installing the snapshot takes a while.
 const MIN_WRITES: usize = 60;
 /// The leader must have purged its log after this many writes.
 const MAX_WRITES: usize = 2_000;
 
 impl Field<'_> {
-    /// Writes until the leader has purged entries that the partitioned follower `who` lacks. It
-    /// then needs a snapshot to catch up.
+    /// Writes until the leader has purged entries that the partitioned follower `who` lacks. The
+    /// follower then needs a snapshot to catch up.
     pub(super) async fn outgrow(&mut self, who: usize) -> anyhow::Result<()> {
         let (name, leader) = (self.name(who)?, self.name(crate::scenario::LEADER)?);
         let last_index = self.clients[&name]
@@ -28,19 +29,19 @@ impl Field<'_> {
             .await?;
         let client = self.clients[&leader].clone();
         let mut purged = 0;
-        for round in 0..MAX_WRITES / AT_ONCE {
+        for round in 0..MAX_WRITES / CONCURRENT_WRITES {
             let mut writes = JoinSet::new();
-            for index in 0..AT_ONCE {
+            for index in 0..CONCURRENT_WRITES {
                 let (client, namespace) = (client.clone(), self.load.namespace().to_owned());
                 // Overwrite the same objects, so that the log grows but the snapshot does not.
-                let object = format!("large-{}", (round * AT_ONCE + index) % MIN_WRITES);
+                let object = format!("large-{}", (round * CONCURRENT_WRITES + index) % MIN_WRITES);
                 writes.spawn(
                     async move { client.write_large(&namespace, &object, OBJECT_BYTES).await },
                 );
             }
             while writes.join_next().await.is_some() {}
             purged = client.metric("caravel_raft_purged_index").await?;
-            if purged > last_index && round * AT_ONCE >= MIN_WRITES {
+            if purged > last_index && round * CONCURRENT_WRITES >= MIN_WRITES {
                 self.notes.push(format!(
                     "{name} has the log up to {last_index}; {leader} has purged it up to {purged}"
                 ));
@@ -53,21 +54,21 @@ impl Field<'_> {
     }
 
     /// Heals the partition, and kills the leader as soon as follower `who` begins to receive a
-    /// snapshot. Sets `late` if the snapshot was already installed by then.
+    /// snapshot. Sets `self.late` if the snapshot was already installed by then.
     pub(super) async fn installing(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
-        // The leader may have changed during the many writes.
-        let current = self.look_for_roles().await?;
+        // The leader may have changed during the writes of `outgrow`, so assign the roles again.
+        let leader_first = self.look_for_roles().await?;
         ensure!(
-            current[0] != name,
+            leader_first[0] != name,
             "{name} is the leader, although it was partitioned"
         );
         let others = self
             .roles
             .iter()
-            .filter(|server| **server != name && **server != current[0]);
+            .filter(|server| **server != name && **server != leader_first[0]);
         self.roles = [
-            vec![current[0].clone(), name.clone()],
+            vec![leader_first[0].clone(), name.clone()],
             others.cloned().collect(),
         ]
         .concat();
@@ -76,7 +77,7 @@ impl Field<'_> {
         let installed = |field: &Self| field.lab.count_log_lines(&name, "a snapshot was installed");
         let (sent_before, installed_before) = (sent(self)?, installed(self)?);
         self.lab.lab("heal", &[]).await?;
-        let healed = self.load.mark("healed".to_owned(), false);
+        let healed_at = self.load.mark("healed".to_owned(), false);
         let end = Instant::now() + STEP_TIMEOUT;
         while sent(self)? == sent_before {
             ensure!(Instant::now() < end, "{leader} sends {name} no snapshot");
@@ -85,22 +86,25 @@ impl Field<'_> {
         let since = self.load.now();
         self.lab.kill(&leader)?;
         self.late = installed(self)? > installed_before;
-        // Record the kill in the history. If it came too late, it was an ordinary failover, whose
-        // recovery time must not count for this scenario.
+        // Record the kill in the history. The last argument says whether to measure the recovery
+        // time. A kill that came too late caused an ordinary failover, which must not count for
+        // this scenario.
         let what = format!("killed {leader} while {name} catches up");
-        let killed = self.load.mark_since(since, what, !self.late);
-        let took = (killed - healed) / 1_000_000;
+        let killed_at = self.load.mark_since(since, what, !self.late);
+        let millis = (killed_at - healed_at) / 1_000_000;
         self.notes.push(match self.late {
             true => format!("again: {name} had its snapshot before {leader} was killed"),
             false => format!(
-                "{leader} was killed {took} ms after the cut was healed, before {name} had its snapshot"
+                "{leader} was killed {millis} ms after the cut was healed, before {name} had its snapshot"
             ),
         });
+        // The signal above was sent directly, for speed. Now also run `caravel lab kill`.
         self.lab.lab("kill", &[&leader]).await.map(drop)
     }
 
     /// Waits until `who` reports that it is the leader, or `within` has passed. Neither result is
-    /// an error here. The checks of the clients' operations show whether it did harm.
+    /// an error here. If a server wrongly claims to be the leader, the later checks of the clients'
+    /// operations show whether that did any harm.
     pub(super) async fn claims(&mut self, who: usize, within: Duration) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let end = Instant::now() + within;

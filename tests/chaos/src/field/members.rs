@@ -1,8 +1,9 @@
 //! The chaos steps in which a server is removed from the Raft cluster or loses its disk, and then
 //! joins again under a new member ID.
 //!
-//! `who` selects a server by its role in the scenario. `self.lab` is the test cluster, and
-//! `self.lab.lab(...)` runs a `caravel lab` command on it.
+//! A `Field` is the state of one scenario's run. `who` is an index into the scenario's list of
+//! servers, in which the leader was first. `self.lab` is the test cluster, and `self.lab.lab(...)`
+//! runs a `caravel lab` command on it.
 
 use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use anyhow::{Context as _, ensure};
@@ -15,12 +16,14 @@ impl Field<'_> {
         let member = voters.iter().find(|(_, voter)| *voter == name);
         let (id, _) = member.context("the server is not a voter")?;
         self.remove_member(*id).await?;
-        self.load.mark(format!("removed {name}"), false);
+        // Record the removal in the timeline of the run.
+        let leader_lost = false;
+        self.load.mark(format!("removed {name}"), leader_lost);
         Ok(())
     }
 
     /// Removes member `id` through any server. It retries, because a server that has lost contact
-    /// with the leader cannot do it.
+    /// with the leader cannot remove a member.
     async fn remove_member(&mut self, id: u64) -> anyhow::Result<()> {
         let end = Instant::now() + STEP_TIMEOUT;
         loop {
@@ -39,15 +42,18 @@ impl Field<'_> {
         }
     }
 
-    /// Kills a server, deletes its datastore and starts it. It must not return under its old member
-    /// ID. It either refuses to start or, if it still has a join token, joins as a new member.
+    /// Kills a server, deletes its datastore and starts the server again. The server must not
+    /// return under its old member ID. It either refuses to start or, if it still has a join token,
+    /// joins as a new member.
     pub(super) async fn wipe(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let voters = self.lab.voters().await?;
         let member = voters.iter().find(|(_, voter)| *voter == name);
         let old = member.context("the server is not a voter")?.0;
         let what = format!("killed {name} to empty its disk");
-        self.kill(std::slice::from_ref(&name), what, false).await?;
+        let leader_lost = false;
+        self.kill(std::slice::from_ref(&name), what, leader_lost)
+            .await?;
         self.lab.wipe(&name)?;
         self.lab.lab("start", &[&name]).await?;
         let end = Instant::now() + STEP_TIMEOUT;
@@ -82,7 +88,7 @@ impl Field<'_> {
             }
         }
         // As with etcd, an operator must remove the old member. `caravel doctor` must print the
-        // command.
+        // command for that.
         let command = format!("caravel member remove {old}`");
         self.until("the doctor names the lost member", async |field: &Self| {
             Ok(field.lab.doctor().await?.contains(&command))
@@ -95,7 +101,8 @@ impl Field<'_> {
         Ok(())
     }
 
-    /// Waits until a removed server has exited, and joins it again with an empty disk.
+    /// Waits until a removed server has exited, and makes it join the cluster again with an empty
+    /// disk.
     pub(super) async fn rejoin(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         self.wait_for_exit(&name).await?;

@@ -1,7 +1,8 @@
 //! The chaos steps that check that healthy nodes stay ready. A partitioned leader sees no Lease
 //! renewals, and so tries to mark the nodes as not ready. That write must never take effect.
 //!
-//! `who` selects a server by its role in the scenario.
+//! `Field` is the state of one run of a scenario. A scenario names servers by their *role*, an
+//! index such as `LEADER` or `FIRST` (the first follower).
 
 use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use anyhow::{Context as _, ensure};
@@ -10,15 +11,15 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
-/// The age of a Lease at which this test expects the node controller to give up on its node.
+/// The age of a Lease at which this test expects the node controller to mark the node as not ready.
 const GRACE: Duration = Duration::from_secs(41);
-/// A controller's write waits ten seconds for a quorum. The partition is healed this long into that
-/// wait.
+/// How long the controller's write should have been pending when the partition is healed. A write
+/// waits ten seconds for a quorum.
 const PENDING_FOR: Duration = Duration::from_secs(4);
 
 impl Field<'_> {
-    /// Waits until `who`, the partitioned leader, considers a node dead and is waiting for a quorum
-    /// to commit that.
+    /// Waits until the partitioned leader, whose role is `who`, has tried to mark a node as not
+    /// ready and is waiting for a quorum. Meanwhile, all nodes must stay ready.
     pub(super) async fn overdue(&mut self, who: usize) -> anyhow::Result<()> {
         let name = self.name(who)?;
         let client = self.clients[&name].clone();

@@ -2,11 +2,12 @@
 //! objects are compared byte for byte with the originals.
 //!
 //! The expected contents do not come from Caravel's own reading of the backup. Instead, each object
-//! is fetched after the backup, and those whose revision is not newer than the backup's must be in
-//! it.
+//! is fetched from the API after the backup. If the object's revision is not newer than the
+//! backup's, the backup must contain it.
 //!
-//! The *load* is the test's background traffic, and the *lab* is the test cluster. `who` selects a
-//! server by its role in the scenario.
+//! A [`Field`] is the state of one running scenario. Its `load` is the test's background traffic,
+//! its `lab` is the test cluster, and its `roles` are the names of the servers. `who` is an index
+//! into `roles`.
 
 use super::{Field, POLL_INTERVAL, STEP_TIMEOUT};
 use crate::client::{Client, path, revision};
@@ -27,7 +28,8 @@ const OLD_SERVER_WAIT: Duration = Duration::from_secs(8);
 /// The resources in the test's namespace. Only the load changes them, so they must be restored
 /// exactly.
 const TEST_RESOURCES: [&str; 2] = ["configmaps", "secrets"];
-/// Lists of objects that the restored cluster's controllers may change again at once.
+/// The API paths of further objects to compare. Controllers may change these objects right after
+/// the restore.
 const CLUSTER_LISTS: [&str; 7] = [
     "/api/v1/namespaces",
     "/api/v1/serviceaccounts",
@@ -109,7 +111,9 @@ impl Field<'_> {
             head["objects"],
             objects.len()
         ));
-        self.load.mark(format!("saved revision {revision}"), false);
+        let is_fault = false;
+        self.load
+            .mark(format!("saved revision {revision}"), is_fault);
         self.backup = Some(Backup {
             file,
             revision,
@@ -143,6 +147,7 @@ impl Field<'_> {
         Ok(())
     }
 
+    /// Starts the pod `through`, which must keep running through the restore.
     async fn run_container(&self, namespace: &str) -> anyhow::Result<Container> {
         let client = self.any_client()?;
         let pods = format!("/api/v1/namespaces/{namespace}/pods");
@@ -160,8 +165,8 @@ impl Field<'_> {
         }
     }
 
-    /// Kills all servers, restores the backup on server `who`, checks it, and joins the other
-    /// servers with empty disks.
+    /// Kills all servers, restores the backup on server `who`, checks the restored data, and joins
+    /// the other servers with empty disks.
     pub(super) async fn restore(&mut self, who: usize) -> anyhow::Result<()> {
         let backup = self.backup.take().context("there is no backup")?;
         let name = self.name(who)?;
@@ -177,6 +182,7 @@ impl Field<'_> {
             "nothing was written after the backup"
         );
         let all = self.roles.clone();
+        // The flag of `kill` and `mark` says whether to measure the time until the next write.
         self.kill(&all, format!("killed {all:?}"), false).await?;
         self.load.set_paused(true);
         let end = Instant::now() + STEP_TIMEOUT;
@@ -233,7 +239,8 @@ impl Field<'_> {
             "{name} was ready {:.1} s after its start from the backup",
             start_time.as_secs_f64()
         ));
-        self.old_one_is_refused(&others[0], &client).await?;
+        self.check_old_server_is_refused(&others[0], &client)
+            .await?;
         for other in &others {
             self.lab.reset_with_token(other).await?;
             self.lab.lab("start", &[other]).await?;
@@ -246,15 +253,15 @@ impl Field<'_> {
         self.check_container_survived(&backup).await
     }
 
-    /// Compares each object of the backup with the restored one. Returns the load's restored
-    /// objects.
+    /// Compares each object of the backup with the restored one. Returns the objects that the load
+    /// had written, as they were restored.
     async fn compare(&mut self, client: &Client, backup: &Backup) -> anyhow::Result<Vec<Kept>> {
         let namespace = self.load.namespace().to_owned();
         let since = backup.revision + REVISION_GAP;
-        let (now, items) = client.list(&namespace).await?;
+        let (list_revision, items) = client.list(&namespace).await?;
         ensure!(
-            now >= since,
-            "revision {now} after the restore of {}",
+            list_revision >= since,
+            "revision {list_revision} after the restore of {}",
             backup.revision
         );
         let (mut same, mut changed) = (0, 0);
@@ -272,7 +279,7 @@ impl Field<'_> {
             }
         }
         self.notes.push(format!(
-            "{same} objects came back byte for byte, {changed} were changed by the restored cluster since; the next revision is {now}"
+            "{same} objects came back byte for byte, {changed} were changed by the restored cluster since; the next revision is {list_revision}"
         ));
         let objects = items.into_iter().map(|(key, register)| Kept {
             key,
@@ -318,7 +325,11 @@ impl Field<'_> {
 
     /// Starts a server that still has the old cluster's disk. It must neither serve requests nor
     /// become a member of the restored cluster.
-    async fn old_one_is_refused(&mut self, name: &str, restored: &Client) -> anyhow::Result<()> {
+    async fn check_old_server_is_refused(
+        &mut self,
+        name: &str,
+        restored: &Client,
+    ) -> anyhow::Result<()> {
         let attempts = || self.lab.count_log_lines(name, "waiting for a majority");
         let before = attempts()?;
         self.lab.lab("start", &[name]).await?;
@@ -437,7 +448,7 @@ fn process(marker: &str) -> anyhow::Result<(u32, String)> {
         if is_match {
             let stat = std::fs::read_to_string(entry.path().join("stat"))?;
             // The start time is the 22nd field (proc(5)). The second field is the name in
-            // parentheses, which may contain spaces, so count from its end.
+            // parentheses, which may contain spaces, so the count starts after that name.
             let began = stat
                 .rsplit_once(") ")
                 .and_then(|(_, rest)| rest.split(' ').nth(19));

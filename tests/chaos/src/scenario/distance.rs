@@ -3,7 +3,8 @@
 //!
 //! `Step::Roles` finds the current leader, and calls the followers `FIRST` and `SECOND`.
 //! `Step::Load` lets the clients run for some time, and `Step::Written(n)` waits for `n`
-//! acknowledged writes.
+//! acknowledged writes. `Step::Delay` adds latency and loss between each pair of servers, until
+//! `Step::Heal`.
 
 use super::{FIRST, LEADER, Length, SECOND, Step};
 
@@ -17,6 +18,7 @@ pub(super) fn rounds(length: &Length) -> Vec<Step> {
         Step::Roles,
         Step::Delay(vec![(FIRST, LEADER), (FIRST, SECOND)]),
     ];
+    // The earlier delays still apply, so this adds the only remaining link.
     let all_are_far = vec![Step::Delay(vec![(LEADER, SECOND)])];
     let failover = vec![
         Step::Kill(vec![LEADER]),

@@ -1,9 +1,10 @@
 //! The chaos scenario that cuts the network between five servers in every possible partition, and
-//! in some asymmetric ways. For each, it works out whether writes must succeed or must fail.
+//! in some asymmetric ways. For each set of cut links, it works out whether writes must succeed or
+//! must fail.
 //!
-//! Servers are numbered from 0, which is the leader when `Step::Roles` runs. `Step::Load` lets the
-//! clients run, `Step::Written(n)` waits for `n` acknowledged writes, and `Step::Unwritten` checks
-//! that there are none.
+//! `Step::Roles` numbers the servers so that the current leader is 0 (`LEADER`), and one follower
+//! is 1 (`FIRST`). `Step::Load` lets the clients run, `Step::Written(n)` waits for `n` acknowledged
+//! writes, and `Step::Unwritten` checks that no write is acknowledged.
 
 use super::{FIRST, LEADER, Length, Step, sample};
 
@@ -56,13 +57,13 @@ fn cut(is_kept: impl Fn(usize, usize) -> bool) -> Vec<Link> {
 /// Whether writes succeed while some links are cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Writes {
-    /// They must: there is a majority whose servers are all connected to each other.
-    Go,
-    /// They may, depending on the leader: some server is connected to a majority, but those servers
-    /// are not connected to each other.
-    May,
-    /// They must not: no server is connected to a majority.
-    Stop,
+    /// Writes must succeed: there is a majority whose servers are all connected to each other.
+    Succeed,
+    /// Writes may succeed, depending on which server is the leader: some server is connected to a
+    /// majority, but the servers of that majority are not all connected to each other.
+    MaySucceed,
+    /// Writes must fail: no server is connected to a majority.
+    Fail,
 }
 
 fn writes(cut: &[Link]) -> Writes {
@@ -76,14 +77,16 @@ fn writes(cut: &[Link]) -> Writes {
         let reaches_all = |a: &&usize| set.iter().all(|b| are_connected(**a, *b));
         (set.iter().filter(reaches_all).count(), set.len())
     });
-    majorities.fold(Writes::Stop, |best, (hubs, size)| match hubs {
+    majorities.fold(Writes::Fail, |best, (hubs, size)| match hubs {
         0 => best,
-        _ if hubs == size => Writes::Go,
-        _ if best == Writes::Go => best,
-        _ => Writes::May,
+        _ if hubs == size => Writes::Succeed,
+        _ if best == Writes::Succeed => best,
+        _ => Writes::MaySucceed,
     })
 }
 
+/// Returns the scenario's steps. It tries at most `length.cuts` sets of cut links, and keeps each
+/// for the time `length.hold`.
 pub(super) fn rounds(length: &Length) -> Vec<Step> {
     let complete = partitions()
         .into_iter()
@@ -92,9 +95,9 @@ pub(super) fn rounds(length: &Length) -> Vec<Step> {
     sample(all, length.cuts)
         .flat_map(|links| {
             let meanwhile = match writes(&links) {
-                Writes::Go => vec![Step::Load(length.hold), Step::Written(20)],
-                Writes::May => vec![Step::Load(length.hold)],
-                Writes::Stop => vec![Step::Unwritten(length.hold)],
+                Writes::Succeed => vec![Step::Load(length.hold), Step::Written(20)],
+                Writes::MaySucceed => vec![Step::Load(length.hold)],
+                Writes::Fail => vec![Step::Unwritten(length.hold)],
             };
             let begin = vec![Step::Roles, Step::Cut(links)];
             let end = vec![Step::Heal, Step::Ready, Step::Written(20)];
@@ -115,16 +118,21 @@ mod tests {
         assert_eq!(all.len(), 51);
         assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), 51);
         let with = |expected| all.iter().filter(|cut| writes(cut) == expected).count();
-        // The majority can lack one server (5 ways), a connected pair (10), or two isolated servers
-        // (10).
-        assert_eq!(with(Writes::Go), 5 + 10 + 10);
-        assert_eq!(with(Writes::Stop), 26);
+        // The servers outside the majority can be one server (5 ways), a connected pair (10 ways),
+        // or two isolated servers (10 ways).
+        assert_eq!(with(Writes::Succeed), 5 + 10 + 10);
+        assert_eq!(with(Writes::Fail), 26);
     }
 
     #[test]
     fn irregular_cuts_are_classified() {
-        use Writes::{Go, May, Stop};
+        use Writes::{Fail, MaySucceed, Succeed};
         let seen: Vec<Writes> = IRREGULAR.iter().map(|kept| writes(&cut(kept))).collect();
-        assert_eq!(seen, [Go, Go, Go, Go, Stop, May, May]);
+        assert_eq!(
+            seen,
+            [
+                Succeed, Succeed, Succeed, Succeed, Fail, MaySucceed, MaySucceed
+            ]
+        );
     }
 }

@@ -4,6 +4,8 @@ use super::*;
 
 #[test]
 fn every_combination_of_cuts_occurs_once() {
+    // Three servers have six one-way links, so there are 2^6 - 1 = 63 ways to cut some of them.
+    // `Length` sets how long the scenarios run, and only its field `cuts` matters in this test.
     let length = Length {
         kills: 1,
         cuts: 63,
@@ -12,11 +14,11 @@ fn every_combination_of_cuts_occurs_once() {
         power: 1,
         damages: 1,
     };
-    let cuts = SCENARIOS
+    let cuts_scenario = SCENARIOS
         .iter()
         .find(|scenario| scenario.name == "cuts")
         .unwrap();
-    let steps = (cuts.steps)(&length);
+    let steps = (cuts_scenario.steps)(&length);
     let cuts: std::collections::BTreeSet<Vec<(usize, usize)>> = steps
         .into_iter()
         .filter_map(|step| match step {

@@ -2,18 +2,20 @@
 //!
 //! The run's *history*, the record of all client operations, is split at the restore, and each part
 //! must be correct by itself. The second part begins with the objects of the backup. In
-//! [`Restored`], `at` is the time of the restore, `revision` is the backup's, and `since` is the
-//! lowest revision that the restored cluster can assign.
+//! [`Restored`], `at` is the time of the restore, `revision` is the backup's revision, and `since`
+//! is the lowest revision that the restored cluster can assign. Each write appends a value to an
+//! object, so an object has a list of `values`.
 
 use crate::history::{Action, Final, History, Operation, Outcome, Restored};
 use crate::watchers::Seen;
 use std::collections::BTreeMap;
 
 /// Splits the history at the restore. The backup's objects are the final state of the first part,
-/// and appear as the first writes of the second.
+/// and appear as the first writes of the second part.
 pub fn split(history: &History, restored: &Restored) -> (History, History) {
     let is_later = |operation: &&Operation| match operation.outcome {
-        // An acknowledged write is assigned by its revision, and any other operation by its time.
+        // The revision decides which part an acknowledged write belongs to. For any other
+        // operation, the start time decides.
         Outcome::Done { revision, .. } if operation.acknowledged().is_some() => {
             revision >= restored.since
         }
