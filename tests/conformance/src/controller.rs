@@ -1,4 +1,6 @@
-//! A small operator: each Greeting owns a ConfigMap with its text, and reports the generation it has seen.
+//! Tests a small kube-rs operator for the custom resource Greeting. The operator copies each
+//! Greeting's text into a ConfigMap that the Greeting owns, and writes the observed generation into
+//! the Greeting's status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,16 +39,16 @@ pub struct GreetingStatus {
 
 struct Apis {
     greetings: Api<Greeting>,
-    maps: Api<ConfigMap>,
+    config_maps: Api<ConfigMap>,
 }
 
-/// Installs the definition, and runs the controller while a user changes a Greeting.
+/// Installs the CRD, and runs the controller while a user changes a Greeting.
 pub async fn run(client: Client, namespace: &str) -> Result<()> {
     let definitions: Api<CustomResourceDefinition> = Api::all(client.clone());
     definitions
         .create(&PostParams::default(), &Greeting::crd())
         .await
-        .context("create the definition")?;
+        .context("create the CRD")?;
     await_condition(
         definitions,
         Greeting::crd_name(),
@@ -55,14 +57,14 @@ pub async fn run(client: Client, namespace: &str) -> Result<()> {
     .await?;
     let apis = Arc::new(Apis {
         greetings: Api::namespaced(client.clone(), namespace),
-        maps: Api::namespaced(client, namespace),
+        config_maps: Api::namespaced(client, namespace),
     });
     until("the kind is served", async || {
         Ok(apis.greetings.list(&ListParams::default()).await.is_ok())
     })
     .await?;
     let controller = Controller::new(apis.greetings.clone(), Config::default())
-        .owns(apis.maps.clone(), Config::default())
+        .owns(apis.config_maps.clone(), Config::default())
         .run(
             reconcile,
             |_, _, _| Action::requeue(Duration::from_secs(1)),
@@ -70,7 +72,7 @@ pub async fn run(client: Client, namespace: &str) -> Result<()> {
         );
     tokio::select! {
         _ = controller.count() => bail!("the controller ended"),
-        result = Box::pin(user(&apis)) => result,
+        result = Box::pin(act_as_user(&apis)) => result,
     }
 }
 
@@ -80,7 +82,7 @@ async fn reconcile(greeting: Arc<Greeting>, apis: Arc<Apis>) -> Result<Action, k
         "apiVersion": "v1", "kind": "ConfigMap", "data": {"text": greeting.spec.text},
         "metadata": {"name": name, "ownerReferences": [greeting.controller_owner_ref(&())]},
     });
-    apis.maps
+    apis.config_maps
         .patch(&name, &PatchParams::apply("greeter"), &Patch::Apply(map))
         .await?;
     let status = json!({"status": {"observed": greeting.metadata.generation}});
@@ -90,9 +92,14 @@ async fn reconcile(greeting: Arc<Greeting>, apis: Arc<Apis>) -> Result<Action, k
     Ok(Action::await_change())
 }
 
-async fn user(Apis { greetings, maps }: &Apis) -> Result<()> {
-    let shows = async |text: &str, generation| {
-        let data = maps.get_opt("g").await?.and_then(|map| map.data);
+async fn act_as_user(
+    Apis {
+        greetings,
+        config_maps,
+    }: &Apis,
+) -> Result<()> {
+    let is_reconciled = async |text: &str, generation| {
+        let data = config_maps.get_opt("g").await?.and_then(|map| map.data);
         let status = greetings.get("g").await?.status;
         Ok(data.is_some_and(|data| data["text"] == text)
             && status.is_some_and(|status| status.observed == Some(generation)))
@@ -114,23 +121,26 @@ async fn user(Apis { greetings, maps }: &Apis) -> Result<()> {
         .create(&PostParams::default(), &Greeting::new("g", spec))
         .await?;
     until("a new object is reconciled", async || {
-        shows("hello", 1).await
+        is_reconciled("hello", 1).await
     })
     .await?;
     change(json!({"text": "ahoy"})).await?;
-    until("a change is reconciled", async || shows("ahoy", 2).await).await?;
+    until("a change is reconciled", async || {
+        is_reconciled("ahoy", 2).await
+    })
+    .await?;
     match change(json!({"language": "pt"})).await {
         Err(kube::Error::Api(status)) if status.message.contains("is immutable") => {}
-        other => bail!("the derived rule is not enforced: {other:?}"),
+        other => bail!("the CRD's validation rule is not enforced: {other:?}"),
     }
-    maps.delete("g", &DeleteParams::default()).await?;
-    until("the ConfigMap is made again", async || {
-        shows("ahoy", 2).await
+    config_maps.delete("g", &DeleteParams::default()).await?;
+    until("the ConfigMap is recreated", async || {
+        is_reconciled("ahoy", 2).await
     })
     .await?;
     greetings.delete("g", &DeleteParams::default()).await?;
-    until("the ConfigMap is collected", async || {
-        Ok(maps.get_opt("g").await?.is_none())
+    until("the ConfigMap is garbage-collected", async || {
+        Ok(config_maps.get_opt("g").await?.is_none())
     })
     .await
 }

@@ -1,6 +1,8 @@
-//! An unmodified kube-rs client does to a real cluster what controllers do: list, watch, patch, apply, delete.
+//! Tests a real cluster with an unmodified kube-rs client, using the operations that controllers
+//! use: list, watch, patch, apply and delete.
 //!
-//! Run by `tests/e2e/clients/kube-rs.sh` with KUBECONFIG and a namespace; exits non-zero at the first surprise.
+//! `tests/e2e/clients/kube-rs.sh` runs this program with KUBECONFIG and a namespace. The program
+//! exits with a non-zero status at the first failed check.
 
 use std::time::Duration;
 
@@ -14,6 +16,7 @@ use serde_json::json;
 
 mod controller;
 
+/// The timeout for one step, such as the arrival of a watch event.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 #[tokio::main(flavor = "current_thread")]
@@ -26,9 +29,9 @@ async fn main() -> Result<()> {
         .await
         .context("no cluster: is KUBECONFIG set?")?;
     let maps: Api<ConfigMap> = Api::namespaced(client.clone(), &namespace);
-    tokio::time::timeout(PATIENCE * 3, drive(&maps))
+    tokio::time::timeout(PATIENCE * 3, test_config_map_operations(&maps))
         .await
-        .context("it took too long")??;
+        .context("the ConfigMap operations took too long")??;
     println!("kube-rs lists, watches, patches, applies and deletes");
     tokio::time::timeout(PATIENCE * 9, Box::pin(controller::run(client, &namespace)))
         .await
@@ -37,7 +40,7 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn drive(maps: &Api<ConfigMap>) -> Result<()> {
+async fn test_config_map_operations(maps: &Api<ConfigMap>) -> Result<()> {
     let labels = ListParams::default().labels("made-by=kube-rs");
     let mut events = watcher(
         maps.clone(),
@@ -48,11 +51,11 @@ async fn drive(maps: &Api<ConfigMap>) -> Result<()> {
         .await
         .context("the watcher's first list")?;
 
-    let made: ConfigMap = serde_json::from_value(
+    let config_map: ConfigMap = serde_json::from_value(
         json!({"metadata": {"name": "k", "labels": {"made-by": "kube-rs"}}, "data": {"a": "1"}}),
     )?;
     let created = maps
-        .create(&PostParams::default(), &made)
+        .create(&PostParams::default(), &config_map)
         .await
         .context("create")?;
     ensure!(
@@ -61,13 +64,13 @@ async fn drive(maps: &Api<ConfigMap>) -> Result<()> {
     );
     wait(
         &mut events,
-        |e| matches!(e, Event::Apply(m) if m.data == made.data),
+        |e| matches!(e, Event::Apply(m) if m.data == config_map.data),
     )
     .await
-    .context("the watcher sees the creation")?;
+    .context("wait for the watch event of the creation")?;
     ensure!(
         maps.list(&labels).await?.items.len() == 1,
-        "the list has exactly the new object"
+        "expected only the new object in the list"
     );
 
     maps.patch(
@@ -85,14 +88,23 @@ async fn drive(maps: &Api<ConfigMap>) -> Result<()> {
     .await
     .context("strategic patch")?;
     let applied = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "k"}, "data": {"c": "3"}});
-    let now = maps
+    let patched = maps
         .patch("k", &PatchParams::apply("kube-rs"), &Patch::Apply(&applied))
         .await
         .context("server-side apply")?;
-    let keys: Vec<&str> = now.data.iter().flatten().map(|(k, _)| k.as_str()).collect();
-    ensure!(keys == ["a", "b", "c"], "the patches add up: {keys:?}");
+    let keys: Vec<&str> = patched
+        .data
+        .iter()
+        .flatten()
+        .map(|(k, _)| k.as_str())
+        .collect();
     ensure!(
-        now.metadata
+        keys == ["a", "b", "c"],
+        "expected the keys of all patches, but found {keys:?}"
+    );
+    ensure!(
+        patched
+            .metadata
             .managed_fields
             .iter()
             .flatten()
@@ -104,7 +116,7 @@ async fn drive(maps: &Api<ConfigMap>) -> Result<()> {
         |e| matches!(e, Event::Apply(m) if m.data.as_ref().is_some_and(|d| d.contains_key("c"))),
     )
     .await
-    .context("the watcher sees the apply")?;
+    .context("wait for the watch event of the apply")?;
 
     let stale = maps.replace("k", &PostParams::default(), &created).await;
     match stale {
@@ -116,10 +128,10 @@ async fn drive(maps: &Api<ConfigMap>) -> Result<()> {
         .context("delete")?;
     wait(&mut events, |e| matches!(e, Event::Delete(_)))
         .await
-        .context("the watcher sees the deletion")?;
+        .context("wait for the watch event of the deletion")?;
     ensure!(
         maps.list(&labels).await?.items.is_empty(),
-        "nothing is left"
+        "the list is not empty after the deletion"
     );
     Ok(())
 }
