@@ -1,4 +1,4 @@
-//! Measures what a call costs its thread: bytes allocated, and CPU time.
+//! Measures the memory that a call allocates and the CPU time that it uses, on the calling thread.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -7,15 +7,15 @@ use std::time::Duration;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Cost {
-    /// Bytes in use at once.
+    /// The most bytes that were in use at one time.
     pub peak: usize,
-    /// Bytes ever allocated.
+    /// The sum of all allocations, in bytes.
     pub total: usize,
     pub time: Duration,
 }
 
 thread_local! {
-    /// Bytes in use, their peak, and their total.
+    /// The bytes in use now, followed by the running values of `Cost::peak` and `Cost::total`.
     static BYTES: Cell<[usize; 3]> = const { Cell::new([0; 3]) };
 }
 

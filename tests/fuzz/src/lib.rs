@@ -1,7 +1,8 @@
 //! A seeded mutation fuzzer that needs no instrumentation, so it runs on the stable toolchain and on the tests' own build.
 //!
-//! An input fails if it panics, or if it allocates more than a multiple of its size. `make test` tries a fixed set of inputs.
-//! `make fuzz` tries new ones for `FUZZ_SECONDS` per target, and also limits their CPU time.
+//! An input fails if the target panics, or allocates more than a multiple of the input's size.
+//! `make test` tries a fixed set of inputs. `make fuzz` tries new inputs for `FUZZ_SECONDS` per
+//! target, and also limits their CPU time.
 
 mod cost;
 mod mutate;
@@ -15,11 +16,12 @@ use rand::seq::IndexedRandom as _;
 
 /// Inputs per target in `make test`.
 const CASES: usize = 150;
-/// Bytes that any input may have in memory at once, beyond its target's factor.
+/// The fixed part of the limit on peak memory, in bytes. The rest grows with the input's size.
 const SLACK: usize = 16 << 20;
-/// All allocations together may be this many times the peak's limit. Quadratic copying exceeds it.
+/// The sum of all allocations may be this many times the limit on peak memory. This catches
+/// quadratic copying.
 const CHURN: usize = 16;
-/// CPU time of an unoptimized build: for any input, and for each byte.
+/// The limit on CPU time in an unoptimized build: a fixed part, and a part for each byte of input.
 const TIME: (Duration, Duration) = (Duration::from_millis(500), Duration::from_micros(20));
 
 fn setting(name: &str) -> Option<u64> {
@@ -31,7 +33,8 @@ fn setting(name: &str) -> Option<u64> {
     )
 }
 
-/// Feeds `target` mutations of `seeds`. `factor`: bytes of memory that it may use per byte of input.
+/// Calls `target` with mutations of the example inputs `seeds`. The target may use `factor` bytes
+/// of memory for each byte of input.
 ///
 /// # Panics
 /// On the first input that fails, which is saved to a file.
@@ -39,7 +42,8 @@ pub fn fuzz(name: &str, factor: usize, seeds: &[impl AsRef<[u8]>], target: impl 
     fuzz_with_budget(name, 1, factor, seeds, target);
 }
 
-/// As [`fuzz`], for a target with a fixed budget of its own: any input may take `budget` times the usual memory and time.
+/// As [`fuzz`], but multiplies the fixed parts of the memory and time limits by `budget`. It is for
+/// a target that may do much work even for a small input.
 ///
 /// # Panics
 /// As [`fuzz`].
@@ -51,7 +55,7 @@ pub fn fuzz_with_budget(
     target: impl Fn(&[u8]),
 ) {
     let seeds: Vec<&[u8]> = seeds.iter().map(AsRef::as_ref).collect();
-    // Tables that are built on first use are not charged to an input.
+    // Warm up, so that the cost of lazily initialized tables is not charged to an input.
     seeds.iter().for_each(|seed| target(seed));
     let seed = setting("FUZZ_SEED").unwrap_or(0);
     let end = setting("FUZZ_SECONDS").map(|seconds| Instant::now() + Duration::from_secs(seconds));

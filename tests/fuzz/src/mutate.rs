@@ -1,10 +1,13 @@
-//! Mutations of bytes and of JSON values. Besides damage, they repeat and nest, which is how amplification shows.
+//! Mutates the fuzzer's inputs, as bytes or as JSON values. Some mutations corrupt the input.
+//! Others repeat or nest a part of it, to reveal code whose time or memory grows much faster than
+//! its input.
 
 use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use serde_json::{Value, json};
 
+/// Boundary values and special bytes that are spliced into an input.
 const EDGES: [&[u8]; 10] = [
     b"0",
     b"-1",
@@ -18,7 +21,8 @@ const EDGES: [&[u8]; 10] = [
     b"\\",
 ];
 
-/// `start` after a few mutations, of about `longest` bytes at most.
+/// Returns `start` after one to three mutations, which add at most about `longest` bytes. Pieces of
+/// `seeds`, the valid example inputs, may be spliced in.
 pub(crate) fn mutated(
     start: &[u8],
     seeds: &[&[u8]],
@@ -26,8 +30,9 @@ pub(crate) fn mutated(
     random: &mut StdRng,
 ) -> Vec<u8> {
     let rounds = random.random_range(1..=3);
-    // Mostly small, so that many inputs are tried.
-    let room = if random.random_ratio(1, 12) {
+    // The number of bytes that one mutation may add. It is usually small, so that many inputs can
+    // be tried.
+    let max_growth = if random.random_ratio(1, 12) {
         longest / rounds
     } else {
         64
@@ -35,45 +40,46 @@ pub(crate) fn mutated(
     if let Ok(mut value @ (Value::Object(_) | Value::Array(_))) = serde_json::from_slice(start)
         && random.random_ratio(7, 8)
     {
-        (0..rounds).for_each(|_| in_json(&mut value, room, random));
+        (0..rounds).for_each(|_| mutate_json(&mut value, max_growth, random));
         return value.to_string().into_bytes();
     }
     let mut input = start.to_vec();
-    (0..rounds).for_each(|_| in_bytes(&mut input, seeds, room, random));
+    (0..rounds).for_each(|_| mutate_bytes(&mut input, seeds, max_growth, random));
     input
 }
 
-fn piece(length: usize, random: &mut StdRng) -> std::ops::Range<usize> {
+fn random_piece(length: usize, random: &mut StdRng) -> std::ops::Range<usize> {
     let start = random.random_range(0..=length);
     let most = if random.random() { 3 } else { 40 };
     start..length.min(start + random.random_range(1..=most))
 }
 
-fn in_bytes(input: &mut Vec<u8>, seeds: &[&[u8]], room: usize, random: &mut StdRng) {
-    let range = piece(input.len(), random);
+fn mutate_bytes(input: &mut Vec<u8>, seeds: &[&[u8]], max_growth: usize, random: &mut StdRng) {
+    let range = random_piece(input.len(), random);
     let new = match random.random_range(0..8) {
         0 => Vec::new(),
         1 => vec![random.random()],
         2 => EDGES.choose(random).expect("not empty").to_vec(),
         3 => {
             let other = seeds.choose(random).expect("not empty");
-            other[piece(other.len(), random)].to_vec()
+            other[random_piece(other.len(), random)].to_vec()
         }
         4 => return input.truncate(range.start),
         5 => {
-            // An opening piece and a later, closing one, equally often.
-            let close = piece(input.len() - range.end, random);
+            // Simulate nesting: repeat one piece and a later piece equally often, as `[x]` becomes
+            // `[[[x]]]`.
+            let close = random_piece(input.len() - range.end, random);
             let close = range.end + close.start..range.end + close.end;
-            let times = 1 + room / (range.len() + close.len() + 1);
+            let times = 1 + max_growth / (range.len() + close.len() + 1);
             input.splice(close.clone(), input[close].repeat(times));
             input[range.clone()].repeat(times)
         }
-        _ => input[range.clone()].repeat(2 + room / (range.len() + 1)),
+        _ => input[range.clone()].repeat(2 + max_growth / (range.len() + 1)),
     };
     input.splice(range, new);
 }
 
-fn in_json(value: &mut Value, room: usize, random: &mut StdRng) {
+fn mutate_json(value: &mut Value, max_growth: usize, random: &mut StdRng) {
     let descend = random.random_ratio(5, 6);
     let child = match value {
         Value::Array(items) if descend && random.random_ratio(2, 3) => {
@@ -83,15 +89,15 @@ fn in_json(value: &mut Value, room: usize, random: &mut StdRng) {
         _ => None,
     };
     if let Some(child) = child {
-        return in_json(child, room, random);
+        return mutate_json(child, max_growth, random);
     }
-    let times = |one: &Value| 0..2 + room / (one.to_string().len() + 8);
-    let distinct = random.random();
-    let copy = |one: &Value, n: usize| {
-        if distinct {
-            numbered(one, n)
+    let times = |original: &Value| 0..2 + max_growth / (original.to_string().len() + 8);
+    let are_copies_distinct = random.random();
+    let copy = |original: &Value, n: usize| {
+        if are_copies_distinct {
+            numbered(original, n)
         } else {
-            one.clone()
+            original.clone()
         }
     };
     match value {
@@ -100,21 +106,21 @@ fn in_json(value: &mut Value, room: usize, random: &mut StdRng) {
             *value = others.choose(random).expect("not empty").clone();
         }
         Value::Array(items) => {
-            let one = items.choose(random).cloned().unwrap_or_default();
-            items.extend(times(&one).map(|n| copy(&one, n)));
+            let original = items.choose(random).cloned().unwrap_or_default();
+            items.extend(times(&original).map(|n| copy(&original, n)));
         }
         Value::Object(members) => {
-            let (key, one) = members
+            let (key, original) = members
                 .iter()
                 .choose(random)
-                .map(|(key, one)| (key.clone(), one.clone()))
+                .map(|(key, original)| (key.clone(), original.clone()))
                 .unwrap_or_default();
             let key: String = key.chars().take(16).collect();
-            members.extend(times(&one).map(|n| (format!("{key}{n}"), copy(&one, n))));
+            members.extend(times(&original).map(|n| (format!("{key}{n}"), copy(&original, n))));
         }
         Value::String(text) => {
             let mut bytes = std::mem::take(text).into_bytes();
-            in_bytes(&mut bytes, &EDGES, room, random);
+            mutate_bytes(&mut bytes, &EDGES, max_growth, random);
             *text = String::from_utf8_lossy(&bytes).into_owned();
         }
         _ => {
@@ -124,7 +130,8 @@ fn in_json(value: &mut Value, room: usize, random: &mut StdRng) {
     }
 }
 
-/// A copy whose names, paths and numbers differ from those of the other copies.
+/// Returns the `n`th copy of `value`. Its names, paths and numbers contain `n`, so that they differ
+/// from those of the other copies.
 fn numbered(value: &Value, n: usize) -> Value {
     match value {
         Value::String(text) => json!(format!("{text}{n}")),

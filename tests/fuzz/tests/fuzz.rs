@@ -1,4 +1,7 @@
-//! The fuzz targets: one test for each parser or expander that reads a tenant's input, with its seeds and its memory factor.
+//! The fuzz targets: one test for each parser of untrusted input.
+//!
+//! `fuzz(name, factor, seeds, target)` calls `target` with mutations of `seeds`. An input fails if
+//! it causes a panic, or uses more than a fixed allowance plus `factor` bytes of memory per byte.
 
 use caravel_api::{ApiError, Quantity, Selector};
 use caravel_fuzz::{fuzz, fuzz_with_budget};
@@ -7,7 +10,8 @@ use caravel_scrape::exposition::{self, Format};
 use caravel_streaming::spdy::{Decoder, Encoder, Frame};
 use serde_json::{Value, json};
 
-/// Memory per byte for what builds JSON values, whose smallest objects take some 600 bytes, and copies them.
+/// The memory factor for targets that build and copy JSON values. The smallest JSON object takes
+/// about 600 bytes of memory.
 const JSON: usize = 400;
 const OBJECTS: &str = include_str!("objects.yaml");
 
@@ -52,7 +56,8 @@ fn yaml() {
     });
 }
 
-/// The first line is a path, and each other one an annotation of ingress-nginx or a user's password hash.
+/// The input's first line is a path. Each other line is an ingress-nginx annotation or a user's
+/// password hash.
 #[test]
 fn ingress_annotations() {
     use caravel_ingress_rules::{Table, htpasswd};
@@ -86,7 +91,7 @@ fn ingress_annotations() {
     fuzz("ingress-annotations", JSON, &seeds, target);
 }
 
-/// The first line is a request's target, and the rest a snippet.
+/// The input's first line is a request's URI, and the rest is an nginx configuration snippet.
 #[test]
 fn ingress_snippets() {
     use caravel_ingress_rules::{Table, Variables};
@@ -95,7 +100,7 @@ fn ingress_snippets() {
         "/\nset $a '${host}\\n'; if ($arg_b != \"\") { return 301 /$a; } more_set_headers \"A: $req_id\"; proxy_cookie_path / /a;",
     ];
     let target = text(|input| {
-        let (target, snippet) = input.split_once('\n').unwrap_or(("/", input));
+        let (uri, snippet) = input.split_once('\n').unwrap_or(("/", input));
         let names = ["server", "configuration"];
         let annotations = Value::from_iter(names.map(|name| {
             (
@@ -107,7 +112,7 @@ fn ingress_snippets() {
         let spec = json!({"ingressClassName": "caravel", "defaultBackend": backend});
         let ingress = json!({"metadata": {"annotations": annotations}, "spec": spec});
         let table = Table::build(&[serde_json::from_value(ingress).unwrap()]);
-        let head = http::Request::get(target)
+        let head = http::Request::get(uri)
             .body(())
             .unwrap_or_default()
             .into_parts()
@@ -139,6 +144,7 @@ fn request_paths() {
             let form = normal(&path);
             assert_eq!(normal(&form), form);
             assert_eq!(prefix_len(&path, &form), path.len());
+            // These are the other ways in which a backend might interpret the path.
             assert!(other_readings(&form).len() < 16);
         }
     });
@@ -160,7 +166,7 @@ fn client_hellos() {
     fuzz("client-hellos", 8, &[seed], |bytes| _ = server_name(bytes));
 }
 
-/// Any pod sends queries to cluster DNS.
+/// DNS queries are untrusted, because any pod can send them to cluster DNS.
 #[test]
 fn dns_queries() {
     use caravel_dns::{Lookup, Request, Transport, View, Zone};
@@ -182,7 +188,7 @@ fn dns_queries() {
     });
 }
 
-/// Decoding, defaults, validation, the error's text and the warnings, for several kinds.
+/// Covers the decoding, defaulting, validation, error messages and warnings of several kinds.
 #[test]
 fn objects_of_the_api() {
     fuzz("objects", 4 * JSON, &objects(), |bytes| {
@@ -235,13 +241,13 @@ fn json_patch() {
         {"op": "remove", "path": "/metadata/labels/app"},
     ]);
     let pod = pod();
-    // Copies may add 16 times the input.
+    // `copy` operations may add up to 16 times the input's size, so the factor is larger.
     fuzz("json-patch", 4 * JSON, &[seed.to_string()], |bytes| {
         _ = patch::json::apply(&pod, bytes)
     });
 }
 
-/// The second application meets the lists that the first one made long.
+/// Each patch is applied twice, so that it also merges into the lists that it has made long.
 #[test]
 fn strategic_merge_patch() {
     let directives = json!({
@@ -306,7 +312,7 @@ fn protobuf_bodies() {
     );
     let kind = field(1, &[&field(1, &[b"v1"]), &field(2, &[b"Pod"])]);
     let seed = [meta, field(2, &[&container])].concat();
-    // The envelope is added here, so that its length fits whatever the mutation made.
+    // The envelope is added after the mutation, so that its length (a varint) is always correct.
     let decode = |object: &[u8]| {
         let length = [0, 7, 14, 21]
             .map(|shift| (object.len() >> shift) as u8 & 0x7f | u8::from(shift < 21) << 7);
@@ -391,7 +397,7 @@ fn cron_schedules() {
     );
 }
 
-/// Each line is a parameter.
+/// Each line of the input is a query parameter.
 #[test]
 fn log_searches() {
     let seeds = [
@@ -418,7 +424,8 @@ fn cel_rules() {
         "quantity('1Gi').add(1).isInteger() || url('https://a/b?c').getHost() == cidr('10.0.0.0/8').ip().family()",
         "timestamp('2026-01-01T00:00:00Z') + duration('1h') > timestamp(1) && !(optional.of(1.5).hasValue())",
     ];
-    // However short it is, a regular expression may compile to 16 MiB, and takes twice that while it is built.
+    // Even a short regular expression may compile to 16 MiB, and needs twice that while it is
+    // built. So this target gets 4 times the usual fixed allowance.
     fuzz_with_budget(
         "cel",
         4,
@@ -541,7 +548,8 @@ fn id_tokens() {
     );
 }
 
-/// The headers of an image's layer. The input is that of a pax header, and of the file that follows it.
+/// Covers the tar headers of an image layer. The input is the content of a pax header, a `|`, and
+/// the content of the file that follows. The test wraps both in tar headers (types `x` and `0`).
 #[test]
 fn image_layers() {
     let seeds = [
