@@ -11,6 +11,7 @@ pub fn config(id: u64) -> StoreConfig {
         cluster: Some(1),
         address: format!("server-{id}"),
         bootstrap: false,
+        // These are all timeouts.
         timing: Timing {
             commit: Duration::from_secs(4),
             leader_within: Duration::from_secs(3),
@@ -22,6 +23,7 @@ pub fn config(id: u64) -> StoreConfig {
         limits: Limits {
             log_bytes: 24 << 10,
             tail_bytes: 256 << 10,
+            // When changed objects are written to disk, and in steps of how many bytes.
             behind: WriteBehind {
                 span: Duration::from_millis(200),
                 lag: Duration::from_millis(300),
@@ -31,6 +33,7 @@ pub fn config(id: u64) -> StoreConfig {
             },
             ..Limits::default()
         },
+        // The watch cache, which has one ring of recent events for each kind.
         rings: RingLimits {
             bytes: 48 << 10,
             burst: Duration::ZERO,

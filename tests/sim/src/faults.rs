@@ -47,7 +47,7 @@ pub enum Fault {
         late: Duration,
         lasts: Duration,
     },
-    /// The links of one machine, or of all machines, have this round-trip time.
+    /// The links of one machine, or of all machines, have the round-trip time `round_trip`.
     Distance {
         round_trip: Duration,
         lasts: Duration,
@@ -82,6 +82,7 @@ pub fn plan(random: &mut StdRng, seconds: u64) -> Vec<(Duration, Fault)> {
     // CrashVoter, CrashFollower and Stall. The numbers are the kinds that `fault` matches on.
     let mut required = vec![8, 9, 10, 11, 2, 3, 4, 12];
     while at < Duration::from_secs(seconds) {
+        // Whether the remaining time is only just enough for the required faults.
         let is_last_chance = at + MAX_GAP * required.len() as u32 >= Duration::from_secs(seconds);
         let kind = if !required.is_empty() && (random.random_bool(0.4) || is_last_chance) {
             required.remove(random.random_range(0..required.len()))

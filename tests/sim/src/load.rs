@@ -2,7 +2,9 @@
 //! servers, and controllers that write only through the leader.
 //!
 //! Every result is checked against the *model*, a reference implementation of the store. Each value
-//! is written at most once, so a value identifies its write.
+//! is written at most once, so a value identifies its write. The `World` holds the simulated
+//! servers and the model, and `World::require` fails the run if a check has failed. A `node`
+//! argument is the ID of a server.
 //!
 //! A server's *life* is a number that rises at each restart. A client remembers it to notice that
 //! the server has crashed during a request.
@@ -69,6 +71,7 @@ pub struct Client {
     world: World,
     number: u64,
     random: StdRng,
+    /// The number of values that this client has generated.
     written: u64,
     history: Vec<Operation>,
 }
@@ -78,6 +81,7 @@ impl Client {
         Client {
             world: world.clone(),
             number,
+            // The argument only selects a random stream that nothing else uses.
             random: world.random(100 + number),
             written: 0,
             history: Vec::new(),
@@ -163,6 +167,7 @@ impl Client {
         name: &str,
     ) -> Option<(Option<String>, Revision)> {
         let world = self.world.clone();
+        // The read must be at least as new as every revision that a client has already seen.
         let (invoked, min_revision) = (world.now(), world.model().newest_reported);
         let read = unless_crashed(&world, node, life, store.fresh_snapshot()).await;
         let snapshot = match read {
@@ -288,6 +293,7 @@ impl Client {
         }
     }
 
+    /// Deletes one of this client's own keys.
     async fn remove(&mut self, store: &Store, node: u64, life: u64) {
         let name = format!(
             "own-{}-{}",
@@ -316,8 +322,8 @@ impl Client {
     }
 }
 
-/// Records the response to a write in the model, which fails the run if it contradicts the log.
-/// `response` is `None` if the server crashed.
+/// Records the response to a write in the model. The run fails if the response contradicts the Raft
+/// log. `response` is `None` if the server crashed.
 fn record_write(
     world: &World,
     node: u64,
@@ -401,13 +407,13 @@ pub async fn run_controller(world: World, number: u64, end: Instant) {
     }
 }
 
-/// Writes a ConfigMap and a Pod, with values that `tries` makes unique. Returns the Pod's revision,
-/// if its write was acknowledged.
+/// Writes a ConfigMap and a Pod as markers, for example of the end of a run. `tries` numbers the
+/// attempt, which keeps the values unique. Returns the Pod's revision, if its write was
+/// acknowledged.
 pub async fn write_markers(world: &World, store: &Store, tries: u32) -> Option<u64> {
     let (name, value) = ("last", format!("last-{tries}"));
     let mut revision = None;
-    // Some watches cover only one of these kinds, and each needs an event to reach the end of the
-    // run.
+    // Some watches cover only one of these kinds, and every watch must receive a marker.
     for kind in ["configmaps", "pods"] {
         revision = write(world, store, (kind, name), &format!("{value}-{kind}"), 0).await;
     }

@@ -4,12 +4,13 @@
 //! changes.
 //!
 //! Each seed runs in a process of its own, with one thread, Tokio's paused clock and seeded
-//! randomness (`entropy.rs`). A seed therefore replays exactly. A runtime for simulation, such as
-//! `openraft-rt-sim`, would have to replace Tokio's channels and clock throughout the store, so the
-//! tested code would differ from the released code.
+//! randomness (`entropy.rs`). A seed therefore replays exactly. No special runtime such as
+//! `openraft-rt-sim` is used: it would have to replace Tokio's channels and clock throughout the
+//! store, so the tested code would differ from the released code.
 //!
 //! `caravel-sim --seed 7 --trace` runs one seed and prints every event. `caravel-sim --seeds 500`
-//! runs many and adds up their counters. It also fails if some kind of fault never occurred.
+//! runs many and adds up their counters. Such a run also fails if some kind of fault never
+//! occurred.
 
 mod config;
 mod faults;
@@ -32,6 +33,8 @@ use clap::Parser;
 use totals::Totals;
 
 /// Plays the quorum on simulated time, disk and network.
+// In the help texts, to "play" a seed is to run it, the "quorum" is the Raft cluster, and a
+// "promise" is an invariant.
 #[derive(Parser)]
 struct Cli {
     /// Play this seed alone.
@@ -80,7 +83,8 @@ fn main() -> ExitCode {
 fn run_seed(seed: u64, cli: &Cli) -> anyhow::Result<bool> {
     let (seconds, print) = (cli.seconds, cli.trace);
     entropy::begin(seed);
-    // Random generators are cached per thread, so the run needs a thread that has not used any yet.
+    // Random generators are cached per thread, so the run needs a new thread, whose generators are
+    // not initialized yet.
     let thread = std::thread::spawn(move || run::play(seed, seconds, print));
     let report = thread
         .join()

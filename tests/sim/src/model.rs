@@ -1,11 +1,12 @@
 //! The model: a simple reference implementation of the store, against which the simulation checks
-//! its Raft replicas and the responses to its clients.
+//! the Raft replicas and the responses that clients receive.
 //!
 //! The simulation reports each log entry that a replica has stored or applied, and the model
-//! applies the same entries. It knows nothing about elections or replication. Each `Err` describes
-//! a violated invariant. Every write has a unique value, so a value identifies its write.
+//! applies the same entries. The model does not implement elections or replication. Each `Err`
+//! describes a violated invariant. Every write has a unique value, so a value identifies its write.
+//!
 //! - An *epoch* is one leader's term. A controller's write names the epoch in which it was planned,
-//!   and must have no effect in another one.
+//!   and must have no effect in any other epoch.
 //! - The *level* is the version of the log entry formats that may be used. A `Raise` entry
 //!   increases it.
 //! - A *splice* is an update that is logged as a delta: it keeps the head and the tail of the old
@@ -68,7 +69,8 @@ pub struct Model {
     /// For each log entry that any replica has had: the hash of its payload, and the preceding
     /// entry.
     entries: BTreeMap<EntryId, (u64, Option<EntryId>)>,
-    /// For each epoch: the life of its leader, a number that rises at each restart of that node.
+    /// For each epoch, the *life* in which its leader was elected. A node's life is a number that
+    /// increases each time that the node restarts.
     leaders: BTreeMap<EpochId, u64>,
     /// The acknowledged writes that the model has not applied yet, by revision.
     unapplied_acks: BTreeMap<u64, (Key, String)>,
@@ -80,7 +82,9 @@ pub struct Model {
     pub memberships: u64,
     /// The number of writes that were skipped because they were planned in another epoch.
     pub deposed: u64,
+    /// The number of times that the level was raised.
     pub raises: u64,
+    /// The number of applied splices.
     pub splices: u64,
 }
 
@@ -183,7 +187,7 @@ impl Model {
         self.events.len() as u64
     }
 
-    /// Applies the next log entry, when the first replica has applied it.
+    /// Applies the next log entry. Call it as soon as any replica has applied that entry.
     pub fn apply(&mut self, id: &LogId, payload: &Payload) -> Result<(), String> {
         if id.index != self.next_index() {
             return Err(format!(
@@ -271,6 +275,7 @@ impl Model {
             (None, None) => return Ok(()),
             (None, Some(stored)) => stored.value,
             (Some(object), _) => {
+                // This is the object's JSON with its `resourceVersion`.
                 let json = object.at(Revision(revision));
                 let (value, planned) = value_and_epoch(&json);
                 if planned.is_some_and(|planned| planned != entry_epoch) {
@@ -350,7 +355,7 @@ impl Model {
     }
 
     /// Records that a write was acknowledged with `revision`. If the model has not reached that
-    /// revision yet, the write is checked when it does.
+    /// revision yet, the write is checked once the model reaches it.
     pub fn record_acknowledged(
         &mut self,
         revision: u64,
@@ -417,8 +422,8 @@ impl Model {
     }
 
     /// Checks one step of a watch on `range`, which advanced from revision `after` to `revision`.
-    /// It must not have skipped a change. `event` is the change that it delivered, or `None` for a
-    /// progress notification.
+    /// The watch must not have skipped a change. `event` is the change that the watch delivered, or
+    /// `None` for a progress notification.
     pub fn check_watch(
         &self,
         range: &KeyRange,

@@ -24,12 +24,15 @@ fn key(name: &str) -> Key {
     Key::from(format!("/registry/core/configmaps/sim/{name}"))
 }
 
-/// `planned_in` is an epoch as `term/node`, or is empty if the writer is not a controller.
+/// Builds an object that records the epoch in which its write was planned. `planned_in` has the
+/// form `term/node`, or is empty if the writer is not a controller.
 fn object(value: &str, planned_in: &str) -> Encoded {
     let json = format!(r#"{{"metadata":{{"name":"a"}},"value":"{value}","epoch":"{planned_in}"}}"#);
     Encoded::new(json).unwrap()
 }
 
+/// Builds a log entry with one write. `expect` is the precondition, and `epoch` is the epoch that
+/// the store checks. `planned_in` is only recorded in the object.
 fn write(
     name: &str,
     value: &str,
@@ -73,6 +76,7 @@ fn assert_violation(result: Result<(), String>, expected: &str) {
 #[test]
 fn logs_must_match_and_a_restarted_leader_needs_a_new_term() {
     let mut model = Model::default();
+    // The arguments are the node, the ID of the previous entry, the entry's ID and its payload.
     model
         .check_logged(1, None, &id(1, 1, 5), &put("a", "x"))
         .unwrap();
@@ -90,7 +94,8 @@ fn logs_must_match_and_a_restarted_leader_needs_a_new_term() {
         model.check_logged(3, Some(&id(1, 3, 5)), &id(2, 2, 6), &Payload::Blank),
         "log matching",
     );
-    // The arguments are the epoch, and a number that rises when the node restarts.
+    // The arguments are the epoch, and a number that rises when the node restarts. The result says
+    // whether the epoch is new.
     assert_eq!(model.record_leader((2, 2), 1), Ok(true));
     assert_eq!(model.record_leader((2, 2), 1), Ok(false));
     assert!(
@@ -161,9 +166,10 @@ fn a_write_with_a_failed_precondition_or_an_old_epoch_has_no_effect() {
     {
         model.apply(&id(2, 2, 3 + index as u64), payload).unwrap();
     }
+    // `deposed` counts the writes that were skipped because of their epoch.
     assert_eq!((model.revision(), model.deposed), (2, 1));
-    // The transaction has lost its epoch, as if it had been forwarded to the new leader. The object
-    // still shows that it was planned in the old epoch.
+    // This transaction carries no epoch, as if the epoch had been dropped on the way to the new
+    // leader. The object still shows that the write was planned in the old epoch.
     let forwarded = write("a", "v6", Expect::Any, None, "1/1");
     assert_violation(
         model.apply(&id(2, 2, 6), &forwarded),
@@ -171,8 +177,8 @@ fn a_write_with_a_failed_precondition_or_an_old_epoch_has_no_effect() {
     );
 }
 
-/// A splice is an update that is logged as a delta. The log may contain one only after a `Raise`
-/// entry has raised its format version, the level, to 2.
+/// A splice is an update that is logged as a delta. The *level* is the version of the log's
+/// format. The log may contain a splice only after a `Raise` entry has raised the level to 2.
 #[test]
 fn a_splice_is_valid_only_after_the_level_is_raised() {
     let splice = || {
@@ -236,6 +242,8 @@ fn watches_see_each_change_once_and_in_order() {
         deleted: false,
         value: value.into(),
     };
+    // Each call checks one step of a watch. The arguments are the key range, the revisions before
+    // and after the step, and the delivered event (`None` for a progress notification).
     model
         .check_watch(&all, 0, 1, Some(&event("a", "v1")))
         .unwrap();
@@ -243,9 +251,8 @@ fn watches_see_each_change_once_and_in_order() {
     model
         .check_watch(&KeyRange::one(&key("b")), 0, 2, Some(&event("b", "v2")))
         .unwrap();
-    // Each case is an invalid step of a watch: its previous revision, its new revision, and the
-    // event that it delivered (`None` for a progress notification).
-    for (after, revision, delivered) in [
+    // Each of these steps is invalid.
+    for (previous_revision, revision, delivered) in [
         (0, 2, Some(event("b", "v2"))),
         (1, 1, Some(event("a", "v1"))),
         (2, 1, None),
@@ -254,7 +261,7 @@ fn watches_see_each_change_once_and_in_order() {
         (2, 3, None),
     ] {
         assert_violation(
-            model.check_watch(&all, after, revision, delivered.as_ref()),
+            model.check_watch(&all, previous_revision, revision, delivered.as_ref()),
             "watch contract",
         );
     }

@@ -1,12 +1,15 @@
 //! The Raft transport of a simulated replica. Messages can be delayed, reordered, duplicated or
 //! lost, and links can be cut in one direction or both.
 //!
-//! Messages are encoded and decoded, as between real servers. Only the requests that Raft must
-//! tolerate twice are duplicated. A forwarded client write arrives at most once, as over TCP. A
-//! stream of appends keeps its order, and breaks as a whole.
+//! Messages are encoded and decoded, as between real servers. A request is duplicated only if Raft
+//! must tolerate receiving it twice. A forwarded client write arrives at most once, as over TCP. A
+//! stream of appends keeps its order and loses no single message, but the whole stream can break.
 //!
 //! A replica's *life* is a number that rises at each restart. Messages belong to one life, so a
 //! crashed process can neither send nor respond.
+//!
+//! `World` is the simulation's shared state. Its `record_*` methods and `check_replicas` feed the
+//! checks of Raft's safety. A message's `Fate` is a random choice between a loss and a delay.
 
 use std::future::{Future, pending};
 use std::sync::Arc;
@@ -75,6 +78,7 @@ async fn transmit(world: &World, to: u64, mut bytes: u64) {
 /// Returns whether a message gets through the link. With `retransmits`, a cut link is retried for
 /// four seconds, as TCP would.
 async fn gets_through(world: &World, from: u64, to: u64, retransmits: bool) -> bool {
+    // The waits between the attempts, as multiples of `RETRANSMIT`.
     for backoff in [1, 2, 4, 8, 5] {
         if !retransmits || world.network().is_open(from, to) {
             break;
@@ -139,7 +143,8 @@ impl SimTransport {
     {
         let (world, from, life) = (&self.world, self.from, self.life);
         if !world.is_alive(from, life) {
-            // A replica sends its first requests while it is still being opened.
+            // A replica sends its first requests while it is starting, before it counts as alive.
+            // Give it time to finish starting. If it is still not alive then, it has crashed.
             sleep(REFUSAL_DELAY).await;
         }
         if !world.is_alive(from, life) {
@@ -167,14 +172,15 @@ impl SimTransport {
             }
         };
         let handler = Arc::new(handler);
+        // A duplicate is delivered too, but its response is discarded.
         let mut deliveries = vec![(delay, Some(reply))];
         deliveries.extend(duplicate_delay.map(|duplicate_delay| (duplicate_delay, None)));
         for (delay, reply) in deliveries {
             let (world, bytes, handler) = (world.clone(), bytes.clone(), handler.clone());
             tokio::spawn(async move {
                 transmit(&world, to, bytes.len() as u64).await;
-                let distance = world.network().arrival(from, to) - Instant::now();
-                travel(&world, from, to, delay + distance).await;
+                let latency = world.network().arrival(from, to) - Instant::now();
+                travel(&world, from, to, delay + latency).await;
                 if !gets_through(&world, from, to, is_idempotent).await {
                     return world.count(|totals| totals.lost += 1);
                 }
@@ -201,8 +207,8 @@ impl SimTransport {
                     Fate::After(delay, _) => delay,
                 };
                 let response = response.map(|response| wire::encode(&response));
-                let distance = world.network().arrival(to, from) - Instant::now();
-                travel(&world, to, from, delay + distance).await;
+                let latency = world.network().arrival(to, from) - Instant::now();
+                travel(&world, to, from, delay + latency).await;
                 if gets_through(&world, to, from, is_idempotent).await {
                     drop(reply.map(|reply| reply.send(response)));
                 }
@@ -467,6 +473,7 @@ impl Transport for SimTransport {
             })
         };
         let response = self.call(to.id, "propose", FORWARD_TIMEOUT, &batch, false, handle);
+        // `Nothing` means that the write had no effect.
         response.await.map_err(|cause| match cause {
             NoResponse::Refused => ForwardError::Nothing,
             NoResponse::Unknown => ForwardError::Unknown,
@@ -474,11 +481,18 @@ impl Transport for SimTransport {
     }
 
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError> {
-        let nothing: Option<LogId> = None;
+        let empty_request: Option<LogId> = None;
         let handle = |peer: Peer, _: Option<LogId>| async move {
             peer.read_index().await.map_err(|_| NoResponse::Refused)
         };
-        let response = self.call(to.id, "read-index", FORWARD_TIMEOUT, &nothing, true, handle);
+        let response = self.call(
+            to.id,
+            "read-index",
+            FORWARD_TIMEOUT,
+            &empty_request,
+            true,
+            handle,
+        );
         response.await.map_err(|_| ForwardError::Nothing)
     }
 }

@@ -2,8 +2,8 @@
 //! load, ends all faults, and then runs the final checks.
 //!
 //! The [`World`] holds the simulated machines and network. It compares the replicas with the
-//! *model*, a reference implementation of the store. `tries` counts the writes of the final checks,
-//! to give each a unique value.
+//! *model*, a reference implementation of the store. The argument `tries` counts the writes of the
+//! final checks, to give each write a unique value.
 
 mod liveness;
 mod recovery;
@@ -38,7 +38,7 @@ pub struct Report {
     pub seed: u64,
     /// The first invariant that was violated, if any.
     pub violation: Option<String>,
-    /// The hash of the trace.
+    /// The hash of the trace, which is the run's log of events.
     pub hash: u64,
     /// The number of lines in the trace.
     pub lines: u64,
@@ -130,7 +130,7 @@ async fn simulate(world: World, seconds: u64) {
         sleep_until(begun + at).await;
         world.trace(format_args!("fault: {fault}"));
         world.count(|totals| totals.faults += 1);
-        happen(&world, &mut random, &mut effects, &mut next_id, fault);
+        begin_fault(&world, &mut random, &mut effects, &mut next_id, fault);
     }
     sleep_until(end).await;
     while effects.join_next().await.is_some() {}
@@ -166,15 +166,16 @@ async fn simulate(world: World, seconds: u64) {
     world.require(reset.map_err(|error| format!("reset: {error:#}")));
 }
 
-/// Picks a random machine.
+/// Picks a random machine from `of`.
 fn any(random: &mut StdRng, of: &[u64]) -> Option<u64> {
     (!of.is_empty()).then(|| of[random.random_range(0..of.len())])
 }
 
-/// Begins `fault`. A task in `effects` carries out the rest of it, such as the restart after a
-/// crash. `next` is the next unused machine ID.
+/// Begins `fault`. A task in `effects` carries out the rest of the fault, such as the restart after
+/// a crash. `next` is the next unused machine ID. A fault's field `leader` says whether the fault
+/// hits the leader or a follower.
 #[expect(clippy::too_many_lines, reason = "one arm for each fault")]
-fn happen(
+fn begin_fault(
     world: &World,
     random: &mut StdRng,
     effects: &mut JoinSet<()>,
@@ -192,8 +193,7 @@ fn happen(
         Some(leader) if leads => Some(leader),
         _ => any(random, &others),
     };
-    // This handle to the world is moved into the fault's task.
-    let here = world.clone();
+    let task_world = world.clone();
     match fault {
         Fault::Crash {
             leader,
@@ -209,24 +209,25 @@ fn happen(
                 world.crash(id);
             }
             effects.spawn(async move {
-                // The disk may not get enough writes to fail, so the machine crashes after a second
-                // at the latest.
+                // `reap` crashes the machine once its disk has failed, and `life` is then `None`.
+                // The disk may not get enough writes to fail, so stop waiting after a second.
                 for _ in 0..20 {
                     sleep(Duration::from_millis(50)).await;
-                    here.reap();
-                    if here.life(id).is_none() {
+                    task_world.reap();
+                    if task_world.life(id).is_none() {
                         break;
                     }
                 }
-                here.crash(id);
-                back(here, down).await;
+                task_world.crash(id);
+                back(task_world, down).await;
             });
         }
         Fault::CrashAll { down } => {
             running.iter().for_each(|id| world.crash(*id));
-            effects.spawn(back(here, down));
+            effects.spawn(back(task_world, down));
         }
         Fault::CrashVoter { down } => {
+            // A trap crashes the next replica that reaches a certain point.
             world.set_trap(Trap::AfterVote);
             // Crashing the leader causes an election, and so a vote.
             if let Some(id) = leader {
@@ -234,34 +235,34 @@ fn happen(
             }
             effects.spawn(async move {
                 sleep(Duration::from_secs(2)).await;
-                back(here, down).await;
+                back(task_world, down).await;
             });
         }
         Fault::CrashFollower { down } => {
             world.set_trap(Trap::AfterAppend);
             effects.spawn(async move {
                 sleep(Duration::from_millis(500)).await;
-                back(here, down).await;
+                back(task_world, down).await;
             });
         }
         Fault::Isolate { leader, lasts } => {
             if let Some(id) = choose(leader, random) {
                 apart(world, &[id], &world.all());
-                effects.spawn(heal(here, lasts));
+                effects.spawn(heal(task_world, lasts));
             }
         }
         Fault::Stall { lasts } => {
             if let Some(id) = leader {
-                // The time serves as the first of three unique client numbers. Faults are more than
-                // three milliseconds apart, so no number is used twice.
+                // The stall needs three unique client numbers, which count up from the time in
+                // milliseconds. Faults are more than 3 ms apart, so no number is used twice.
                 let client = world.now().as_millis() as u64;
-                effects.spawn(stall::stall(here, client, id, lasts));
+                effects.spawn(stall::stall(task_world, client, id, lasts));
             }
         }
         Fault::Lag { lasts } => {
             if let Some(id) = choose(false, random) {
                 apart(world, &[id], &world.all());
-                effects.spawn(heal(here, lasts));
+                effects.spawn(heal(task_world, lasts));
             }
         }
         Fault::OneWay { from_leader, lasts } => {
@@ -272,7 +273,7 @@ fn happen(
                     (other, leader)
                 };
                 world.network().cut(from, to);
-                effects.spawn(heal(here, lasts));
+                effects.spawn(heal(task_world, lasts));
             }
         }
         Fault::Split { lasts } => {
@@ -283,8 +284,9 @@ fn happen(
                 .filter(|_| random.random_bool(0.4))
                 .collect();
             apart(world, &few, &all);
-            effects.spawn(heal(here, lasts));
+            effects.spawn(heal(task_world, lasts));
         }
+        // Weather is how unreliable the links are: messages get lost, doubled or delayed.
         Fault::Weather {
             lost,
             doubled,
@@ -300,14 +302,14 @@ fn happen(
             };
             effects.spawn(async move {
                 sleep(lasts).await;
-                here.network().weather = Weather::FAIR;
+                task_world.network().weather = Weather::FAIR;
             });
         }
         Fault::Distance { round_trip, lasts } => {
             move_apart(world, random, round_trip);
             effects.spawn(async move {
                 sleep(lasts).await;
-                here.network().distant.clear();
+                task_world.network().distant.clear();
             });
         }
         Fault::SlowDisk { times, lasts } => {
@@ -315,18 +317,18 @@ fn happen(
                 world.disk_health(id).lock().slow = times;
                 effects.spawn(async move {
                     sleep(lasts).await;
-                    here.disk_health(id).lock().slow = 0;
+                    task_world.disk_health(id).lock().slow = 0;
                 });
             }
         }
         Fault::HungDisk { lasts } => {
             if let Some(id) = any(random, &running) {
-                effects.spawn(retention::hang_disk(here, id, lasts));
+                effects.spawn(retention::hang_disk(task_world, id, lasts));
             }
         }
         Fault::SlowLink { rate, lasts } => {
             if let Some(id) = choose(false, random) {
-                effects.spawn(retention::slow_link(here, id, rate, lasts));
+                effects.spawn(retention::slow_link(task_world, id, rate, lasts));
             }
         }
         Fault::Transfer => {
@@ -334,9 +336,9 @@ fn happen(
                 effects.spawn(async move {
                     let deadline = Instant::now() + Duration::from_secs(3);
                     let moved = store.members().transfer(None, deadline).await;
-                    here.trace(format_args!("{id} hands over: {moved:?}"));
+                    task_world.trace(format_args!("{id} hands over: {moved:?}"));
                     if moved.is_ok() {
-                        here.count(|totals| totals.leader_transfers += 1);
+                        task_world.count(|totals| totals.leader_transfers += 1);
                     }
                 });
             }
@@ -345,14 +347,14 @@ fn happen(
             let gone = any(random, &world.all());
             let new = *next;
             *next += 1;
-            effects.spawn(replace(here, Some(new), gone));
+            effects.spawn(replace(task_world, Some(new), gone));
         }
         Fault::Resize => {
             let all = world.all();
             let gone = (all.len() > 4).then(|| any(random, &all)).flatten();
             let new = (all.len() < 5).then_some(*next);
             *next += u64::from(new.is_some());
-            effects.spawn(replace(here, new, gone));
+            effects.spawn(replace(task_world, new, gone));
         }
     }
 }
@@ -368,7 +370,7 @@ fn apart(world: &World, few: &[u64], all: &[u64]) {
     }
 }
 
-/// Gives the links of one random machine, or of all machines, this round-trip time.
+/// Sets the round-trip time of the links of either one random machine or all machines.
 fn move_apart(world: &World, random: &mut StdRng, round_trip: Duration) {
     let mut distant = world.all();
     if random.random_bool(0.5) {
@@ -384,8 +386,8 @@ async fn heal(world: World, lasts: Duration) {
     world.network().heal();
 }
 
-/// From the time `at` on, asks the leader to raise the *level*, the version of the log entry
-/// formats, until that succeeds.
+/// From the time `at` on, repeatedly asks the leader to raise the *level*, until that succeeds. The
+/// level is the version of the log entry formats.
 async fn raise_level(world: World, at: Instant, end: Instant) {
     sleep_until(at).await;
     while Instant::now() < end {
@@ -432,7 +434,7 @@ async fn replace(world: World, new: Option<u64>, gone: Option<u64>) {
         let joined = joined.await;
         world.trace(format_args!("{new} joins: {joined}"));
         if !joined {
-            // It may have been added as a learner without being promoted.
+            // `new` may have been added as a learner without being promoted.
             let removed = retry_on_leader(
                 &world,
                 deadline + Duration::from_secs(20),
@@ -456,7 +458,7 @@ async fn replace(world: World, new: Option<u64>, gone: Option<u64>) {
     }
 }
 
-/// Whether the leader lists `id` as a member. Without a leader, this assumes that it is one.
+/// Whether the leader lists `id` as a member. Without a leader, `id` is assumed to be a member.
 fn is_member(world: &World, id: u64) -> bool {
     world
         .leader()
@@ -464,7 +466,8 @@ fn is_member(world: &World, id: u64) -> bool {
 }
 
 /// Retries a membership change on the current leader until `deadline`, and returns whether it
-/// succeeded. An unknown member counts as a success, because an earlier try may have removed it.
+/// succeeded. An unknown member counts as a success, because an earlier try may have removed that
+/// member.
 async fn retry_on_leader<F>(
     world: &World,
     deadline: Instant,
@@ -479,8 +482,8 @@ where
             match timeout(Duration::from_secs(6), change(store.members())).await {
                 Ok(Ok(())) => return true,
                 // A deposed leader behind a partition does not know the newest members, so a
-                // consistent read must confirm that this leader is current. A real server confirms
-                // it with a write.
+                // consistent read must confirm that this leader is current. A real server uses a
+                // write for this confirmation.
                 Ok(Err(MemberError::Unknown(_))) => {
                     if store.fresh_snapshot().await.is_ok() {
                         return true;
@@ -554,7 +557,8 @@ fn check_linearizable(history: Vec<Operation>) -> Result<(), String> {
     }
     for (key, operations) in keys {
         match linear::check(&operations) {
-            // The search for an order may give up. The model has checked these operations too.
+            // The search for a linear order may give up. That is acceptable, because these
+            // operations were also checked against the model.
             Ok(()) | Err(Violation::Undecided) => {}
             Err(Violation::None(operation)) => {
                 return Err(format!(

@@ -54,7 +54,7 @@ totals! {
     rollbacks,
     /// Clusters that were reset from one surviving server.
     resets,
-    /// Lasting partitions during which a connected majority served requests.
+    /// Partitions that were kept unchanged while a connected majority had to serve requests.
     frozen_graphs,
     hung_disks,
     slow_links,

@@ -1,7 +1,9 @@
-//! The watch clients of the Raft simulation. As API clients do, they resume on another server from
+//! The watch clients of the Raft simulation. Like API clients, they resume on another server from
 //! the last revision that they saw, and relist if that revision has expired.
 //!
-//! Every event is checked against the *model*, a reference implementation of the store.
+//! Every event is checked against the *model*, a reference implementation of the store. The `World`
+//! holds the simulated servers and the model. Its method `check_replicas` compares the servers with
+//! the model, and `require` records a failed check.
 
 use std::time::Duration;
 
@@ -16,8 +18,10 @@ use crate::world::World;
 /// How long a client waits for an event before it checks whether its server is still running.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
-/// Watches random servers until it has reached the revision that is published in `end`.
+/// Runs the watch client `number`, which watches random servers until it has reached the revision
+/// that is published in `end`.
 pub async fn follow(world: World, number: u64, end: tokio::sync::watch::Receiver<Option<u64>>) {
+    // The offset gives each client a random sequence of its own.
     let mut random = world.random(300 + number);
     let range = match number % 3 {
         0 => KeyRange::all(),
@@ -36,10 +40,12 @@ pub async fn follow(world: World, number: u64, end: tokio::sync::watch::Receiver
             continue;
         }
         let node = running[random.random_range(0..running.len())];
-        // `life` identifies the server's current process, and changes when it restarts.
-        let Some((store, life)) = world.store(node) else {
+        // `process_id` identifies the server's current process, and changes when the server
+        // restarts.
+        let Some((store, process_id)) = world.store(node) else {
             continue;
         };
+        // Skip a server that has lost contact with the quorum.
         if !*store.contact().borrow() {
             continue;
         }
@@ -60,11 +66,12 @@ pub async fn follow(world: World, number: u64, end: tokio::sync::watch::Receiver
         let switch_at = Instant::now() + Duration::from_millis(random.random_range(500..15_000));
         loop {
             let item = timeout(POLL_INTERVAL, watch.next()).await;
-            if !world.is_alive(node, life) || !*store.contact().borrow() {
+            if !world.is_alive(node, process_id) || !*store.contact().borrow() {
                 break;
             }
             let from = position.unwrap_or(0);
             match item {
+                // No event arrived within `POLL_INTERVAL`.
                 Err(_) => {}
                 Ok(Err(_)) => break,
                 Ok(Ok(WatchItem::Progress(Revision(revision)))) => {

@@ -2,7 +2,8 @@
 //!
 //! The replicas are compared with the *model*, a reference implementation of the store. The first
 //! violated invariant ends the run. A machine's *life* is a number that rises at each start of its
-//! replica, and so tells the current process from one that has crashed.
+//! replica, and so distinguishes the current process from one that has crashed. `Store::place`
+//! returns a replica's vote, its last log entry and its last applied entry.
 
 use std::collections::BTreeMap;
 use std::fmt::Arguments;
@@ -54,13 +55,13 @@ struct Machine {
     disk: Disk,
     life: u64,
     running: Option<Store>,
-    /// Whether a replica is opening the disk. Like sled's lock, this keeps a second one out.
+    /// Whether a replica is opening the disk. Like sled's lock, it excludes a second replica.
     opening: bool,
     health: Arc<Mutex<DiskHealth>>,
     checked: Checked,
-    /// The newest vote that it has granted, which must survive a crash.
+    /// The newest vote that the replica has granted, which must survive a crash.
     vote: Option<Vote>,
-    /// The last entry that it has acknowledged, with the vote of that leader.
+    /// The last entry that the replica has acknowledged, with the vote of the leader that sent it.
     log: Option<(Vote, LogId)>,
 }
 
@@ -99,7 +100,7 @@ impl World {
         }))
     }
 
-    /// Returns a random generator that is independent of those for other purposes.
+    /// Returns a random generator that is independent of the generators for other purposes.
     pub fn random(&self, purpose: u64) -> StdRng {
         StdRng::seed_from_u64(self.0.seed.wrapping_mul(1_000_003).wrapping_add(purpose))
     }
@@ -148,6 +149,9 @@ impl World {
         self.0.failed.subscribe()
     }
 
+    /// Returns the run's statistics. `settled` counts the forwarded writes whose outcome a follower
+    /// took from the log. `deposed` counts the writes that were skipped because they were planned
+    /// under another leader.
     pub fn totals(&self) -> Totals {
         let mut totals = self.0.totals.lock().clone();
         let model = self.model();
@@ -199,7 +203,7 @@ impl World {
         self.life(id) == Some(life)
     }
 
-    /// Of the replicas that believe that they are the leader, returns the one with the newest term.
+    /// Returns the replica with the newest term among those that believe that they are the leader.
     pub fn leader(&self) -> Option<(u64, Store)> {
         let machines = self.0.machines.lock();
         let leading = machines.iter().filter_map(|(id, machine)| {
@@ -324,7 +328,7 @@ impl World {
             .map(|machine| machine.disk.clone())
     }
 
-    /// Rolls a stopped machine back to an older disk. It may now forget its votes and entries.
+    /// Rolls a stopped machine back to an older disk, so its votes and entries need not survive.
     pub fn replace_disk(&self, id: u64, disk: Disk) {
         if let Some(machine) = self.0.machines.lock().get_mut(&id) {
             (machine.disk, machine.vote, machine.log) = (disk, None, None);
@@ -336,7 +340,8 @@ impl World {
         self.0.machines.lock().get(&id)?.log.map(|(_, last)| last)
     }
 
-    /// For a machine that was removed, this returns a value that has no effect.
+    /// Returns the handle that slows or hangs a machine's disk. It has no effect on a removed
+    /// machine.
     pub fn disk_health(&self, id: u64) -> Arc<Mutex<DiskHealth>> {
         let machines = self.0.machines.lock();
         machines
@@ -353,6 +358,7 @@ impl World {
         self.0.traps.lock().clear();
     }
 
+    /// Crashes machine `id` if `trap` is set, and removes the trap.
     fn spring_trap(&self, trap: Trap, id: u64) {
         let mut traps = self.0.traps.lock();
         if let Some(at) = traps.iter().position(|set| *set == trap) {
@@ -405,7 +411,7 @@ impl World {
             let mut machines = self.0.machines.lock();
             let mut model = self.model();
             // The model reads new entries from the replicas' logs. A replica that has just
-            // installed a snapshot lacks them, so such replicas are checked last.
+            // installed a snapshot lacks those entries, so such replicas are checked last.
             let mut ordered = Vec::from_iter(machines.iter_mut());
             ordered.sort_by_cached_key(|(_, machine)| {
                 machine.alive().is_some_and(|store| {
@@ -461,15 +467,15 @@ impl World {
         }
     }
 
-    /// Waits until `holds` returns true, and fails the run if that takes longer than `within`.
+    /// Waits until `condition` is true, and fails the run if that takes longer than `within`.
     pub async fn wait_until(
         &self,
         what: &str,
         within: Duration,
-        mut holds: impl FnMut() -> bool,
+        mut condition: impl FnMut() -> bool,
     ) -> bool {
         let deadline = Instant::now() + within;
-        while !holds() {
+        while !condition() {
             if Instant::now() > deadline {
                 self.trace_positions();
                 self.fail(format!("{what}: not within {within:?}"));

@@ -21,19 +21,21 @@ const SABOTAGES: [(&str, &str); 8] = [
 const SEEDS: &str = "12";
 
 /// Runs the simulation with a bug. Returns whether all seeds passed, and its output.
-fn play(sabotage: &str, seeds: &str) -> (bool, String) {
+fn simulate(sabotage: &str, seeds: &str) -> (bool, String) {
+    // `--first` stops at the first seed that fails.
     let output = Command::new(env!("CARGO_BIN_EXE_caravel-sim"))
         .args(["--seeds", seeds, "--first"])
         .env("CARAVEL_SABOTAGE", sabotage)
         .output()
         .unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    // The summary line counts the seeds that have failed as "broken".
     (stdout.contains(", 0 broken;"), stdout)
 }
 
 fn assert_detected(index: usize) {
     let (sabotage, expected) = SABOTAGES[index];
-    let (passed, stdout) = play(sabotage, SEEDS);
+    let (passed, stdout) = simulate(sabotage, SEEDS);
     assert!(!passed, "{sabotage} was not detected:\n{stdout}");
     assert!(stdout.contains(expected), "{sabotage}: {stdout}");
 }
@@ -80,6 +82,6 @@ fn a_log_trimmed_while_a_follower_catches_up_is_detected() {
 
 #[test]
 fn the_simulation_passes_without_a_bug() {
-    let (passed, stdout) = play("", "2");
+    let (passed, stdout) = simulate("", "2");
     assert!(passed, "{stdout}");
 }

@@ -23,7 +23,7 @@ pub struct Weather {
     pub doubled: u32,
     /// The number of messages per thousand that are delayed.
     pub delayed: u32,
-    /// The longest such delay.
+    /// The longest delay of a delayed message.
     pub late: Duration,
 }
 
@@ -43,13 +43,14 @@ pub struct Network {
     pub streams: bool,
     /// The round-trip time to each replica that is far away.
     pub distant: BTreeMap<u64, Duration>,
-    /// The bandwidth, in bytes per second, of the link to each replica that has a slow one.
+    /// The bandwidth, in bytes per second, of each slow link, by the ID of its replica.
     pub slow: BTreeMap<u64, u64>,
     /// The replicas whose incoming messages are held back.
     pub stalled_to: BTreeSet<u64>,
     /// The replicas whose outgoing messages are held back.
     pub stalled_from: BTreeSet<u64>,
     rng: StdRng,
+    /// The receiving end of each running replica.
     pub(super) peers: BTreeMap<u64, Peer>,
     /// The links that are cut, as (sender, receiver).
     cut: BTreeSet<(u64, u64)>,
@@ -58,8 +59,8 @@ pub struct Network {
 /// What happens to one message.
 pub(super) enum Fate {
     Lost,
-    /// It arrives after the first delay. If there is a second delay, a duplicate arrives after that
-    /// one.
+    /// The message arrives after the first delay. If the second delay is set, a duplicate arrives
+    /// that long after the message was sent.
     After(Duration, Option<Duration>),
 }
 
@@ -114,12 +115,13 @@ impl Network {
         Duration::from_micros(micros + more)
     }
 
-    /// The time at which a message that is sent now has covered the distance between two replicas.
-    /// It includes jitter and up to two retransmissions.
+    /// The arrival time of a message that is sent now, counting only the distance between the two
+    /// replicas. It includes jitter and up to two retransmissions.
     pub(super) fn arrival(&mut self, from: u64, to: u64) -> Instant {
         let Some(&round_trip) = self.distant.get(&from).max(self.distant.get(&to)) else {
             return Instant::now();
         };
+        // The second retransmission waits twice as long as the first.
         let losses = [1, 2]
             .into_iter()
             .take_while(|_| self.rng.random_bool(LOSS));

@@ -1,8 +1,8 @@
 //! The liveness checks at the end of a Raft simulation. High latency must not cause elections, and
 //! a connected majority must serve requests whatever happens to the other links.
 //!
-//! The random faults heal by themselves, which could hide a livelock. As in TigerBeetle's
-//! simulator, the faults here last until their check ends.
+//! The random faults of the main run heal by themselves, which could hide a livelock. As in
+//! TigerBeetle's simulator, each fault in this module lasts until its check ends.
 
 use std::time::Duration;
 
@@ -20,12 +20,13 @@ use crate::world::World;
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(300);
 /// The number of random partitions that are tried.
 const PARTITIONS: usize = 3;
-/// A server must serve this many times in a row, which takes longer than an election timeout.
+/// A server must serve this many requests in a row. Together with the pauses between them, they
+/// take longer than an election timeout.
 const STREAK: usize = 3;
 /// The time between two of those requests.
 const PAUSE: Duration = Duration::from_millis(600);
-/// How long a majority may take to begin serving. It is doubled under high latency. The check
-/// spends most of it on servers that cannot reach the leader.
+/// How long a majority may take to begin serving. It is doubled under high latency. Most of this
+/// time goes into requests to servers that cannot reach the leader.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Grows the cluster to between three and five voters, and runs the checks. `unused` is the first
@@ -36,31 +37,39 @@ pub(super) async fn check(
     unused: u64,
     tries: &mut u32,
 ) -> anyhow::Result<()> {
+    // Turn off random message loss.
     world.network().weather.lost = 0;
-    // Send appends as streams, as real servers do.
+    // Send AppendEntries messages as streams, as real servers do.
     let streams = std::mem::replace(&mut world.network().streams, true);
     let wanted: usize = random.random_range(3..=6).min(5);
     for id in (unused..).take(wanted.saturating_sub(voters(world)?.len())) {
+        // Add a voter, and remove none.
         replace(world.clone(), Some(id), None).await;
     }
+    // Write once, and wait until every member has applied the write.
     last_write(world, tries).await;
     let mut voters = voters(world)?;
 
+    // `move_apart` gives the links of one random machine, or of all, this round-trip time.
     move_apart(world, random, MAX_ROUND_TRIP);
     let elections = world.totals().elections;
     for &id in &voters {
-        // The simulation's deadlines are shorter than a server's, and a few retransmissions can exceed them.
+        // Allow two failures. The simulation's deadlines are shorter than a real server's, and a
+        // few retransmissions can exceed them.
         let mut failures = 0;
         while !serves(world, id, tries).await {
             failures += 1;
-            ensure!(failures < 3, "server {id} does not serve at a distance");
+            ensure!(
+                failures < 3,
+                "server {id} does not serve under high latency"
+            );
         }
     }
     // One election is allowed, because a message may be lost before the servers have adapted their
     // timeouts to the round-trip time.
     ensure!(
         world.totals().elections <= elections + 1,
-        "distance causes elections"
+        "high latency causes elections"
     );
 
     check_transfer(world).await?;
@@ -73,6 +82,7 @@ pub(super) async fn check(
             progresses(world, majority, tries).await,
             "the connected majority {majority:?} does not serve"
         );
+        // `frozen_graphs` counts the partitions that were checked.
         world.count(|totals| totals.frozen_graphs += 1);
     }
     world.network().streams = streams;
@@ -94,6 +104,7 @@ fn voters(world: &World) -> anyhow::Result<Vec<u64>> {
 async fn check_transfer(world: &World) -> anyhow::Result<()> {
     let members = world.leader().context("there is no leader")?.1.members();
     let stores = voters(world)?.into_iter().filter_map(|id| world.store(id));
+    // `contact` is a watch channel that says whether a server is in contact with the leader.
     let contacts = Vec::from_iter(
         stores
             .map(|(store, _)| store.contact())
@@ -116,8 +127,8 @@ async fn check_transfer(world: &World) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Leaves the links within `majority` intact. Cuts a random part of the other links, each direction
-/// by itself, and crashes some of the other machines.
+/// Leaves the links within `majority` intact. Cuts some of the other links at random, each
+/// direction independently, and crashes some of the other machines.
 async fn partition_around(world: &World, random: &mut StdRng, majority: &[u64]) {
     // Restart the machines that the previous partition crashed.
     back(world.clone(), Duration::ZERO).await;
@@ -146,7 +157,7 @@ async fn partition_around(world: &World, random: &mut StdRng, majority: &[u64]) 
 }
 
 /// Whether some server of `majority` serves steadily. Not all of them have to, because a leader
-/// outside `majority` may keep a quorum that excludes some.
+/// outside `majority` may keep a quorum that excludes some of them.
 async fn progresses(world: &World, majority: &[u64], tries: &mut u32) -> bool {
     let is_near = world.network().distant.is_empty();
     let deadline = Instant::now()

@@ -1,8 +1,9 @@
 //! The last two faults of a Raft simulation: a disk that is rolled back to an older state, and the
 //! reset of a cluster from its only surviving server.
 //!
-//! They follow the random faults, because a rollback is safe only while another server that has the
-//! forgotten entries can be reached (ADR 51). `tries` counts writes, to give each a unique value.
+//! These two are injected after the random faults have ended, because a rollback is safe only while
+//! another server that has the forgotten entries can be reached (ADR 51). `World` is the simulated
+//! cluster. `tries` counts attempted writes, to give each write a unique value.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,9 +23,9 @@ use crate::config::config;
 use crate::network::Weather;
 use crate::world::World;
 
-/// Rolls back a voter's disk, so that it forgets writes that only a bare majority has. This
-/// *victim* and the lagging minority then form a majority without those writes, but must not elect
-/// a leader. The simulation's usual checks would notice the lost writes.
+/// Rolls back a voter's disk, so that this voter, the *victim*, forgets writes that only a bare
+/// majority has. The victim and the lagging minority then form a majority without those writes, but
+/// must not elect a leader. The simulation's usual checks would notice the lost writes.
 pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u32) -> Option<()> {
     let mut voters = world.leader()?.1.status().voters;
     if voters.len() < 2 {
@@ -39,7 +40,7 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
         "fault: {victim} is rolled back while {lagging:?} lag"
     ));
     let copy = world.disk(victim)?.copy();
-    // Partition the lagging servers from the rest.
+    // `apart` partitions the first group of servers from the rest of the second group.
     apart(world, lagging, &world.all());
     // With 300 writes, the leader trims its log, and the victim will need a snapshot.
     let writes = if random.random_bool(0.2) { 300 } else { 3 };
@@ -53,7 +54,7 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
     sleep(Duration::from_millis(random.random_range(200..2_000))).await;
 
     // The victim restarts while it can reach only the lagging servers. After up to a second, it can
-    // reach the up-to-date ones too.
+    // reach the up-to-date servers too. `Weather` sets how unreliable the links are.
     world.network().weather = Weather {
         lost: 0,
         ..Weather::FAIR
@@ -72,13 +73,14 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
     Some(())
 }
 
-/// Cuts the power of all servers just after a write was acknowledged, and resets one of them to a
-/// new cluster, which must have all objects. It prefers a follower that has the write, because that
-/// may not know yet that the write is committed.
+/// Cuts the power of all servers just after a write was acknowledged, and creates a new cluster
+/// from one server's disk. The new cluster must have all objects. The preferred server is a
+/// follower that has the write, because a follower may not know yet that the write is committed.
 pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> {
     let (leader, revision) = write(world, tries).await.context("no write was accepted")?;
     let expected = objects(&leader);
-    let applied = leader.place().applied;
+    let log_position = leader.place();
+    let applied = log_position.applied;
     let all = world.all();
     let follower = all
         .iter()
@@ -109,6 +111,7 @@ pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> 
         first.identity().cluster != leader.identity().cluster,
         "the cluster ID is the old one"
     );
+    // A cluster's generation rises with each restore or reset.
     ensure!(
         first.generation() > leader.generation(),
         "the generation is the old one"

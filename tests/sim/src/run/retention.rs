@@ -1,4 +1,5 @@
-//! Log retention under slow links and hung disks. The Raft simulation checks two invariants:
+//! Log retention under slow links and hung disks. A `World` is the simulated cluster with its
+//! network and disks. The Raft simulation checks two invariants:
 //! - A healthy server's log stays bounded, whatever happens to the other servers.
 //! - A follower whose link is faster than the write rate catches up after one snapshot.
 
@@ -17,10 +18,10 @@ use crate::load;
 use crate::world::World;
 
 /// The seconds that a server may take to trim entries that it has applied. One request to a hung
-/// follower can postpone the trimming until it times out after four seconds.
+/// follower can postpone the trimming until the request times out after four seconds.
 const GRACE: usize = 7;
-/// The load overwrites this many objects in turn. Once the follower catches up, it writes about 8
-/// KB/s.
+/// The load overwrites this many objects in turn. While the follower is catching up, the load
+/// writes about 8 KB/s.
 const OBJECTS: u64 = 40;
 const OBJECT_BYTES: usize = 3_000;
 const WRITE_EVERY: Duration = Duration::from_millis(400);
@@ -50,8 +51,8 @@ pub(super) async fn slow_link(world: World, id: u64, rate: u64, lasts: Duration)
 pub(super) async fn check_log_bounds(world: World) {
     let limit = config(0).limits.log_bytes;
     // The key is a server and its `life`, a number that rises at each restart. The value has one
-    // sample per second since its disk was last slow or hung: the applied index, and the total size
-    // of the objects.
+    // sample for each recent second in which the server's disk was healthy. A sample is the applied
+    // index and the total size of the objects.
     let mut recent: BTreeMap<(u64, u64), VecDeque<(u64, u64)>> = BTreeMap::new();
     loop {
         sleep(Duration::from_secs(1)).await;
@@ -65,13 +66,13 @@ pub(super) async fn check_log_bounds(world: World) {
                 samples.clear();
             }
             let old_index = samples.front().map_or(0, |(index, _)| *index);
-            let (log, objects) = store.log_and_object_bytes(old_index);
+            let (old_log_bytes, objects) = store.log_and_object_bytes(old_index);
             samples.push_back((store.place().applied.map_or(0, |id| id.index), objects));
             if samples.len() > GRACE {
                 let objects = samples.iter().map(|(_, bytes)| *bytes).fold(0, u64::max);
-                if log > limit + objects.max(limit / 8) {
+                if old_log_bytes > limit + objects.max(limit / 8) {
                     world.fail(format!(
-                        "log retention: server {id} keeps {log} bytes of log for {objects} of objects"
+                        "log retention: server {id} keeps {old_log_bytes} bytes of log for {objects} of objects"
                     ));
                 }
                 samples.pop_front();
@@ -86,12 +87,13 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
     let (leader, store) = world.leader().context("there is no leader")?;
     let mut followers = store.status().voters;
     followers.retain(|id| *id != leader);
-    // The cluster must keep a quorum without that follower.
+    // The cluster must keep a quorum without the follower that is picked at random here.
     let Some(sick) = any(random, &followers).filter(|_| followers.len() >= 2) else {
         return Ok(());
     };
     // Send appends as streams, as real servers do.
     let streams = std::mem::replace(&mut world.network().streams, true);
+    // Turn off random message loss.
     world.network().weather.lost = 0;
     let mut load = Load {
         world,
@@ -105,6 +107,7 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
         match fault {
             0 => hang_disk(world.clone(), sick, lasts).await,
             1 => slow_link(world.clone(), sick, 2_000, lasts).await,
+            // Partition the follower from the other servers.
             _ => apart(world, &[sick], &world.all()),
         }
     };
@@ -120,8 +123,8 @@ pub(super) async fn check_sick_follower(world: &World, random: &mut StdRng) -> a
     let (follower, _) = world.store(sick).context("the follower has stopped")?;
     let deadline = Instant::now() + CATCH_UP;
     let elections = world.totals().elections;
-    // The revision of the latest write. An election ends the check, because the load writes through
-    // the old leader.
+    // `revision` is that of the latest write, or `u64::MAX` if that write failed. An election ends
+    // the check, because the load would still write through the old leader.
     let mut revision = u64::MAX;
     while follower.snapshot().revision().0 < revision && world.totals().elections == elections {
         ensure!(Instant::now() < deadline, "server {sick} does not catch up");
