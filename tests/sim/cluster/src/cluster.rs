@@ -1,8 +1,8 @@
 //! The simulated cluster and its event loop.
 //!
 //! Each server, each node and the administrator's machine is a *host*: a Tokio runtime of its own.
-//! All hosts take turns on one thread. When none has work, simulated time jumps to the next timer
-//! or message. The [`World`] holds the state outside the hosts, such as the network.
+//! All hosts take turns on one thread. When no host has work, simulated time jumps to the next
+//! timer or message. The [`World`] holds the state outside the hosts, such as the network.
 
 pub mod faults;
 pub mod network;
@@ -44,8 +44,8 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Boots all hosts. The nodes keep their files in `directory`. With `print`, the trace is
-    /// printed.
+    /// Boots all hosts. The nodes keep their files in `directory`. If `print` is set, the
+    /// simulation's trace is printed.
     pub fn new(setup: Setup, directory: &Path, print: bool) -> Self {
         set_clocks(Duration::ZERO, 0);
         let mut cluster = Self {
@@ -167,6 +167,7 @@ impl Cluster {
     pub fn run_for(&mut self, duration: Duration) -> Result<(), Violation> {
         let end = now() + duration;
         while now() < end {
+            // A tick is the periodic work outside the hosts, such as checking the invariants.
             if self.next_tick <= now() {
                 self.next_tick += tick::PERIOD;
                 self.tick()?;
@@ -197,7 +198,7 @@ impl Cluster {
         let mut next = Duration::MAX;
         for (id, host) in &mut self.hosts {
             // This loop runs at every simulated instant, and most hosts are waiting for a timer. So
-            // only a host that is due takes the lock to look up whether it is paused.
+            // lock the world, to look up whether a host is paused, only if that host is due.
             let mut due = host.due();
             if due <= now {
                 due = *self.world.lock().paused_until.get(id).unwrap_or(&due);
@@ -209,6 +210,7 @@ impl Cluster {
             set_clock_of(&self.world, *id);
             host.run();
             let mut state = self.world.lock();
+            // If this server has applied writes that the observer has not checked, check them.
             if let HostId::Server(number) = id
                 && let Some(store) = state.stores.get(number).cloned()
                 && store.snapshot().revision() > self.observer.revision

@@ -1,5 +1,8 @@
 //! A *host* is one simulated machine: a Tokio runtime of its own, on simulated time. Dropping the
 //! runtime simulates a crash, and not polling it simulates a pause.
+//!
+//! The module `system` replaces functions of the C library, such as the clocks and `epoll_wait`, so
+//! that Tokio never really sleeps.
 
 mod blocking;
 pub mod system;
@@ -99,6 +102,7 @@ mod tests {
             tokio::time::sleep(hour).await;
         });
         while !task.is_finished() {
+            // The second argument puts the wall clock an hour ahead of the simulated time.
             system::set_clocks(host.due(), 3600);
             host.run();
         }

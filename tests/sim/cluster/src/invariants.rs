@@ -1,5 +1,5 @@
-//! The invariants that the simulation checks after each committed write. [`settled`] has those that
-//! must hold once the faults have stopped.
+//! The invariants that the simulation checks after each committed write. The module [`settled`]
+//! has the invariants that need to hold only once the injected faults have stopped.
 
 mod availability;
 mod bounds;
@@ -25,6 +25,7 @@ pub struct Violation {
     pub message: String,
 }
 
+/// The checks that keep state between writes.
 #[derive(Default)]
 pub struct Invariants {
     rollouts: Availability,
@@ -35,6 +36,7 @@ pub struct Invariants {
     evictions: eviction::Evictions,
 }
 
+/// Turns a failed check into a violation of `invariant`.
 pub fn require(invariant: Invariant, check: anyhow::Result<()>) -> Result<(), Violation> {
     check.map_err(|error| Violation {
         invariant,
@@ -57,22 +59,26 @@ impl Invariants {
         require(Invariant::Surge, self.surge.check(objects, change))?;
         // No pod may be fenced (stopped because its node's Lease expired) unless it has opted in.
         require(Invariant::Bystander, fencing::check_write(state, change))?;
+        // A simulated database must never run twice at once.
         for database in state.databases.values() {
             require(
                 Invariant::SingleWriter,
                 database.has_single_writer(&state.processes),
             )?;
         }
+        // No two running pods may have the same name or address.
         require(Invariant::Identity, exclusive::identities(state))?;
         require(
             Invariant::Lifecycle,
             lifecycle::check(&state.processes, &change.object),
         )?;
-        // A test that overwrites a pod's status may set it back.
+        // A pod's phase and restart counts never go backwards, unless the test itself has
+        // overwritten the pod's status.
         if !state.forged_statuses.contains(change.object.name()) {
             require(Invariant::Lifecycle, lifecycle::never_regresses(change))?;
         }
         require(Invariant::JobCount, self.jobs.check(change))?;
+        // No address, port or exclusive volume may be given to two objects.
         require(
             Invariant::Exclusive,
             exclusive::check(objects, &change.object),

@@ -1,9 +1,9 @@
 //! A deterministic simulation of a whole cluster. Real servers and node agents run in one process,
 //! on simulated time.
 //!
-//! A *story* is the script of one run: user operations and faults, each with its time. `generate`
-//! derives a story from a seed, and `play` runs it on a `cluster` of simulated machines (`host`).
-//! The `observer` checks the `invariants` after each write.
+//! A *story* is the script of one run: user operations and faults, each with its time. A story is
+//! generated from a seed or read from a file. It is then *played* on simulated machines, and the
+//! invariants are checked after each write.
 
 mod cluster;
 mod host;
@@ -74,6 +74,7 @@ fn main() -> anyhow::Result<ExitCode> {
         } => {
             let stories = (from..=u64::MAX)
                 .map(|seed| (format!("seed {seed}"), story::generate::story(seed)));
+            // Each story is played in a child process.
             let has_time = |_: &_| {
                 cpu_seconds.is_none_or(|limit| host::system::cpu_of_children().as_secs() < limit)
             };
@@ -120,8 +121,10 @@ fn play_here(story: Story, trace: bool) -> anyhow::Result<bool> {
         }
     }));
     host::system::kill_after(MAX_REAL_SECONDS);
+    // From now on, all randomness of this process derives from the story's seed.
     caravel_sim::entropy::begin(story.setup.seed);
-    // Random generators are cached per thread, so the run needs a thread that has not used any yet.
+    // Random generators are cached per thread, so the run needs a new thread. An older one
+    // could have a generator from before the seed was set.
     let thread = std::thread::Builder::new().stack_size(STACK);
     let outcome = thread
         .spawn(move || story::play::play(story, &directory, trace))?

@@ -1,4 +1,6 @@
 //! Runs a real node agent on a simulated machine, with fakes for everything that needs a kernel.
+//!
+//! `World` is the state that all simulated hosts share.
 
 mod balancer;
 mod config;
@@ -35,6 +37,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 pub async fn run(world: World, id: u64, setup: Setup) -> anyhow::Result<()> {
     let host = HostId::Node(id);
     let (connection_sender, connection) = watch::channel(None);
+    // The balancer keeps choosing the server to which the node's requests go.
     tokio::spawn(balancer::run(world.clone(), host, connection_sender));
     let transport = transport::NodeTransport {
         world: world.clone(),
@@ -43,12 +46,13 @@ pub async fn run(world: World, id: u64, setup: Setup) -> anyhow::Result<()> {
         connection,
     };
     let mut config = config::of(id, world.lock().machines[&id].root())?;
-    // This deliberate defect shows that the invariant can fail: with so short a lease, the node
-    // stops its pods during any brief outage.
+    // A run can request a deliberate defect, to show that an invariant catches it. With so short a
+    // lease, the node needlessly stops its pods during any brief outage.
     if setup.sabotage == Some(Invariant::NeedlessFencing) {
         config.fencing.lease = Duration::from_secs(3);
     }
     let platform = world.lock().machines[&id].platform(Arc::new(transport));
+    // Register the handle with which the simulation starts this node's graceful shutdown.
     world.lock().drains.insert(id, config.drain.clone());
     let stop = CancellationToken::new();
     let mut agent = Box::pin(Agent::assemble(config, platform, stop.clone())).await?;

@@ -3,7 +3,7 @@
 //!
 //! An `app` is the name of a test application in `apps.yaml`. `seconds` is how long an operation or
 //! a fault lasts. A pod that is *fenced* has opted in to be stopped when its node cannot renew its
-//! Lease, so that it can safely be started elsewhere.
+//! Lease, so that the pod can safely be started elsewhere.
 
 pub mod generate;
 mod parse;
@@ -68,13 +68,13 @@ pub enum Invariant {
     Durability,
     /// A fenced database moves to another node in time.
     Failover,
-    /// No pod is fenced that has not opted in.
+    /// Fencing never stops a pod that has not opted in.
     Bystander,
-    /// No pod is fenced while its node could renew its Lease.
+    /// Fencing never stops a pod while its node is able to renew its Lease.
     NeedlessFencing,
     /// After the faults, every workload reaches its spec.
     Convergence,
-    /// After that, the cluster stops writing.
+    /// Once the workloads have converged, the cluster stops writing.
     Quiet,
     /// Deleted applications leave nothing behind.
     Leak,
@@ -89,11 +89,14 @@ pub enum Invariant {
 pub enum Step {
     User(Operation),
     Fault(Fault),
-    /// Delays the next step until just after this many more writes, but for ten seconds at most.
+    /// Delays the next step until the cluster has made `writes` more writes, or for ten seconds at
+    /// most.
     Wait {
         writes: u64,
     },
+    /// A write of an API object that the story spells out.
     Write(Write),
+    /// An assertion about the cluster's state.
     Expect(Expectation),
 }
 
@@ -128,12 +131,12 @@ pub enum Operation {
         app: String,
     },
     /// Removes the annotation that opts in to fencing from the application's pods, and later
-    /// restores it.
+    /// restores the annotation.
     OptOut {
         app: String,
         seconds: u64,
     },
-    /// Sets the traffic of the autoscaled application to what this many pods can serve.
+    /// Sets the traffic of the autoscaled application to the amount that `pods` pods can serve.
     Load {
         pods: i64,
     },
@@ -154,15 +157,17 @@ pub enum Operation {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "fault")]
 pub enum Fault {
-    /// The host loses power, and boots again after this time.
+    /// The host loses power, and boots again after `seconds`.
     Crash { host: Victim, seconds: u64 },
-    /// The machine dies, and its Node is deleted. It joins again once its pods have been removed.
+    /// The machine dies, and its Node is deleted. The machine joins again once its pods have been
+    /// removed.
     Replace { node: u64 },
-    /// The node stops its pods and powers off, and boots again after this time.
+    /// The node stops its pods and powers off, and boots again after `seconds`.
     Shutdown { node: u64, seconds: u64 },
-    /// The daemon is killed, and starts again after this time. A node's containers keep running.
+    /// The daemon is killed, and starts again after `seconds`. A node's containers keep running.
     Kill { host: Victim, seconds: u64 },
-    /// One of the daemon's supervised loops panics. `component` is its index, and wraps around.
+    /// One of the daemon's supervised loops panics. `component` is the loop's index, modulo the
+    /// number of loops.
     Panic { host: Victim, component: usize },
     /// One of the application's processes exits with an error.
     Exit { app: String },
@@ -170,8 +175,8 @@ pub enum Fault {
     Hang { app: String },
     /// Half of all container starts fail or time out.
     Starts { seconds: u64 },
-    /// The container runtime misbehaves. With `hangs`, reading a container's state hangs. Otherwise
-    /// that panics, and listing the containers fails.
+    /// The container runtime misbehaves. With `hangs`, reading a container's state hangs. Without
+    /// `hangs`, reading the state panics, and listing the containers fails.
     Runtime {
         node: u64,
         hangs: bool,
@@ -192,9 +197,10 @@ pub enum Fault {
     Storage { host: Victim, seconds: u64 },
     /// From now on, the host's wall clock is `ahead` by this many seconds.
     Clock { host: Victim, ahead: i64 },
-    /// Half of the writes of each writer whose name contains `of` have the fault `are`. A
-    /// controller writes under its own name. A node writes as `lease` for its Lease, and otherwise
-    /// as `kubelet`.
+    /// Half of some writers' API writes fail or are slow. The field `are` is the kind of fault, and
+    /// the field `of` selects the writers whose name contains that text. A controller's name as a
+    /// writer is its own name. A node's name is `lease` when it writes its Lease, and otherwise
+    /// `kubelet`.
     Writes {
         of: String,
         are: WriteFault,

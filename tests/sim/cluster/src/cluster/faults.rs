@@ -1,5 +1,7 @@
 //! Injects the faults of a *story*, the script of one simulated run, and boots hosts again when
-//! their downtime is over. A *host* is a simulated server or node.
+//! their downtime is over. A *host* is a simulated server or node. `cluster.world` is the state
+//! that the simulated hosts share. Most faults only set a deadline there, which the affected part
+//! reads.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +25,8 @@ use crate::workload::client::Request;
 pub struct Faults {
     /// When each host that is off boots again.
     reboots: BTreeMap<HostId, Duration>,
-    /// The nodes that are being replaced, each with the UID of its deleted Node. They stay off
-    /// until that Node and its pods are gone.
+    /// The nodes that are being replaced, each with the UID of its deleted Node object. Such a node
+    /// stays off until its Node object and its pods are gone.
     replaced: BTreeMap<u64, String>,
     /// The time at which the last fault with a duration ends.
     pub end: Duration,
@@ -39,6 +41,8 @@ impl Faults {
             self.end = self.end.max(end);
             end
         };
+        // `crash` cuts a host's power. `kill` ends only its daemon, so a node's containers keep
+        // running.
         match fault {
             Fault::Crash { host, seconds } => {
                 for id in victims(cluster, host) {
@@ -72,13 +76,14 @@ impl Faults {
                     panics::inject(cluster, id, component)?;
                 }
             }
-            Fault::Exit { app } => upset(&cluster.world, &app, |_| Some(1)),
-            Fault::Hang { app } => upset(&cluster.world, &app, |process| {
+            Fault::Exit { app } => affect_random_process(&cluster.world, &app, |_| Some(1)),
+            Fault::Hang { app } => affect_random_process(&cluster.world, &app, |process| {
                 // `setup` is the command of init containers. They have no liveness probe, so
                 // nothing would end their hang.
                 process.is_hung = process.program != "setup";
                 None
             }),
+            // Half of all container starts fail or time out.
             Fault::Starts { seconds } => cluster.world.lock().starts_fail_until = after(seconds),
             Fault::Runtime {
                 node,
@@ -99,6 +104,7 @@ impl Faults {
                     cluster.world.lock().paused_until.insert(id, after(seconds));
                 }
             }
+            // A network partition. With `one_way`, only the host's incoming messages are lost.
             Fault::Cut {
                 host,
                 one_way,
@@ -114,6 +120,7 @@ impl Faults {
                     }
                 }
             }
+            // The node cannot reach the shared file system.
             Fault::Storage { host, seconds } => {
                 for id in victims(cluster, host) {
                     if let HostId::Node(node) = id {
@@ -128,19 +135,24 @@ impl Faults {
                     cluster.world.lock().skews.insert(id, ahead);
                 }
             }
-            Fault::Writes { of, are, seconds } => {
+            // Half of the API writes of the matching writers are slow, refused or lost.
+            Fault::Writes {
+                of: writer,
+                are: write_fault,
+                seconds,
+            } => {
                 cluster
                     .world
                     .lock()
                     .write_faults
-                    .push((of, are, after(seconds)));
+                    .push((writer, write_fault, after(seconds)));
             }
         }
         Ok(())
     }
 
-    /// Handles the daemons that have exited, as systemd would. A daemon may fail only because of an
-    /// injected panic, and is then restarted after two seconds.
+    /// Handles the daemons that have exited, as systemd would. A daemon that failed because of an
+    /// injected panic is restarted after two seconds. Any other failure fails the run.
     pub fn handle_exits(&mut self, cluster: &mut Cluster) -> Result<(), Violation> {
         let world = cluster.world.clone();
         for (id, exit) in std::iter::from_fn(|| world.lock().exits.pop()) {
@@ -166,8 +178,8 @@ impl Faults {
     }
 
     pub fn boot_due_hosts(&mut self, cluster: &mut Cluster) {
-        // A delayed registration request can recreate the Node of a dead machine, so delete it
-        // again.
+        // A delayed registration request can recreate the Node of a dead machine, so delete that
+        // Node again.
         for (node, deleted) in &mut self.replaced {
             if let Some(object) =
                 node_object(cluster, *node).filter(|object| object.uid() != deleted)
@@ -227,7 +239,7 @@ fn shut_down(cluster: &mut Cluster, node: u64, downtime: Duration) {
 
 /// Applies `fault` to a random process of the application. If `fault` returns a code, the process
 /// exits with it.
-fn upset(world: &World, app: &str, fault: fn(&mut Process) -> Option<i32>) {
+fn affect_random_process(world: &World, app: &str, fault: fn(&mut Process) -> Option<i32>) {
     let chosen = (world.lock().processes.running.iter())
         .filter(|(_, process)| process.pod.starts_with(app))
         .map(|(id, process)| (id.clone(), process.node))

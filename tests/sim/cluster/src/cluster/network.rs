@@ -27,7 +27,8 @@ impl Network {
     }
 
     /// Sends a message as on a TCP connection: a cut link only delays it, and it does not overtake
-    /// the message that arrives at `previous`. Returns its arrival time.
+    /// the connection's previous message, whose arrival time is `previous`. Returns the new
+    /// message's arrival time.
     pub fn send_after(
         &mut self,
         previous: Duration,
@@ -35,8 +36,8 @@ impl Network {
         to: HostId,
         message: Message,
     ) -> Duration {
-        let slowest = if rand::random_ratio(1, 50) { 150 } else { 3 };
-        let latency = Duration::from_millis(rand::random_range(1..=slowest));
+        let max_latency_ms = if rand::random_ratio(1, 50) { 150 } else { 3 };
+        let latency = Duration::from_millis(rand::random_range(1..=max_latency_ms));
         let arrival = previous.max(self.heals_at(from, to) + latency);
         self.schedule(arrival, to, message);
         arrival
@@ -51,7 +52,7 @@ impl Network {
         self.heals_at(one, other).max(self.heals_at(other, one)) == now()
     }
 
-    /// The time from which the link works. That is now, unless it is cut.
+    /// The time from which the link works. If the link is not cut, this is the current time.
     fn heals_at(&self, from: HostId, to: HostId) -> Duration {
         self.cut_until
             .get(&(from, to))

@@ -11,8 +11,9 @@ use crate::host::{Host, HostId, system::now};
 use crate::invariants::{Violation, require};
 use crate::story::Invariant;
 
-/// `component` is an index into the daemon's list of components, and wraps around. This does
-/// nothing if that component is not running or the daemon is paused.
+/// Makes one component of the daemon on `host` panic. `component` is an index into the daemon's
+/// list of components, modulo the list's length. Nothing happens if that component is not running
+/// or the daemon is paused.
 pub fn inject(cluster: &mut Cluster, host: HostId, component: usize) -> Result<(), Violation> {
     let statuses = cluster
         .world
@@ -33,9 +34,10 @@ pub fn inject(cluster: &mut Cluster, host: HostId, component: usize) -> Result<(
     };
     cluster.world.lock().panicked_at = Some(now());
     let name = &before.name;
-    let entered = cluster.hosts.get_mut(&host).map(Host::enter);
+    // The panic wakes a task of the simulated host, so it is injected in that host's runtime.
+    let runtime_guard = cluster.hosts.get_mut(&host).map(Host::enter);
     statuses.inject_panic(name);
-    drop(entered);
+    drop(runtime_guard);
     // The failure of an essential component makes the daemon exit, but its other components first
     // get ten seconds to stop.
     cluster.run_for(Duration::from_millis(if before.essential {
@@ -43,6 +45,8 @@ pub fn inject(cluster: &mut Cluster, host: HostId, component: usize) -> Result<(
     } else {
         1
     }))?;
+    // The supervisor has noticed the panic if it reports a problem with the restarted component, or
+    // if the component is gone because the daemon has exited.
     let noticed = match statuses.get(name) {
         Some(after) => after.problem().filter(|_| after.restarts > before.restarts),
         None => Some("has ended its daemon".to_owned()),

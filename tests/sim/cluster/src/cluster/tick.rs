@@ -1,9 +1,12 @@
 //! Every half second of simulated time, runs the parts of each node that work without its daemon,
 //! and checks their invariants. These parts are:
-//! - The *enforcer*, which *fences* pods: it stops those that have opted in to run only while their
-//!   node renews its Lease, once their deadline has passed.
+//! - The *enforcer*, which *fences* pods. A pod can opt in to run only while its node renews its
+//!   Lease. If no renewal comes before the pod's deadline, the enforcer stops the pod.
 //! - The test databases, each of which appends to a log on a shared volume.
 //! - The clients of the shared file system, which may lose their connection.
+//!
+//! `Cluster` is the whole simulation. Its field `world` is the state that the hosts share, and
+//! `fencing` checks the invariants of fencing.
 
 use std::time::Duration;
 
@@ -31,6 +34,7 @@ impl Cluster {
                 Invariant::SingleWriter,
                 database.has_single_writer(processes),
             )?;
+            // `commits_on` is the node on which the database has committed within the last second.
             let previous_node = database.commits_on();
             require(
                 Invariant::Durability,
@@ -50,8 +54,8 @@ impl Cluster {
         })
     }
 
-    /// Runs a node's enforcer if a deadline has passed. Checks that each pod that it stops has
-    /// opted in, and that the node really could not renew its Lease.
+    /// Runs a node's enforcer if a deadline has passed. Checks that each pod that the enforcer
+    /// stops has opted in, and that the node really could not renew its Lease.
     fn enforce(&mut self, node: u64) -> Result<(), Violation> {
         let id = HostId::Node(node);
         let enforcer = self.world.lock().machines[&node].enforcer.clone();
@@ -59,7 +63,8 @@ impl Cluster {
         let Some(host) = self.hosts.get_mut(&id).filter(|_| is_due) else {
             return Ok(());
         };
-        // Begin with all running containers, and keep below those that the enforcer has stopped.
+        // List all running containers. After the enforcer has run, the list is reduced to those
+        // that it stopped.
         let mut stopped = Vec::from_iter(
             (self.world.lock().processes.running.iter())
                 .map(|(container, process)| (container.clone(), process.pod.clone())),

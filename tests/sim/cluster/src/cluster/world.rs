@@ -1,8 +1,8 @@
 //! The shared state of the simulated cluster: the network, the active faults, and the facts that
 //! the invariants check.
 //!
-//! A *host* is one simulated machine. Maps with a `u64` key are by the number of a server or a
-//! node. A `Duration` that marks a point in time counts from the start of the run.
+//! A *host* is one simulated machine. In a map, a `u64` key is the ID of a server or a node.
+//! A `Duration` that marks a point in time counts from the start of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -25,7 +25,8 @@ use crate::node::processes::Processes;
 use crate::story::WriteFault;
 use crate::workload::database::Database;
 
-/// A write fault selects its writers by name. This is the name for the nodes' Lease renewals.
+/// A *write fault* disrupts the API writes of the *writers* (such as controllers) that it names.
+/// This constant is the writer name of the nodes' Lease renewals.
 pub const LEASE_WRITER: &str = "lease";
 
 /// The reason why a daemon has exited.
@@ -53,15 +54,16 @@ pub struct State {
     pub node_apis: BTreeMap<u64, caravel_node_server::Server>,
     /// The handles that begin each node's graceful shutdown.
     pub drains: BTreeMap<u64, caravel_agent::Drain>,
-    /// The directories that a PersistentVolume has ever named.
+    /// Every directory that has been the path of a PersistentVolume.
     pub volumes: BTreeSet<PathBuf>,
     /// The names of the objects whose status the test itself has overwritten.
     pub forged_statuses: BTreeSet<String>,
+    /// The simulated processes of all containers.
     pub processes: Processes,
     /// The test databases, by the name of their application.
     pub databases: BTreeMap<String, Database>,
-    /// The UIDs of the pods that have ever opted out of fencing, which stops a pod if its node
-    /// cannot renew its Lease.
+    /// The UIDs of the pods that have ever opted out of fencing. Fencing stops a node's pods if the
+    /// node cannot renew its Lease.
     pub opted_out: BTreeSet<String>,
     /// The statuses of each running daemon's supervised loops.
     pub components: BTreeMap<HostId, Statuses>,
@@ -69,18 +71,21 @@ pub struct State {
     pub exits: Vec<(HostId, Exit)>,
     /// Until this time, half of all container starts fail.
     pub starts_fail_until: Duration,
-    /// For each node, whether its container runtime hangs (or else fails), and until when.
+    /// The faults of each node's container runtime, with their end. The runtime hangs if the flag
+    /// is true, and otherwise returns errors.
     pub runtime_faults: BTreeMap<u64, (bool, Duration)>,
     /// For each node, the time until which it cannot reach the shared file system.
     pub storage_lost_until: BTreeMap<u64, Duration>,
     /// The time of the last injected panic.
     pub panicked_at: Option<Duration>,
-    /// When a user last acted, or a fault other than a wrong clock began.
+    /// The time of the last user action or fault, not counting clock faults.
     pub last_step_at: Duration,
+    /// The time at which each paused host resumes.
     pub paused_until: BTreeMap<HostId, Duration>,
     /// For each object's UID, the controller that last tried to delete it, or `user`.
     pub deleters: BTreeMap<String, String>,
-    /// The write faults: a substring of the affected writers' names, the fault, and its end.
+    /// Each write fault has a substring of the affected writers' names, the fault, and its end
+    /// time.
     pub write_faults: Vec<(String, WriteFault, Duration)>,
     /// The seconds by which a host's wall clock is ahead.
     pub skews: BTreeMap<HostId, i64>,
@@ -105,7 +110,7 @@ impl World {
     }
 
     /// Runs `handler` on host `to`, as a remote call. Returns `None` if no response arrives in
-    /// time. The handler may then have run, or may still run.
+    /// time. In that case the handler may have run anyway, or may run later.
     pub async fn call<T: Send + 'static>(
         &self,
         from: HostId,

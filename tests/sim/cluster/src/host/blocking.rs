@@ -1,5 +1,5 @@
 //! Makes `spawn_blocking` deterministic. A runtime gets one blocking thread, which runs only while
-//! the simulation's thread waits for it.
+//! the simulation's thread is paused.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Barrier};
@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Builder;
 
 pub struct BlockingThread {
-    /// Whether Tokio has spawned the thread, which then waits to be run.
+    /// Whether Tokio has spawned the thread, which then waits for a call of `run`.
     is_spawned: AtomicBool,
     /// The simulation's thread and the blocking thread meet here before the work, and again after
     /// it.
@@ -26,7 +26,8 @@ impl BlockingThread {
             .max_blocking_threads(1)
             // The thread exits as soon as its queue is empty, which runs the stop hook.
             .thread_keep_alive(Duration::ZERO)
-            // This is the only hook that runs on the spawning thread.
+            // The name hook sets the flag, because it is the only hook that runs on the spawning
+            // thread.
             .thread_name_fn(move || {
                 spawning.is_spawned.store(true, Ordering::SeqCst);
                 "blocking".to_owned()
@@ -40,6 +41,7 @@ impl BlockingThread {
     pub fn run(&self) -> bool {
         let is_spawned = self.is_spawned.swap(false, Ordering::SeqCst);
         if is_spawned {
+            // The first wait lets the thread start, and the second lasts until it has finished.
             self.barrier.wait();
             self.barrier.wait();
         }

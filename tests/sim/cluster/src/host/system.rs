@@ -46,8 +46,8 @@ pub fn now() -> Duration {
     CLOCKS.get().map_or(Duration::ZERO, |(elapsed, _)| elapsed)
 }
 
-/// Returns how long Tokio wanted to sleep, if it has called `epoll_wait` since the last call of
-/// this function. Its next `epoll_wait` wakes `waker`.
+/// Returns how long Tokio wanted to sleep, if Tokio has called `epoll_wait` since the last call of
+/// this function. Tokio's next `epoll_wait` wakes `waker`.
 pub fn take_wait(waker: &Waker) -> Option<Duration> {
     ON_WAIT.set(Some(waker.clone()));
     WAIT.take()

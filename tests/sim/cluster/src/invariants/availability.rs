@@ -3,11 +3,13 @@
 //!
 //! A controller may act on a state that has just changed, so a strict check would fail on correct
 //! behavior. An application is *at rest* when its statuses are current and it has not changed for
-//! [`REST`]. The check uses the lowest minimum that applied since the application was last at rest.
-//! It also *excuses* the pods that were already missing then, or were since lost to other causes.
+//! [`REST`]. The required number of ready pods is the lowest minimum that has applied since the
+//! application was last at rest. The check also *excuses* the pods that were already missing at
+//! that time, or have since been lost to other causes. A pod is *serving* if it is ready and
+//! neither terminating nor finished.
 //!
 //! For example, take a minimum of 3 with 4 ready pods. If one pod crashes just as the rollout
-//! deletes another, 2 are ready and 1 is excused, which passes.
+//! deletes another, 2 pods are ready and 1 is excused, so the check passes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -43,7 +45,7 @@ struct Allowance {
 struct AppState {
     allowance: Allowance,
     /// The time at which the application will be at rest unless it changes first, and the allowance
-    /// that then replaces the current one.
+    /// that will then replace `allowance`.
     at_rest: Option<(Duration, Allowance)>,
 }
 
@@ -60,12 +62,13 @@ impl Availability {
         if change.object.kind() == "Lease" {
             for app_state in self.0.values_mut() {
                 if let Some((_, allowance)) =
-                    app_state.at_rest.take_if(|(since, _)| *since <= now())
+                    app_state.at_rest.take_if(|(rest_at, _)| *rest_at <= now())
                 {
                     app_state.allowance = allowance;
                 }
             }
         }
+        // `app` is the object's label of that name. Objects without it belong to no application.
         if app.is_empty() {
             return Ok(());
         }
@@ -77,6 +80,7 @@ impl Availability {
         let allowance = &mut app_state.allowance;
         allowance.minimum = allowance.minimum.min(minimum);
 
+        // The rest applies only to a change by which a pod stops serving.
         let pod = &change.object;
         let was_serving = change.before.as_ref().is_some_and(Object::is_serving);
         if !was_serving || (pod.is_serving() && !change.is_deletion) {
@@ -131,6 +135,7 @@ impl Disruption {
         match (self, state.deleters.get(pod.uid())) {
             // This matches the ReplicaSet, StatefulSet and DaemonSet controllers.
             (Self::Rollout, Some(deleter)) => !is_evicted && deleter.ends_with("set-controller"),
+            // No controller or user has deleted the pod, so only an eviction can have.
             (Self::Drain, None) => is_evicted,
             _ => false,
         }
@@ -149,7 +154,7 @@ fn ready(objects: &Objects, app: &str) -> i64 {
 }
 
 /// Whether `pod` is deleted by the scale-down of a `Parallel` StatefulSet, which is not a rollout.
-/// As in Kubernetes, that deletes a surplus ordinal even if it is the only ready pod.
+/// As in Kubernetes, such a scale-down deletes a surplus pod even if it is the only ready one.
 fn is_scaled_away(objects: &Objects, pod: &Object) -> bool {
     let ordinal = text(&pod["metadata"]["labels"]["apps.kubernetes.io/pod-index"]).parse::<i64>();
     objects.get("StatefulSet", pod.app()).is_some_and(|set| {

@@ -1,5 +1,6 @@
-//! Checks the upper bounds on the number of pods: a Deployment's surge, a Job's parallelism, and
-//! the namespace's quota.
+//! Checks, after each write in a simulated cluster, the upper bounds on the number of pods: a
+//! Deployment's surge, a Job's parallelism, and the namespace's quota. A `Change` is one write, and
+//! `Objects` holds all objects.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +8,8 @@ use anyhow::ensure;
 
 use crate::invariants::objects::{Change, Object, Objects, count, number, text};
 
-/// For each Deployment's UID, the highest `spec.replicas` since its controller last observed it.
-/// The controller may still be acting on that value.
+/// For each Deployment's UID, the highest `spec.replicas` since the controller last caught up with
+/// the Deployment's generation. The controller may still be acting on that older, higher value.
 #[derive(Default)]
 pub struct Surge(BTreeMap<String, i64>);
 
@@ -28,6 +29,7 @@ impl Surge {
             return Ok(());
         };
         let (actual, limit) = match owner.kind() {
+            // One of the Deployment's ReplicaSets was scaled up.
             "Deployment" if replicas(object) > change.before.as_ref().map_or(0, replicas) => {
                 let sets = objects
                     .list("ReplicaSet")
@@ -35,6 +37,7 @@ impl Surge {
                 let surge = number(&owner["spec"]["strategy"]["rollingUpdate"]["maxSurge"]);
                 (sets.map(replicas).sum(), self.0[owner.uid()] + surge)
             }
+            // A pod of the Job was created.
             "Job" if change.before.is_none() => {
                 let counts_terminating = owner["spec"]["podReplacementPolicy"] == "Failed";
                 let pods = objects
@@ -54,8 +57,8 @@ impl Surge {
     }
 }
 
-/// The quota's limit on pods that must be enforced by now. As in Kubernetes, a lower limit need not
-/// apply until the quota controller has copied it to the status.
+/// The ResourceQuota's pod limit that the API server must currently enforce. As in Kubernetes, a
+/// lower limit need not apply until the quota controller has copied it to the status.
 #[derive(Default)]
 pub struct Quota(Option<i64>);
 
@@ -71,6 +74,7 @@ impl Quota {
                     self.0 = Some(limit);
                 }
             }
+            // A pod was created while a limit is in force.
             ("Pod", None, Some(limit)) => {
                 let active = count(objects.list("Pod").filter(|pod| pod.is_active()));
                 ensure!(

@@ -12,12 +12,14 @@ use crate::invariants::objects::{Change, Object, items};
 use crate::workload::apps::TOLERATION_SECONDS;
 
 const GRACE: Duration = Duration::from_secs(50);
-/// A controller's write may be delayed. It is still correct if its reason held this long ago.
+/// The longest delay of a controller's write. The write is still correct if its reason was true at
+/// most this long ago.
 const IN_FLIGHT: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub struct Evictions {
-    /// For each node, the periods between its heartbeats.
+    /// For each node, the periods between its heartbeats. Each heartbeat ends one and starts the
+    /// next.
     silent: BTreeMap<String, Periods>,
     /// For each node, the periods in which it had a NoExecute taint.
     tainted: BTreeMap<String, Periods>,
@@ -38,7 +40,8 @@ impl Periods {
         }
     }
 
-    /// The length of the longest period that lasts, or that ended within [`IN_FLIGHT`].
+    /// The length of the longest period that is still open, or that ended within the last
+    /// [`IN_FLIGHT`].
     fn longest_recent(&self) -> Duration {
         let periods = self
             .0
@@ -63,8 +66,8 @@ impl Evictions {
             test(object) && !change.before.as_ref().is_some_and(test)
         };
         match object.kind() {
-            // When the leader gives up on a node's pods, it writes the Lease without a holder. That
-            // write is not a heartbeat.
+            // When the leader gives up on a node's pods, it writes the node's Lease without a
+            // `holderIdentity`. That write is not a heartbeat.
             "Lease" if object["spec"]["holderIdentity"].is_string() => {
                 let silent = self.silent.entry(name.to_owned()).or_default();
                 silent.set(false);
@@ -94,9 +97,9 @@ impl Evictions {
                         .get(object.uid())
                         .is_some_and(|deleter| deleter == "taint-eviction-controller") =>
             {
-                // A new leader uses the start time that its predecessor recorded by its own clock
-                // (ADR 16). So the eviction may be early by the difference between the servers'
-                // clocks.
+                // A new leader uses the start time of the toleration that the previous leader
+                // recorded, by the previous leader's clock (ADR 16). So the eviction may be early
+                // by the difference between the servers' clocks.
                 let tainted = self.tainted[object.node()].longest_recent();
                 let recent = self
                     .skews

@@ -1,5 +1,5 @@
 //! Checks that nothing exclusive is given out twice: an IP address, a port, a pod CIDR, a volume
-//! for a single user, or the name of a StatefulSet's pod.
+//! that only one claim, node or pod may use, or the name of a StatefulSet's pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,14 +45,15 @@ fn holdings(object: &Object) -> Vec<String> {
         "Pod" if !object.node().is_empty() && !object.is_finished() => {
             let ports = items(&spec["containers"][0]["ports"]);
             held.extend(ports.map(|port| (format!("{}'s port", object.node()), &port["hostPort"])));
-            // In `apps.yaml`, every PersistentVolumeClaim is ReadWriteOncePod, except those of
-            // databases.
+            // In `apps.yaml`, every PersistentVolumeClaim is ReadWriteOncePod, except for the
+            // claims of the database apps.
             let volumes = items(&spec["volumes"]).filter(|_| !apps::is_database(object));
             let claims = volumes.map(|volume| &volume["persistentVolumeClaim"]);
             held.extend(claims.map(|claim| ("the claim".into(), &claim["claimName"])));
         }
         _ => {}
     }
+    // Drop unset fields, and the `clusterIP` of a headless Service.
     held.retain(|(_, value)| !value.is_null() && *value != "None");
     held.iter()
         .map(|(what, value)| format!("{what} {value}"))
@@ -60,8 +61,8 @@ fn holdings(object: &Object) -> Vec<String> {
 }
 
 /// Checks that no two running pods have the same name or address, and that no container runs twice.
-/// This reads the processes on the nodes, because the API cannot show two pods of one name, and may
-/// show an old address.
+/// This function examines the simulated processes on the nodes, because the API cannot show two
+/// pods of one name, and may show an old address.
 pub fn identities(state: &State) -> anyhow::Result<()> {
     let mut holders = BTreeMap::new();
     let mut containers = BTreeSet::new();
@@ -77,6 +78,7 @@ pub fn identities(state: &State) -> anyhow::Result<()> {
                 );
             }
         }
+        // `program` is the container's command, which is unique within its pod.
         if !containers.insert((&process.pod_uid, &process.program)) {
             bail!("{} runs {} twice at once", process.pod, process.program);
         }
@@ -93,7 +95,7 @@ mod tests {
     fn two_objects_must_not_share_an_exclusive_resource() {
         let volumes = json!([{ "persistentVolumeClaim": { "claimName": "data" } }]);
         // Two objects get the same `spec`. The last column says whether that is a conflict.
-        for (kind, spec, is_shared) in [
+        for (kind, spec, is_conflict) in [
             ("Service", json!({ "clusterIP": "10.43.0.9" }), true),
             ("Service", json!({ "clusterIP": "None" }), false),
             ("Service", json!({ "ports": [{ "nodePort": 30000 }] }), true),
@@ -106,7 +108,7 @@ mod tests {
             let mut objects = Objects::default();
             objects.apply(object("one").into(), false);
             let result = check(&objects, &object("two").into());
-            assert_eq!(result.is_err(), is_shared, "{kind} {spec}");
+            assert_eq!(result.is_err(), is_conflict, "{kind} {spec}");
         }
     }
 }

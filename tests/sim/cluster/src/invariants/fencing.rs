@@ -1,8 +1,8 @@
-//! Checks fencing. A *fenced* pod has opted in to be stopped when its node cannot renew its Lease,
-//! so that it can safely be started elsewhere. There are three invariants:
-//! - A fenced test database commits on another node in time, while its own node is still down.
-//! - No pod is stopped while its node could have renewed its Lease.
-//! - No pod is stopped that has not opted in.
+//! Checks fencing. A pod can opt in to being *fenced*: its node stops the pod when the node cannot
+//! renew its Lease, so that a replacement can safely start elsewhere. There are three invariants:
+//! - A test database that has opted in commits on another node in time, while its own node is down.
+//! - No pod is fenced while its node could have renewed its Lease.
+//! - No pod is fenced unless it has opted in.
 //!
 //! The checks use the simulation's knowledge of which machines are down, not the cluster's view.
 
@@ -35,7 +35,8 @@ pub struct Fencing {
     outages: Vec<Outage>,
     /// The last time at which the servers had no quorum.
     quorum_lost_at: Option<Duration>,
-    /// The databases that must fail over, each with its node and the time at which that went down.
+    /// The databases that must fail over, each with its node and the time at which the node went
+    /// down.
     stranded: BTreeMap<String, (u64, Duration)>,
     /// The node on which each database committed at the previous check.
     last_nodes: BTreeMap<String, u64>,
@@ -53,6 +54,7 @@ impl Fencing {
     /// Records which servers and nodes are down, paused or partitioned now.
     pub fn observe_hosts(&mut self, state: &State, servers: u64) {
         let all_servers = || (1..=servers).map(HostId::Server);
+        // `state.components` has an entry for each host whose daemon is running.
         let runs = |host: &HostId| {
             state.components.contains_key(host) && state.paused_until.get(host) <= Some(&now())
         };
@@ -83,8 +85,8 @@ impl Fencing {
         }
     }
 
-    /// Checks that `node` had a reason to stop `pod`. A single election, or a single brief outage
-    /// of the node, is not one.
+    /// Checks that `node` had a reason to fence `pod`. Neither a single election nor a single brief
+    /// outage of the node is a sufficient reason.
     pub fn check_need(&self, state: &State, node: u64, pod: &str) -> anyhow::Result<()> {
         let is_of_node = |outage: &&Outage| outage.host == HostId::Node(node);
         let is_long =
@@ -93,6 +95,7 @@ impl Fencing {
             is_of_node(outage)
                 || (matches!(outage.host, HostId::Server(_)) && is_recent(outage.start))
         });
+        // A write fault affects the writers whose name contains its `writer` string.
         let mut write_faults = state.write_faults.iter();
         ensure!(
             incidents.count() > 1
@@ -145,6 +148,9 @@ impl Fencing {
         {
             *blocked_at = now();
         }
+        // The time at which the last obstacle ended. Besides `blocked_at`, the obstacles are write
+        // faults, the scenario's last step, failing container starts, and other nodes' loss of
+        // storage.
         let unblocked_at = (state.write_faults.iter().map(|(_, _, end)| *end))
             .chain([*blocked_at, state.last_step_at, state.starts_fail_until])
             .chain(
@@ -168,8 +174,8 @@ fn is_recent(at: Duration) -> bool {
 }
 
 /// Whether the database runs on `node` in a pod that is not being stopped. Otherwise no failover is
-/// guaranteed: the pod's replacement may be bound to the dead node, and that node's last Lease
-/// renewal does not cover the new pod.
+/// guaranteed: the pod's replacement may be bound to the dead node, and fencing applies only
+/// to pods that the node had when it last renewed its Lease.
 fn has_active_pod_on(state: &State, app: &str, node: u64) -> bool {
     state.objects.of_app("Pod", app).any(|pod| {
         let mut runs = state.processes.runs(pod.uid(), database::PROGRAM);
@@ -177,8 +183,8 @@ fn has_active_pod_on(state: &State, app: &str, node: u64) -> bool {
     })
 }
 
-/// Whether fencing applies to the database. It does not if a pod has opted out, or if the Node was
-/// deleted, which deletes its Lease too.
+/// Whether fencing applies to the database. The database must have opted in, none of its pods may
+/// have opted out since, and the Node must still exist, because its Lease is deleted with it.
 fn is_failover_guaranteed(state: &State, app: &str, node: u64) -> bool {
     let mut pods = state.objects.of_app("Pod", app);
     apps::is_fenced(app)
@@ -206,8 +212,8 @@ fn can_run(objects: &Objects, app: &str) -> bool {
         })
 }
 
-/// Checks that the pod with this name has opted in to fencing. Its node has stopped it, or the
-/// leader is deleting it because the node's Lease has expired.
+/// Checks that the pod with this name has opted in to fencing. Called when a node has fenced the
+/// pod, or when the leader is deleting the pod because the node's Lease has expired.
 pub fn check_consent(state: &State, pod: &str) -> anyhow::Result<()> {
     let object = state.objects.get("Pod", pod);
     ensure!(

@@ -1,5 +1,7 @@
-//! Checks that a Job's status counts each pod once. It never counts more pods than have finished,
-//! and a complete Job counts no fewer.
+//! Checks that a Job's status counts each pod once. The status must never count more pods than have
+//! finished. Once the Job is complete, the status must not count fewer either.
+//!
+//! `object.is(TYPE)` says whether the object's condition of that type is true.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +9,8 @@ use anyhow::ensure;
 
 use crate::invariants::objects::{Change, Object, count, items, number, text};
 
-/// The pods of each Job, by the Job's UID and then the pod's. Each pod is in the last state in
-/// which it had the job-tracking finalizer.
+/// The pods of each Job, by the Job's UID and then by the pod's UID. The copy of each pod is the
+/// last one that still had the job-tracking finalizer.
 #[derive(Default)]
 pub struct Jobs(BTreeMap<String, BTreeMap<String, Object>>);
 

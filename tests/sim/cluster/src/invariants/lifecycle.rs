@@ -13,7 +13,8 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
     }
     let (name, spec) = (pod.name(), &pod["spec"]);
     let main = &spec["containers"][0];
-    // A container's processes are found by its command, which is unique within the pod.
+    // A container has one process for each of its runs. They are found by the container's command,
+    // which is unique within the pod.
     let runs = |container: &Value| {
         Vec::from_iter(processes.runs(pod.uid(), text(&container["command"][0])))
     };
@@ -38,10 +39,12 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
     ensure!(
         pod.phase() != "Succeeded"
             || pod.is_terminating()
+            // `is` tests whether the condition of this type is true.
             || pod.is("DisruptionTarget")
             || is_done(main),
         "{name} has succeeded without finishing its work"
     );
+    // An init container with a restart policy is a sidecar, which need not finish.
     let mut inits = items(&spec["initContainers"]).filter(|init| init["restartPolicy"].is_null());
     ensure!(
         main_runs.is_empty() || inits.all(is_done),
@@ -51,6 +54,7 @@ pub fn check(processes: &Processes, pod: &Object) -> anyhow::Result<()> {
     let reported = id
         .split_once("://")
         .and_then(|(_, id)| processes.running.get(id));
+    // A serving pod is Ready, and is neither finished nor terminating.
     if let Some(process) = reported.filter(|_| pod.is_serving()) {
         ensure!(
             process.has_run_post_start || main["lifecycle"]["postStart"].is_null(),

@@ -1,5 +1,5 @@
-//! The simulation's copy of the committed API objects. They are plain JSON, so that the checks
-//! share no code with the controllers that they check.
+//! The simulation's copy of the committed API objects. They are plain JSON, so that the invariant
+//! checks share no code with the controllers under test.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;

@@ -1,5 +1,5 @@
 //! Follows the simulated cluster's committed writes in revision order. It adds each write to the
-//! trace, and then checks the invariants.
+//! trace (the simulation's log), and then checks the invariants.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -23,15 +23,15 @@ pub struct Observer {
     pub trace: Trace,
     /// The revision of the last write that was checked.
     pub revision: Revision,
-    /// The node of the pod or the PersistentVolumeClaim that was written last. Faults can target
-    /// it.
+    /// The node of the pod or the PersistentVolumeClaim that was written last. Injected faults can
+    /// target that node.
     pub busy_node: Option<u64>,
     /// The additional assertions of a saved test scenario.
     pub expectations: Expectations,
     /// The time and the description of the last write that was not a heartbeat.
     pub last_write: (Duration, String),
-    /// The key range of each kind. The most recently written kind comes first, because the search
-    /// for new writes stops once it has found them all.
+    /// The key range of each kind. The search for new writes stops once it has found all of them,
+    /// so the most recently written kind is kept first to shorten that search.
     ranges: Vec<KeyRange>,
     invariants: Invariants,
     /// The nodes' temporary directory. Its name differs between runs, so it is removed from the
@@ -57,13 +57,15 @@ impl Observer {
         }
     }
 
-    /// Checks the writes that `store` has applied and that no other replica had applied before.
+    /// Checks the writes that the replica `store` has applied, except for those that were already
+    /// checked through another replica.
     pub fn follow(&mut self, store: &Store, state: &mut State) -> Result<(), Violation> {
         for event in self.new_events(store) {
             let change = state.objects.apply(
                 Object::decode(&event.entry),
                 event.kind == EventKind::Deleted,
             );
+            // Remember the directory of every local PersistentVolume.
             state.volumes.extend(
                 change.object["spec"]["local"]["path"]
                     .as_str()
@@ -75,7 +77,8 @@ impl Observer {
                 self.trace
                     .line(now(), format_args!("{} {line}", event.revision));
                 // A node's periodic status report changes only timestamps, which `describe` omits.
-                // It counts as a heartbeat.
+                // Its line therefore has only the kind and the name, and the report counts as a
+                // heartbeat.
                 if line != format!("Node {}", change.object.name()) {
                     self.last_write = (now(), line);
                 }
@@ -97,6 +100,7 @@ impl Observer {
         let revision = store.snapshot().revision().max(self.revision);
         let mut events = BTreeMap::new();
         for index in 0..self.ranges.len() {
+            // Each write has its own revision, so all new writes have been found.
             if events.len() as u64 == revision.0 - self.revision.0 {
                 break;
             }
@@ -134,7 +138,8 @@ pub fn node_of(object: &Object) -> Option<u64> {
 fn describe(change: &Change) -> String {
     let object = &change.object;
     let mut line = format!("{} {}", object.kind(), object.name());
-    // A trust bundle's name derives from a key, and keys differ between runs of one seed.
+    // Omit a trust bundle's name. It derives from a cryptographic key, which differs between runs
+    // of the same seed, whereas the trace must not differ.
     if object.kind() == "ClusterTrustBundle" {
         return object.kind().to_owned();
     }

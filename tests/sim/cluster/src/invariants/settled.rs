@@ -14,8 +14,8 @@ use crate::story::{INJECTED, NODES};
 pub fn converged(state: &State) -> anyhow::Result<()> {
     let nodes = count(state.objects.list("Node"));
     ensure!(nodes == NODES.cast_signed(), "there are {nodes} nodes");
-    // A component is a supervised loop of a daemon, such as the scheduler. Only an injected panic
-    // may have made one fail.
+    // A component is a supervised loop of a daemon, such as the scheduler. The only failure that a
+    // component may have had is a panic that the simulation injected.
     for (host, statuses) in &state.components {
         for status in statuses.list() {
             let failure = status
@@ -27,6 +27,7 @@ pub fn converged(state: &State) -> anyhow::Result<()> {
             }
         }
     }
+    // `commits_on` returns the node on which the database has committed within the last second.
     for (app, database) in &state.databases {
         ensure!(database.commits_on().is_some(), "{app} does not commit");
     }
@@ -40,7 +41,7 @@ pub fn converged(state: &State) -> anyhow::Result<()> {
 fn check(state: &State, object: &Object) -> anyhow::Result<()> {
     let (objects, spec, status) = (&state.objects, &object["spec"], &object["status"]);
     ensure!(!object.is_terminating(), "it is terminating");
-    let holds = match object.kind() {
+    let has_converged = match object.kind() {
         "Node" => {
             ensure!(
                 spec["taints"][0].is_null() && spec["podCIDR"].is_string(),
@@ -80,6 +81,7 @@ fn check(state: &State, object: &Object) -> anyhow::Result<()> {
             status["currentReplicas"] == state.load.max(1)
                 && status["desiredReplicas"] == state.load.max(1)
         }
+        // `serving` lists the ready pods with the same `app` label.
         "PodDisruptionBudget" => status["currentHealthy"] == count(objects.serving(object.app())),
         "ResourceQuota" => {
             let used = count(objects.list("Pod").filter(|pod| pod.is_active()));
@@ -88,12 +90,12 @@ fn check(state: &State, object: &Object) -> anyhow::Result<()> {
         "Service" => return routes_to_its_pods(objects, object),
         _ => true,
     };
-    ensure!(holds, "its status is {status}");
+    ensure!(has_converged, "its status is {status}");
     Ok(())
 }
 
-/// Checks that `workload` has `wanted` pods that are ready and up to date. Returns whether its
-/// status agrees. `counts` names the status fields that must equal `wanted`.
+/// Fails unless `workload` has `wanted` pods that are ready and up to date. Returns whether the
+/// workload's status says so too. `counts` names the status fields that must equal `wanted`.
 fn is_rolled_out(
     objects: &Objects,
     workload: &Object,
@@ -136,7 +138,8 @@ fn routes_to_its_pods(objects: &Objects, service: &Object) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Checks that nothing remains of the deleted applications, except their data.
+/// Checks that garbage collection has removed the deleted applications. Only objects of the kinds
+/// in `kept` may remain.
 pub fn collected(state: &State) -> anyhow::Result<()> {
     let kept = [
         "Event",

@@ -1,5 +1,5 @@
-//! Stands in for the load balancer through which a node reaches the API. It chooses a ready server,
-//! and closes the connection when that server is no longer ready.
+//! Simulates the load balancer through which a node reaches the API. It chooses a ready server, and
+//! closes the connection when that server is no longer ready.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::world::{State, World};
 use crate::host::{HostId, system::now};
 
-/// The interval between health checks. The real load balancer takes about as long to give up on a
-/// server, after two failed checks.
+/// The interval between health checks. The real load balancer needs two failed checks to give up on
+/// a server, which takes about this long in total.
 const CHECK_INTERVAL: Duration = Duration::from_secs(4);
 
 #[derive(Clone)]

@@ -53,6 +53,7 @@ pub fn of(id: u64, root: &Path) -> anyhow::Result<NodeConfig> {
         cluster_cidr: caravel_server::ServerConfig::default().cluster.cluster_cidr,
         cluster_dns,
         api_for_pods: (cluster_dns, 6444).into(),
+        // The *residents* are the node's helper processes, such as its DNS server.
         residents: Residents::new(DnsPorts {
             dns: 53,
             metrics: 9153,

@@ -17,6 +17,7 @@ const PIDS: i64 = 32_768;
 pub struct Hardware {
     node: u64,
     booted_at: Duration,
+    /// Until this simulated time, the node reports that it has almost no memory available.
     pub short_of_memory_until: Mutex<Duration>,
 }
 

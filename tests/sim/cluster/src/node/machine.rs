@@ -32,8 +32,8 @@ pub fn name(id: u64) -> String {
 
 pub struct Machine {
     pub runtime: Arc<Fake>,
-    /// Stops the pods that may run only while the node renews its Lease, even if the daemon is
-    /// dead.
+    /// Some pods may run only while the node renews its Lease. The enforcer stops them when the
+    /// Lease expires, even if the daemon is dead.
     pub enforcer: Arc<FakeEnforcer>,
     pub mounter: Arc<FakeMounter>,
     pub hardware: Arc<Hardware>,
@@ -47,8 +47,8 @@ pub struct Machine {
 
 impl Machine {
     /// Creates the node's disk in `parent`, next to the shared file system. `programs` simulates
-    /// the containers' processes. `sabotage` names an invariant that a deliberate defect must
-    /// violate.
+    /// the containers' processes. `sabotage` adds a deliberate defect, to test that the simulation
+    /// detects a violation of that invariant.
     pub fn new(
         node: u64,
         parent: &Path,
@@ -61,8 +61,9 @@ impl Machine {
         }
         let runtime = Arc::new(Fake::new(programs));
         let mounter = Arc::new(FakeMounter::with_shares(root.join(SHARED_DIR)));
-        // The defect gives the enforcer an empty mount table. It then cannot abort the mounts of a
-        // pod that it stops, and that pod's queued writes can still reach the storage.
+        // The defect for `Durability` gives the enforcer an empty mount table. The enforcer then
+        // cannot abort the mounts of a pod that it stops, and that pod's queued writes can still
+        // reach the storage.
         let enforcer_mounter = match sabotage {
             Some(Invariant::Durability) => Arc::default(),
             _ => mounter.clone(),
@@ -124,7 +125,7 @@ impl Machine {
             .expect("the temporary directory is writable");
     }
 
-    /// Describes everything that the node still holds for pods, for the check for leaks.
+    /// Describes everything that the node still holds for pods, so that a test can check for leaks.
     pub fn pod_resources(&self) -> Vec<String> {
         let containers = self
             .runtime
@@ -169,8 +170,8 @@ impl Machine {
     /// Lists the directories of volumes, including those that await deletion in `.going`.
     ///
     /// A failed provisioning may leave an empty directory (docs/status.md). So a local directory
-    /// counts only if it is in `named`, the paths that PersistentVolumes have had, and a shared one
-    /// only if the test database has written to it.
+    /// counts only if it is in `named`, the set of paths that PersistentVolumes have had. A shared
+    /// directory counts only if the simulated database application has written to it.
     pub fn volumes(&self, named: &BTreeSet<PathBuf>) -> Vec<String> {
         let mut volumes = self.entries("data/volumes");
         volumes.retain(|volume| named.contains(&self.root.join(volume)));

@@ -1,9 +1,10 @@
-//! Simulates the processes in containers, for the fake container runtime. They take random times,
-//! and keep running while their node's daemon is dead or paused.
+//! Simulates the processes in containers, for the fake container runtime. The processes take random
+//! times to start and exit, and keep running while their node's daemon is dead or paused.
 //!
 //! A container's command selects its behavior. `setup` and `work` exit with 0 when they are done.
-//! `flaky` does too, but fails one time in three. All others run until they are stopped. Of the
-//! commands that are executed in a container, `check` is a probe and `warm` is a `postStart` hook.
+//! `flaky` does too, but fails one time in three. All other commands run until they are stopped.
+//! Two more commands are run with `exec` in a running container: `check` is a probe, and `warm` is
+//! a `postStart` hook.
 
 use std::time::Duration;
 
@@ -33,8 +34,8 @@ fn up_to(seconds: u64) -> Duration {
 }
 
 impl NodePrograms {
-    /// Calls `decide` on the process of container `id` after `delay`. If it returns a code, the
-    /// process exits with it.
+    /// Calls `decide` on the process of container `id` after `delay`. If `decide` returns an exit
+    /// code, the process exits with that code.
     pub fn exit_after(&self, id: &str, delay: Duration, decide: fn(&mut Process) -> Option<i32>) {
         let (Self { world, node }, id) = (self.clone(), id.to_owned());
         let exit = Box::new(move || {
@@ -50,11 +51,11 @@ impl NodePrograms {
             .schedule(now() + delay, HostId::Node(node), exit);
     }
 
-    /// The active fault of this node's runtime, if any: whether it hangs (or else fails), and when
-    /// the fault ends.
+    /// The active fault of this node's runtime, if any. The flag is true if the runtime hangs, and
+    /// false if it fails. The duration is the simulated time at which the fault ends.
     fn runtime_fault(&self) -> Option<(bool, Duration)> {
-        // The invariant checks also call the runtime, from outside any simulated machine. They must
-        // not be affected.
+        // The invariant checks also call the runtime, from outside any simulated machine. Faults
+        // must not affect those calls.
         if !caravel_host::is_simulated() {
             return None;
         }
@@ -93,7 +94,7 @@ impl Programs for NodePrograms {
         }
         let variable = |name| {
             let found = spec.env.iter().find(|(key, _)| key == name);
-            found.expect("every container has it").1.clone()
+            found.expect("every container has this variable").1.clone()
         };
         let process = Process {
             node: self.node,
@@ -124,6 +125,8 @@ impl Programs for NodePrograms {
         Ok(())
     }
 
+    /// Runs before the runtime reads a container's state. A run tolerates a panic with the message
+    /// `INJECTED`.
     async fn before_state(&self) {
         match self.runtime_fault() {
             Some((true, end)) => sleep(end - now()).await,
@@ -144,8 +147,8 @@ impl Programs for NodePrograms {
             return self.world.lock().processes.exit(id);
         }
         self.with_process(id, |process| process.is_stopping = true);
-        // Some processes outlast their grace period. Most exit with 0, even if their work was not
-        // done.
+        // Some processes outlast their grace period. Two in three processes exit with 0, even if
+        // their work was not done.
         let slowest = if rand::random_ratio(1, 10) { 40 } else { 4 };
         self.exit_after(id, up_to(slowest), |_| {
             Some(rand::random_ratio(1, 3).into())
@@ -167,8 +170,9 @@ impl Programs for NodePrograms {
     }
 
     fn stats(&self, id: &str) -> Stats {
-        // `load` is the number of pods that the traffic needs. Each unit uses a little less CPU
-        // than the autoscaler's target, so that rounding up adds no pod.
+        // `load` is the number of pods that the traffic needs. The load is spread over the serving
+        // pods. One pod's worth of load uses a little less CPU than the autoscaler's target, so
+        // that the autoscaler does not add a pod by rounding up.
         let cores = {
             let state = self.world.lock();
             0.095 * state.load as f64 / count(state.objects.serving(AUTOSCALED)).max(1) as f64

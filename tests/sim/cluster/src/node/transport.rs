@@ -1,5 +1,6 @@
 //! The transport of a node's `kube::Client` over the simulated network, which also injects faults
-//! into the node's writes. As over TCP, a response arrives in order, and a cut link delays it.
+//! into the node's writes. As over TCP, the parts of a response arrive in order, and a cut link
+//! only delays them.
 
 use std::io;
 use std::time::Duration;
@@ -25,8 +26,8 @@ use crate::cluster::world::{LEASE_WRITER, World};
 use crate::host::HostId;
 use crate::story::WriteFault;
 
-/// A write fault selects its writers by name. This is the name for all of a node's writes, except
-/// those of Leases.
+/// An injected write fault applies to the writers with a given name. A node has this name for all
+/// its writes, except for those of Leases, for which it is `LEASE_WRITER`.
 const WRITER: &str = "kubelet";
 
 type Body = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
@@ -40,6 +41,7 @@ enum Part {
 
 #[derive(Clone)]
 pub struct NodeTransport {
+    /// The shared state of the simulation, including its network.
     pub world: World,
     pub host: HostId,
     pub user: UserInfo,
@@ -94,6 +96,7 @@ impl NodeTransport {
             .clone()
             .serve(connection, request, delay, sender)
             .boxed();
+        // A message is a closure that runs on the receiving host when it arrives.
         let message = Box::new(move || drop(tokio::spawn(serve)));
         self.world
             .lock()
@@ -115,12 +118,14 @@ impl NodeTransport {
         delay: Option<Duration>,
         node: mpsc::UnboundedSender<Part>,
     ) {
+        // The request is lost if the server has restarted since it accepted the connection.
         if !connection.is_same_process(&self.world.lock()) {
             return;
         }
         if let Some(delay) = delay {
             tokio::time::sleep(delay).await;
         }
+        // The arrival time of the previous part, which the next part must not overtake.
         let mut arrival = Duration::ZERO;
         let mut send = |part| {
             let (node, server) = (node.clone(), HostId::Server(connection.server));

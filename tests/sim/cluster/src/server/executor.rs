@@ -1,4 +1,4 @@
-//! Injects faults into the controllers' writes. It wraps the executor, through which all
+//! Injects faults into the controllers' writes, by wrapping the executor through which all
 //! controllers write to the API.
 
 use std::sync::Arc;
@@ -19,7 +19,8 @@ use crate::story::{Invariant, WriteFault};
 pub struct FaultyExecutor<E> {
     pub real: Arc<E>,
     pub world: World,
-    /// If set, some writes are corrupted on purpose, to show that this invariant can fail.
+    /// If set, some writes are corrupted on purpose so that they violate this invariant. That shows
+    /// that the invariant's check detects a violation.
     pub sabotage: Option<Invariant>,
 }
 
@@ -60,6 +61,8 @@ impl<E: Executor> Executor for FaultyExecutor<E> {
         identity: &str,
         action: Action,
     ) -> Result<Applied, ApiError> {
+        // A deferred action is built only when it is applied. Build it now, so that it can be
+        // inspected.
         let mut action = match action {
             Action::Deferred(deferred) => deferred.build(),
             action => action,

@@ -1,5 +1,6 @@
-//! Deliberate defects in the controllers' writes. Each shows that one invariant of the simulation
-//! can fail. The defects for `Durability` and `NeedlessFencing` are in the nodes' setup instead.
+//! Deliberate defects in the controllers' writes. Each defect shows that the simulation detects a
+//! violation of one invariant. The defects for `Durability` and `NeedlessFencing` are in the nodes'
+//! setup instead.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::cluster::world::World;
 use crate::invariants::objects::{Object, number, text};
 use crate::story::Invariant;
 
-/// Corrupts or refuses `action`, a write of the controller `identity`, so as to violate
-/// `invariant`.
+/// Corrupts or refuses the write `action`, so as to violate `invariant`. `identity` is the name of
+/// the controller that makes the write.
 #[expect(clippy::too_many_lines, reason = "one arm for each invariant")]
 pub async fn corrupt(
     world: &World,
@@ -40,6 +41,7 @@ pub async fn corrupt(
         {
             object["spec"]["replicas"] = 0.into();
         }
+        // A new ReplicaSet starts with more pods than `maxSurge` allows.
         (
             Invariant::Surge,
             "deployment",
@@ -50,6 +52,7 @@ pub async fn corrupt(
         ) if object["kind"] == "ReplicaSet" => {
             object["spec"]["replicas"] = 9.into();
         }
+        // A PodDisruptionBudget allows too many evictions.
         (
             Invariant::Drain,
             "disruption",
@@ -125,8 +128,8 @@ pub async fn corrupt(
         ) if object["kind"] == "PersistentVolume" => {
             object["spec"]["accessModes"] = json!(["ReadWriteOnce", "ReadWriteMany"]);
         }
-        // When a node's Lease expires, the leader gives up on every pod, and not only on those that
-        // have opted in to that.
+        // When a node's Lease expires, the leader fences every pod, which means that it treats the
+        // pod as stopped. It should fence only the pods that have opted in.
         (
             Invariant::Bystander,
             "fencing",

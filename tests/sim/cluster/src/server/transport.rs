@@ -103,11 +103,13 @@ impl Transport for Peers {
     async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError> {
         let handler = |peer: Peer| async move { Some(peer.propose(batch).await) };
         let response = self.call(to, handler).await;
+        // Without a response, the write may still have taken effect.
         response.unwrap_or(Err(ForwardError::Unknown))
     }
 
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError> {
         let handler = |peer: Peer| async move { peer.read_index().await.ok() };
+        // `Nothing` means that the request had no effect.
         self.call(to, handler).await.or(Err(ForwardError::Nothing))
     }
 }

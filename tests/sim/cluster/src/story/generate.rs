@@ -2,7 +2,7 @@
 //! the second at which it begins.
 //!
 //! Each story uses only a few applications and a few kinds of *disruption* (a fault, a drain, a
-//! taint or a quota). It repeats those often, so that even rare sequences of them occur.
+//! taint or a quota). The story repeats these few often, so that even rare sequences of them occur.
 
 mod outage;
 
@@ -15,21 +15,23 @@ use crate::invariants::objects::Object;
 use crate::story::{Fault, NODES, Operation, Setup, Step, Story, Victim, WriteFault};
 use crate::workload::apps::{self, AUTOSCALED, BROKEN_IMAGE};
 
-/// The length of a story.
+/// The length of a story, in simulated seconds.
 const SECONDS: u64 = 360;
 /// [`Dice::disruption`] maps each number below this to a kind of disruption.
 const KINDS_OF_DISRUPTION: u8 = 15;
 
-/// Draws the random parts of a story.
+/// The random number generator, with methods that draw the parts of a story.
 struct Dice(StdRng);
 
 pub fn story(seed: u64) -> Story {
     let mut dice = Dice(StdRng::seed_from_u64(seed));
     let servers = dice.pick(&[3, 3, 3, 5]);
-    let (all, amount) = (Vec::from_iter(apps::workloads()), dice.pick(&[1, 2, 3]));
-    let workloads = Vec::from_iter(all.sample(&mut dice.0, amount).copied());
+    let (all_workloads, workload_count) =
+        (Vec::from_iter(apps::workloads()), dice.pick(&[1, 2, 3]));
+    let workloads = Vec::from_iter(all_workloads.sample(&mut dice.0, workload_count).copied());
     let disruptions =
         Vec::from_iter((0..KINDS_OF_DISRUPTION).filter(|_| dice.0.random_ratio(1, 3)));
+    // Returns the step that creates a workload, at second 0.
     let create = |workload: &&Object| {
         (
             0,
@@ -44,6 +46,7 @@ pub fn story(seed: u64) -> Story {
         at += dice.pick(&[0, 0, 1, 2, 5, 10, 25, 45]);
         let workload = dice.pick(&workloads);
         if apps::is_database(&workload["spec"]["template"]) && dice.0.random_ratio(1, 3) {
+            // An outage is a prepared sequence of steps, each with its delay.
             let (outage, seconds) = dice.outage(workload.name(), servers);
             steps.extend(outage.into_iter().map(|(delay, step)| (at + delay, step)));
             at += seconds;
@@ -54,6 +57,7 @@ pub fn story(seed: u64) -> Story {
             _ if dice.0.random_ratio(1, 5) => Step::Fault(dice.process_fault(workload)),
             _ => Step::User(dice.operation(workload)),
         };
+        // A deleted workload is created again a little later.
         if matches!(step, Step::User(Operation::Delete { .. })) {
             steps.push((at + dice.pick(&[1, 5, 20]), create(&workload).1));
         }
@@ -92,8 +96,8 @@ impl Dice {
         choices[self.0.random_range(0..choices.len())]
     }
 
-    /// A duration for a fault. The choices are on both sides of the election timeout, the pods'
-    /// toleration of 30 s and the nodes' grace period of 50 s.
+    /// A duration for a fault. There are choices both shorter and longer than each of these: the
+    /// election timeout, the pods' toleration of 30 s, and the nodes' grace period of 50 s.
     fn seconds(&mut self) -> u64 {
         self.pick(&[1, 4, 10, 25, 45, 60, 100])
     }
@@ -101,6 +105,7 @@ impl Dice {
     fn operation(&mut self, workload: &Object) -> Operation {
         let app = workload.name().to_owned();
         let replicas = self.0.random_range(0..=5);
+        // The second value is a random digit, so each range is a probability in tenths.
         match (workload.kind(), self.0.random_range(0..10)) {
             ("Job", 0..=2) | ("CronJob", 0) => Operation::Delete {
                 app,
@@ -110,6 +115,7 @@ impl Dice {
                 app,
                 propagation: self.pick(&["Background", "Foreground", "Orphan"]).into(),
             },
+            // `Protect` makes an admission policy refuse the deletion of finished Jobs.
             ("CronJob", 1..=2) if app == "backup" => Operation::Protect { app },
             ("Deployment", 1..=4) if app == AUTOSCALED => Operation::Load { pods: replicas },
             // A workload with one replica has a volume that only one pod may use, so it is not
@@ -117,7 +123,8 @@ impl Dice {
             ("Deployment" | "StatefulSet", 1..=4) if workload["spec"]["replicas"] != 1 => {
                 Operation::Scale { app, replicas }
             }
-            // An ordered StatefulSet does not always recover from a broken image by itself.
+            // An ordered StatefulSet does not always recover from a broken image by itself, so it
+            // gets only working images.
             ("StatefulSet", 5..=7) if workload["spec"]["podManagementPolicy"] != "Parallel" => {
                 Operation::RollOut {
                     app,
@@ -138,7 +145,7 @@ impl Dice {
 
     fn process_fault(&mut self, workload: &Object) -> Fault {
         let app = workload.name().to_owned();
-        // Without a liveness probe, nothing would end a hang.
+        // A process may hang only if it has a liveness probe, or it would never be restarted.
         let probe = workload.pointer("/spec/template/spec/containers/0/livenessProbe");
         if probe.is_some() && self.0.random() {
             Fault::Hang { app }
@@ -147,7 +154,8 @@ impl Dice {
         }
     }
 
-    /// Half of the time, returns steps that kill a node's daemon while it handles `disruption`.
+    /// Half of the time, returns steps that kill a node's daemon while the daemon handles
+    /// `disruption`. `BusyNode` is the node of the pod or claim that was written last.
     fn interruption(&mut self, disruption: &Step) -> Vec<Step> {
         let host = match disruption {
             _ if self.0.random_ratio(1, 2) => return Vec::new(),
@@ -187,7 +195,8 @@ impl Dice {
                 one_way: self.0.random(),
                 seconds,
             }),
-            // Servers would correct a larger skew over their peer port, which is not simulated.
+            // The skew, in seconds, stays small. Servers would correct a larger skew over their
+            // peer port, which is not simulated.
             7 => Step::Fault(Fault::Clock {
                 host,
                 ahead: self.pick(&[-25, -3, 0, 3, 25]),
@@ -199,9 +208,11 @@ impl Dice {
             }),
             10 => Step::Fault(Fault::Shutdown { node, seconds }),
             11 => Step::Fault(Fault::Pressure { node, seconds }),
+            // Half of all container starts fail or time out.
             12 => Step::Fault(Fault::Starts { seconds }),
             _ => Step::Fault(Fault::Writes {
-                // The fault affects the writers whose name contains this, so "" selects all.
+                // API writes fail or are slow, in the way that `are` says. This affects the writers
+                // whose name contains `of`, so "" selects all.
                 of: self
                     .pick(&["", "", "", "set", "scheduler", "job", "node", "kubelet"])
                     .into(),

@@ -1,6 +1,6 @@
 //! Parses a *story*, the script of one simulated run. The first line is its setup, and each further
-//! line is `[second, step]` in JSON. A step that could have no effect is rejected, such as one that
-//! names an unknown node.
+//! line is `[second, step]` in JSON. A step that could have no effect is rejected, such as a step
+//! that names an unknown node.
 
 use std::str::FromStr;
 

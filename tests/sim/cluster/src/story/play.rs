@@ -1,8 +1,9 @@
-//! Runs one *story*: a list of user operations and faults, each with its time.
+//! Runs one *story* on the simulated cluster. A story is a list of user operations and faults, each
+//! with its time.
 //!
-//! Afterwards it checks that the cluster converges, stops writing, and leaves nothing behind when
-//! the applications are deleted. A story that has expectations (assertions of its own) waits for
-//! those instead.
+//! After the last step, the run checks that the cluster converges, stops writing, and leaves
+//! nothing behind when the applications are deleted. If the story has *expectations* (assertions of
+//! its own), the run waits for them to be decided instead.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -72,6 +73,7 @@ pub fn play(story: Story, directory: &Path, print: bool) -> Outcome {
 
 impl Run {
     fn steps(&mut self, steps: Vec<(u64, Step)>) -> Result<(), Violation> {
+        // First create the namespace of the applications, and let the cluster converge.
         self.eventually(Invariant::Convergence, |run| {
             run.send_needed(|objects| user::create(objects, NAMESPACE))?;
             settled::converged(&run.cluster.world.lock())
@@ -79,8 +81,8 @@ impl Run {
         let start = now();
         for (at, step) in steps {
             self.run_until(start + Duration::from_secs(at))?;
-            // A small random delay lets the steps of one second land between the writes that the
-            // previous step has caused.
+            // Several steps may have the same time. With a small random delay, a step can land
+            // between the writes that the previous step has caused.
             let max_jitter = if rand::random() { 100 } else { 5 };
             self.cluster
                 .run_for(Duration::from_millis(rand::random_range(0..max_jitter)))?;
@@ -132,6 +134,9 @@ impl Run {
         Ok(())
     }
 
+    /// Runs the final checks. The `user` functions return the requests that a user would send, such
+    /// as to undo a change that prevents convergence, or to stop CronJobs. The `settled` functions
+    /// check the cluster's state.
     fn settle(&mut self) -> Result<(), Violation> {
         self.run_until(self.faults.end.max(now()) + LINGER)?;
         let apps = self.apps.clone();
@@ -182,8 +187,8 @@ impl Run {
         anyhow::bail!("{} {} has no effect", first.method, first.path)
     }
 
-    /// Repeats `check` every five seconds until it passes. At the timeout, its error violates
-    /// `invariant`.
+    /// Repeats `check` every five seconds until it passes. If it still fails at the timeout, its
+    /// error is reported as a violation of `invariant`.
     fn eventually(
         &mut self,
         invariant: Invariant,

@@ -1,5 +1,6 @@
-//! The steps that only saved stories have: writes of given objects, and *expectations*, which
-//! assert that objects reach a state at some time. A *story* is the script of one simulated run.
+//! A *story* is the script of one simulated run. This file has the steps that occur only in stories
+//! that are saved as files: writes of given objects, and *expectations*, which assert that objects
+//! reach a state at some time.
 //!
 //! An object is named `Kind/name`. All times are seconds since the start of the story.
 
@@ -38,7 +39,7 @@ pub struct Expectation {
     count: Option<usize>,
     /// The second by which the expectation must begin to hold.
     by: Option<u64>,
-    /// The second until which it must then hold after each write.
+    /// Once the expectation holds, it must keep holding after each write until this second.
     until: Option<u64>,
 }
 
@@ -80,6 +81,7 @@ impl Expectations {
         self.open.push(expectation);
     }
 
+    /// Whether any expectation is still being checked.
     pub fn are_open(&self) -> bool {
         !self.open.is_empty()
     }
@@ -89,6 +91,8 @@ impl Expectations {
         for mut expectation in std::mem::take(&mut self.open) {
             let holds = expectation.holds(objects);
             ensure!(
+                // While `by` is set, only its deadline can fail the expectation. `by` is cleared
+                // once the expectation holds, and from then on it must hold at every check.
                 expectation.by.map_or(holds, |by| second <= by),
                 "{} is not met in second {second} of the story; the objects are {}",
                 json!(expectation),

@@ -1,5 +1,6 @@
-//! Runs many *stories*, the scripts of simulated runs, and reports those that fail. Each runs in a
-//! process of its own, because the seeded randomness and some caches are global to a process.
+//! Runs many *stories*, the scripts of simulated runs, and reports those that fail. Each story is
+//! played in its own process, because the seeded randomness and some caches are global to a
+//! process.
 
 use std::io::Write as _;
 use std::process::{Command, Stdio};
@@ -34,7 +35,7 @@ struct Totals {
 }
 
 /// Returns whether all stories passed. A story passes if it violates no invariant. A story with a
-/// *sabotage*, a deliberate defect, must instead violate the invariant that it names.
+/// *sabotage*, a deliberate defect, must instead violate the invariant that `setup.sabotage` names.
 pub fn run(stories: impl Iterator<Item = (String, Story)> + Send, options: &Options) -> bool {
     let (stories, totals) = (
         Mutex::new(stories.enumerate()),
@@ -43,7 +44,7 @@ pub fn run(stories: impl Iterator<Item = (String, Story)> + Send, options: &Opti
     let work = || {
         for (index, (name, story)) in std::iter::from_fn(|| stories.lock().next()) {
             let outcome = play(&story);
-            let failure = judge(&story, &outcome, options.shrink).or_else(|| {
+            let failure = describe_failure(&story, &outcome, options.shrink).or_else(|| {
                 let differs = index < options.twice && play(&story) != outcome;
                 differs.then(|| "a second run differs from the first".to_owned())
             });
@@ -71,9 +72,9 @@ pub fn run(stories: impl Iterator<Item = (String, Story)> + Send, options: &Opti
     failed == 0
 }
 
-/// Describes the failure, if the story has failed. With `shrinks`, this adds a shorter story that
-/// violates the same invariant.
-fn judge(story: &Story, outcome: &Outcome, shrinks: bool) -> Option<String> {
+/// Describes the failure, if the story has failed. If `shrinks` is set, the description includes a
+/// shorter story that violates the same invariant.
+fn describe_failure(story: &Story, outcome: &Outcome, shrinks: bool) -> Option<String> {
     let violated = |outcome: &Outcome| outcome.violation.as_ref().map(|found| found.invariant);
     if violated(outcome) == story.setup.sabotage {
         return None;
@@ -107,7 +108,7 @@ fn play_in_child(story: &Story) -> anyhow::Result<Outcome> {
     let mut child = Command::new("/proc/self/exe")
         .arg("play")
         // These jemalloc options use huge pages and never return memory, which saves a tenth of the
-        // time.
+        // run time.
         .env("_RJEM_MALLOC_CONF", "thp:always,dirty_decay_ms:-1")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())

@@ -5,6 +5,8 @@
 const MAX_ATTEMPTS: usize = 120;
 
 pub fn shrink<T: Clone>(mut steps: Vec<T>, mut fails: impl FnMut(&[T]) -> bool) -> Vec<T> {
+    // Each pass tries the blocks of `size` steps from the back to the front. `end` is the end of
+    // the next block.
     let mut size = steps.len().div_ceil(2);
     let (mut end, mut has_shrunk) = (steps.len(), false);
     for _ in 0..MAX_ATTEMPTS {

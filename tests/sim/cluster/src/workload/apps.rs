@@ -1,7 +1,8 @@
 //! The applications that the simulated users deploy. An *application* (`app`) is the group of
 //! manifests in `apps.yaml` that have the same name: one workload, and objects such as its Service.
 //!
-//! That file is abbreviated, and this module adds labels, selectors and pod defaults.
+//! The manifests in `apps.yaml` are abbreviated. This module adds their labels, selectors and pod
+//! defaults.
 
 use std::sync::LazyLock;
 
@@ -17,8 +18,8 @@ pub const AUTOSCALED: &str = "elastic";
 pub const BROKEN_IMAGE: &str = "broken";
 /// The NoExecute taint that the simulated users put on nodes.
 pub const TAINT: &str = "example.com/maintenance";
-/// The annotation with which a pod opts in to *fencing*: it is stopped if its node cannot renew its
-/// Lease, so that it can safely be started elsewhere.
+/// The annotation with which a pod opts in to *fencing*: the pod is stopped if the node cannot
+/// renew its Lease, so that the pod can safely be started elsewhere.
 pub const FENCING: &str = "caravel.io/fencing";
 /// How long pods tolerate any NoExecute taint.
 pub const TOLERATION_SECONDS: u64 = 30;
@@ -116,6 +117,7 @@ fn complete_pod(template: &mut Value, labels: Value, restart_policy: &str) {
     container["name"] = "main".into();
     spec["containers"] = json!([container]);
     for init in spec["initContainers"].as_array_mut().into_iter().flatten() {
+        // By default, an init container runs the fake command that has the container's name.
         let name = init["name"].clone();
         complete_container(init, text(&name));
     }

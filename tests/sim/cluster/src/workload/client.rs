@@ -67,8 +67,8 @@ impl Request {
         Self::new(Method::DELETE, object.kind(), object.name(), options)
     }
 
-    /// Runs the request on a server. Returns `None` if the server failed, so that another should be
-    /// tried. A 400 or a 422 is a bug in the simulation, and panics.
+    /// Runs the request on a server. Returns `None` if the server failed, so that the caller
+    /// tries another server. A 400 or a 422 is a bug in the simulation, and panics.
     async fn handle(self, api: Arc<ApiServer>) -> Option<StatusCode> {
         let content_type = match self.method {
             Method::PATCH => "application/strategic-merge-patch+json",

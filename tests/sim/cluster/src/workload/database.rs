@@ -1,10 +1,10 @@
-//! A simulated database, which the container command `commit` runs. It appends to a log on a shared
-//! volume, and assumes that it is the only writer. The simulation uses it to check that a failover
-//! never leaves two writers or loses a commit.
+//! A simulated database, which runs in every container whose command is `commit`. It appends to a
+//! log on a shared volume, and assumes that it is the only writer. The simulation uses it to check
+//! that a failover never leaves two writers or loses a commit.
 //!
 //! As with NFS, a write waits in the file system's client until the storage is reachable, even
-//! after the process has died. Only aborting that client discards the write. If it arrived late, it
-//! would overwrite a commit of the next writer.
+//! after the process has died. Only aborting that client discards the write. If the write arrived
+//! late, it would overwrite a commit of the next writer.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -41,7 +41,7 @@ struct Writer {
     mounter: Arc<FakeMounter>,
     /// The ID of the file system client that serves its volume, and the volume's directory.
     share: Option<(u64, PathBuf)>,
-    /// The offset in the log of the write that is queued in that client.
+    /// The log offset of the write that is queued in the file system client, if any.
     queued: Option<usize>,
     committed_at: Option<Duration>,
 }
@@ -73,6 +73,7 @@ impl Database {
         Some(writer.node)
     }
 
+    /// Fails if two writers are running.
     pub fn has_single_writer(&self, processes: &Processes) -> anyhow::Result<()> {
         let writers = self.writers.iter();
         let mut running = writers.filter_map(|writer| processes.running.get(&writer.container));
@@ -84,6 +85,7 @@ impl Database {
     }
 
     /// Lets each writer take one step, the oldest first. Fails if an acknowledged commit is lost.
+    /// `storage_lost_until` says, by node, until when the storage is unreachable.
     pub fn advance(
         &mut self,
         processes: &Processes,
@@ -94,6 +96,7 @@ impl Database {
             .retain(|writer| has_process(writer) || writer.queued.is_some());
         for writer in &mut self.writers {
             let node = writer.node;
+            // A node without an entry reaches the storage, because `None` is less than any `Some`.
             let is_reachable = storage_lost_until.get(&node) <= Some(&now());
             let is_running = has_process(writer);
             writer

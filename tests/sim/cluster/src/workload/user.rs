@@ -1,6 +1,9 @@
 //! Turns the operations of the simulated users into the requests that kubectl would send. The users
 //! read the simulation's copy of the committed objects, and not the API. An `app` is a group of
 //! manifests in `apps.yaml` that have the same name.
+//!
+//! The invariant checks must be able to tell the users' doing from a bug, so some operations are
+//! also recorded in the simulation's `State`.
 
 use std::time::Duration;
 
@@ -26,7 +29,8 @@ pub async fn send_all(client: &mut Client, requests: Vec<Request>) {
     }
 }
 
-/// Sends a write that a saved test scenario spells out.
+/// Sends a write that a saved test scenario lists explicitly. A patch or a deletion names its
+/// target object in the field `patch` or `delete`.
 ///
 /// # Panics
 ///
@@ -34,7 +38,7 @@ pub async fn send_all(client: &mut Client, requests: Vec<Request>) {
 pub async fn write(mut client: Client, write: Write) {
     let request = |method, target: &str, body| {
         let (kind, name) = kind_and_name(target);
-        // The checks must know that this status was not written by the node.
+        // If the write is to a status, tell the checks that the test wrote it, and not the node.
         let forged_name = name.strip_suffix("/status").map(str::to_owned);
         client.world.lock().forged_statuses.extend(forged_name);
         Request::new(method, kind, name, body)
@@ -52,7 +56,7 @@ pub async fn write(mut client: Client, write: Write) {
     assert!(status.is_success(), "{write:?}: {status}");
 }
 
-/// Performs `operation`. One that has a duration is undone after that time.
+/// Performs `operation`. An operation that has a duration is undone after that time.
 pub async fn perform(mut client: Client, operation: Operation) {
     let requests = begin(&operation, &mut client.world.lock());
     send_all(&mut client, requests).await;
@@ -95,6 +99,7 @@ fn begin(operation: &Operation, state: &mut State) -> Vec<Request> {
         Operation::DeletePod { app } => {
             let active = objects.of_app("Pod", app).filter(|pod| pod.is_active());
             let pod = active.choose(&mut rand::rng());
+            // Record that a user, and not a controller, deletes this pod.
             state
                 .deleters
                 .extend(pod.map(|pod| (pod.uid().into(), "user".into())));
@@ -110,6 +115,7 @@ fn begin(operation: &Operation, state: &mut State) -> Vec<Request> {
             set_fencing(objects, app, false)
         }
         Operation::Load { pods } => {
+            // Set the autoscaled app's traffic to what this many pods can serve.
             state.load = *pods;
             Vec::new()
         }
@@ -139,8 +145,8 @@ pub fn repair(objects: &Objects, object: &Object) -> Option<Request> {
     }
 }
 
-/// Stops the two legitimate sources of endless writes: CronJobs, and the retries of Job deletions
-/// that an admission policy refuses.
+/// Returns requests that stop the two legitimate sources of endless writes: CronJobs, and the
+/// retries of Job deletions that an admission policy refuses.
 pub fn stop_schedules(objects: &Objects) -> Vec<Request> {
     let scheduled = objects
         .list("CronJob")
@@ -160,14 +166,14 @@ pub fn create(objects: &Objects, app: &str) -> Vec<Request> {
     missing.map(Request::create).collect()
 }
 
-/// Deletes an application's objects except its PersistentVolumeClaims, just as `helm uninstall`
-/// leaves those of a StatefulSet.
+/// Deletes an application's objects. Its PersistentVolumeClaims are kept, just as `helm uninstall`
+/// keeps the claims of a StatefulSet.
 pub fn delete(objects: &Objects, app: &str, propagation: &str) -> Vec<Request> {
     apps::manifests(app)
         .filter_map(|manifest| objects.get(manifest.kind(), app))
         .filter(|object| object.kind() != "PersistentVolumeClaim")
         .map(|object| match object.kind() {
-            // Nothing would adopt the orphaned EndpointSlices of a Service.
+            // Never orphan a Service's EndpointSlices, because nothing would adopt them.
             "Service" => Request::delete(object, "Background"),
             _ => Request::delete(object, propagation),
         })
@@ -183,7 +189,8 @@ fn suspend(workload: &Object, on: bool) -> Request {
     patch_spec(workload, json!({ field: on }))
 }
 
-/// Sets or removes the label for which an admission policy refuses to delete the Job.
+/// Sets or removes the label `protected`. An admission policy refuses the deletion of a Job that
+/// has it.
 fn protect(job: &Object, on: bool) -> Request {
     let labels = json!({ "protected": on.then_some("true") });
     Request::patch(
@@ -224,7 +231,8 @@ fn cordon(node: &str, on: bool) -> Request {
     Request::patch("Node", node, json!({ "spec": { "unschedulable": on } }))
 }
 
-/// Adds or removes the users' taint. Returns `None` if there is nothing to change.
+/// Adds or removes `TAINT`, the taint that the simulated users set. Returns `None` if there is
+/// nothing to change.
 fn taint(objects: &Objects, node: &str, on: bool) -> Option<Request> {
     let node = objects.get("Node", node)?;
     let (own, mut taints): (Vec<_>, Vec<_>) = items(&node["spec"]["taints"])

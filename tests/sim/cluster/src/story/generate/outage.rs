@@ -1,8 +1,9 @@
 //! Generates an outage of the node that runs a test database, often with a second fault during the
-//! failover. The steps become part of a *story*, the script of one simulated run.
+//! failover. The steps become part of a *story*, the script of one simulated run. `Dice` wraps the
+//! seeded random generator from which a story is drawn.
 //!
-//! A database may be *fenced*: its node stops it if the node cannot renew its Lease. The leader
-//! then *revokes* the pod after about 20 s, which lets it start on another node.
+//! A database may be *fenced*: a node that cannot renew its Lease stops the database's pod. After
+//! about 20 s the leader then *revokes* the pod, which lets the database start on another node.
 
 use rand::RngExt as _;
 
@@ -16,12 +17,13 @@ impl Dice {
     /// after which the story continues.
     pub(super) fn outage(&mut self, app: &str, servers: u64) -> (Vec<(u64, Step)>, u64) {
         let host = Victim::NodeOf(app.to_owned());
-        // After 10 to 25 s, the node returns just as it has to stop the pod, or as the leader
-        // revokes it.
+        // An outage of 10 to 25 s provokes races: it ends just when the node has to stop the pod,
+        // or just when the leader revokes the pod.
         let critical = self.0.random_range(10..25);
         let seconds = self.pick(&[4, critical, critical, 45, 90]);
         let mut steps = Vec::new();
         if self.0.random_ratio(1, 3) {
+            // The node also loses its connection to the shared file system.
             let storage = Fault::Storage {
                 host: host.clone(),
                 seconds: seconds + self.pick(&[0, 0, 20]),
@@ -34,12 +36,14 @@ impl Dice {
             let later = self.0.random_range(1..25);
             steps.push((self.pick(&[0, later]), self.complication(app, servers)));
         }
-        // Each further step extends the time that the checks allow for a failover. So the story
-        // usually waits until the outage is over.
+        // Each further step during the outage would extend the time that the simulation's checks
+        // allow for a failover. To keep those checks strict, the story usually waits until the
+        // outage is over.
         (steps, self.pick(&[0, seconds, seconds]))
     }
 
     fn make_unresponsive(&mut self, host: Victim, seconds: u64) -> Fault {
+        // `Crash` is a power failure, `Kill` affects only the daemon, and `Cut` is a partition.
         match self.0.random_range(0..4) {
             0 => Fault::Crash { host, seconds },
             1 => Fault::Kill { host, seconds },
@@ -66,6 +70,7 @@ impl Dice {
                 },
                 ahead: self.pick(&[-25, 25]),
             },
+            // `of` selects a writer by name, and `are` is the fault that half of its writes get.
             3 | 4 => Fault::Writes {
                 of: self
                     .pick(&[LEASE_WRITER, "kubelet", "fencing", "attach"])
@@ -73,6 +78,7 @@ impl Dice {
                 are: self.pick(&WriteFault::ALL),
                 seconds,
             },
+            // The user turns fencing off for a while.
             5 if apps::is_fenced(app) => {
                 let app = app.to_owned();
                 return Step::User(Operation::OptOut { app, seconds });
