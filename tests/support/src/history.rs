@@ -1,6 +1,8 @@
-//! What clients did and what they were told, with times of one clock. The only evidence that the checks use.
+//! The *history* of a fault-injection run: the clients' requests and the responses that they got,
+//! with times from a single clock. The consistency checks read nothing else.
 //!
-//! Every value is written at most once in a run, so that whoever sees it knows whose write it is.
+//! Every value is written at most once in a run, so a value that is read identifies the write that
+//! stored it.
 
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
@@ -12,9 +14,10 @@ pub type Time = u64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
-    /// Of an object that must not exist.
+    /// Creates an object, which must not exist yet.
     Create { value: String },
-    /// By the resourceVersion under which `expected` had been read.
+    /// Updates an object, on the condition that it still has the resourceVersion at which the value
+    /// `expected` was read.
     Update { expected: String, value: String },
     /// A consistent GET.
     Read,
@@ -22,15 +25,15 @@ pub enum Action {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
-    /// Of a write: acknowledged. Of a read: the value.
+    /// A write was acknowledged, or a read returned this value.
     Done { value: String, revision: u64 },
     /// There is no such object.
     Absent,
-    /// Of a create: it exists. Of an update: it has another value than the expected one.
+    /// A create found that the object exists, or an update found a value other than `expected`.
     Conflict,
-    /// The server said, or the lack of a connection shows, that nothing happened.
+    /// The request certainly had no effect: the server said so, or no connection was made.
     Refused,
-    /// It may have happened, or may happen later.
+    /// The request may have taken effect, or may take effect later.
     Unknown,
 }
 
@@ -45,7 +48,7 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// What it wrote or would have.
+    /// The value that the operation tried to write, or `None` for a read.
     pub fn value(&self) -> Option<&str> {
         match &self.action {
             Action::Create { value } | Action::Update { value, .. } => Some(value),
@@ -63,26 +66,27 @@ impl Operation {
     }
 }
 
-/// Something done to the cluster.
+/// A step that the test has performed on the cluster, such as killing a server.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mark {
-    /// When it was begun. Somewhere between this and `at` it happened.
+    /// When the step began. It took effect at some time between `since` and `at`.
     pub since: Time,
-    /// When it was done.
+    /// When the step had finished.
     pub at: Time,
     pub what: String,
-    /// Whether it takes the leader away, so that the time to the next write is of interest.
+    /// Whether the step makes the leader unavailable. If so, the time until the next successful
+    /// write is measured.
     pub fault: bool,
 }
 
-/// An object at the end: the values written to it, in their order.
+/// An object at the end of the run, with all values that were written to it, in order.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Final {
     pub key: String,
     pub values: Vec<String>,
 }
 
-/// An object that a backup brought back.
+/// An object that was restored from a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Kept {
     pub key: String,
@@ -90,16 +94,17 @@ pub struct Kept {
     pub revision: u64,
 }
 
-/// The cluster was begun again from a backup: what was written after the backup is gone by definition, and nothing else.
+/// A restore of the cluster from a backup. The writes after the backup are expected to be lost, and
+/// all earlier writes must be kept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Restored {
-    /// When no server of before ran any more, and none of after yet.
+    /// A time at which all old servers had stopped, and no restored server had started yet.
     pub at: Time,
-    /// Of the backup.
+    /// The revision of the backup.
     pub revision: u64,
-    /// The least revision that anything can have since.
+    /// The lowest revision that a write after the restore can have.
     pub since: u64,
-    /// What the restored cluster held before anything was written to it.
+    /// The objects in the restored cluster before its first write.
     pub objects: Vec<Kept>,
 }
 

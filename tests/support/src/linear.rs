@@ -1,25 +1,32 @@
-//! Is there one order of the operations on a key, within their times, in which each answer is right?
+//! Checks that the operations on one key are linearizable. That means that they can be put in a
+//! sequence in which each takes effect between its call and its return, and each result is correct.
 //!
-//! Wing and Gong's search with Lowe's memoisation, as porcupine does it: walk the events, take any operation that has begun
-//! and whose answer fits the state, and go back where an answer comes that fits nowhere. A write of unknown outcome may
-//! take effect at any time after its beginning, or never; it is taken only where it does, for which one try is enough.
-//! Herlihy and Wing, "Linearizability", say why keys can be checked one by one.
+//! This is Wing and Gong's search with Lowe's memoisation, as in the checker Porcupine. It walks
+//! the calls and returns in order of time, and appends to the sequence any called operation whose
+//! result fits the current state. It backtracks when it reaches the return of an operation that is
+//! not in the sequence yet.
+//!
+//! A write with an unknown outcome may take effect at any time after its call, or never. It has no
+//! return, so the search may leave it out. Herlihy and Wing, "Linearizability", show why keys can
+//! be checked one by one.
 
 use crate::history::{Action, Operation, Outcome, Time};
 use std::collections::{BTreeMap, HashSet};
 
-/// Steps after which the search gives up. Histories of one key are short; this is far away.
-const PATIENCE: usize = 20_000_000;
+/// The search gives up after this many steps. The history of one key is short, and needs far fewer.
+const MAX_STEPS: usize = 20_000_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Violation {
-    /// No order exists. The operation whose answer fits nowhere, of the order that came furthest.
+    /// No valid sequence exists. This is the operation that could not be added to the longest
+    /// partial sequence.
     None(Box<Operation>),
     /// The search took too long.
     Undecided,
 }
 
-/// What an operation says about the state before it, and makes of it. `None`: the object does not exist.
+/// The state that an operation requires, and for a write the state that it leaves. A state is the
+/// number that stands for the key's value, or `None` if the object does not exist.
 #[derive(Clone, Copy, Debug)]
 enum Effect {
     Write { expected: Option<u32>, new: u32 },
@@ -28,6 +35,7 @@ enum Effect {
 }
 
 impl Effect {
+    /// Returns the state after the operation, or `None` if the operation is impossible in `state`.
     fn step(self, state: Option<u32>) -> Option<Option<u32>> {
         match self {
             Effect::Write { expected, new } => (state == expected).then_some(Some(new)),
@@ -37,26 +45,30 @@ impl Effect {
     }
 }
 
-struct Known {
+/// An operation, reduced to what the search needs.
+struct Candidate {
     effect: Effect,
     begin: Time,
-    /// `None`: the outcome is unknown.
+    /// `None` if the outcome is unknown.
     end: Option<Time>,
+    /// The index of the original operation.
     source: usize,
 }
 
-/// All operations must be of one key, which does not exist at the beginning.
+/// All operations must be on one key, which does not exist at the beginning.
 pub fn check(operations: &[Operation]) -> Result<(), Violation> {
-    let known = known(operations);
-    search(&known).map_err(|stuck| match stuck {
+    let candidates = to_candidates(operations);
+    search(&candidates).map_err(|stuck| match stuck {
         Some(source) => Violation::None(Box::new(operations[source].clone())),
         None => Violation::Undecided,
     })
 }
 
-fn known(operations: &[Operation]) -> Vec<Known> {
+/// Converts the operations, and numbers their values. It leaves out refused operations and reads
+/// with an unknown outcome, which say nothing about the state.
+fn to_candidates(operations: &[Operation]) -> Vec<Candidate> {
     let mut values: BTreeMap<&str, u32> = BTreeMap::new();
-    let mut known = Vec::new();
+    let mut candidates = Vec::new();
     let mut number = |value| {
         let next = values.len() as u32;
         *values.entry(value).or_insert(next)
@@ -74,14 +86,14 @@ fn known(operations: &[Operation]) -> Vec<Known> {
             (_, Outcome::Absent) => Effect::Is(None),
             (_, Outcome::Conflict) => Effect::IsNot(expected),
         };
-        known.push(Known {
+        candidates.push(Candidate {
             effect,
             begin: operation.invoked,
             end: (operation.outcome != Outcome::Unknown).then_some(operation.returned),
             source,
         });
     }
-    known
+    candidates
 }
 
 #[derive(Clone, Copy)]
@@ -90,28 +102,33 @@ enum Event {
     End(usize),
 }
 
-/// Events in order of time as a list from which operations can be taken and put back.
+/// The calls (`Begin`) and returns (`End`) in order of time. They form a doubly linked list, so
+/// that an operation can be removed and put back. Position 0 is a sentinel before the first event,
+/// and the position after the last event ends the list.
 struct Events {
     events: Vec<Event>,
     next: Vec<usize>,
     previous: Vec<usize>,
-    /// Where each operation's end is.
+    /// The position of each operation's `End`, if it has one.
     ends: Vec<Option<usize>>,
 }
 
-/// Position 0 is before the first event; the position after the last is the end.
 impl Events {
-    fn new(known: &[Known]) -> Self {
-        let begins = known.iter().enumerate().map(|(i, op)| (op.begin, 0, i));
-        let ends = known
+    fn new(candidates: &[Candidate]) -> Self {
+        let begins = candidates
+            .iter()
+            .enumerate()
+            .map(|(i, op)| (op.begin, 0, i));
+        let ends = candidates
             .iter()
             .enumerate()
             .filter_map(|(i, op)| Some((op.end?, 1, i)));
         let mut order: Vec<(Time, u8, usize)> = begins.chain(ends).collect();
-        // At the same time: what begins is concurrent with what ends.
+        // At equal times, calls (0) sort before returns (1), so those operations count as
+        // concurrent.
         order.sort_unstable();
         let mut events = vec![Event::Begin(usize::MAX)];
-        let mut positions = vec![None; known.len()];
+        let mut positions = vec![None; candidates.len()];
         for (_, end, i) in order {
             if end == 1 {
                 positions[i] = Some(events.len());
@@ -162,30 +179,36 @@ impl Events {
     }
 }
 
-/// `Err(Some)`: the source of the answer that fits nowhere.
-fn search(known: &[Known]) -> Result<(), Option<usize>> {
-    let mut events = Events::new(known);
-    let mut left = known.iter().filter(|op| op.end.is_some()).count();
-    let mut taken = vec![0_u64; known.len().div_ceil(64)];
+/// Searches for a valid sequence. The error is the index of the original operation that could not
+/// be placed, or `None` if the search gave up.
+fn search(candidates: &[Candidate]) -> Result<(), Option<usize>> {
+    let mut events = Events::new(candidates);
+    // The number of operations with a known outcome that are not in the sequence yet.
+    let mut left = candidates.iter().filter(|op| op.end.is_some()).count();
+    // A bit set of the operations in the sequence.
+    let mut taken = vec![0_u64; candidates.len().div_ceil(64)];
+    // The combinations of `taken` and state that were already explored.
     let mut seen: HashSet<(Vec<u64>, Option<u32>)> = HashSet::new();
+    // The sequence. Each step has the position of its `Begin`, the operation, and the prior state.
     let mut path: Vec<(usize, usize, Option<u32>)> = Vec::new();
     let (mut state, mut position) = (None, events.next[0]);
+    // The length of the longest sequence so far, and the operation that blocked it.
     let (mut furthest, mut stuck) = (0, None);
-    let mut patience = PATIENCE;
+    let mut steps_left = MAX_STEPS;
     while left > 0 {
-        patience -= 1;
-        if patience == 0 {
+        steps_left -= 1;
+        if steps_left == 0 {
             return Err(None);
         }
         match events.at(position) {
             Some(Event::Begin(i)) => {
-                if let Some(after) = known[i].effect.step(state) {
+                if let Some(after) = candidates[i].effect.step(state) {
                     taken[i / 64] |= 1 << (i % 64);
                     if seen.insert((taken.clone(), after)) {
                         path.push((position, i, state));
                         state = after;
                         events.take(position, i);
-                        left -= usize::from(known[i].end.is_some());
+                        left -= usize::from(candidates[i].end.is_some());
                         position = events.next[0];
                         continue;
                     }
@@ -197,14 +220,14 @@ fn search(known: &[Known]) -> Result<(), Option<usize>> {
                 if let Some(Event::End(i)) = blocked
                     && (path.len() >= furthest || stuck.is_none())
                 {
-                    (furthest, stuck) = (path.len(), Some(known[i].source));
+                    (furthest, stuck) = (path.len(), Some(candidates[i].source));
                 }
                 let Some((begin, i, before)) = path.pop() else {
                     return Err(stuck);
                 };
                 events.put_back(begin, i);
                 taken[i / 64] &= !(1 << (i % 64));
-                left += usize::from(known[i].end.is_some());
+                left += usize::from(candidates[i].end.is_some());
                 state = before;
                 position = events.next[begin];
             }

@@ -1,5 +1,15 @@
-//! Histories made by hand, good and bad. One operation a line: BEGIN END WHAT, where WHAT is `+v` (create), `a>b` (update),
-//! `=v` (read), `=-` (read: absent); `?` after it: outcome unknown; `!` after it: conflict; `~`: refused; `0`: absent.
+//! Tests the linearizability checker. A *history* lists the operations of clients on one key. Each
+//! line of a history has an operation's start time, its end time, and one of these:
+//!
+//! ```text
+//! +a     create the key with the value a
+//! a>b    update the value to b, if it is a
+//! =a     a read that returned a
+//! =-     a read that found no key
+//! ```
+//!
+//! An operation succeeded unless it has a suffix: `?` if its outcome is unknown, `!` for a
+//! conflict, `~` if it was refused without any effect, and `0` if the key did not exist.
 
 use super::{Violation, check};
 use crate::history::{Action, Operation, Outcome};
@@ -53,48 +63,54 @@ fn parse(text: &str) -> Vec<Operation> {
 }
 
 #[test]
-fn good_histories_are_accepted() {
+fn linearizable_histories_are_accepted() {
     for (name, text) in [
-        ("nothing", ""),
+        ("an empty history", ""),
         (
-            "one after another",
+            "sequential operations",
             "0 1 =-\n2 3 +a\n4 5 =a\n6 7 a>b\n8 9 =b",
         ),
         (
-            "a read beside a write sees either",
+            "a read during a write sees the old or the new value",
             "0 1 +a\n2 9 a>b\n3 4 =a\n5 6 =b",
         ),
         (
-            "of two writers one wins, the other is told",
+            "of two concurrent updates, one succeeds and one conflicts",
             "0 1 +a\n2 9 a>b\n2 9 a>c!\n10 11 =b",
         ),
         (
-            "a conflict may be answered before the winner is",
+            "a conflict is reported before the winning update returns",
             "0 1 +a\n2 4 a>c!\n2 9 a>b",
         ),
         ("two creates", "0 5 +a\n0 5 +b!\n6 7 =a"),
         (
-            "an unknown write that never happens",
+            "a write with an unknown outcome never takes effect",
             "0 1 +a\n2 3 a>b?\n4 5 =a\n6 7 a>c\n8 9 =c",
         ),
         (
-            "an unknown write that happens late",
+            "a write with an unknown outcome takes effect late",
             "0 1 +a\n2 3 a>b?\n4 5 =a\n6 7 =b\n8 9 b>c",
         ),
         (
-            "an unknown write seen only by its successor",
+            "a write with an unknown outcome is seen only by the next update",
             "0 1 +a\n2 3 a>b?\n4 5 b>c\n6 7 =c",
         ),
-        ("an unknown create", "0 1 +a?\n2 3 =-\n4 5 +b!\n6 7 =a"),
-        ("a refused write", "0 1 +a\n2 3 a>b~\n4 5 =a"),
-        ("an update of nothing", "0 1 a>b0\n2 3 +c"),
         (
-            "at the same instant everything is concurrent",
+            "a create with an unknown outcome",
+            "0 1 +a?\n2 3 =-\n4 5 +b!\n6 7 =a",
+        ),
+        ("a refused write", "0 1 +a\n2 3 a>b~\n4 5 =a"),
+        ("an update of a missing key", "0 1 a>b0\n2 3 +c"),
+        (
+            "operations that touch at one instant are concurrent",
             "0 1 +a\n1 2 =-",
         ),
-        ("unknown reads say nothing", "0 1 +a\n2 3 =zz?\n4 5 =a"),
         (
-            "many at once",
+            "a read with an unknown outcome is ignored",
+            "0 1 +a\n2 3 =zz?\n4 5 =a",
+        ),
+        (
+            "many concurrent operations",
             "0 9 +a\n0 9 a>b\n0 9 b>c\n0 9 c>d\n0 9 =b\n0 9 =d\n0 9 a>x!\n0 9 =-",
         ),
     ] {
@@ -103,7 +119,8 @@ fn good_histories_are_accepted() {
 }
 
 #[test]
-fn bad_histories_are_rejected_at_the_answer_that_is_wrong() {
+fn a_history_that_is_not_linearizable_is_rejected_at_the_offending_operation() {
+    // `wrong` is the index of the operation that the checker must report.
     for (name, wrong, text) in [
         ("a stale read", 2, "0 1 +a\n2 3 a>b\n4 5 =a"),
         ("an acknowledged create is gone", 1, "0 1 +a\n2 3 =-"),
@@ -117,9 +134,13 @@ fn bad_histories_are_rejected_at_the_answer_that_is_wrong() {
             1,
             "0 1 +a\n2 9 a>b\n3 10 a>c\n11 12 =c",
         ),
-        ("one write wins twice", 2, "0 1 +a\n2 3 a>b\n4 5 a>c"),
         (
-            "time goes back between two reads",
+            "two updates succeed from the same value",
+            2,
+            "0 1 +a\n2 3 a>b\n4 5 a>c",
+        ),
+        (
+            "a later read sees an older value",
             3,
             "0 1 +a\n2 20 a>b\n3 4 =b\n5 6 =a",
         ),
@@ -130,35 +151,48 @@ fn bad_histories_are_rejected_at_the_answer_that_is_wrong() {
             1,
             "0 1 +a\n2 3 a>b!\n4 5 =b",
         ),
-        ("a conflict with nobody", 1, "0 1 +a\n2 3 a>b!\n4 5 =a"),
-        ("a create that conflicts with nothing", 0, "0 1 +a!\n2 3 =-"),
         (
-            "an unknown write happened before it was sent",
+            "an update conflicts although the value matches",
+            1,
+            "0 1 +a\n2 3 a>b!\n4 5 =a",
+        ),
+        (
+            "a create conflicts although the key is missing",
+            0,
+            "0 1 +a!\n2 3 =-",
+        ),
+        (
+            "a write with an unknown outcome took effect before it was sent",
             1,
             "0 1 +a\n2 3 =b\n4 5 a>b?",
         ),
         (
-            "an unknown write happened twice",
+            "a write with an unknown outcome took effect twice",
             4,
             "0 1 +a\n2 3 a>b?\n4 5 =b\n6 7 b>a2\n8 9 =b",
         ),
         (
-            "an unknown write happened and then not",
+            "a write with an unknown outcome took effect and was then lost",
             3,
             "0 1 +a\n2 3 a>b?\n4 5 =b\n6 7 =a",
         ),
-        ("a value from nowhere", 1, "0 1 +a\n2 3 =z"),
+        (
+            "a read returns a value that was never written",
+            1,
+            "0 1 +a\n2 3 =z",
+        ),
     ] {
         let operations = parse(text);
         let found = check(&operations);
+        // `Violation::None` means that no valid order of the operations exists.
         let expected = Err(Violation::None(Box::new(operations[wrong].clone())));
         assert_eq!(found, expected, "{name}");
     }
 }
 
-/// Every order of answers of a few concurrent operations, judged by trying all orders.
+/// Generates random histories of a few concurrent operations.
 #[test]
-fn agrees_with_trying_every_order() {
+fn the_checker_agrees_with_a_brute_force_search() {
     use rand::{RngExt as _, SeedableRng as _};
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
     let (mut good, mut bad) = (0, 0);
@@ -184,37 +218,40 @@ fn agrees_with_trying_every_order() {
             })
             .collect();
         let operations = parse(&lines.join("\n"));
-        let expected = brute(&operations, &mut vec![], None);
+        let expected = has_valid_order(&operations, &mut vec![], None);
         assert_eq!(check(&operations).is_ok(), expected, "{lines:#?}");
         if expected { good += 1 } else { bad += 1 }
     }
     assert!(good > 300 && bad > 300, "{good} good, {bad} bad");
 }
 
-fn brute(operations: &[Operation], done: &mut Vec<usize>, state: Option<&str>) -> bool {
-    let open: Vec<usize> = (0..operations.len())
+/// Whether some order of the remaining operations is linearizable. `done` has the indexes of the
+/// operations that are already ordered, and `state` is the key's value after them.
+fn has_valid_order(operations: &[Operation], done: &mut Vec<usize>, state: Option<&str>) -> bool {
+    let remaining: Vec<usize> = (0..operations.len())
         .filter(|i| !done.contains(i))
         .collect();
-    if open
+    if remaining
         .iter()
         .all(|i| operations[*i].outcome == Outcome::Unknown)
     {
         return true;
     }
-    open.iter().any(|i| {
-        let one = &operations[*i];
-        let before = |other: &usize| {
+    remaining.iter().any(|i| {
+        let next = &operations[*i];
+        let ended_before_it = |other: &usize| {
             let other = &operations[*other];
-            other.outcome != Outcome::Unknown && other.returned < one.invoked
+            other.outcome != Outcome::Unknown && other.returned < next.invoked
         };
-        if open.iter().any(before) {
+        if remaining.iter().any(ended_before_it) {
             return false;
         }
-        let expected = match &one.action {
+        let expected = match &next.action {
             Action::Update { expected, .. } => Some(expected.as_str()),
             _ => None,
         };
-        let after = match (&one.outcome, one.value()) {
+        // `value()` is the value that a write tried to store, and `None` for a read.
+        let after = match (&next.outcome, next.value()) {
             (Outcome::Unknown, Some(value)) if state == expected => Some(value),
             (Outcome::Unknown, _) => state,
             (Outcome::Done { .. }, Some(value)) if state == expected => Some(value),
@@ -224,7 +261,7 @@ fn brute(operations: &[Operation], done: &mut Vec<usize>, state: Option<&str>) -
             _ => return false,
         };
         done.push(*i);
-        let fits = brute(operations, done, after);
+        let fits = has_valid_order(operations, done, after);
         done.pop();
         fits
     })

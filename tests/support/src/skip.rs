@@ -3,8 +3,9 @@
 use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 
-/// Reports the running test as skipped: on standard error, past the harness's capture, and in the file that
-/// `CARAVEL_SKIPPED` names, for the summary of `tests/run-all`.
+/// Reports the running test as skipped. The report goes directly to standard error, so that the
+/// harness does not capture it. It is also appended to the file that `CARAVEL_SKIPPED` names, for
+/// the summary that `tests/run-all` prints.
 pub fn report(reason: &str) {
     let thread = std::thread::current();
     let line = format!("{}: {reason}\n", thread.name().unwrap_or("a test"));
@@ -19,7 +20,8 @@ pub fn report(reason: &str) {
     }
 }
 
-/// Whether the process lacks root. If so, the running test is reported as skipped and must return.
+/// Whether the process does not run as root. In that case, the running test is reported as skipped
+/// and must return.
 #[must_use]
 pub fn without_root() -> bool {
     let is_root = std::fs::metadata("/proc/self").is_ok_and(|process| process.uid() == 0);
