@@ -1,18 +1,23 @@
-//! Import circles between the files of one crate.
+//! Finds import cycles (*circles*) between the files of one crate.
 //!
-//! A file depends on the file that defines what it names: re-exports are followed. `a.rs` and the files under `a/` are one
-//! concept and may name each other; a circle among those under `a/`, or one that leaves them, counts.
+//! A file depends on each file that defines an item which it uses. Re-exports are followed to the
+//! definition. `a.rs` and the files under `a/` are one module, so a cycle between `a.rs` and those
+//! files is allowed. A cycle is reported if it consists only of files under `a/`, or if it includes
+//! a file outside the module.
 
 use crate::paths::{Named, named};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The files that each file depends on. A file is its path below `src/` without `.rs`; the crate's root is [`ROOT`].
+/// The files that each file depends on. A file is named by its path below `src/` without `.rs`. The
+/// crate's root is named [`ROOT`].
 pub type Graph = BTreeMap<String, BTreeSet<String>>;
 pub const ROOT: &str = "crate";
-/// Re-exports followed for one path.
+/// The most re-exports that are followed for one path.
 const HOPS: u8 = 6;
 
-/// The file that defines `path`, as `file` names it; `file` itself for what is not of this crate.
+/// Returns the file that defines the item `path`, which is a Rust path that appears in `file`. For
+/// an item of another crate, returns `file` itself. `files` has the Rust paths that appear in each
+/// file.
 fn definer(files: &BTreeMap<&str, Vec<Named<'_>>>, file: &str, path: &[&str], hops: u8) -> String {
     let Some((&first, rest)) = path.split_first() else {
         return file.to_owned();
@@ -29,7 +34,11 @@ fn definer(files: &BTreeMap<&str, Vec<Named<'_>>>, file: &str, path: &[&str], ho
     if files.contains_key(&*next) {
         return definer(files, &next, rest, hops);
     }
-    match files[file].iter().find(|one| one.bound_as == Some(first)) {
+    // `first` is not a module of this crate, so look for a `use` that imports that name.
+    match files[file]
+        .iter()
+        .find(|import| import.bound_as == Some(first))
+    {
         Some(import) if hops > 0 => {
             definer(files, file, &[&import.segments, rest].concat(), hops - 1)
         }
@@ -44,6 +53,7 @@ pub fn graph(texts: &BTreeMap<String, String>) -> Graph {
         .map(|(file, text)| (&**file, named(text)))
         .collect();
     let edges = files.iter().map(|(file, paths)| {
+        // A `pub use` is not itself a dependency.
         let used = paths.iter().filter(|path| !path.exported);
         let others = used.map(|path| definer(&files, file, &path.segments, HOPS));
         (
@@ -54,6 +64,7 @@ pub fn graph(texts: &BTreeMap<String, String>) -> Graph {
     edges.collect()
 }
 
+/// Returns the files that `from` depends on, directly or indirectly.
 fn reached<'a>(graph: &'a Graph, from: &str) -> BTreeSet<&'a String> {
     let (mut seen, mut next) = (BTreeSet::new(), Vec::from_iter(&graph[from]));
     while let Some(file) = next.pop() {
@@ -64,7 +75,8 @@ fn reached<'a>(graph: &'a Graph, from: &str) -> BTreeSet<&'a String> {
     seen
 }
 
-/// Each largest set of files that all depend on each other, with the dependencies among them.
+/// Returns the cycles to report. Each is a strongly connected component: a maximal set of files
+/// that all depend on each other, with the dependencies among them.
 pub fn circles(graph: &Graph) -> Vec<Graph> {
     let reach: BTreeMap<_, _> = graph
         .keys()
@@ -77,6 +89,7 @@ pub fn circles(graph: &Graph) -> Vec<Graph> {
             .filter(|other| reach[*other].contains(file))
             .map(|other| (*other).clone())
             .collect();
+        // Handle each component only once, at its first file.
         if members.first() != Some(file) {
             continue;
         }
@@ -89,6 +102,7 @@ pub fn circles(graph: &Graph) -> Vec<Graph> {
             .skip(1)
             .all(|one| one.starts_with(&format!("{file}/")))
         {
+            // The component is `file` with its submodules. Search the submodules alone.
             circle.remove(*file);
             found.extend(circles(&circle));
         } else {
@@ -103,7 +117,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn circles_are_found_in_code_and_nowhere_else() {
+    fn cycles_are_found_but_not_through_comments_strings_or_tests() {
+        // Each case sets the text of one file in the crate below, in which `a` uses `b` and `a/x`,
+        // and `a/x` uses `a/y`. `expected` lists the files of the reported cycle.
         for (file, text, expected) in [
             ("b", "use crate::a::A;", "a b"),
             ("b", "use crate::{c, a::{self as x}};", "a b"),

@@ -1,11 +1,15 @@
-//! One codec: the program holds one JSON decoder for each Kubernetes type, and one set of encoders.
+//! Checks that the binary contains only one JSON decoder and one set of encoders for each
+//! Kubernetes type.
 //!
-//! Source text does not show which types a call to serde is compiled for, so this reads the symbols of an unoptimized build.
+//! serde's functions are generic, so the compiler makes a copy for each deserializer or serializer
+//! that they are used with. The source does not show these copies, so the check reads the symbols
+//! of an unoptimized build.
 
 use std::collections::BTreeMap;
 
-/// The function that each instance of a decoder or an encoder has exactly once, and how many instances are allowed.
-/// There are encoders to bytes and to values, and serde_json compiles a second one of each for raw values.
+/// Each row has a label for messages, a part of the symbol that occurs exactly once per compiled
+/// copy, and the number of copies allowed per type. Four encoders are allowed: one to bytes, one to
+/// `Value`, and a second copy of both, which serde_json compiles for raw values.
 const INSTANCES: [(&str, &str, usize); 2] = [
     (
         "decoders",
@@ -19,7 +23,7 @@ const INSTANCES: [(&str, &str, usize); 2] = [
     ),
 ];
 
-/// Small types that the scheduler's configuration file embeds.
+/// Small types that the scheduler's configuration file embeds. They are exempt from the check.
 const IN_CONFIGURATION: [&str; 4] = [
     "::node_affinity::",
     "::node_selector",
@@ -27,12 +31,13 @@ const IN_CONFIGURATION: [&str; 4] = [
     "::topology_spread_constraint::",
 ];
 
-/// Every type with surplus copies, from demangled symbol names. Also complains when it recognizes no symbol at all.
+/// Returns a message for each type that has too many copies among the demangled `symbols`. Also
+/// returns a message if no decoder or no encoder is found at all.
 pub fn surplus<'a>(symbols: impl Iterator<Item = &'a str> + Clone) -> Vec<String> {
     let mut found = Vec::new();
-    for (what, function, allowed) in INSTANCES {
+    for (label, function, allowed) in INSTANCES {
         let mut counts = BTreeMap::<&str, usize>::new();
-        // A function's symbol ends with its type arguments, and that of its closure with a brace.
+        // Skip closures. Their symbols end with `}`, whereas a generic function's ends with `>`.
         let is_instance = |symbol: &&str| symbol.ends_with('>') && symbol.contains(function);
         for symbol in symbols.clone().filter(is_instance) {
             let ty = symbol.trim_start_matches('<').split(' ').next();
@@ -42,11 +47,11 @@ pub fn surplus<'a>(symbols: impl Iterator<Item = &'a str> + Clone) -> Vec<String
         }
         if counts.is_empty() {
             found.push(format!(
-                "no {what} found: is the program stripped or optimized?"
+                "no {label} found: is the program stripped or optimized?"
             ));
         }
         let copies = counts.into_iter().filter(|(_, count)| *count > allowed);
-        found.extend(copies.map(|(ty, count)| format!("{ty} has {count} {what}")));
+        found.extend(copies.map(|(ty, count)| format!("{ty} has {count} {label}")));
     }
     found
 }
@@ -66,13 +71,13 @@ mod tests {
     fn a_second_decoder_is_reported() {
         let decoder = "<<k8s_openapi::api::Pod as serde_core::de::Deserialize>::deserialize::Visitor as serde_core::de::Visitor>::visit_map::<A>";
         let encoder = "<k8s_openapi::api::Pod as serde_core::ser::Serialize>::serialize::<S>";
-        let of = |symbols: &[&str]| surplus(symbols.iter().copied());
+        let check = |symbols: &[&str]| surplus(symbols.iter().copied());
         let closure = format!("{decoder}::{{closure#0}}");
-        assert_eq!(of(&[decoder, &closure, encoder, encoder]), [""; 0]);
+        assert_eq!(check(&[decoder, &closure, encoder, encoder]), [""; 0]);
         assert_eq!(
-            of(&[decoder, decoder, encoder]),
+            check(&[decoder, decoder, encoder]),
             ["k8s_openapi::api::Pod has 2 decoders"]
         );
-        assert_eq!(of(&[]).len(), 2);
+        assert_eq!(check(&[]).len(), 2);
     }
 }

@@ -1,4 +1,4 @@
-//! The house rules that a machine can check (see `STYLE.md`), as pure functions over a file's text.
+//! Checks the project's style rules (see `STYLE.md`), with pure functions over a file's text.
 
 pub mod circles;
 pub mod codec;
@@ -6,9 +6,11 @@ pub mod layers;
 pub mod markdown;
 pub mod paths;
 
+/// The files that may spawn tasks, besides those named `spawn.rs` or `main.rs`.
 const SPAWNERS: &str = include_str!("../spawners.txt");
 
-/// What a file does against the rules: line (from 1) and a sentence that says what to do.
+/// Returns the file's violations of the rules. Each has its line number, counted from 1, and a
+/// message that says what to do.
 pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
     let mut found = Vec::new();
     let lines: Vec<&str> = text.lines().collect();
@@ -81,7 +83,8 @@ fn check_line(path: &str, name: &str, code: &str, mut complain: impl FnMut(&str)
     if code.contains("todo!(") || code.contains("unimplemented!(") {
         complain("answer with a clear error instead, and list the gap in docs/status.md");
     }
-    // A build script speaks to cargo by printing.
+    // The command-line program is in `deploy/`. A build script must print its instructions for
+    // cargo.
     if code.contains("println!(") && !path.starts_with("deploy/") && name != "build.rs" {
         complain("libraries log with `tracing`; only the program prints");
     }
@@ -126,8 +129,9 @@ mod tests {
     use super::complaints;
 
     #[test]
-    fn each_rule_finds_its_breach_and_nothing_else() {
+    fn each_rule_reports_only_its_own_violation() {
         let clean = "//! A file.\nfn f() {}\n#[cfg(test)]\nmod tests { fn t() { x.unwrap(); } }\n";
+        // The last column is the start of the first message, or empty if there must be none.
         for (path, text, expected) in [
             ("a/src/lease.rs", clean.to_owned(), ""),
             (
@@ -205,10 +209,10 @@ mod tests {
             ),
         ] {
             let found = complaints(path, &text);
-            let said = found.first().map_or("", |(_, what)| what.as_str());
+            let message = found.first().map_or("", |(_, what)| what.as_str());
             assert!(
-                said.starts_with(expected) && found.is_empty() == expected.is_empty(),
-                "{path}: {said:?}, not {expected:?}"
+                message.starts_with(expected) && found.is_empty() == expected.is_empty(),
+                "{path}: {message:?}, not {expected:?}"
             );
         }
     }

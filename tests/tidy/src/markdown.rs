@@ -1,18 +1,19 @@
-//! The links and anchors of a Markdown page, as GitHub renders them. Only inline links and `#` headings are read.
+//! The links and anchors of a Markdown page, as GitHub renders them. Only inline links and `#`
+//! headings are read.
 
 use std::collections::BTreeSet;
 
-/// What a page links to, and what can be linked in it.
+/// The links on a page, and the anchors to which other pages can link.
 #[derive(Debug, Default)]
 pub struct Page {
-    /// The targets of links and images without a scheme, as written.
+    /// The targets of links and images, as written. Targets with a URL scheme are left out.
     pub links: Vec<String>,
     /// The anchors of its headings.
     pub anchors: BTreeSet<String>,
 }
 
 impl Page {
-    /// Reads a page. Fenced blocks and code spans contain neither links nor headings.
+    /// Reads a page. Links and headings inside fenced blocks and code spans are ignored.
     pub fn parse(text: &str) -> Self {
         let mut page = Self::default();
         let mut fenced = false;
@@ -32,6 +33,7 @@ impl Page {
         {
             self.add_anchor(heading.trim());
         }
+        // Every second piece between backticks is a code span.
         let prose: String = line.split('`').step_by(2).collect();
         let targets = prose
             .split("](")
@@ -59,7 +61,7 @@ mod tests {
     use super::Page;
 
     #[test]
-    fn links_are_relative_and_outside_code() {
+    fn only_relative_links_outside_code_are_collected() {
         let page = Page::parse(
             "[`a`](a.md#b), ![c](c.png), [d](https://example.com), `[e](f)`\n```\n[g](h)\n```\n[i](#j)",
         );

@@ -1,11 +1,12 @@
-//! The paths that a Rust file names, read from its tokens. Comments, literals and `#[cfg(test)]` items do not count.
+//! Finds the paths, such as `std::io::Error`, that occur in a Rust source file. Comments, literals
+//! and `#[cfg(test)]` items are skipped.
 
-/// One path, with `{…}` groups expanded.
+/// One path in the source. A group such as `a::{b, c}` is expanded to one path per member.
 pub struct Named<'a> {
     pub segments: Vec<&'a str>,
-    /// The name that a `use` gives it.
+    /// The name under which a `use` imports the path, or `None` outside a `use`.
     pub bound_as: Option<&'a str>,
-    /// In a `pub use`.
+    /// Whether the path is in a `pub use`.
     pub exported: bool,
 }
 
@@ -13,9 +14,10 @@ fn is_word(letter: char) -> bool {
     letter.is_alphanumeric() || letter == '_'
 }
 
-/// Length of the comment or literal that `text` begins with.
-fn skipped(text: &str) -> Option<usize> {
-    let through = |from: usize, end: &str| {
+/// Returns the length of the comment or literal that `text` begins with, if it begins with one.
+fn comment_or_literal_length(text: &str) -> Option<usize> {
+    // The offset just after the first `end` at or after `from`, or else the length of the text.
+    let offset_after = |from: usize, end: &str| {
         let at = text.get(from..).and_then(|rest| rest.find(end));
         Some(at.map_or(text.len(), |at| from + at + end.len()))
     };
@@ -23,13 +25,13 @@ fn skipped(text: &str) -> Option<usize> {
         let rest = raw.trim_start_matches('#');
         if rest.starts_with('"') {
             let end = format!("\"{}", &raw[..raw.len() - rest.len()]);
-            return through(text.len() - rest.len() + 1, &end);
+            return offset_after(text.len() - rest.len() + 1, &end);
         }
     }
     match text.as_bytes() {
-        [b'/', b'/', ..] => through(2, "\n"),
-        [b'/', b'*', ..] => through(2, "*/"),
-        [b'\'', b'\\', ..] => through(3, "'"),
+        [b'/', b'/', ..] => offset_after(2, "\n"),
+        [b'/', b'*', ..] => offset_after(2, "*/"),
+        [b'\'', b'\\', ..] => offset_after(3, "'"),
         [b'\'', _, b'\'', ..] => Some(3),
         [b'"', rest @ ..] => {
             let mut at = 0;
@@ -42,7 +44,8 @@ fn skipped(text: &str) -> Option<usize> {
     }
 }
 
-/// Words, `::` and single signs, test code included.
+/// Splits `text` into words, `::` and single punctuation characters. Comments and literals are left
+/// out, but test code is not.
 pub fn tokens(mut text: &str) -> Vec<&str> {
     let mut found = Vec::new();
     loop {
@@ -50,7 +53,7 @@ pub fn tokens(mut text: &str) -> Vec<&str> {
         let Some(first) = text.chars().next() else {
             return found;
         };
-        if let Some(length) = skipped(text) {
+        if let Some(length) = comment_or_literal_length(text) {
             text = &text[length..];
             continue;
         }
@@ -64,7 +67,7 @@ pub fn tokens(mut text: &str) -> Vec<&str> {
     }
 }
 
-/// What follows the item or field that `tokens` begins with.
+/// Skips the item or field that `tokens` begins with, and returns the remaining tokens.
 fn after_item<'t, 'a>(tokens: &'t [&'a str]) -> &'t [&'a str] {
     let mut depth = 0;
     let end = tokens.iter().position(|token| {
@@ -78,7 +81,8 @@ fn after_item<'t, 'a>(tokens: &'t [&'a str]) -> &'t [&'a str] {
     end.map_or(&[], |end| &tokens[end + 1..])
 }
 
-/// Reads one path or `use` tree off `rest`: each path with the name that it goes by.
+/// Consumes one path or `use` tree from the start of `rest`. `path` is the prefix read so far.
+/// Returns each full path with its name, which is its `as` alias or else its last segment.
 fn tree<'a>(rest: &mut &[&'a str], mut path: Vec<&'a str>) -> Vec<(Vec<&'a str>, &'a str)> {
     while let Some(&token) = rest.split_off_first() {
         if token == "{" {
@@ -106,13 +110,13 @@ fn tree<'a>(rest: &mut &[&'a str], mut path: Vec<&'a str>) -> Vec<(Vec<&'a str>,
     vec![(path, name)]
 }
 
-/// Every path of the file, in order.
+/// Returns every path in the source file `text`, in order.
 pub fn named(text: &str) -> Vec<Named<'_>> {
     let tokens = tokens(text);
     let (mut rest, mut found) = (&tokens[..], Vec::new());
     loop {
-        let (binds, exported);
-        (rest, binds, exported) = match rest {
+        let (is_use, exported);
+        (rest, is_use, exported) = match rest {
             [] => return found,
             ["#", "[", "cfg", "(", "test", ")", "]", item @ ..] => {
                 rest = after_item(item);
@@ -123,6 +127,7 @@ pub fn named(text: &str) -> Vec<Named<'_>> {
             }
             ["use", path @ ..] => (path, true, false),
             [word, "::", ..] if word.starts_with(is_word) => (rest, false, false),
+            // No path starts here. After `pub(in`, `.` or `::`, skip the next token too.
             ["pub", "(", "in", _, after @ ..] | ["." | "::", _, after @ ..] | [_, after @ ..] => {
                 rest = after;
                 continue;
@@ -133,7 +138,7 @@ pub fn named(text: &str) -> Vec<Named<'_>> {
                 .into_iter()
                 .map(|(segments, name)| Named {
                     segments,
-                    bound_as: binds.then_some(name),
+                    bound_as: is_use.then_some(name),
                     exported,
                 }),
         );

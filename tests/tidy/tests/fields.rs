@@ -1,17 +1,25 @@
-//! Every spec field of a pod, a workload and a Service has a line in `control/registry/src/support.tsv`, and every status field of
-//! those and of a node has one in `tests/tidy/status.tsv`.
+//! Checks that two tables say for every API field whether Caravel supports it.
+//!
+//! `control/registry/src/support.tsv` must list every spec field of a pod, a workload and a
+//! Service. `tests/tidy/status.tsv` must list every status field of those kinds and of a node. Each
+//! line has four columns: a type, a *verdict* such as `enforced` or `ignored`, a note, and field
+//! names.
 
 use std::collections::BTreeSet;
 
 use caravel_schema::tree::Shape;
 use caravel_schema::{Schema, TypeRef};
 
+/// One table with its rules. All fields but `text` are space-separated lists.
 struct Table {
     text: &'static str,
+    /// The types from which the search for fields starts.
     roots: &'static str,
-    /// The fields within a field that has the first of these need lines too.
+    /// The allowed verdicts. If a field has the first verdict, its nested fields must be listed
+    /// too.
     verdicts: &'static str,
-    /// Fields that are passed on whole, as `field` or `parent.field`.
+    /// The fields whose nested fields need not be listed, because they are passed on as a whole.
+    /// Each is written as `field` or `parent.field`.
     whole: &'static str,
 }
 
@@ -31,9 +39,10 @@ const STATUS: Table = Table {
         batch.v1.CronJobStatus.active",
 };
 
+/// A type, one of its fields, and that field's verdict.
 type Line<'a> = (TypeRef<'static>, &'a str, &'a str);
 
-fn named(name: &str) -> TypeRef<'static> {
+fn schema_type(name: &str) -> TypeRef<'static> {
     let package = if name.starts_with("meta.") {
         "apimachinery.pkg.apis"
     } else {
@@ -43,6 +52,7 @@ fn named(name: &str) -> TypeRef<'static> {
 }
 
 impl Table {
+    /// Returns the fields that `text`, the table's content, lacks, as `parent.field`.
     fn unlisted(&self, text: &str) -> BTreeSet<String> {
         let mut lines = Vec::new();
         for line in text.lines().filter(|line| !line.starts_with('#')) {
@@ -53,17 +63,21 @@ impl Table {
                 self.verdicts.split(' ').any(|known| known == verdict),
                 "unknown verdict in {line:?}"
             );
+            // An entry `field=text` applies only to the values that begin with `text`.
             for field in fields
                 .split(' ')
                 .filter_map(|field| field.split('=').next())
             {
-                assert!(named(name).field(field).is_some(), "{name} has no {field}");
-                lines.push((named(name), field, verdict));
+                assert!(
+                    schema_type(name).field(field).is_some(),
+                    "{name} has no {field}"
+                );
+                lines.push((schema_type(name), field, verdict));
             }
         }
         let mut missing = BTreeSet::new();
         for root in self.roots.split(' ') {
-            self.walk(named(root), root, &lines, &mut missing);
+            self.walk(schema_type(root), root, &lines, &mut missing);
         }
         missing
     }
@@ -108,7 +122,7 @@ fn every_field_has_a_verdict() {
 }
 
 #[test]
-fn a_field_in_no_column_is_found() {
+fn an_unlisted_field_is_reported() {
     assert!(
         SPEC.unlisted(&SPEC.text.replace(" workingDir", ""))
             .contains("containers.workingDir")

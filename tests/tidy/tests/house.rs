@@ -1,11 +1,11 @@
-//! Every source file of the workspace keeps the house rules.
+//! Checks that the workspace's source files and manifests follow the project's style rules.
 
 use caravel_test_tidy::{circles, layers, paths};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::read_to_string;
 use std::path::{Path, PathBuf};
 
-fn top() -> PathBuf {
+fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../..")
         .canonicalize()
@@ -13,7 +13,7 @@ fn top() -> PathBuf {
 }
 
 fn manifest(dir: &str) -> toml::Table {
-    read_to_string(top().join(dir).join("Cargo.toml"))
+    read_to_string(workspace_root().join(dir).join("Cargo.toml"))
         .unwrap()
         .parse()
         .unwrap()
@@ -26,10 +26,10 @@ fn members() -> BTreeSet<String> {
         .unwrap()
 }
 
-/// The text of each Rust file under `dir`, by its path from there without `.rs`.
+/// The text of each Rust file under `dir`. The key is the file's relative path, without `.rs`.
 fn texts(dir: &Path) -> BTreeMap<String, String> {
     let mut files = Vec::new();
-    sources(dir, &mut files);
+    collect_rust_files(dir, &mut files);
     let read = |file: &PathBuf| {
         let name = file.strip_prefix(dir).unwrap().with_extension("");
         (name.display().to_string(), read_to_string(file).unwrap())
@@ -37,22 +37,23 @@ fn texts(dir: &Path) -> BTreeMap<String, String> {
     files.iter().map(read).collect()
 }
 
-/// A crate's files without its tests, named as [`circles::graph`] needs them.
-fn product_texts(member: &str) -> BTreeMap<String, String> {
-    let mut texts = texts(&top().join(member).join("src"));
+/// The text of a crate's files, without its tests. The key of `lib.rs` or `main.rs` is
+/// [`circles::ROOT`].
+fn non_test_texts(member: &str) -> BTreeMap<String, String> {
+    let mut texts = texts(&workspace_root().join(member).join("src"));
     texts.retain(|file, _| !file.ends_with("tests") && !file.contains("tests/"));
     let root = texts.remove("lib").or_else(|| texts.remove("main"));
     texts.insert(circles::ROOT.into(), root.unwrap_or_default());
     texts
 }
 
-fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
+fn collect_rust_files(dir: &Path, into: &mut Vec<PathBuf>) {
     for entry in std::fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_string_lossy().into_owned();
         if path.is_dir() {
             if !matches!(&*name, "target" | "node_modules") && !name.starts_with('.') {
-                sources(&path, into);
+                collect_rust_files(&path, into);
             }
         } else if name.ends_with(".rs") {
             into.push(path);
@@ -61,20 +62,20 @@ fn sources(dir: &Path, into: &mut Vec<PathBuf>) {
 }
 
 #[test]
-fn the_house_is_tidy() {
-    let top = top();
+fn every_source_file_follows_the_style_rules() {
+    let root = workspace_root();
     let mut files = Vec::new();
-    sources(&top, &mut files);
+    collect_rust_files(&root, &mut files);
     assert!(
         files.len() > 50,
         "only {} files found under {}",
         files.len(),
-        top.display()
+        root.display()
     );
     let mut report = Vec::new();
     for file in files {
         let path = file
-            .strip_prefix(&top)
+            .strip_prefix(&root)
             .unwrap()
             .to_string_lossy()
             .into_owned();
@@ -85,7 +86,7 @@ fn the_house_is_tidy() {
     }
     assert!(
         report.is_empty(),
-        "{} places to mend:\n{}",
+        "{} violations:\n{}",
         report.len(),
         report.join("\n")
     );
@@ -95,7 +96,7 @@ fn the_house_is_tidy() {
 #[test]
 fn no_folder_has_more_than_twenty_modules() {
     let mut files = Vec::new();
-    sources(&top(), &mut files);
+    collect_rust_files(&workspace_root(), &mut files);
     let mut counts = BTreeMap::new();
     for folder in files.iter().filter_map(|file| file.parent()) {
         *counts.entry(folder).or_insert(0) += 1;
@@ -112,13 +113,15 @@ const CIRCLES_HEAD: &str = "\
 # Write this list again: CIRCLES=write cargo test -p caravel-test-tidy --test house circle -- --nocapture
 ";
 
+/// A *circle* is an import cycle: a set of files that all depend on each other. Each cycle must be
+/// a subset of one that `circles.txt` lists.
 #[test]
-fn no_import_circle_is_new() {
-    let list = top().join("tests/tidy/circles.txt");
+fn there_are_no_new_import_circles() {
+    let list = workspace_root().join("tests/tidy/circles.txt");
     let known = read_to_string(&list).unwrap();
     let (mut all, mut new) = (CIRCLES_HEAD.to_owned(), String::new());
     for member in members() {
-        let texts = product_texts(&member);
+        let texts = non_test_texts(&member);
         for circle in circles::circles(&circles::graph(&texts)) {
             let start = format!("{member}: ");
             let line = format!(
@@ -132,7 +135,7 @@ fn no_import_circle_is_new() {
             let covers = |files: &str| {
                 circle
                     .keys()
-                    .all(|file| files.split(' ').any(|one| one == file))
+                    .all(|file| files.split(' ').any(|listed| listed == file))
             };
             if !known
                 .lines()
@@ -153,22 +156,22 @@ fn no_import_circle_is_new() {
     );
 }
 
-/// One that only generated code names, or that only turns a feature on, is listed as cargo-machete wants it:
-/// `[package.metadata.cargo-machete] ignored = [..]`.
+/// A dependency that only generated code names, or that only enables a feature, must be listed as
+/// for cargo-machete: `[package.metadata.cargo-machete] ignored = [..]`.
 #[test]
 fn every_dependency_is_used() {
     let keys = |table: &toml::Value| Vec::from_iter(table.as_table().unwrap().keys().cloned());
-    let mut unclaimed = keys(&manifest("")["workspace"]["dependencies"]);
+    let mut unused_in_workspace = keys(&manifest("")["workspace"]["dependencies"]);
     let mut unused = Vec::new();
     for member in members() {
-        let (manifest, texts) = (manifest(&member), texts(&top().join(&member)));
+        let (manifest, texts) = (manifest(&member), texts(&workspace_root().join(&member)));
         let tokens: Vec<&str> = texts
             .values()
             .flat_map(|text| paths::tokens(text))
             .collect();
         let used: BTreeSet<&str> = tokens
             .windows(3)
-            .filter_map(|three| match three {
+            .filter_map(|window| match window {
                 ["use", name, _] | [_, name, "::"] => Some(*name),
                 _ => None,
             })
@@ -184,13 +187,17 @@ fn every_dependency_is_used() {
             .filter_map(|table| manifest.get(*table))
             .flat_map(keys)
         {
-            unclaimed.retain(|other| *other != name);
+            unused_in_workspace.retain(|other| *other != name);
             if !used.contains(&*name.replace('-', "_")) && !ignored.contains(&name) {
                 unused.push(format!("{member}/Cargo.toml: {name}"));
             }
         }
     }
-    unused.extend(unclaimed.iter().map(|name| format!("Cargo.toml: {name}")));
+    unused.extend(
+        unused_in_workspace
+            .iter()
+            .map(|name| format!("Cargo.toml: {name}")),
+    );
     assert!(
         unused.is_empty(),
         "remove these unused dependencies:\n{}",
@@ -198,7 +205,8 @@ fn every_dependency_is_used() {
     );
 }
 
-/// A crate may depend on those in its own folder and in the folders before it. Its tests may depend on any.
+/// The top-level folders. A crate may depend on crates in its own folder and in earlier folders.
+/// Dev-dependencies are exempt.
 const LAYERS: [&str; 6] = ["proto", "metrics", "control", "node", "deploy", "tests"];
 
 #[test]
@@ -242,18 +250,19 @@ fn dependencies_between_folders_point_one_way() {
     );
 }
 
-/// The last column names Rust tests, or scripts of `tests/e2e`.
+/// `docs/project/pools.md` has tables of resource limits. The last column of each row must name
+/// existing Rust tests, or scripts in `tests/e2e`.
 #[test]
-fn every_share_and_budget_has_its_test() {
-    let code: String = texts(&top()).into_values().collect();
-    let folders = std::fs::read_dir(top().join("tests/e2e")).unwrap();
+fn every_documented_limit_names_an_existing_test() {
+    let code: String = texts(&workspace_root()).into_values().collect();
+    let folders = std::fs::read_dir(workspace_root().join("tests/e2e")).unwrap();
     let folders: Vec<PathBuf> = folders.map(|entry| entry.unwrap().path()).collect();
     let exists = |name: &str| {
         let name = name.rsplit('/').next().unwrap_or(name);
         code.contains(&format!("fn {name}("))
             || folders.iter().any(|folder| folder.join(name).is_file())
     };
-    let limits = read_to_string(top().join("docs/project/pools.md")).unwrap();
+    let limits = read_to_string(workspace_root().join("docs/project/pools.md")).unwrap();
     let rows = limits
         .lines()
         .filter(|line| line.starts_with("| ") && !line.ends_with("| Test |"));
@@ -267,9 +276,10 @@ fn every_share_and_budget_has_its_test() {
     }
 }
 
-/// Two parsers would read `no` and `0644` differently, and only one of them bounds aliases.
+/// Different YAML parsers read `no` and `0644` differently, and only `caravel-yaml` limits the
+/// expansion of aliases.
 #[test]
-fn yaml_has_one_reader() {
+fn only_caravel_yaml_depends_on_a_yaml_parser() {
     for member in members()
         .iter()
         .filter(|member| *member != "proto/wire/yaml")
@@ -294,7 +304,7 @@ fn yaml_has_one_reader() {
 #[test]
 fn layered_crates_import_only_downward() {
     for member in ["control/apiserver", "node/agent"] {
-        let texts = product_texts(member);
+        let texts = non_test_texts(member);
         let violations = layers::violations(&texts[circles::ROOT], &circles::graph(&texts));
         assert!(
             violations.is_empty(),
@@ -304,9 +314,9 @@ fn layered_crates_import_only_downward() {
 }
 
 #[test]
-fn only_the_top_layers_name_the_api_server() {
+fn only_the_top_layers_use_the_api_server_type() {
     let top_layers = [circles::ROOT, "server/offline", "server/assembly", "server"];
-    let mut texts = product_texts("control/apiserver");
+    let mut texts = non_test_texts("control/apiserver");
     texts.retain(|file, text| !top_layers.contains(&file.as_str()) && text.contains("ApiServer"));
     let offenders = Vec::from_iter(texts.into_keys());
     assert!(
@@ -315,9 +325,10 @@ fn only_the_top_layers_name_the_api_server() {
     );
 }
 
-/// anyhow's alternate format repeats each cause that an error's own message includes.
+/// anyhow's `{error:#}` prints a cause twice if the error's own message already includes that
+/// cause.
 #[test]
-fn errors_say_their_cause_once() {
+fn error_messages_do_not_repeat_their_cause() {
     let mut offenders = Vec::new();
     for member in [
         "control/server",
@@ -325,7 +336,7 @@ fn errors_say_their_cause_once() {
         "deploy/caravel",
         "deploy/diagnostics",
     ] {
-        for (file, text) in product_texts(member) {
+        for (file, text) in non_test_texts(member) {
             if text
                 .split("\nmod tests {")
                 .next()
@@ -397,8 +408,9 @@ fn identifiers(code: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).collect()
 }
 
-/// This reads the signatures of public functions and methods, and `FromStr` and `TryFrom`. It does not resolve type
-/// aliases, and does not read fields or the methods of traits.
+/// A public function, a public method, or an implementation of `FromStr` or `TryFrom` must not have
+/// a string as its error type. The check does not resolve type aliases, and ignores fields and
+/// other trait methods.
 #[test]
 fn errors_that_leave_a_crate_are_typed() {
     assert!(has_text_error(
@@ -407,10 +419,12 @@ fn errors_that_leave_a_crate_are_typed() {
     assert!(!has_text_error("fn f() -> Result<Map<u8, String>, Error>"));
     let mut offenders = Vec::new();
     for member in members() {
-        if member.starts_with("tests/") || !top().join(&member).join("src/lib.rs").exists() {
+        if member.starts_with("tests/")
+            || !workspace_root().join(&member).join("src/lib.rs").exists()
+        {
             continue;
         }
-        let texts = product_texts(&member);
+        let texts = non_test_texts(&member);
         for (file, text) in &texts {
             // The names in the header of the current `impl` block.
             let (mut owners, mut rest) = (Vec::new(), text.as_str());

@@ -1,4 +1,5 @@
-//! Everything linked into the program has a licence that `deny.toml` allows. No network and no tool beside cargo is asked.
+//! Checks that every crate that is linked into the program has a licence that `deny.toml` allows.
+//! The test needs no network, and no tool other than cargo.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -6,7 +7,8 @@ use std::process::Command;
 
 use serde_json::Value;
 
-/// The licences allowed for all crates, and for one crate each.
+/// Returns the licences that are allowed for all crates, and the exceptions as (crate, licence).
+/// `top` is the repository's root.
 fn allowed(top: &Path) -> (BTreeSet<String>, BTreeSet<(String, String)>) {
     let text = std::fs::read_to_string(top.join("deny.toml")).unwrap();
     let settings: toml::Table = text.parse().unwrap();
@@ -51,16 +53,17 @@ fn every_crate_has_an_allowed_licence() {
     let mut refused = Vec::new();
     for package in packages {
         let name = package["name"].as_str().unwrap();
-        // Where the manifest names a file only, deny.toml says what it is.
+        // Skip a crate whose manifest has only a `license-file`. Its licence is declared in
+        // `deny.toml`.
         let Some(licence) = package["license"].as_str() else {
             continue;
         };
         let expression = spdx::Expression::parse_mode(licence, spdx::ParseMode::LAX).unwrap();
         let fits = expression.evaluate(|requirement| {
-            let one = requirement.to_string();
-            // "Or any later version" allows this version.
-            let one = one.trim_end_matches('+').to_owned();
-            everywhere.contains(&one) || exceptions.contains(&(name.to_owned(), one))
+            let id = requirement.to_string();
+            // A trailing `+` means "or any later version", which includes the named version.
+            let id = id.trim_end_matches('+').to_owned();
+            everywhere.contains(&id) || exceptions.contains(&(name.to_owned(), id))
         });
         if !fits {
             refused.push(format!("{name}: {licence}"));

@@ -1,19 +1,19 @@
-//! The repository's Markdown has no broken link, the indexes are complete, the README quotes the benchmarks, and the migration
-//! from k3s loses no data.
+//! Checks the repository's Markdown: no link is broken, every page is in an index, the README's
+//! figures match the benchmarks, and the guide to migrating from k3s has its steps in a safe order.
 
 use caravel_test_tidy::markdown::Page;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{read_dir, read_to_string};
 use std::path::{Path, PathBuf};
 
-fn top() -> PathBuf {
+fn repository_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../..")
         .canonicalize()
         .unwrap()
 }
 
-/// Every Markdown page below `dir`, except in hidden folders, build output and others' packages.
+/// Every Markdown page below `dir`, except in hidden folders, build output and `node_modules`.
 fn pages(dir: &Path) -> BTreeMap<PathBuf, Page> {
     let mut all = BTreeMap::new();
     for entry in read_dir(dir).unwrap().map(Result::unwrap) {
@@ -43,8 +43,8 @@ fn resolve<'a>(from: &Path, link: &'a str) -> Option<(PathBuf, &'a str)> {
 
 #[test]
 fn every_link_and_anchor_resolves() {
-    let pages = pages(&top());
-    assert!(pages.contains_key(&top().join("docs/README.md")));
+    let pages = pages(&repository_root());
+    assert!(pages.contains_key(&repository_root().join("docs/README.md")));
     let mut broken = Vec::new();
     for (path, page) in &pages {
         for link in &page.links {
@@ -62,8 +62,9 @@ fn every_link_and_anchor_resolves() {
 
 #[test]
 fn every_page_is_in_an_index() {
-    let pages = pages(&top().join("docs"));
-    let indexes = ["docs/README.md", "docs/adr/README.md"].map(|index| top().join(index));
+    let pages = pages(&repository_root().join("docs"));
+    let indexes =
+        ["docs/README.md", "docs/adr/README.md"].map(|index| repository_root().join(index));
     let mut listed = BTreeSet::from([indexes[0].clone()]);
     for index in &indexes {
         let links = pages[index].links.iter();
@@ -82,7 +83,7 @@ fn every_page_is_in_an_index() {
 /// k3s's uninstaller deletes its local volumes and its datastore.
 #[test]
 fn the_migration_from_k3s_uninstalls_it_last() {
-    let page = read_to_string(top().join("docs/start/k3s.md")).unwrap();
+    let page = read_to_string(repository_root().join("docs/start/k3s.md")).unwrap();
     let page = page.to_lowercase();
     let positions = [
         "**save your volumes.**",
@@ -120,8 +121,8 @@ fn rows(text: &str) -> Vec<Vec<&str>> {
 
 #[test]
 fn the_figures_of_the_readme_are_those_of_the_benchmarks() {
-    let readme = read_to_string(top().join("README.md")).unwrap();
-    let benchmarks = read_to_string(top().join("docs/benchmarks.md")).unwrap();
+    let readme = read_to_string(repository_root().join("README.md")).unwrap();
+    let benchmarks = read_to_string(repository_root().join("docs/benchmarks.md")).unwrap();
     let measured = rows(&benchmarks);
     let quoted = rows(&readme);
     assert!(!quoted.is_empty(), "README.md has no table of figures");

@@ -1,9 +1,10 @@
-//! What breaks the store on purpose is in no release: the feature is off unless it is asked for by name.
+//! The Cargo feature `sabotage` adds deliberate bugs to the store, to check that the tests detect
+//! them. This test makes sure that no manifest enables the feature, so that no release has it.
 
 use std::path::Path;
 
-/// Manifests that may name the feature, each as a feature of its own that nothing else turns on.
-const MAY: [(&str, &str); 3] = [
+/// The manifests that may declare the feature, each with the exact line of its declaration.
+const DECLARATIONS: [(&str, &str); 3] = [
     ("control/store/Cargo.toml", "sabotage = []"),
     (
         "tests/sim/Cargo.toml",
@@ -28,25 +29,28 @@ fn manifests(dir: &Path, found: &mut Vec<std::path::PathBuf>) {
 }
 
 #[test]
-fn no_build_is_broken_unless_asked_to_be() {
+fn no_manifest_enables_the_sabotage_feature() {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let top = top.canonicalize().unwrap();
     let mut found = Vec::new();
     manifests(&top, &mut found);
-    let mut named = 0;
+    let mut mentions = 0;
     for file in found {
         let path = file.strip_prefix(&top).unwrap().to_string_lossy();
         let text = std::fs::read_to_string(&file).unwrap();
         let lines = text.lines().map(str::trim);
         for line in lines.filter(|line| line.contains("sabotage") && !line.starts_with('#')) {
-            let harmless = MAY
+            let harmless = DECLARATIONS
                 .iter()
                 .any(|(file, feature)| *file == path && *feature == line)
                 || line == r#"required-features = ["sabotage"]"#
                 || line == r#"name = "sabotage""#;
             assert!(harmless, "{path}: {line}");
-            named += 1;
+            mentions += 1;
         }
     }
-    assert!(named >= MAY.len(), "the features were not found");
+    assert!(
+        mentions >= DECLARATIONS.len(),
+        "the features were not found"
+    );
 }
