@@ -5,6 +5,7 @@ pub mod codec;
 pub mod layers;
 pub mod markdown;
 pub mod paths;
+pub mod words;
 
 /// The files that may spawn tasks, besides those named `spawn.rs` or `main.rs`.
 const SPAWNERS: &str = include_str!("../spawners.txt");
