@@ -198,7 +198,7 @@ mod tests {
     use crate::tests::config;
 
     #[test]
-    fn open_orders_are_bounded() {
+    fn pending_acme_orders_are_limited_and_the_oldest_are_dropped() {
         let mut orders = OpenOrders::default();
         for second in 0..20 {
             let placed = Timestamp::from_second(second).unwrap();

@@ -250,7 +250,7 @@ async fn an_authorization_that_the_ca_has_cached_is_not_accepted() {
 /// While the CA does not respond to some namespaces' orders, another namespace still gets its
 /// certificate. The next leader counts an interrupted order as failed.
 #[tokio::test]
-async fn an_order_that_hangs_delays_no_other_namespace_and_counts_after_a_change_of_leader() {
+async fn a_hung_acme_order_does_not_block_other_namespaces_and_counts_as_failed_on_failover() {
     let world = World::new().await;
     // The fake CA never responds to an order for a host that starts with `hangs.`.
     for number in 0..20 {

@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn requested_hosts_and_secrets_are_bounded() {
+    fn certificate_requests_are_limited_in_number_of_hosts_and_secrets() {
         let own = |_: &str| Ownership {
             ingress: Own,
             gateway: Nobody,

@@ -34,7 +34,11 @@ pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Resul
 
 /// Checks that the user may also perform `verb` on the request's object. This is for requests that
 /// do more than their HTTP method implies, such as a server-side apply that creates the object.
-pub(crate) fn also(store: &Store, context: &RequestContext, verb: &str) -> Result<(), ApiError> {
+pub(crate) fn check_additional_verb(
+    store: &Store,
+    context: &RequestContext,
+    verb: &str,
+) -> Result<(), ApiError> {
     let attributes = Attributes {
         verb,
         ..context.info.attributes(&context.user)

@@ -135,8 +135,8 @@ fn observation<'a>(
 ) -> Observation<'a> {
     let info = &context.info;
     let catalog;
-    // `place` is the result of routing. If routing found no kind, look the resource up by name.
-    let resource_type = match &info.place {
+    // If routing found no kind, look the resource up by name.
+    let resource_type = match &info.route {
         Route::Kind(resource_type, _) => Some(resource_type),
         _ if info.is_resource => {
             catalog = metrics.store.snapshot().catalog();

@@ -125,7 +125,7 @@ pub async fn plan_after(
 /// As [`plan`], for a second reconcile of the same cluster, `seconds` after the first. The second
 /// reconcile is told that each condition that the first plan waits for has been awaited for that
 /// long.
-pub async fn plan_waited(
+pub async fn plan_after_waiting(
     seconds: u64,
     controller: &Controller,
     key: &str,

@@ -201,7 +201,7 @@ mod tests {
 
     /// At the limit, a new connection evicts the oldest one that has not finished its handshake.
     #[tokio::test]
-    async fn silent_connections_to_the_peer_port_make_way_for_newer_ones() {
+    async fn a_full_peer_port_evicts_the_oldest_connection_with_an_unfinished_handshake() {
         let authority = Authority::create(DEFAULT_ISSUER).unwrap();
         let issued = authority.issue_peer(1).unwrap();
         let tls = PeerTls {

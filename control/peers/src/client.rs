@@ -73,7 +73,7 @@ struct LocalIdentity {
 pub struct GrpcTransport {
     me: Mutex<Option<Arc<LocalIdentity>>>,
     pub(crate) connections: Connections,
-    /// What the peers' responses have revealed: whose disk is full, who refuses this server's
+    /// The facts that the peers' responses have revealed: whose disk is full, who refuses this server's
     /// calls, and whether this server was removed from the cluster.
     reports: Arc<PeerReports>,
     /// The runtime for the connections to and from peers. If it is `None`, each connection runs on

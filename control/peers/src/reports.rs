@@ -10,7 +10,7 @@ use tonic::Status;
 /// The metadata key of a response that tells a server that it was removed.
 pub(crate) const REMOVED: &str = "caravel-removed";
 
-/// What the peers last reported about themselves and about this server.
+/// The state that the peers last reported about themselves and about this server.
 #[derive(Default)]
 pub(crate) struct PeerReports {
     removed: watch::Sender<bool>,

@@ -45,7 +45,7 @@ impl Member {
     /// The highest level that the server supports. A recorded 0 means the first level.
     #[must_use]
     pub fn supports(&self) -> Level {
-        Level::told(self.supports)
+        Level::from_reported(self.supports)
     }
 }
 

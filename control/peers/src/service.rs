@@ -482,7 +482,7 @@ mod tests {
     async fn an_entry_of_a_later_release_stops_this_server() {
         let store = Store::memory().await.unwrap();
         let (peer, status) = (store.peer(), store.status());
-        let position = store.place();
+        let position = store.log_position();
         let (last, vote) = (position.last.unwrap(), position.vote.unwrap());
         // `Raise` moves the cluster to a newer format of log entries. The command is itself encoded
         // as an entry of version 2.

@@ -387,8 +387,10 @@ async fn the_level_rises_to_what_all_servers_support_and_an_older_server_is_not_
     let mut reports = BTreeMap::from([(leader.store.identity().node, leader.store.supports())]);
     for server in &servers {
         if let Ok(seen) = leader.transport.observe(&server.target()).await {
-            // `Level::told` converts the number that a server reports.
-            let reported = (Level::told(seen.supports), Level::told(seen.level));
+            let reported = (
+                Level::from_reported(seen.supports),
+                Level::from_reported(seen.level),
+            );
             assert_eq!(reported, (Level::HIGHEST, Level::FIRST));
             reports.insert(server.store.identity().node, reported.0);
         }
@@ -494,7 +496,7 @@ async fn a_snapshot_transfer_resumes_where_its_connection_broke() {
         meta: state.meta,
         snapshot: state.image,
     };
-    let vote = from.store.place().vote.unwrap();
+    let vote = from.store.log_position().vote.unwrap();
     let response = from
         .transport
         .snapshot(&target, vote, snapshot, RPCOption::new(TIMEOUT))

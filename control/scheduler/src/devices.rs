@@ -92,7 +92,7 @@ struct Plan {
     mappings: Vec<ContainerExtendedResourceRequest>,
 }
 
-/// What this attempt has found so far.
+/// The results that this attempt has found so far.
 #[derive(Debug, Default)]
 struct Progress {
     /// The search budget that this attempt has used, and its cache of selector results.

@@ -122,7 +122,7 @@ impl<'a> Simulation<'a> {
     }
 
     fn remove(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
-        let old = self.cluster.placed(name).cloned();
+        let old = self.cluster.placed_pod(name).cloned();
         self.cluster.remove_pod(name);
         self.undo.push((name.clone(), old.clone()));
         old

@@ -104,7 +104,7 @@ impl Scheduler {
     }
 
     /// Runs `work`, and blames `pod` if it panics.
-    pub fn on_pod(&mut self, pod: ObjectName, work: impl FnOnce(&mut Self)) {
+    pub fn with_suspect_pod(&mut self, pod: ObjectName, work: impl FnOnce(&mut Self)) {
         let outer = self.suspect.replace(pod);
         work(self);
         self.suspect = outer;
@@ -152,7 +152,7 @@ impl Scheduler {
         let name = self.queue.take(!self.is_calling_extender)?;
         self.parked.remove(&name);
         let began = Instant::now();
-        self.on_pod(name.clone(), |scheduler| {
+        self.with_suspect_pod(name.clone(), |scheduler| {
             scheduler.attempt(&name, None, snapshot, now)
         });
         self.tracker
@@ -299,9 +299,9 @@ impl Scheduler {
         self.tracker
             .metrics
             .extension_point("Score", &profile.name, "Success", began);
-        // `are_open` means that the pod has unbound `WaitForFirstConsumer` claims. They must be
-        // bound to volumes on this node before the pod is bound.
-        let work = if view.volumes.are_open() && profile.filters_by("VolumeBinding") {
+        // Unbound `WaitForFirstConsumer` claims must be bound to volumes on this node before the
+        // pod is bound.
+        let work = if view.volumes.need_binding() && profile.filters_by("VolumeBinding") {
             let (actions, promised) = view.volumes.reserve(node.location());
             let until = now + view.args.volume_timeout;
             self.reservations.begin(
@@ -320,7 +320,7 @@ impl Scheduler {
         // Without volumes to reserve, the next step is `Claim` or `Bind`.
         let work = work.unwrap_or_else(|| self.bind(&pod, node.clone()));
         // Assume the pod in the cache, and requeue the pods that its placement can help.
-        self.place(name, now, |cluster| cluster.assume(&view, &node));
+        self.update_cached_pod(name, now, |cluster| cluster.assume(&view, &node));
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("attempt", name);
         self.push_step(&held, work);

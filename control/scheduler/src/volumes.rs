@@ -209,7 +209,7 @@ impl Volumes {
     }
 
     /// Whether a claim must be bound before the pod is.
-    pub fn are_open(&self) -> bool {
+    pub fn need_binding(&self) -> bool {
         !self.open.is_empty()
     }
 

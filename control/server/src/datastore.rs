@@ -126,9 +126,8 @@ impl<'a> Datastore<'a> {
         let db = self.path(CURRENT);
         let is_mount = self.is_mount()?;
         // An empty mount point or symlink means that the administrator wants the store on another
-        // disk, so the new store is written inside `db`. `is_begun` says whether a directory
-        // contains a store.
-        let is_inside = (is_mount || db.is_symlink()) && !caravel_store::is_begun(&db);
+        // disk, so the new store is written inside `db`.
+        let is_inside = (is_mount || db.is_symlink()) && !caravel_store::contains_datastore(&db);
         ensure!(
             is_inside || !is_mount,
             "{} is a mount point and cannot be replaced: mount its parent instead",

@@ -75,7 +75,7 @@ pub(crate) enum Start {
     Return(Option<Enrollment>),
 }
 
-/// What the data directory holds.
+/// The state of the data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disk {
     Absent,
@@ -89,7 +89,7 @@ impl Disk {
     pub fn of(data_dir: &Path) -> Self {
         let dir = data_dir.join("db");
         // A partly created store counts too.
-        if caravel_store::is_begun(&dir) {
+        if caravel_store::contains_datastore(&dir) {
             Self::HasStore
         } else if dir.exists() {
             Self::Empty

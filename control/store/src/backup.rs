@@ -258,7 +258,7 @@ pub fn read<'a>(from: impl Read + Send + 'a, keys: &Path) -> Result<Backup<'a>, 
 mod tests {
     use super::*;
     use crate::disk::keys::retired;
-    use crate::disk::open::is_begun;
+    use crate::disk::open::contains_datastore;
     use crate::objects::txn::{Change, Expect, Txn};
     use crate::store::Store;
     use crate::store::config::StoreConfig;
@@ -388,8 +388,7 @@ mod tests {
         let truncated = read(&bytes[..bytes.len() - 1], &config.keys_dir).unwrap();
         let error = restore(&config, truncated, &[], &mut |_| ()).unwrap_err();
         assert!(matches!(error, BackupError::Damaged(_)), "{error}");
-        // `is_begun` is true if the directory has any part of a datastore.
-        assert!(!is_begun(&config.dir));
+        assert!(!contains_datastore(&config.dir));
     }
 
     /// The file is intact, but one object's revision is above the backup's revision, so no server

@@ -31,7 +31,7 @@ pub use disk::disk_space::DiskUsage;
 pub use disk::encryption::EncryptionStatus;
 pub use disk::keys;
 pub use disk::keys::KeyError;
-pub use disk::open::{OpenError, is_begun, is_open};
+pub use disk::open::{OpenError, contains_datastore, is_open};
 pub use disk::record::{Identity, RecordError};
 pub use disk::repair::{Lost, Received};
 pub use objects::entry::cache::{CacheUsage, Decoded, Serialization, cache_usage};

@@ -65,7 +65,7 @@ impl Store {
 
     /// Returns this replica's vote and its positions in the log.
     #[must_use]
-    pub fn place(&self) -> LogPosition {
+    pub fn log_position(&self) -> LogPosition {
         let applied = *self.served().applied.borrow();
         let tail = self.log().tail.lock();
         LogPosition {

@@ -74,7 +74,7 @@ pub enum WatchError {
     NotYet,
 }
 
-/// What a watch yields.
+/// An item that a watch yields.
 #[derive(Clone, Debug)]
 pub enum WatchItem {
     Event(Arc<Event>),
@@ -372,7 +372,7 @@ impl Hub {
             .clone()
     }
 
-    /// Returns the rings whose keys may lie in `range`, or `Gone` if a snapshot has discarded the events after
+    /// Returns the rings whose keys may be in `range`, or `Gone` if a snapshot has discarded the events after
     /// `position`.
     fn rings_of(&self, range: &KeyRange, position: Revision) -> Result<Vec<Arc<Ring>>, Gone> {
         let rings = self.rings.read();

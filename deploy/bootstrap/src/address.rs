@@ -76,7 +76,7 @@ pub async fn detect(
     }
     // The cause, "this machine has no route to ...", completes this message.
     let source = own_address(towards()).context("--node-ip is not given, and")?;
-    Ok(lasting(source, true).await.unwrap_or(source))
+    Ok(stable_address(source, true).await.unwrap_or(source))
 }
 
 /// Returns a stable address of the link that has `address`. With `same_family`, the result has the
@@ -84,7 +84,7 @@ pub async fn detect(
 ///
 /// The source address that the kernel picks may be temporary: an IPv6 privacy address, or the API's
 /// virtual IP while this server holds it.
-pub async fn lasting(address: IpAddr, same_family: bool) -> Option<IpAddr> {
+pub async fn stable_address(address: IpAddr, same_family: bool) -> Option<IpAddr> {
     let links = Links::open().ok()?.interfaces().await.ok()?;
     let all = links
         .into_iter()
@@ -144,11 +144,11 @@ pub async fn second_moved(address: IpAddr, current: Option<IpAddr>) {
         tokio::time::sleep(2 * SETTLE).await;
         let _busy = caravel_supervisor::busy();
         let is_lost = match current {
-            Some(current) => lasting(current, true).await != Some(current),
+            Some(current) => stable_address(current, true).await != Some(current),
             None => true,
         };
         if is_lost
-            && let Some(new) = lasting(address, false)
+            && let Some(new) = stable_address(address, false)
                 .await
                 .filter(|ip| Some(*ip) != current)
         {

@@ -18,7 +18,7 @@ const FILE: &str = "identity.json";
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
-/// What a node receives when it joins: its certificates, keys and CA in PEM, the cluster's network
+/// The identity that a node receives when it joins: its certificates, keys and CA in PEM, the cluster's network
 /// settings, and the servers' URLs.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Identity {
@@ -87,12 +87,12 @@ pub async fn identity(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identi
         return Ok(identity);
     }
     let identity = first_join(dir, joining).await?;
-    keep(dir, &identity)?;
+    save_identity(dir, &identity)?;
     Ok(identity)
 }
 
 /// Writes `identity` to its file in `dir`, readable only by its owner.
-pub fn keep(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
+pub fn save_identity(dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     let file = dir.join(FILE);
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
     caravel_host::files::replace(&file, serde_json::to_vec_pretty(identity)?, 0o600)

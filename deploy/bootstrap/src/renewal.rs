@@ -13,7 +13,7 @@ mod remedy;
 mod settings;
 mod trust;
 
-use crate::joining::{Identity, keep};
+use crate::joining::{Identity, save_identity};
 use crate::pinned_cluster;
 use crate::service_credentials::Keys;
 use anyhow::Context as _;
@@ -187,7 +187,7 @@ impl Renewal<'_> {
     }
 
     fn store(&self, new: Identity) -> anyhow::Result<Identity> {
-        keep(self.dir, &new)?;
+        save_identity(self.dir, &new)?;
         tracing::info!(node = new.node, "renewed the node's certificates");
         Ok(new)
     }

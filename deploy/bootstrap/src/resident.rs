@@ -180,7 +180,7 @@ impl Resident {
             is_serving = has_taken_over();
             // An upgrade waits until every needed resident process runs from the new binary.
             let runs = matches!(self.newest(), Ok(Newest::Current(age)) if age >= OVERLAP);
-            caravel_upgrade::readiness::service_runs(self.command, runs || !is_needed);
+            caravel_upgrade::readiness::record_helper_state(self.command, runs || !is_needed);
             self.report(failures.crash_loop_error(), &mut warning);
             tokio::time::sleep(PERIOD).await;
         }

@@ -41,7 +41,7 @@ const RESTART_SECONDS: f64 = 2.0;
 /// the checks already pass.
 const START_SECONDS: f64 = 20.0;
 
-/// What all episodes of a run share.
+/// The state that all episodes of a run share.
 pub(crate) struct Runner<'a> {
     /// The paths of the lab's files.
     pub layout: &'a Layout,

@@ -24,7 +24,7 @@ pub struct Impact {
     pub observed: Option<Observed>,
 }
 
-/// What happened to a workload while the fault lasted.
+/// The observed effect on a workload while the fault lasted.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Observed {

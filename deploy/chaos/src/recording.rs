@@ -47,7 +47,7 @@ pub(crate) struct Recording {
     omitted_entries: usize,
 }
 
-/// What to do with a line that is repeated within [`REPETITION`].
+/// The handling of a line that is repeated within [`REPETITION`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Repeats {
     Keep,

@@ -22,7 +22,7 @@ pub struct Finding {
     pub ok: bool,
     /// Whether Caravel cannot run pods if this check fails.
     pub required: bool,
-    /// What the check observed, such as the kernel's version.
+    /// The value that the check observed, such as the kernel's version.
     pub found: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,

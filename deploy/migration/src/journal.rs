@@ -36,7 +36,7 @@ pub struct Journal {
     pub settings: Mapping,
     /// The HTTP proxy variables of the old systemd service.
     pub environment: BTreeMap<String, String>,
-    /// What was read from the old cluster. It is empty on a worker node, which is not allowed to
+    /// The data that was read from the old cluster. It is empty on a worker node, which is not allowed to
     /// list the cluster's objects.
     pub cluster: Cluster,
     /// Only the first server has these credentials, and only until the export.

@@ -74,20 +74,20 @@ pub struct Nodes {
     /// Notified whenever a node has responded to a request for its series, or has failed to.
     pub(crate) node_responded: Notify,
     /// Triggers an extra scrape round of all nodes.
-    hurry: Arc<Notify>,
+    extra_round: Arc<Notify>,
     last_extra_round: Mutex<Option<Instant>>,
 }
 
 impl Adapter {
     /// Creates an adapter that evaluates queries over the nodes' series. The adapter notifies
-    /// `hurry` when the task that collects the series should run an extra round.
-    pub fn of_nodes(rules: Rules, hurry: Arc<Notify>) -> Self {
+    /// `extra_round` when the task that collects the series should run an extra round.
+    pub fn of_nodes(rules: Rules, extra_round: Arc<Notify>) -> Self {
         Self::new(
             rules,
             SeriesSource::Nodes(Box::new(Nodes {
                 gathered: RwLock::default(),
                 node_responded: Notify::new(),
-                hurry,
+                extra_round,
                 last_extra_round: Mutex::default(),
             })),
         )
@@ -258,7 +258,7 @@ impl Nodes {
         let mut last = self.last_extra_round.lock();
         if last.is_none_or(|last| last.elapsed() >= EXTRA_ROUND_INTERVAL) {
             *last = Some(Instant::now());
-            self.hurry.notify_waiters();
+            self.extra_round.notify_waiters();
         }
     }
 }

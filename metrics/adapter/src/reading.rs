@@ -53,7 +53,7 @@ impl Reading for PodSeries {
     }
 
     /// Returns the body of the request.
-    fn question(&self, node: &str) -> Bytes {
+    fn request_body(&self, node: &str) -> Bytes {
         let Some((nodes, now)) = self.nodes() else {
             return Bytes::new();
         };
@@ -68,20 +68,23 @@ impl Reading for PodSeries {
     }
 
     /// This endpoint is also scraped outside the schedule, when a query needs new series at once.
-    fn hurries(&self) -> bool {
+    fn is_in_extra_rounds(&self) -> bool {
         true
     }
 
     /// The size limit of a response.
-    fn most(&self) -> usize {
+    fn max_response_bytes(&self) -> usize {
         MAX_RESPONSE
     }
 
-    /// Stores a node's response. `answer.heard` is when it began to arrive.
+    /// Stores a node's response.
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         let response = SeriesResponse::decode_bounded(answer.body)
             .map_err(|error| Unreadable(error.to_string()))?;
-        let (request, received_at) = (self.take_in_flight(node), self.adapter.at(answer.heard));
+        let (request, received_at) = (
+            self.take_in_flight(node),
+            self.adapter.at(answer.received_at),
+        );
         if let Some((nodes, _)) = self.nodes() {
             nodes.gathered.write().store_response(
                 node,

@@ -107,10 +107,10 @@ impl Connection {
                 .header(header::USER_AGENT, "caravel-gather")
                 .body(Full::new(request_body))
                 .map_err(|error| ScrapeError::Body(operation(), error.into()))?;
-            // The node samples its metrics between `asked` and `heard`.
-            let asked = Instant::now();
+            // The node samples its metrics between `sent_at` and `received_at`.
+            let sent_at = Instant::now();
             let response = sender.send_request(request).await.map_err(failed)?;
-            let heard = Instant::now();
+            let received_at = Instant::now();
             let status = response.status();
             let permit = permits.acquire().await;
             let permit = permit.map_err(|closed| ScrapeError::Body(operation(), closed.into()))?;
@@ -128,7 +128,14 @@ impl Connection {
                 return Err(ScrapeError::Status(operation(), status));
             }
             let body = body.to_bytes();
-            Ok((Answer { body, asked, heard }, permit))
+            Ok((
+                Answer {
+                    body,
+                    sent_at,
+                    received_at,
+                },
+                permit,
+            ))
         };
         let mut exchange = pin!(exchange);
         loop {

@@ -5,7 +5,7 @@
 //! scrapes all readings of one node. Each node has its own task, so a dead or slow node delays no
 //! other, and the rounds of all nodes begin within a few seconds of each other. An *extra round*
 //! runs outside the schedule, when new data is needed at once. It scrapes only the readings for
-//! which [`Reading::hurries`] is true.
+//! which [`Reading::is_in_extra_rounds`] is true.
 //!
 //! The duration of a round, the size of a response and the number of responses that are processed
 //! at once are all limited.
@@ -42,10 +42,10 @@ const MAX_CONCURRENT_READS: usize = 32;
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub body: Bytes,
-    /// When the request was sent. The node sampled its data between `asked` and `heard`.
-    pub asked: Instant,
+    /// When the request was sent. The node sampled its data between `sent_at` and `received_at`.
+    pub sent_at: Instant,
     /// When the response began to arrive.
-    pub heard: Instant,
+    pub received_at: Instant,
 }
 
 /// An endpoint that every round scrapes from every node, and the consumer of its responses. The
@@ -55,17 +55,17 @@ pub trait Reading: Send + Sync + 'static {
     fn path(&self) -> &str;
 
     /// The body of the request. An empty body means `GET`, and any other body means `POST`.
-    fn question(&self, _node: &str) -> Bytes {
+    fn request_body(&self, _node: &str) -> Bytes {
         Bytes::new()
     }
 
     /// Whether the endpoint is also scraped in extra rounds.
-    fn hurries(&self) -> bool {
+    fn is_in_extra_rounds(&self) -> bool {
         false
     }
 
     /// The size limit of a response, in bytes.
-    fn most(&self) -> usize;
+    fn max_response_bytes(&self) -> usize;
 
     /// Consumes a node's response.
     ///
@@ -87,7 +87,7 @@ pub struct Gatherer {
     pub dialer: Dialer,
     pub progress: Arc<Progress>,
     /// Notify this to start an extra round on all nodes, such as when a query needs new series.
-    pub hurry: Arc<Notify>,
+    pub extra_round: Arc<Notify>,
     /// The long poll by which nodes report changes in load between rounds, if there is one.
     pub listener: Option<Arc<dyn Listener>>,
 }

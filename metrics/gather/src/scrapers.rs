@@ -2,7 +2,7 @@
 //!
 //! A [`Reading`] is an endpoint to scrape, together with the consumer of its responses. A *round*
 //! scrapes all readings of one node. An *extra round* runs outside the schedule. It runs for all
-//! nodes when a query needs new series (`Gatherer::hurry`), and for one node when that node reports
+//! nodes when a query needs new series (`Gatherer::extra_round`), and for one node when that node reports
 //! a change in load through the [`Listener`]'s long poll.
 //!
 //! `Gatherer::progress` tracks the nodes whose first scrapes are still awaited. Metrics are served
@@ -207,7 +207,7 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
         let is_extra = tokio::select! {
             biased;
             () = sleep_until(due) => false,
-            () = shared.gatherer.hurry.notified() => true,
+            () = shared.gatherer.extra_round.notified() => true,
             Some(()) = requested => true,
         };
         after_round.extend(std::iter::from_fn(|| extra.try_recv().ok()).take(QUEUED_EXTRA));
@@ -241,7 +241,7 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
     }
 }
 
-/// Scrapes all readings of a node. An extra round scrapes only those for which [`Reading::hurries`]
+/// Scrapes all readings of a node. An extra round scrapes only those for which [`Reading::is_in_extra_rounds`]
 /// is true. `failing` records for each reading whether its last scrape failed.
 async fn round(
     shared: &Shared,
@@ -253,7 +253,7 @@ async fn round(
 ) {
     let deadline = Instant::now() + time_limit;
     for (reading, failing) in shared.gatherer.readings.iter().zip(failing) {
-        if is_extra && !reading.hurries() {
+        if is_extra && !reading.is_in_extra_rounds() {
             continue;
         }
         let response = scrape_reading(shared, node, connection, &**reading);
@@ -288,9 +288,7 @@ async fn scrape_reading(
     reading: &dyn Reading,
 ) -> Result<(), String> {
     let mut idle = connection.take().filter(Connection::is_open);
-    // The reading supplies the request's body (`question`) and the size limit of the response
-    // (`most`), and consumes the response (`take`).
-    let body = reading.question(&node.name);
+    let body = reading.request_body(&node.name);
     loop {
         let used_before = idle.is_some();
         let mut open = match idle.take() {
@@ -302,7 +300,7 @@ async fn scrape_reading(
         let response = open.send(
             reading.path(),
             body.clone(),
-            reading.most(),
+            reading.max_response_bytes(),
             &shared.permits,
         );
         match response.await {

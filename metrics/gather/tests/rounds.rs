@@ -52,14 +52,14 @@ impl Reading for Recorder {
     }
 
     /// The size limit of a response.
-    fn most(&self) -> usize {
+    fn max_response_bytes(&self) -> usize {
         MAX_BYTES
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
         assert_eq!(answer.body, "hello", "{node}");
         // These are the times at which the request was sent and the response arrived.
-        assert!(answer.asked <= answer.heard);
+        assert!(answer.sent_at <= answer.received_at);
         self.record(node, "received");
         Ok(())
     }
@@ -168,7 +168,7 @@ async fn a_faulty_node_does_not_delay_the_others() {
         readings: vec![recorder.clone()],
         dialer: caravel_gather::Dialer::new(client(&authority)),
         progress: progress.clone(),
-        hurry: Arc::default(),
+        extra_round: Arc::default(),
         listener: None,
     };
     assert!(!progress.is_known());
@@ -221,11 +221,11 @@ impl Reading for Panics {
     }
 
     /// Builds the request's body.
-    fn question(&self, _: &str) -> bytes::Bytes {
+    fn request_body(&self, _: &str) -> bytes::Bytes {
         panic!("injected")
     }
 
-    fn most(&self) -> usize {
+    fn max_response_bytes(&self) -> usize {
         0
     }
 
@@ -248,7 +248,7 @@ async fn progress_becomes_known_although_a_node_is_deleted_or_its_scrape_panics(
             readings: vec![Arc::new(Panics)],
             dialer: caravel_gather::Dialer::new(client(&authority)),
             progress: progress.clone(),
-            hurry: Arc::default(),
+            extra_round: Arc::default(),
             listener: None,
         };
         let node = Node {
@@ -273,7 +273,7 @@ async fn nodes_are_forgotten_as_soon_as_the_gatherer_is_dropped() {
         readings: vec![recorder.clone()],
         dialer: caravel_gather::Dialer::new(client(&authority)),
         progress: Arc::default(),
-        hurry: Arc::default(),
+        extra_round: Arc::default(),
         listener: None,
     };
     let running = gatherer.run(move || vec![node.clone()]);

@@ -19,7 +19,7 @@ pub const ACCEPT: &str = "application/openmetrics-text;version=1.0.0,text/plain;
     application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited;q=0.3,*/*;q=0.1";
 
 /// The limit on the total size of the names and labels of the series that are kept from one page.
-pub const MOST_BYTES: usize = 8 << 20;
+pub const MAX_KEPT_BYTES: usize = 8 << 20;
 /// The limit on the total size of the names and labels of all samples in a page, including repeated
 /// and dropped ones. In protobuf, many samples can share one copy of their labels, so the size of
 /// the page alone would not bound the time that parsing takes.
@@ -178,8 +178,8 @@ impl Page<'_> {
                 free.insert(new);
             }
         }
-        if self.kept_bytes > MOST_BYTES {
-            return Err(too_large(MOST_BYTES));
+        if self.kept_bytes > MAX_KEPT_BYTES {
+            return Err(too_large(MAX_KEPT_BYTES));
         }
         Ok(())
     }

@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn case_folding_counts_towards_a_relabelings_size() {
+    fn regex_case_folding_counts_towards_the_size_of_a_relabeling_rule() {
         let size = |classes| {
             let regex = format!("(?i){}", r"[\Wa]".repeat(classes));
             let written = Relabeling {

@@ -41,7 +41,7 @@ pub struct Target {
 pub struct Refusal {
     annotation: &'static str,
     value: String,
-    /// What is wrong with the value, such as "neither http nor https".
+    /// The fault of the value, such as "neither http nor https".
     wrong: &'static str,
 }
 

@@ -46,7 +46,7 @@ impl Sample {
     }
 }
 
-/// What a metric measures: CPU time, memory, or a container's start time.
+/// The quantity that a metric measures: CPU time, memory, or a container's start time.
 #[derive(Clone, Copy)]
 enum Family {
     Cpu,

@@ -42,7 +42,7 @@ impl Usages {
     #[must_use]
     pub fn of_node(&self, node: &str) -> Option<Arc<Window>> {
         let window = self.windows.read().get(node).cloned();
-        window.filter(|window| window.heard.elapsed() < MAX_AGE)
+        window.filter(|window| window.received_at.elapsed() < MAX_AGE)
     }
 
     /// Applies the rises in CPU usage that a node has reported since its last scrape. The other
@@ -71,19 +71,17 @@ impl Usages {
     }
 }
 
-// The scraper calls these methods. `most` is the size limit of a response, `take` consumes a
-// response, and `forget` drops a node's data.
 impl Reading for Usages {
     fn path(&self) -> &str {
         "/metrics/resource"
     }
 
-    fn most(&self) -> usize {
+    fn max_response_bytes(&self) -> usize {
         MAX_RESPONSE
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
-        let response_age_ms = i64::try_from(answer.heard.elapsed().as_millis()).unwrap_or(0);
+        let response_age_ms = i64::try_from(answer.received_at.elapsed().as_millis()).unwrap_or(0);
         let now = caravel_host::clock::machine_now().as_millisecond() - response_age_ms;
         let page = decode::page(&answer.body, now)?;
         let before = self.windows.read().get(node).cloned();
@@ -117,9 +115,9 @@ impl Reading for Usages {
 #[derive(Clone, Debug)]
 pub struct Window {
     /// When the request was sent.
-    asked: Instant,
+    sent_at: Instant,
     /// When the response began to arrive.
-    heard: Instant,
+    received_at: Instant,
     node: Option<Series>,
     /// Sorted by namespace and name.
     pods: Vec<Pod>,
@@ -169,7 +167,7 @@ impl Window {
     /// The time since the node's response.
     #[must_use]
     pub fn age(&self) -> Duration {
-        self.heard.elapsed()
+        self.received_at.elapsed()
     }
 
     /// The usage of the whole machine, or `None` until there are two samples.
@@ -207,8 +205,8 @@ impl Window {
         // Each sample was taken at an unknown time during its request. A `Gap` therefore gives
         // lower and upper bounds on the time between two samples.
         let gap = before.map(|before| Gap {
-            min: answer.asked.duration_since(before.heard),
-            max: answer.heard.duration_since(before.asked),
+            min: answer.sent_at.duration_since(before.received_at),
+            max: answer.received_at.duration_since(before.sent_at),
         });
         let next = |last: Option<&Series>, gap: Option<Gap>, point: Point| {
             Series::next(last.zip(gap), point, PERIOD)
@@ -216,10 +214,12 @@ impl Window {
         let pods = page.pods.iter().map(|pod| {
             let old = before.and_then(|before| before.find(pod.namespace, pod.name));
             let gap = match old.and_then(|old| Some((old, old.rise_reported?))) {
-                Some((old, reported)) if answer.asked < reported + RISE_KEPT => return old.clone(),
+                Some((old, reported)) if answer.sent_at < reported + RISE_KEPT => {
+                    return old.clone();
+                }
                 Some((_, reported)) => Some(Gap {
-                    min: answer.asked - reported,
-                    max: answer.heard - reported + IN_TRANSIT,
+                    min: answer.sent_at - reported,
+                    max: answer.received_at - reported + IN_TRANSIT,
                 }),
                 None => gap,
             };
@@ -239,8 +239,8 @@ impl Window {
             }
         });
         Self {
-            asked: answer.asked,
-            heard: answer.heard,
+            sent_at: answer.sent_at,
+            received_at: answer.received_at,
             pods: pods.collect(),
             node: page
                 .node
@@ -278,9 +278,18 @@ mod tests {
         };
         let scrape = async |seconds: u64, cpu| {
             wait(seconds).await;
-            let (asked, heard) = (Instant::now(), Instant::now());
+            let (sent_at, received_at) = (Instant::now(), Instant::now());
             let body = page(1000 * seconds as i64, &[("x", cpu)]).into();
-            usages.take("a", Answer { body, asked, heard }).unwrap();
+            usages
+                .take(
+                    "a",
+                    Answer {
+                        body,
+                        sent_at,
+                        received_at,
+                    },
+                )
+                .unwrap();
         };
         // Reports a rise whose counter went from `before` to `after` CPU seconds within one second,
         // and returns the pod's millicores afterwards.
@@ -325,8 +334,8 @@ mod tests {
             let now = Instant::now();
             let answer = Answer {
                 body: page(1000 * seconds as i64, containers).into(),
-                asked: now,
-                heard: now,
+                sent_at: now,
+                received_at: now,
             };
             usages.take("a", answer).unwrap();
             let window = usages.of_node("a").unwrap();

@@ -179,7 +179,7 @@ async fn plugins_run_in_order_for_add_and_in_reverse_with_the_cached_result_for_
 }
 
 #[tokio::test]
-async fn a_bad_plugin_gives_a_clear_error_and_is_undone() {
+async fn a_failed_cni_add_reports_a_clear_error_and_is_rolled_back() {
     let Some(node) = Node::new() else { return };
     node.plugin("good", GOOD, ":");
     let attachments = node.open();
@@ -243,7 +243,7 @@ async fn a_bad_plugin_gives_a_clear_error_and_is_undone() {
 }
 
 #[tokio::test]
-async fn a_plugin_that_hangs_delays_no_other_pod_and_is_killed() {
+async fn a_hung_cni_plugin_is_killed_and_does_not_delay_other_pods() {
     let Some(node) = Node::new() else { return };
     node.plugin("good", GOOD, ":");
     node.plugin("bad", HANGS, ":");
@@ -374,7 +374,7 @@ async fn a_del_that_fails_after_a_reboot_does_not_block_a_new_add() {
 }
 
 #[tokio::test]
-async fn a_failed_del_is_repeated_up_to_a_limit() {
+async fn a_failed_cni_del_is_retried_up_to_a_limit() {
     let Some(node) = Node::new() else { return };
     node.plugin("good", GOOD, ":");
     node.plugin("bad", GOOD, "exit 1");

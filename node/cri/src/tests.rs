@@ -333,7 +333,7 @@ fn a_cri_subscriber_that_never_reads_is_dropped_and_others_are_not() {
 }
 
 #[test]
-fn unread_cri_responses_are_bounded_for_each_connection_and_for_all() {
+fn unread_cri_responses_are_limited_per_connection_and_in_total() {
     let response = Bytes::from(vec![0; 1 << 20]);
     let fill =
         |budget: &Budget| Vec::from_iter(std::iter::from_fn(|| budget.hold(response.clone())));

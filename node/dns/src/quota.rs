@@ -38,7 +38,7 @@ mod tests {
 
     /// If the pool is full, a new client takes a permit from a client that has more.
     #[test]
-    fn clients_that_fill_the_total_make_way_for_another() {
+    fn a_full_pool_gives_a_new_client_a_permit_from_a_client_that_has_more() {
         let quota = Quota::new(4, 2);
         let acquire = |host: u8| quota.acquire([10, 42, 0, host].into());
         // Client 1's third request exceeds its limit. Client 3's first request revokes one of

@@ -211,7 +211,7 @@ mod tests {
     /// A namespace over the limit on cached ports has its Services trimmed, and no other namespace
     /// is affected.
     #[test]
-    fn a_namespace_over_its_ports_loses_only_its_own() {
+    fn exceeding_the_cached_port_limit_trims_only_that_namespaces_services() {
         let service = |namespace: &str, name: &str| {
             let metadata =
                 json!({"namespace": namespace, "name": name, "annotations": {"large": "text"}});

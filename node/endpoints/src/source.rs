@@ -57,7 +57,7 @@ impl Source {
     }
 }
 
-/// What a message from the agent means for the choice of source.
+/// The effect of a message from the agent on the choice of source.
 enum Signal {
     /// The agent is running, and has no update.
     Alive,

@@ -23,7 +23,7 @@ const MAX_TAG_SOURCES: usize = 4;
 /// `status.images` has at most this many entries, so a full list may omit the image.
 const MAX_LISTED: usize = 50;
 
-/// What a Node's `status.images` suggests. The variants sort from most to least likely to have the
+/// The hint that a Node's `status.images` gives. The variants sort from most to least likely to have the
 /// image.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Hint {

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_peer_gets_half_of_the_uploads() {
+    fn one_peer_can_use_at_most_half_of_the_image_upload_slots() {
         let uploads = Uploads::default();
         let take_all = |peer| Vec::from_iter(std::iter::from_fn(|| uploads.admit(peer)));
         let greedy = take_all("greedy");

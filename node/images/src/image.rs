@@ -1,4 +1,4 @@
-//! What a container needs from an image: its default settings and the directories of its layers.
+//! The parts of an image that a container needs: its default settings and the directories of its layers.
 //!
 //! These types are plain data, without I/O.
 

@@ -44,7 +44,7 @@ use flights::{PullError, Pulled, Reason};
 use peers::{Patience, Swarm};
 use repository::Repository;
 
-/// What a pull may get from other nodes.
+/// The parts of an image that a pull may get from other nodes.
 #[derive(Clone)]
 pub enum PeerUse {
     Nothing,

@@ -98,7 +98,7 @@ struct Stop {
 impl Server {
     /// The request counters of all Service ports, which are reported for autoscaling.
     pub fn loads(&self) -> Arc<crate::telemetry::load::Loads> {
-        self.shared.held.loads.clone()
+        self.shared.hold_queue.loads.clone()
     }
 
     /// Creates a server with one worker for each of `runtimes`.

@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_within_its_share_loses_no_kept_log() {
+    fn retained_logs_of_a_namespace_within_its_fair_share_are_not_evicted() {
         const MAX: u64 = 8 << 20;
         for seed in 0..20 {
             let mut random = rand::rngs::StdRng::seed_from_u64(seed);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn tiny_kept_logs_are_bounded_in_number() {
+    fn the_number_of_retained_log_files_is_limited() {
         const MAX: u64 = 100 << 30;
         let mut quota = Quota::new(MAX);
         for number in 0..MAX_FILES.cast_signed() + 50 {

@@ -262,7 +262,7 @@ mod tests {
 
     /// The limit of [`poll`] applies separately to each parent directory, here called a *queue*.
     #[test]
-    fn a_full_queue_holds_up_only_its_own_operations() {
+    fn the_limit_on_concurrent_volume_operations_applies_per_parent_directory() {
         // Returns whether the work has started, and the sender that keeps the work blocked. Work
         // that was not started has dropped its receiver, so the send fails.
         let is_started = |path: &str| {

@@ -19,7 +19,7 @@ pub struct TokenRequest {
     pub expiration_seconds: i64,
 }
 
-/// What must be fetched before a Pod's volumes can be set up, all in the Pod's namespace.
+/// The objects that must be fetched before a Pod's volumes can be set up, all in the Pod's namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Needs {
     /// ConfigMaps by name.

@@ -44,7 +44,7 @@ pub async fn run(args: Args) -> Result<()> {
         readings: vec![usages.clone()],
         dialer: caravel_gather::Dialer::new(client(&Shared::below(&args.dir))?),
         progress: progress.clone(),
-        hurry: Arc::default(),
+        extra_round: Arc::default(),
         listener: None,
     };
     let (memory_before, started) = (resident_mib()?, Instant::now());

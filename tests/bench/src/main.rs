@@ -37,7 +37,7 @@ enum Command {
     KvServe(kv_server::Args),
     /// Load etcd's KV service, whoever answers it
     KvLoad(load::Args),
-    /// Kill the server that leads, and time the next put that another accepts
+    /// Kill the leader, and time the next put that another accepts
     KvFailover(failover::Args),
     /// Append records to a file, each made durable: the limit of this disk
     Disk(disk::Args),

@@ -29,7 +29,7 @@ pub enum Seen {
 
 #[derive(Default)]
 pub struct Watched {
-    /// What each watcher has received, in order.
+    /// The events that each watcher has received, in order.
     pub watchers: Vec<Mutex<Vec<Seen>>>,
     /// The change at each revision, as first reported by any watcher: the object's name, and the
     /// value that was appended.

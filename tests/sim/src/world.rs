@@ -2,8 +2,7 @@
 //!
 //! The replicas are compared with the *model*, a reference implementation of the store. The first
 //! violated invariant ends the run. A machine's *life* is a number that rises at each start of its
-//! replica, and so distinguishes the current process from one that has crashed. `Store::place`
-//! returns a replica's vote, its last log entry and its last applied entry.
+//! replica, and so distinguishes the current process from one that has crashed.
 
 use std::collections::BTreeMap;
 use std::fmt::Arguments;
@@ -245,7 +244,7 @@ impl World {
             Ok(store) => store,
             Err(error) => return self.fail(format!("node {id} does not start: {error}")),
         };
-        let position = store.place();
+        let position = store.log_position();
         self.trace(format_args!(
             "{id} starts life {life} with vote {} last {} applied {}",
             or_dash(position.vote.as_ref()),
@@ -417,7 +416,7 @@ impl World {
                 machine.alive().is_some_and(|store| {
                     let next = model.next_index();
                     store
-                        .place()
+                        .log_position()
                         .applied
                         .is_some_and(|applied| applied.index >= next)
                         && store
@@ -455,7 +454,7 @@ impl World {
                 self.trace(format_args!("{id} is down"));
                 continue;
             };
-            let (position, status) = (store.place(), store.status());
+            let (position, status) = (store.log_position(), store.status());
             self.trace(format_args!(
                 "{id} in life {life}: vote {} last {} applied {} leader {:?} voters {:?}",
                 or_dash(position.vote.as_ref()),
@@ -526,7 +525,7 @@ fn check_replica(
     model: &mut Model,
 ) -> Result<Vec<String>, String> {
     let mut lines = Vec::new();
-    let position = store.place();
+    let position = store.log_position();
     if position.last != checked.last || position.applied != checked.applied {
         // A log that has not grown may have been truncated and rewritten, so compare it again from
         // the last applied entry, which cannot change.

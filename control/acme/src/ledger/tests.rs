@@ -55,7 +55,7 @@ fn orders(minutes: i64, request: impl Fn(i64) -> Wanted, failure: Option<&Failur
 
 /// A namespace cannot evade the rate limits by changing its hosts or the names of its Secrets.
 #[test]
-fn no_renaming_gets_a_namespace_more_than_its_share_of_orders() {
+fn renaming_hosts_or_secrets_does_not_bypass_a_namespaces_acme_rate_limit() {
     let same = |_| wanted("tls", &["a.example.com"]);
     let new_host = |minute| wanted("tls", &[&format!("{minute}.example.com")]);
     let new_domain = |minute| wanted("tls", &[&format!("a.{minute}.com")]);

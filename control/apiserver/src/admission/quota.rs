@@ -77,10 +77,9 @@ pub(super) fn charge(
 /// pod's extended resources. The pod was already charged for those resources, so they are not
 /// counted again.
 fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
-    // `made_for` returns the UID of the pod whose extended resources the claim provides. Only the
-    // scheduler is trusted to say so.
-    let uid =
-        extended_usage::made_for(claim).filter(|_| write.user.name == "system:kube-scheduler");
+    // Only the scheduler is trusted to say that a claim provides a pod's extended resources.
+    let uid = extended_usage::backed_pod_uid(claim)
+        .filter(|_| write.user.name == "system:kube-scheduler");
     let pod = uid.and_then(|uid| {
         write
             .snapshot

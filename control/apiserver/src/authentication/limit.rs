@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_gets_a_burst_and_then_the_rate() {
+    async fn sign_in_requests_are_rate_limited_per_client_after_a_burst() {
         let limits = Limits::default();
         let admits = |last: u8| limits.charge(Some([192, 0, 2, last].into()), RELAY).is_ok();
         assert_eq!((0..100).filter(|_| admits(0)).count(), 30);

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn too_large_is_refused() {
+    async fn a_body_over_the_size_limit_is_rejected() {
         assert!(matches!(
             read(full(vec![0; MAX_BODY + 1])).await,
             Err(ReadError::TooLarge(_))

@@ -71,10 +71,10 @@ fn total_limit() -> u64 {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
     /// A watch or similar stream, which stays open as long as its client keeps reading.
-    Lasting,
+    Watch,
     /// A proxied response, such as a pod's log. A slow client only slows down the backend, so the
     /// response is aborted only if its holder is over its share.
-    PassedOn,
+    Proxied,
 }
 
 /// A response extension with a list's seat in its priority level. The seat is held while the body
@@ -151,7 +151,7 @@ impl Outbox {
     ///
     /// # Errors
     /// 429 while the outbox is full.
-    pub(crate) fn room(&self) -> Result<(), ApiError> {
+    pub(crate) fn check_capacity(&self) -> Result<(), ApiError> {
         if self.full.load(Relaxed) {
             Err(self.retry_after.lock().reject())
         } else {
@@ -188,7 +188,7 @@ impl Outbox {
             return Err(too_many_requests(1));
         }
         let mut footprint: Footprint = response.extensions_mut().remove().unwrap_or_default();
-        footprint.owns_frames |= pace == Some(Pace::PassedOn);
+        footprint.owns_frames |= pace == Some(Pace::Proxied);
         let state = Arc::new(ResponseState {
             outbox: self.clone(),
             client: client.clone(),
@@ -288,7 +288,7 @@ impl ResponseState {
     /// Whether the response must be aborted. `short_timeout` is set if its holder is over its
     /// share, and then replaces the normal stall timeout.
     fn is_stuck(&self, short_timeout: Option<Duration>) -> bool {
-        if short_timeout.is_none() && self.pace == Some(Pace::PassedOn) {
+        if short_timeout.is_none() && self.pace == Some(Pace::Proxied) {
             return false;
         }
         let stalled_for = match self.pending.load(Acquire) {

@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_does_not_wait_for_all_watches_of_another_user() {
+    fn a_user_with_many_watches_does_not_starve_other_watchers() {
         let (pacer, greedy) = (Pacer::new(1), Holder::User("greedy".into()));
         let _flood = Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, Class::Watch, &greedy)));
         let mut other = pacer.charge(PIECE, Class::Watch, &Holder::Server).unwrap();

@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_connections_closes_none_of_another_user_at_the_same_address() {
+    fn a_connection_flood_does_not_disconnect_other_users_at_the_same_address() {
         let total = 2 * CONNECTIONS_PER_CORE;
         for flooder in [None, Some("greedy")] {
             let pools = Connections::new(1);
@@ -187,7 +187,7 @@ mod tests {
     /// When unfinished headers fill their pool, the oldest connections of the same address are
     /// closed.
     #[test]
-    fn unfinished_headers_are_bounded_and_close_the_oldest_of_their_address() {
+    fn incomplete_headers_over_the_memory_limit_close_the_senders_oldest_connections() {
         let pools = Connections::new(1);
         let send = |bytes| {
             let slot = connect(&pools, None);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_counts_for_the_buffer_of_its_largest_request() {
+    fn a_connection_is_weighted_by_the_buffer_size_of_its_largest_request() {
         // Each case has the bytes of the first request's head and body, and the expected weight.
         for (head, body, weight) in [(3000, 20_000, 1), (200_000, 0, 7), (3000, usize::MAX, 7)] {
             let pools = Connections::new(1);

@@ -108,7 +108,7 @@ mod tests {
 
     /// If one namespace has filled a pool, a request from another namespace takes one of its slots.
     #[test]
-    fn a_namespace_that_holds_all_streams_loses_one_to_another() {
+    fn a_stream_pool_filled_by_one_namespace_evicts_a_stream_to_admit_another_namespace() {
         // Each case has a kind of request, and how many of them fill the pool. A watch with a query
         // of 6000 bytes counts as 16.
         for (kind, total) in [

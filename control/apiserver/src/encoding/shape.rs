@@ -144,7 +144,7 @@ pub(crate) fn one(
 /// Whether an object that was stored at the revision `written` can be served byte for byte in the
 /// version of `resource_type`.
 ///
-/// `shows_as_it_lies` checks that the requested version is the storage version, and that the kind's
+/// `can_serve_as_stored` checks that the requested version is the storage version, and that the kind's
 /// CRD, if any, has not changed since `written`. A built-in object must also have all keys that
 /// [`completed`] would add.
 pub(crate) fn is_served_as_stored(
@@ -152,7 +152,7 @@ pub(crate) fn is_served_as_stored(
     json: &[u8],
     written: Revision,
 ) -> bool {
-    resource_type.shows_as_it_lies(written)
+    resource_type.can_serve_as_stored(written)
         && (resource_type.custom.is_some() || caravel_protobuf::is_complete(json))
 }
 
@@ -171,7 +171,7 @@ pub(crate) fn versioned(
     if is_served_as_stored(resource_type, &json, written) {
         return Ok(json);
     }
-    if resource_type.shows_as_it_lies(written) {
+    if resource_type.can_serve_as_stored(written) {
         return Ok(completed(json));
     }
     if let Some(rules) = caravel_registry::extension::custom::rules(resource_type) {

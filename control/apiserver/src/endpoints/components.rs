@@ -89,7 +89,7 @@ pub(crate) fn serve(
 /// as healthy if the cluster has a leader.
 fn components(store: &Store, leader: &Leader) -> Vec<Value> {
     let leader_error =
-        matches!((leader.who)(), LeaderLocation::Nobody).then_some("no server is the leader");
+        matches!((leader.locate)(), LeaderLocation::Nobody).then_some("no server is the leader");
     let store_error =
         (!store.status().healthy).then_some("the store has stopped after a disk error");
     let all = [

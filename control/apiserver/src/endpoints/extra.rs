@@ -175,7 +175,7 @@ impl Request<'_> {
     /// # Errors
     /// 429 while the responses that clients have not read yet take too much memory.
     pub fn check_response_memory(&self) -> Result<(), ApiError> {
-        self.routes.outbox.room()
+        self.routes.outbox.check_capacity()
     }
 
     /// A snapshot with every write that any server has acknowledged.
@@ -205,6 +205,6 @@ pub fn stream_response(
     let frames = chunks.map(|bytes| Ok::<_, BoxError>(Frame::data(bytes)));
     let body = StreamBody::new(frames).boxed_unsync();
     let mut response = respond::stream(StatusCode::OK, content_type, body);
-    response.extensions_mut().insert(Pace::Lasting);
+    response.extensions_mut().insert(Pace::Watch);
     response
 }

@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_snapshot_expires_without_another_list() {
+    async fn a_pagination_snapshot_expires_even_without_further_list_requests() {
         let (store, pages) = (Store::memory().await.unwrap(), Pages::default());
         pages.keep(
             Holder::Server,

@@ -81,9 +81,9 @@ pub(crate) async fn route(
     context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    // `place` says which kind of handler serves the path. If that is not a built-in or custom
-    // resource, an aggregated API server may serve the path's group and version.
-    if !matches!(context.info.place, Route::Kind(..))
+    // If the path is not that of a built-in or custom resource, an aggregated API server may serve
+    // its group and version.
+    if !matches!(context.info.route, Route::Kind(..))
         && let Some((group, version)) = context.info.extension()
         && let Some(remote) = aggregation::remote(&router.store.snapshot(), group, version)
     {
@@ -118,13 +118,13 @@ pub(crate) async fn route(
     if context.info.path == caravel_tunnel::protocol::PATH {
         return futures::FutureExt::boxed(tunnel::serve(&router.tunnels, context, request)).await;
     }
-    match &context.info.place {
+    match &context.info.route {
         Route::Kind(resource_type, sub) => {
             resource(router, context, resource_type, *sub, request).await
         }
         // The resource is not in the catalog of kinds. It may be in a built-in group whose objects
         // are computed for each request, such as `metrics.k8s.io`.
-        Route::Elsewhere => match router.aggregator.computed.find(&context.info.group) {
+        Route::NotInCatalog => match router.aggregator.computed.find(&context.info.group) {
             Some(group) => {
                 Box::pin(computed::dispatch::answer(
                     &router.aggregator.computed,
@@ -137,9 +137,11 @@ pub(crate) async fn route(
             None => Box::pin(unknown_resource(router, context, request)).await,
         },
         // No handler serves the path.
-        Route::Nowhere => Err(ApiError::no_such_resource()),
+        Route::NotFound => Err(ApiError::no_such_resource()),
         // The path is a non-resource URL, such as `/version`.
-        Route::Page if matches!(context.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
+        Route::NonResource
+            if matches!(context.method, Method::GET | Method::HEAD | Method::OPTIONS) =>
+        {
             Box::pin(serve_non_resource_url(
                 router,
                 context,
@@ -147,7 +149,7 @@ pub(crate) async fn route(
             ))
             .await
         }
-        Route::Page | Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
+        Route::NonResource | Route::MethodNotAllowed => Err(ApiError::method_not_allowed_here()),
     }
 }
 
@@ -159,11 +161,11 @@ async fn unknown_resource(
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let snapshot = freshness::current(&router.store).await?;
-    match context.info.placed(&snapshot.catalog()) {
+    match context.info.resolve_route(&snapshot.catalog()) {
         Route::Kind(resource_type, sub) => {
             resource(router, context, &resource_type, sub, request).await
         }
-        Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
+        Route::MethodNotAllowed => Err(ApiError::method_not_allowed_here()),
         _ => Err(ApiError::no_such_resource()),
     }
 }
@@ -317,8 +319,13 @@ async fn api_service(
     };
     match create().await {
         Err(error)
-            if handover::make_way(&router.aggregator, &router.pipeline, context, &error)
-                .await? =>
+            if handover::remove_conflicting_entry(
+                &router.aggregator,
+                &router.pipeline,
+                context,
+                &error,
+            )
+            .await? =>
         {
             create().await
         }
@@ -472,7 +479,7 @@ async fn serve_subresource(
         }
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, but these sessions can change things, so they also need `create`.
-            authorization::also(&router.store, context, "create")?;
+            authorization::check_additional_verb(&router.store, context, "create")?;
             let admitted = Box::pin(connect::admit(&router.dynamic, context, &target)).await?;
             Box::pin(node_proxy::stream(
                 &router.nodes,

@@ -165,7 +165,7 @@ pub(crate) async fn binding(
         ));
     }
     let mut binding = binding;
-    if let Route::Kind(resource_type, None) = &context.info.place {
+    if let Route::Kind(resource_type, None) = &context.info.route {
         // The path has no subresource, so the request is for `bindings`. Run the webhooks and
         // policies for that resource first. `bind` then runs those for `pods/binding`.
         let bindings_target = Target::new(

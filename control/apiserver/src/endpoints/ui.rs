@@ -45,7 +45,7 @@ pub enum Report {
     Traffic(String),
     /// The problems of the objects in one namespace, or in all.
     Problems(Option<String>, MayList),
-    /// What would be affected if the named machine failed. `None` reports on every machine in turn.
+    /// The impact of a failure of the named machine. `None` reports on every machine in turn.
     Failure(Option<String>, MayList),
 }
 

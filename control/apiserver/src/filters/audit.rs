@@ -463,7 +463,7 @@ mod tests {
 
     /// After one user has filled the pool for bodies, another user's record still has its body.
     #[tokio::test]
-    async fn a_users_queued_audit_bodies_do_not_truncate_anothers() {
+    async fn one_users_audit_backlog_does_not_drop_bodies_from_other_users_records() {
         let store = caravel_store::Store::memory().await.unwrap();
         let (log, _queue, _) = Log::new(&Registry::new(), None).unwrap();
         // Returns the record of one request, or `None` if its body was left out.

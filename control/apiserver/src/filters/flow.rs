@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn many_accounts_of_one_namespace_do_not_fill_every_queue() {
+    async fn service_accounts_of_one_namespace_cannot_fill_all_flow_control_queues() {
         let (flow, _) = flow();
         let account = |namespace, name: usize| {
             let mut user = UserInfo::service_account(namespace, &name.to_string(), "uid");

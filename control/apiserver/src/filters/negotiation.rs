@@ -15,16 +15,15 @@ pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
         .query
         .get("pretty")
         .map_or(is_interactive, |_| context.query.flag("pretty"));
-    // `place` is the kind of handler that serves the request's path.
-    let has_protobuf = || match &context.info.place {
+    let has_protobuf = || match &context.info.route {
         Route::Kind(resource_type, _) => {
             resource_type.custom.is_none()
                 && caravel_protobuf::is_known(&resource_type.api_version(), &resource_type.kind)
         }
         // The resource belongs to an aggregated API, a metrics API or a CRD that is not known yet.
-        Route::Elsewhere => false,
+        Route::NotInCatalog => false,
         // An unknown path, a non-resource URL or a wrong method can get a Status in protobuf.
-        Route::Nowhere | Route::Page | Route::OtherMethod => true,
+        Route::NotFound | Route::NonResource | Route::MethodNotAllowed => true,
     };
     match negotiate::accept(&context.headers, pretty, has_protobuf) {
         Some(accepted) => context.accepted = accepted,

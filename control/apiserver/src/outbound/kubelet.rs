@@ -140,7 +140,7 @@ const HOP_BY_HOP: [header::HeaderName; 6] = [
 
 /// Returns the headers to forward. Hop-by-hop headers, credentials, impersonation headers and
 /// `Host` are removed.
-pub(crate) fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
+pub(crate) fn forwardable_headers(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
     let mut out = headers.clone();
     for name in HOP_BY_HOP {
         if !(upgrade && name == header::CONNECTION) {
@@ -227,7 +227,7 @@ pub(crate) async fn forward_over(
     let client_upgrade = upgrade.then(|| hyper::upgrade::on(&mut original));
     // The `StreamSlot` counts an upgraded connection against the server's limit on streams.
     let stream_slot = original.extensions_mut().remove();
-    let mut headers = passed_on(original.headers(), upgrade);
+    let mut headers = forwardable_headers(original.headers(), upgrade);
     let host = host_port(&node.host, node.port);
     let client_host = original.extensions().get::<ClientHost>();
     if let Ok(host) = HeaderValue::from_str(client_host.map_or(&host, |client_host| &client_host.0))
@@ -334,7 +334,7 @@ mod tests {
             headers.insert(name, value.parse().unwrap());
         }
         let names = |upgrade| {
-            let mut names: Vec<_> = passed_on(&headers, upgrade)
+            let mut names: Vec<_> = forwardable_headers(&headers, upgrade)
                 .keys()
                 .map(ToString::to_string)
                 .collect();

@@ -268,7 +268,7 @@ mod tests {
 
     /// A large write waits only for other large writes of the same namespace.
     #[test]
-    fn large_writes_wait_in_their_own_namespace() {
+    fn a_large_write_waits_only_for_large_writes_in_the_same_namespace() {
         let batches = QuotaBatches::default();
         let enter = |size, namespace: &str| {
             let quota = Key::from(format!("/registry/core/resourcequotas/{namespace}/q"));

@@ -21,7 +21,7 @@ const MAX_ANNOTATION_CHARS: usize = 10 * 1024;
 const MAX_WARNINGS: usize = 32;
 const MAX_WARNING_CHARS: usize = 1024;
 
-/// What admission adds to a request's audit record and to its response, even if the request is
+/// The annotations and warnings that admission adds to a request's audit record and to its response, even if the request is
 /// denied.
 #[derive(Default)]
 pub(crate) struct Annotations {

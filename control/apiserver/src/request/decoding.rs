@@ -124,7 +124,7 @@ mod tests {
     use futures::FutureExt;
 
     #[test]
-    fn writes_of_large_objects_wait_only_for_their_own_user() {
+    fn large_object_writes_wait_only_for_other_writes_by_the_same_user() {
         let (greedy, other) = (Holder::User("a".into()), Holder::User("b".into()));
         let own = Account::Writes(greedy.clone());
         // Each case has the budget, the JSON size of a write, and how many such writes run at once.

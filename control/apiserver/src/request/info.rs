@@ -41,9 +41,9 @@ pub struct RequestInfo {
     /// The terms of a collection's field selector.
     pub fields: Vec<FieldRequirement>,
     /// The parse error of the field selector. If it is set, `fields` is empty.
-    pub unclear: Option<BadSelector>,
+    pub field_selector_error: Option<BadSelector>,
     /// The kind of handler that serves the path.
-    pub place: Route,
+    pub route: Route,
     form: PathForm,
 }
 
@@ -68,16 +68,16 @@ struct PathForm {
 pub enum Route {
     /// A non-resource URL, such as `/version`. Whether it exists is checked later.
     #[default]
-    Page,
+    NonResource,
     /// A collection, an object or a subresource of a kind in the catalog.
     Kind(ResourceTypeRef, Option<&'static Subresource>),
     /// A resource that is not in the catalog. It may belong to an aggregated API, to a built-in
     /// metrics API, or to a CRD that was just created.
-    Elsewhere,
+    NotInCatalog,
     /// The path is served, but not for this method (405).
-    OtherMethod,
+    MethodNotAllowed,
     /// The path is not served (404).
-    Nowhere,
+    NotFound,
 }
 
 /// The number of segments in `apis/GROUP/VERSION/watch/namespaces/NAMESPACE/RESOURCE/NAME/SUBRESOURCE/REST`, the longest form.
@@ -151,21 +151,21 @@ impl RequestInfo {
             is_read: matches!(*method, Method::GET | Method::HEAD),
             is_ambiguous: !parts[..parsed_count].iter().enumerate().all(is_unambiguous),
         };
-        info.place = info.placed(catalog);
+        info.route = info.resolve_route(catalog);
         info
     }
 
     /// Routes the request among the kinds of `catalog`.
     #[must_use]
-    pub fn placed(&self, catalog: &Catalog) -> Route {
+    pub fn resolve_route(&self, catalog: &Catalog) -> Route {
         let form = self.form;
         if form.is_ambiguous {
-            return Route::Nowhere;
+            return Route::NotFound;
         }
         match self.route_by_scope(catalog) {
-            Route::Kind(..) if form.has_watch_prefix && form.has_subresource => Route::Nowhere,
-            Route::Kind(..) if form.has_watch_prefix && !form.is_read => Route::OtherMethod,
-            place => place,
+            Route::Kind(..) if form.has_watch_prefix && form.has_subresource => Route::NotFound,
+            Route::Kind(..) if form.has_watch_prefix && !form.is_read => Route::MethodNotAllowed,
+            route => route,
         }
     }
 
@@ -174,7 +174,7 @@ impl RequestInfo {
     fn parse_field_selector(&mut self, query: &Query) {
         match parse_fields(query.text("fieldSelector").unwrap_or_default()) {
             Ok(fields) => self.fields = fields,
-            Err(bad) => self.unclear = Some(bad),
+            Err(bad) => self.field_selector_error = Some(bad),
         }
         let named = |field: &&FieldRequirement| field.equal && field.path == "metadata.name";
         if matches!(self.verb.as_str(), "list" | "watch")
@@ -197,14 +197,14 @@ impl RequestInfo {
         let Some(resource_type) = catalog.by_resource(&self.group, &self.version, &self.resource)
         else {
             return match self.rest.is_empty() {
-                true => Route::Elsewhere,
-                false => Route::Nowhere,
+                true => Route::NotInCatalog,
+                false => Route::NotFound,
             };
         };
         let subresource = match self.subresource.as_str() {
             "" => None,
             name => match resource_type.subresource(name) {
-                None => return Route::Nowhere,
+                None => return Route::NotFound,
                 found => found,
             },
         };
@@ -212,15 +212,15 @@ impl RequestInfo {
         // Kinds that are not stored, such as Bindings, have nothing to list.
         let is_stored = resource_type.is_stored();
         if !self.rest.is_empty() && !takes_path || named && !resource_type.has_verb("get") {
-            return Route::Nowhere;
+            return Route::NotFound;
         }
         match (resource_type.is_namespaced(), in_namespace) {
             (true, true) | (false, false) => Route::Kind(resource_type.clone(), subresource),
             (true, false) if is_stored && !named => match self.verb.as_str() {
                 "list" | "watch" => Route::Kind(resource_type.clone(), subresource),
-                _ => Route::OtherMethod,
+                _ => Route::MethodNotAllowed,
             },
-            _ => Route::Nowhere,
+            _ => Route::NotFound,
         }
     }
 
@@ -400,17 +400,17 @@ mod tests {
                 &Query::default(),
                 &Catalog::built_in(),
             );
-            let place = match info.place {
-                Route::Page => "page".to_owned(),
-                Route::Elsewhere => "elsewhere".to_owned(),
-                Route::OtherMethod => "other method".to_owned(),
-                Route::Nowhere => "nowhere".to_owned(),
+            let route = match info.route {
+                Route::NonResource => "page".to_owned(),
+                Route::NotInCatalog => "elsewhere".to_owned(),
+                Route::MethodNotAllowed => "other method".to_owned(),
+                Route::NotFound => "nowhere".to_owned(),
                 Route::Kind(resource_type, None) => resource_type.plural.to_string(),
                 Route::Kind(resource_type, Some(part)) => {
                     format!("{} {}", resource_type.plural, part.name)
                 }
             };
-            assert_eq!(place, want, "{method} {target}");
+            assert_eq!(route, want, "{method} {target}");
         }
     }
 
@@ -448,7 +448,7 @@ mod tests {
             let info =
                 RequestInfo::parse(&Method::GET, &path, &Query::default(), &Catalog::built_in());
             assert_eq!(info.rest, rest);
-            assert!(matches!(info.place, Route::Kind(_, Some(_))), "{path}");
+            assert!(matches!(info.route, Route::Kind(_, Some(_))), "{path}");
         }
     }
 }

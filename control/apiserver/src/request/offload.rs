@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn streams_that_are_no_longer_polled_keep_no_permit() {
+    async fn streams_that_are_no_longer_polled_do_not_hold_a_permit() {
         let pool = Pool::new(2);
         let permit = |name: &str| Box::pin(stream_permit(&pool, Holder::User(name.into())));
         let busy = [permit("greedy").await, permit("greedy").await];

@@ -152,8 +152,7 @@ impl Selection {
             }
             None => Selector::everything(),
         };
-        // `unclear` holds the field selector's parse error.
-        if let Some(bad) = &context.info.unclear {
+        if let Some(bad) = &context.info.field_selector_error {
             return Err(ApiError::bad_request(bad.to_string()));
         }
         let mut fields = context.info.fields.clone();

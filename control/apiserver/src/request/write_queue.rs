@@ -64,7 +64,7 @@ mod tests {
 
     /// One user's flood of large writes does not starve the writes of another user.
     #[test]
-    fn a_flood_of_large_writes_fills_no_queue_for_others() {
+    fn a_flood_of_large_writes_does_not_starve_other_users() {
         let queue = WriteQueue::default();
         let enter = |size, name: &'static str| {
             Box::pin(queue.enter(size, move || Holder::User(name.into())))

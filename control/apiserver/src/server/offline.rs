@@ -45,7 +45,7 @@ impl OfflineServer {
             authentication: Default::default(),
             ui: Default::default(),
             leader: Leader {
-                who: Arc::new(|| LeaderLocation::Here),
+                locate: Arc::new(|| LeaderLocation::Here),
                 address: Arc::new(|_| None),
                 tls,
             },

@@ -233,7 +233,7 @@ async fn serve(
         let extensions = response.extensions_mut();
         // The response may last as long as the client keeps reading, and the memory of its frames
         // is charged to the caller.
-        extensions.insert(reply.pace.unwrap_or(Pace::Lasting));
+        extensions.insert(reply.pace.unwrap_or(Pace::Watch));
         extensions.insert(Footprint {
             owns_frames: true,
             ..Footprint::default()

@@ -272,9 +272,8 @@ async fn connection(
                 {
                     placement.renewed(renewal);
                 }
-                // Choose the pacer's class. `Pace::Lasting` marks a watch or a similar stream.
                 let class = match response.extensions().get() {
-                    Some(Pace::Lasting) => Class::Watch,
+                    Some(Pace::Watch) => Class::Watch,
                     _ if is_node || peer.is_node_service() => Class::Node,
                     _ => Class::Other,
                 };

@@ -46,7 +46,7 @@ pub fn config(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) 
         authentication: Default::default(),
         ui: Default::default(),
         leader: Leader {
-            who: Arc::new(|| LeaderLocation::Here),
+            locate: Arc::new(|| LeaderLocation::Here),
             address: Arc::new(|_| None),
             tls: kubelet_tls,
         },

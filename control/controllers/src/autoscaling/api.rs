@@ -109,7 +109,7 @@ pub async fn scale(api: &dyn Api, path: &str) -> Result<Scale, ApiError> {
     };
     let selector = scale.pointer("/status/selector").and_then(Value::as_str);
     Ok(Scale {
-        asked: number("/spec/replicas"),
+        spec_replicas: number("/spec/replicas"),
         status_replicas: number("/status/replicas"),
         selector: selector.unwrap_or_default().to_owned(),
         is_autoscaled_to_zero: scale["metadata"]["annotations"][AUTOSCALED_TO_ZERO] == "true",

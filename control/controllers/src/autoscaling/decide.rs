@@ -39,7 +39,7 @@ use crate::workload::pods::is_active;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scale {
     /// The target's `spec.replicas`.
-    pub asked: i32,
+    pub spec_replicas: i32,
     /// The target's `status.replicas`.
     pub status_replicas: i32,
     pub selector: String,
@@ -125,20 +125,20 @@ pub enum First {
 pub fn first(seen: &Observed, scale: &Scale) -> First {
     let hpa = &seen.hpa;
     let (min, max) = (hpa.spec.min_replicas.unwrap_or(1), hpa.spec.max_replicas);
-    match scale.asked {
+    match scale.spec_replicas {
         0 if !scale.is_autoscaled_to_zero && !is_scaled_to_zero(hpa) => First::Disabled,
-        asked if asked > max => {
+        replicas if replicas > max => {
             First::Bound(max, "Current number of replicas above Spec.MaxReplicas")
         }
-        asked if asked < min => {
+        replicas if replicas < min => {
             First::Bound(min, "Current number of replicas below Spec.MinReplicas")
         }
         // Like `minReplicas`, a wake-up needs no metrics and is subject to no scaling policy.
-        asked if seen.is_in_use && (asked == 0 || Sleep::of(hpa).is_asleep) => {
-            First::Bound(asked.max(1), "A request is waiting for a pod")
+        replicas if seen.is_in_use && (replicas == 0 || Sleep::of(hpa).is_asleep) => {
+            First::Bound(replicas.max(1), "A request is waiting for a pod")
         }
-        asked if seen.is_in_use && asked == seen.stranded && asked < max => {
-            First::Bound(asked + 1, "All pods are on unreachable nodes")
+        replicas if seen.is_in_use && replicas == seen.stranded && replicas < max => {
+            First::Bound(replicas + 1, "All pods are on unreachable nodes")
         }
         _ => First::Measure,
     }
@@ -169,7 +169,7 @@ pub fn decide(
     if is_scaled_to_zero(&seen.hpa) || target.is_some_and(|scale| scale.is_autoscaled_to_zero) {
         decision
             .draft
-            .scaled_to_zero(target.is_none_or(|scale| scale.asked == 0));
+            .scaled_to_zero(target.is_none_or(|scale| scale.spec_replicas == 0));
     }
     let scale = match &seen.scale {
         Ok(scale) => scale,
@@ -188,9 +188,9 @@ pub fn decide(
     decision
         .draft
         .condition("AbleToScale", true, "SucceededGetScale", found);
-    decision.sleep = sleep(scale.asked == 0);
+    decision.sleep = sleep(scale.spec_replicas == 0);
     let mut pods = seen.pods.iter().flatten();
-    decision.has_doomed_pod = scale.asked == 0 && pods.any(|pod| is_active(pod));
+    decision.has_doomed_pod = scale.spec_replicas == 0 && pods.any(|pod| is_active(pod));
     // If another autoscaler selects the same pods, not even `minReplicas` and `maxReplicas` are
     // enforced: two autoscalers with different bounds would undo each other's changes forever.
     // Measuring fails in that case, and reports the conflict.
@@ -200,7 +200,7 @@ pub fn decide(
     };
     let (mut to, why) = match first {
         First::Bound(to, why) => {
-            if scale.asked == 0 {
+            if scale.spec_replicas == 0 {
                 memory.recommend(at, to);
             }
             (to, why.to_owned())
@@ -229,25 +229,25 @@ pub fn decide(
                     .notes
                     .push(warning("FailedComputeMetricsReplicas", why));
                 let metrics = std::mem::take(&mut decision.metrics);
-                decision.draft.found(scale.asked, None, metrics);
+                decision.draft.found(scale.spec_replicas, None, metrics);
                 return decision;
             }
         },
     };
-    if to == 0 && scale.asked > 0 && !seen.services.is_empty() {
+    if to == 0 && scale.spec_replicas > 0 && !seen.services.is_empty() {
         // The proxies hold requests only once the autoscaler's annotation says that the target is
         // asleep. Until the annotation is stored, each evaluation restarts the drain.
         let since = draining.filter(|_| was_asleep).unwrap_or(at);
         decision.sleep = sleep(true);
         if at < since + DRAIN {
-            (to, memory.draining) = (scale.asked, Some(since));
+            (to, memory.draining) = (scale.spec_replicas, Some(since));
         }
     }
-    if to == scale.asked {
+    if to == scale.spec_replicas {
         let metrics = std::mem::take(&mut decision.metrics);
         decision.draft.found(to, Some(to), metrics);
     } else {
-        let from = scale.asked;
+        let from = scale.spec_replicas;
         decision.rescale = Some(Rescale { from, to, why });
         if to == 0 {
             decision.draft.scaled_to_zero(true);
@@ -313,7 +313,7 @@ impl Decision {
         })?;
         let calculator = ReplicaCalculator {
             pods,
-            spec_replicas: scale.asked,
+            spec_replicas: scale.spec_replicas,
             status_replicas: scale.status_replicas,
             tolerance: tolerance(&seen.hpa, tuning),
             tuning,
@@ -351,7 +351,8 @@ impl Decision {
             }
         }
         // A scale-down requires all metrics, since a missing one might need more pods.
-        let largest = largest.filter(|(replicas, _)| failed.is_empty() || *replicas >= scale.asked);
+        let largest =
+            largest.filter(|(replicas, _)| failed.is_empty() || *replicas >= scale.spec_replicas);
         match (largest, failed.first()) {
             (Some((replicas, name)), _) => {
                 let found = format!(
@@ -390,9 +391,9 @@ impl Decision {
         tuning: &Tuning,
         at: Moment,
     ) -> (i32, String) {
-        let why = match wanted > scale.asked {
+        let why = match wanted > scale.spec_replicas {
             true => format!("{metric} above target"),
-            false if wanted < scale.asked => "All metrics below target".to_owned(),
+            false if wanted < scale.spec_replicas => "All metrics below target".to_owned(),
             false => String::new(),
         };
         let bounds = Bounds {
@@ -401,7 +402,15 @@ impl Decision {
         };
         let behavior = hpa.spec.behavior.as_ref();
         let window = tuning.downscale_window;
-        let limited = limit(behavior, &bounds, scale.asked, wanted, memory, at, window);
+        let limited = limit(
+            behavior,
+            &bounds,
+            scale.spec_replicas,
+            wanted,
+            memory,
+            at,
+            window,
+        );
         let (reason, message) = limited.able;
         self.draft.condition("AbleToScale", true, reason, message);
         let (is_limited, reason, message) = limited.limited;

@@ -252,8 +252,7 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
             return Some(Evaluated { memory, next });
         }
     };
-    // `path` is the URL path of the target's `scale` subresource. `seen` has the observed scale,
-    // pods and metrics. A scale's `asked` is its `spec.replicas`.
+    // `path` is the URL path of the target's `scale` subresource.
     let (path, seen) = observe(
         &*shared.api,
         &snapshot,
@@ -268,8 +267,8 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     // of at zero, so that the rescales of earlier leaders do not get negative times.
     let (at, now) = (LONGEST + shared.began.elapsed(), time::now());
     let mut memory = memory.or_else(|| {
-        let asked = seen.scale.as_ref().ok()?.asked;
-        let memory = Memory::begin(hpa.status.as_ref(), asked, at, now);
+        let spec_replicas = seen.scale.as_ref().ok()?.spec_replicas;
+        let memory = Memory::begin(hpa.status.as_ref(), spec_replicas, at, now);
         Some(memory.with_history(History::of(&hpa), at, now))
     });
     // A memory cannot be created until the scale has been read. Use a temporary one until then.
@@ -311,8 +310,9 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         // Restore the target's `caravel.io/autoscaled-to-zero` annotation if it is missing. Release
         // 0.4 did not write it, and `kubectl replace` removes it. `has_annotated` limits this to
         // one successful write, because some targets drop the annotation.
-        let lacks_annotation =
-            scale.asked == 0 && !scale.is_autoscaled_to_zero && status::is_scaled_to_zero(&hpa);
+        let lacks_annotation = scale.spec_replicas == 0
+            && !scale.is_autoscaled_to_zero
+            && status::is_scaled_to_zero(&hpa);
         kept.has_annotated &= lacks_annotation;
         if lacks_annotation && !kept.has_annotated {
             let version = scale.resource_version.as_deref();

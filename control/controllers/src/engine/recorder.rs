@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stuck_namespace_delays_no_other() {
+    async fn stalled_event_writes_in_one_namespace_do_not_delay_other_namespaces() {
         let store = Store::memory().await.unwrap();
         let epoch = store
             .leadership()

@@ -66,7 +66,7 @@ fn reconcile(
     }
     let mut plan = Plan::nothing();
     // This finds a type for the CRD's objects even if none of its versions is served.
-    let resource_type = catalog.reaching(&key.name);
+    let resource_type = catalog.type_for_crd(&key.name);
     if let Some(resource_type) = resource_type.filter(|_| definition.has("Established")) {
         let range = resource_type.prefix(None);
         if cluster.count_of(&resource_type, None) > 0 {
@@ -189,7 +189,7 @@ mod tests {
         use caravel_store::{Change, Expect, Txn};
 
         let (store, _) = crate::testing::cluster(&[definition("True")]).await;
-        let resource_type = store.snapshot().catalog().reaching("xs.e.com").unwrap();
+        let resource_type = store.snapshot().catalog().type_for_crd("xs.e.com").unwrap();
         for at in 0..=super::BATCH {
             let name = format!("x{at}");
             let object = serde_json::json!({"apiVersion": "e.com/v1", "kind": "X", "metadata": {"name": name}});

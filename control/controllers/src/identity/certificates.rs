@@ -10,7 +10,7 @@ mod bootstrap;
 pub mod cleaner;
 pub mod signing;
 
-/// What these controllers need from the server: the cluster's CA, and the API server's authorizer.
+/// The inputs that these controllers need from the server: the cluster's CA, and the API server's authorizer.
 pub trait Issuer: Send + Sync {
     /// Signs a certificate request that has passed its signer's checks.
     ///

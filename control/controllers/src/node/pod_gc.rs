@@ -155,7 +155,7 @@ fn force_delete(pod: &Pod) -> Action {
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::plan_waited;
+    use crate::testing::plan_after_waiting;
 
     #[tokio::test]
     async fn pods_without_a_working_node_are_removed() {
@@ -167,9 +167,9 @@ mod tests {
         };
         let deleted = ", deletionTimestamp: 2026-01-01T00:00:00Z";
         let out_of_service = "{apiVersion: v1, kind: Node, metadata: {name: n}, spec: {taints: [{key: node.kubernetes.io/out-of-service, effect: NoExecute}]}}";
-        // `plan_waited` returns the plan after this many seconds of quarantine. The current time is
-        // 00:01:00, so 35 s remain here.
-        let early = plan_waited(5, &super::CONTROLLER, "a/p", &[pod(", nodeName: n", "")]).await;
+        // The current time is 00:01:00, so 35 s remain here.
+        let early =
+            plan_after_waiting(5, &super::CONTROLLER, "a/p", &[pod(", nodeName: n", "")]).await;
         assert_eq!(early, "again at 2026-01-01T00:01:35Z\n");
         for (objects, expected) in [
             (vec![node.clone(), pod(", nodeName: n", "")], ""),
@@ -194,7 +194,7 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                plan_waited(40, &super::CONTROLLER, "a/p", &objects).await,
+                plan_after_waiting(40, &super::CONTROLLER, "a/p", &objects).await,
                 expected
             );
         }

@@ -193,7 +193,7 @@ fn tolerated_for(taint: &Taint, tolerations: &[&Toleration]) -> Option<Duration>
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::{plan, plan_waited};
+    use crate::testing::{plan, plan_after_waiting};
 
     #[tokio::test]
     async fn pods_are_evicted_when_their_toleration_expires() {
@@ -250,7 +250,7 @@ mod tests {
         ] {
             let objects = [node(taints), pod(tolerations)];
             assert_eq!(
-                plan_waited(waited, &super::CONTROLLER, "a/p", &objects).await,
+                plan_after_waiting(waited, &super::CONTROLLER, "a/p", &objects).await,
                 expected,
                 "{waited} s of {taints} / {tolerations}"
             );

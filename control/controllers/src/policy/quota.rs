@@ -179,8 +179,8 @@ fn extended_resource_usage(cluster: &Cluster, namespace: &str, now: Timestamp) -
     let (mut used, mut seen_pods) = (ResourceList::new(), HashSet::new());
     let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();
     for claim in decoded::<ResourceClaim, _>(cluster.lookup(&WITH_REQUESTS, Some(namespace), "")) {
-        let pod_uid =
-            extended_usage::made_for(&claim).filter(|uid| seen_pods.insert((*uid).to_owned()));
+        let pod_uid = extended_usage::backed_pod_uid(&claim)
+            .filter(|uid| seen_pods.insert((*uid).to_owned()));
         let pod = pod_uid.and_then(|uid| {
             cluster
                 .by_uid(uid)

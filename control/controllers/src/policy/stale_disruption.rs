@@ -90,7 +90,7 @@ fn reconcile(
 
 #[cfg(test)]
 mod tests {
-    use crate::testing::plan_waited;
+    use crate::testing::plan_after_waiting;
 
     const POD: &str = "{apiVersion: v1, kind: Pod, metadata: {name: p, namespace: a, uid: p}, spec: {containers: []},
         status: {phase: Running, conditions: [{type: DisruptionTarget, status: 'True', reason: PreemptionByScheduler}]}}";
@@ -112,7 +112,8 @@ mod tests {
             ),
         ] {
             let got =
-                plan_waited(seconds, &super::CONTROLLER, "a/p", &[POD.replace(from, to)]).await;
+                plan_after_waiting(seconds, &super::CONTROLLER, "a/p", &[POD.replace(from, to)])
+                    .await;
             assert_eq!(got, expected, "{seconds} {to}");
         }
     }

@@ -87,7 +87,7 @@ fn with_namespace(objects: impl IntoIterator<Item = Value>) -> Vec<String> {
 
 /// A reconcile must not keep the decoded form of all dependents in memory at once.
 #[tokio::test]
-async fn no_reconcile_holds_all_its_dependents_decoded() {
+async fn a_reconcile_does_not_keep_all_decoded_dependents_in_memory_at_once() {
     // The size of the cache of decoded objects is derived from this memory limit.
     memory::set_total(512 << 20);
     // Each case has the owner's kind, the kind of its 24 large dependents, and whether they are
@@ -132,7 +132,7 @@ async fn no_reconcile_holds_all_its_dependents_decoded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_large_objects_wait_for_a_turn() {
+async fn only_reconciles_of_large_objects_wait_for_a_permit() {
     static REPLICA_SETS: &[Controller] = &[replica_set::CONTROLLER];
     memory::set_total(512 << 20);
     let mut objects =

@@ -6,7 +6,7 @@ use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use crate::node::taint_eviction;
-use crate::testing::{cluster, decide, plan_waited};
+use crate::testing::{cluster, decide, plan_after_waiting};
 use crate::{Action, Settings, cleanup::garbage};
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn a_pod_is_evicted_when_its_toleration_expires_regardless_of_stored_times
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec});
         // The plan, as text, of a reconcile `waited` seconds after the controller first saw the
         // taint.
-        let plan = plan_waited(
+        let plan = plan_after_waiting(
             waited,
             &taint_eviction::CONTROLLER,
             "a/p",

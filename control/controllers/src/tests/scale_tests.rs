@@ -303,7 +303,7 @@ async fn an_object_with_a_missing_owner_is_deleted_once_the_crd_of_that_owner_ex
 /// Checks that no controller misses a random change. After the cluster has settled, reconciling a
 /// key that is not queued must plan no writes.
 #[tokio::test]
-async fn a_reconcile_that_was_not_woken_would_plan_nothing() {
+async fn every_change_enqueues_all_keys_that_need_reconciling() {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(4, |seeds| seeds.parse().unwrap());
     let originals = [parse(SHARED), application(1), application(2)].concat();
     let mut missed: BTreeMap<&str, String> = BTreeMap::new();

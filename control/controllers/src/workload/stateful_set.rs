@@ -177,7 +177,7 @@ fn reconcile(
         label: REVISION_HASH_LABEL,
         max_name: crate::names::MAX_LABEL,
     };
-    // What `Revisions` calls `current` is the revision of the newest template. A StatefulSet calls
+    // The field `current` of `Revisions` is the revision of the newest template. A StatefulSet calls
     // that its *update* revision.
     let Revisions {
         current: update,

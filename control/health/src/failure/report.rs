@@ -36,11 +36,11 @@ pub struct Impact {
     /// The affected workload, claim or server. For a server, `resource` is empty.
     pub about: Reference,
     pub detail: String,
-    /// What an operator can do, or empty. Commands are in backticks, and contain only names that the API has validated.
+    /// The remedy for an operator, or empty. Commands are in backticks, and contain only names that the API has validated.
     pub remedy: String,
 }
 
-/// What the failure means for the quorum, a volume or a workload. The variants are ordered from
+/// The effect of the failure on the quorum, a volume or a workload. The variants are ordered from
 /// worst to harmless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize, Serialize)]
 pub enum Outcome {

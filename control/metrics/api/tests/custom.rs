@@ -55,7 +55,7 @@ async fn cluster(adapter: &Arc<Adapter>) -> Cluster {
         readings: Vec::new(),
         dialer: config.dialer.clone(),
         progress: progress.clone(),
-        hurry: Arc::default(),
+        extra_round: Arc::default(),
         listener: None,
     };
     tokio::spawn(gatherer.run(Vec::new));
@@ -119,9 +119,9 @@ const ROOT: &str = "/apis/custom.metrics.k8s.io/v1beta1";
 #[tokio::test(start_paused = true)]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn custom_metrics_come_from_the_series_of_a_node() {
-    // The adapter notifies `hurry` to request an extra scrape.
-    let hurry = Arc::new(Notify::new());
-    let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), hurry.clone());
+    // The adapter notifies `extra_round` to request an extra scrape.
+    let extra_round = Arc::new(Notify::new());
+    let adapter = Adapter::of_nodes(Rules::defaults(Source::Nodes), extra_round.clone());
     let adapter = Arc::new(adapter);
     let cluster = cluster(&adapter).await;
     let series = PodSeries::of(&adapter, Arc::new(OnePod)).unwrap();
@@ -148,10 +148,10 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
         let metrics = parse(Format::Text, metrics.as_bytes(), is_complete, max_series).unwrap();
         windows.record(pod, now, metrics).unwrap();
     }
-    // Does the gatherer's work. It passes the adapter's request (`question`) to the node, and gives
+    // Does the gatherer's work. It passes the adapter's request to the node, and gives
     // the node's response to the adapter (`take`).
     let mut scrape_node = || {
-        let request = SeriesRequest::decode(series.question("n1")).unwrap();
+        let request = SeriesRequest::decode(series.request_body("n1")).unwrap();
         let now = Instant::now();
         let body = windows.answer(&request, 15_000).encode_to_vec().into();
         series
@@ -159,8 +159,8 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
                 "n1",
                 Answer {
                     body,
-                    asked: now,
-                    heard: now,
+                    sent_at: now,
+                    received_at: now,
                 },
             )
             .unwrap();
@@ -177,7 +177,7 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
     );
 
     // The node only sends the series that the adapter requests. So the first query of a metric
-    // notifies `hurry`, and waits for another scrape of the node.
+    // notifies `extra_round`, and waits for another scrape of the node.
     let path = format!("{ROOT}/namespaces/shop/services/front/jobs");
     let first = cluster.get(&path);
     let first = tokio::select! {
@@ -185,7 +185,7 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
         first = first => first,
         () = async {
             loop {
-                hurry.notified().await;
+                extra_round.notified().await;
                 scrape_node();
             }
         } => unreachable!(),
@@ -237,7 +237,7 @@ async fn custom_metrics_come_from_the_series_of_a_node() {
         let answer = tokio::select! {
             biased;
             answer = answer => answer,
-            () = async { loop { hurry.notified().await; scrape_node(); } } => unreachable!(),
+            () = async { loop { extra_round.notified().await; scrape_node(); } } => unreachable!(),
         };
         assert_eq!(values(&answer), expected, "{path}");
     }

@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_cannot_flood_a_log_search() {
+    async fn oversized_or_invalid_log_search_responses_from_a_node_are_rejected() {
         let good = line("web", "hello");
         let (start, rest) = good.split_at(20);
         let long = line("web", &"x".repeat(100_000));

@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_holder_runs_only_a_few_log_searches_at_once() {
+    fn concurrent_log_searches_are_limited_per_tenant() {
         let searches = Searches::default();
         let admit = |name: &str| searches.admit(Holder::Namespace(name.into())).ok();
         let mut held = Vec::new();

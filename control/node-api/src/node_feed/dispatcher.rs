@@ -187,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_holder_over_its_limit_loses_its_own_oldest_stream() {
+    fn exceeding_the_per_user_stream_limit_cancels_that_users_oldest_stream() {
         let dispatcher = Dispatcher::default();
         let open =
             |name: &str| dispatcher.subscribe(Holder::User(name.into()), CancellationToken::new());

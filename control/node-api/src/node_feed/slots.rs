@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_slot_is_free_when_it_is_released_or_its_lease_expires() {
+    async fn a_snapshot_slot_is_freed_on_release_or_lease_expiry() {
         let slots = Slots::default();
         let start = Instant::now();
         let mut held = Vec::new();

@@ -294,7 +294,7 @@ impl Cluster {
         match pod.node.clone() {
             Some(node) => {
                 self.assumed.remove(&pod.name);
-                let unchanged = self.placed(&pod.name).is_some_and(|old| **old == pod);
+                let unchanged = self.placed_pod(&pod.name).is_some_and(|old| **old == pod);
                 if !unchanged {
                     self.take(&pod.name);
                     self.put(pod, &node);
@@ -386,7 +386,7 @@ impl Cluster {
         Some(trial)
     }
 
-    pub fn placed(&self, name: &ObjectName) -> Option<&Arc<PodInfo>> {
+    pub fn placed_pod(&self, name: &ObjectName) -> Option<&Arc<PodInfo>> {
         self.placed_pods.get(name)
     }
 

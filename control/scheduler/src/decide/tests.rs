@@ -380,7 +380,7 @@ fn in_a_large_cluster_the_search_stops_at_enough_feasible_nodes() {
 
 /// Once the deadline of a scheduling attempt has passed, the filters run on no more nodes.
 #[test]
-fn an_attempt_past_its_deadline_judges_no_further_node() {
+fn a_scheduling_attempt_stops_filtering_nodes_after_its_deadline() {
     let cluster = cluster(&[node("a", json!({}))], &[]);
     let mut late = pod("late", json!({}));
     assert_eq!(decided(&late, &cluster), "a");

@@ -263,7 +263,7 @@ fn consumable_capacity() {
 
 /// The search for devices has a step limit, and skips combinations that cannot succeed.
 #[test]
-fn the_search_is_bounded_and_prunes() {
+fn device_search_has_a_step_limit_and_prunes_infeasible_combinations() {
     // There are 64 devices. `half` is true for 31 of them, and `pair` has 20 different values. The
     // first claim can never be satisfied, and its search times out. The other searches must finish
     // without trying every combination.

@@ -59,7 +59,7 @@ pub struct StepExecutor {
 }
 
 impl StepExecutor {
-    pub async fn carry_out(self, Step { pod, work }: Step) -> Outcome {
+    pub async fn execute(self, Step { pod, work }: Step) -> Outcome {
         let victims = match &work {
             Work::Preempt { victims, .. } => victims.as_slice(),
             _ => &[],

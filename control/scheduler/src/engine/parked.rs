@@ -122,7 +122,7 @@ impl Parked {
     }
 
     /// Removes and returns the pods that the change can help.
-    pub fn helped(&mut self, change: Change<'_>, cluster: &Cluster) -> Vec<ObjectName> {
+    pub fn take_helped_by(&mut self, change: Change<'_>, cluster: &Cluster) -> Vec<ObjectName> {
         let Change::Pod {
             node,
             before,

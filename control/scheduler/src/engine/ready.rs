@@ -199,7 +199,7 @@ mod tests {
 
     /// One namespace's backlog delays another namespace's pod by at most [`LEAD`].
     #[test]
-    fn a_namespaces_backlog_delays_another_by_its_lead_at_most() {
+    fn a_namespaces_scheduling_backlog_delays_other_namespaces_by_a_bounded_time() {
         // The namespace `greedy` has a backlog, and each attempt takes 1 ms. Each case has the
         // backlog's priority, and the number of attempts that a pod of priority 0 in another
         // namespace waits for.
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_attempt_pauses_only_its_namespace() {
+    fn a_slow_scheduling_attempt_throttles_only_its_own_namespace() {
         let (mut ready, now) = (Ready::default(), Instant::now());
         add(&mut ready, "costly", 9, 2);
         assert_eq!(

@@ -340,7 +340,7 @@ fn schedule_some(
         let began = Instant::now();
         if let Some(step) = scheduler.next_step() {
             let pod = step.pod.clone();
-            let write = AssertUnwindSafe(context.clone().carry_out(step)).catch_unwind();
+            let write = AssertUnwindSafe(context.clone().execute(step)).catch_unwind();
             let write = writes.spawn(write.map(|result| (pod, result)));
             window.start(write.id(), began);
             steps += 1;
@@ -368,8 +368,7 @@ fn step_finished(
             .map_or_else(JoinError::id, |(id, _)| *id),
     );
     match finished_step {
-        // `on_pod` blames this pod if the closure panics.
-        Ok((_, (pod, outcome))) => scheduler.on_pod(pod.name(), |scheduler| {
+        Ok((_, (pod, outcome))) => scheduler.with_suspect_pod(pod.name(), |scheduler| {
             // A step that panicked has no outcome. Pass the panic on, since only rebuilding the
             // state frees everything that was reserved for the pod.
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));

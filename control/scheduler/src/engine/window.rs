@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stalled_writes_make_room_up_to_a_limit() {
+    fn stalled_scheduler_writes_do_not_block_new_writes_until_a_hard_limit() {
         let (mut window, mut now, mut started) = (Window::new(), Instant::now(), 0);
         // Starts writes until the window is full, and returns how many were started in the test.
         let mut fill = |window: &mut Window<usize>, now| {

@@ -32,7 +32,7 @@ pub fn helps(_: &PodView, change: Change<'_>) -> bool {
         if before.labels != after.labels || before.allocatable != after.allocatable)
 }
 
-/// What the user can do about a rejected node.
+/// The advice to the user for a rejected node.
 pub fn advice(_: &PodView, node: &NodeView) -> Vec<String> {
     vec![format!(
         "compare kubectl get resourceclaims with kubectl get resourceslices --field-selector spec.nodeName={}",

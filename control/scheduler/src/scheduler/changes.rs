@@ -5,7 +5,7 @@
 //! assigned a node, and waits for its volumes to be bound.
 //!
 //! In `Scheduler`, `cluster` is the cache of nodes and placed pods, `waiting` has all pending pods,
-//! and `tracker` records their metrics. `on_pod(name, work)` runs `work`, and blames that pod if
+//! and `tracker` records their metrics. `with_suspect_pod(name, work)` runs `work`, and blames that pod if
 //! `work` panics.
 
 use std::sync::Arc;
@@ -61,7 +61,7 @@ impl Scheduler {
                 .is_some_and(|view| view.uses(claim.as_ref()));
             let reservation = self.reservations.get(&name).filter(|_| is_volume);
             if is_used || reservation.is_some_and(|held| held.volumes.contains(&entry.meta.name)) {
-                self.on_pod(name.clone(), |scheduler| {
+                self.with_suspect_pod(name.clone(), |scheduler| {
                     scheduler.check_volumes(&name, snapshot, now)
                 });
             }
@@ -119,7 +119,7 @@ impl Scheduler {
     ) {
         // The changes of a pod that has recently caused a panic are held back for a while.
         if !self.quarantine.hold_back(entry, deleted, now) {
-            self.on_pod(entry.key.object(), |scheduler| {
+            self.with_suspect_pod(entry.key.object(), |scheduler| {
                 scheduler.update_pod(entry, deleted, snapshot, now)
             });
         }
@@ -143,7 +143,7 @@ impl Scheduler {
             Some(Err(error)) => return tracing::error!(%error, "a pod cannot be read"),
             Some(Ok(pod)) if !is_terminal(&pod) => pod,
             _ => {
-                self.place(&name, now, |cluster| cluster.remove_pod(&name));
+                self.update_cached_pod(&name, now, |cluster| cluster.remove_pod(&name));
                 return self.remove_pending(&name, now);
             }
         };
@@ -186,7 +186,7 @@ impl Scheduler {
     /// changed and that the pod is not being resized.
     fn placed_as_before(&self, name: &ObjectName, entry: &Entry) -> Option<PodInfo> {
         let meta = &entry.meta;
-        let before = self.cluster.placed(name)?;
+        let before = self.cluster.placed_pod(name)?;
         // The functions in `mentions` search the pod's JSON text.
         let is_same = meta.generation == 1
             && meta.uid.as_str() == before.uid
@@ -220,7 +220,7 @@ impl Scheduler {
 
     fn pod_bound(&mut self, name: &ObjectName, info: PodInfo, now: Instant) {
         self.tracker.bound(name);
-        self.place(name, now, |cluster| cluster.set_pod(info));
+        self.update_cached_pod(name, now, |cluster| cluster.set_pod(info));
         self.remove_pending(name, now);
     }
 
@@ -245,7 +245,7 @@ impl Scheduler {
             self.requeue(Change::Storage(None), now);
         }
         self.release_devices(name, now);
-        self.place(name, now, |cluster| cluster.forget(name));
+        self.update_cached_pod(name, now, |cluster| cluster.forget(name));
     }
 
     /// Removes the pod's nomination. That frees room on the nominated node, unless the pod is now
@@ -256,7 +256,7 @@ impl Scheduler {
         };
         if self
             .cluster
-            .placed(name)
+            .placed_pod(name)
             .is_none_or(|placed| placed.node != nominee.node)
         {
             self.requeue_for_pod(Some(&nominee), None, now);
@@ -265,15 +265,15 @@ impl Scheduler {
 
     /// Applies `change` to the cache, and requeues the pods that can be helped by the arrival,
     /// update or removal of the pod `name`.
-    pub(super) fn place(
+    pub(super) fn update_cached_pod(
         &mut self,
         name: &ObjectName,
         now: Instant,
         change: impl FnOnce(&mut Cluster),
     ) {
-        let before = self.cluster.placed(name).cloned();
+        let before = self.cluster.placed_pod(name).cloned();
         change(&mut self.cluster);
-        let after = self.cluster.placed(name).cloned();
+        let after = self.cluster.placed_pod(name).cloned();
         match (before.as_deref(), after.as_deref()) {
             (Some(before), Some(after)) if std::ptr::eq(before, after) => {}
             (Some(before), Some(after)) if before.node != after.node => {
@@ -296,13 +296,13 @@ impl Scheduler {
             before,
             after,
         };
-        for name in self.parked.helped(change, &self.cluster) {
+        for name in self.parked.take_helped_by(change, &self.cluster) {
             self.queue.requeue(&name, event(change), now);
         }
     }
 
     fn requeue(&mut self, change: Change<'_>, now: Instant) {
-        for name in self.parked.helped(change, &self.cluster) {
+        for name in self.parked.take_helped_by(change, &self.cluster) {
             self.queue.requeue(&name, event(change), now);
         }
     }

@@ -17,7 +17,7 @@ use caravel_api::{Kind, ObjectName, Revision, time};
 use caravel_controllers::Action;
 use caravel_controllers::devices::claims;
 use caravel_controllers::engine::writes::action::name_of;
-use caravel_registry::policy::extended_usage::made_for;
+use caravel_registry::policy::extended_usage::backed_pod_uid;
 use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
@@ -311,7 +311,7 @@ impl Scheduler {
         });
         let mut actions = Vec::new();
         for claim in owned.filter_map(|entry| entry.decode::<ResourceClaim>().ok()) {
-            if made_for(&claim) == Some(pod.uid()) {
+            if backed_pod_uid(&claim) == Some(pod.uid()) {
                 // `withdraw` removes the pod's reservation, and deallocates a claim without other
                 // consumers.
                 actions.extend(withdraw(&claim, pod.uid()));

@@ -158,7 +158,7 @@ mod tests {
     /// The reported certificates and failing orders, which become metric series, are limited in
     /// number. A namespace with many of them does not crowd out the others.
     #[tokio::test]
-    async fn certificate_series_are_bounded_and_hide_no_namespace() {
+    async fn certificate_metric_series_are_bounded_and_shared_fairly_among_namespaces() {
         let site = |namespace: &str, overdue_at| Site {
             namespace: namespace.to_owned(),
             secret: String::new(),

@@ -36,9 +36,8 @@ pub fn restore(
     let created_dirs = Vec::from_iter(config.data_dir.ancestors().take_while(|dir| !dir.exists()));
     let datastore = Datastore::lock(config)?;
     let db = datastore.current().dir;
-    // `is_begun` is true for a complete or a partly created datastore.
     ensure!(
-        options.replace || !caravel_store::is_begun(&db),
+        options.replace || !caravel_store::contains_datastore(&db),
         "{} already contains a datastore; pass --replace to move it aside",
         db.display()
     );

@@ -37,7 +37,7 @@ pub(crate) struct Gathering {
     adapter: Arc<Adapter>,
     /// Notifying this starts an extra round, for example when a query needs series that have not
     /// been scraped yet.
-    hurry: Arc<Notify>,
+    extra_round: Arc<Notify>,
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
 }
@@ -47,13 +47,13 @@ impl Gathering {
     /// The metrics rules are invalid (the error names the line), or the Prometheus address is
     /// invalid.
     pub(crate) fn new(store: Store, config: &MetricsConfig) -> Result<Self> {
-        let hurry = Arc::new(Notify::new());
+        let extra_round = Arc::new(Notify::new());
         Ok(Self {
             store,
             progress: Arc::default(),
             usages: Arc::default(),
-            adapter: Arc::new(adapter(config, hurry.clone())?),
-            hurry,
+            adapter: Arc::new(adapter(config, extra_round.clone())?),
+            extra_round,
             timelines: Arc::default(),
             signals: Arc::default(),
         })
@@ -125,7 +125,7 @@ impl Gathering {
             readings: self.readings(),
             dialer,
             progress: self.progress,
-            hurry: self.hurry,
+            extra_round: self.extra_round,
             listener: Some(Arc::new(changes::LoadChanges {
                 store: self.store.clone(),
                 usages: self.usages,
@@ -156,7 +156,7 @@ impl Gathering {
 ///
 /// # Errors
 /// See [`Gathering::new`].
-pub(crate) fn adapter(config: &MetricsConfig, hurry: Arc<Notify>) -> Result<Adapter> {
+pub(crate) fn adapter(config: &MetricsConfig, extra_round: Arc<Notify>) -> Result<Adapter> {
     let source = match config.prometheus {
         Some(_) => Source::Prometheus,
         None => Source::Nodes,
@@ -180,7 +180,7 @@ pub(crate) fn adapter(config: &MetricsConfig, hurry: Arc<Notify>) -> Result<Adap
     };
     Ok(match &config.prometheus {
         Some(prometheus) => Adapter::of_prometheus(rules, Prometheus::new(prometheus)?),
-        None => Adapter::of_nodes(rules, hurry),
+        None => Adapter::of_nodes(rules, extra_round),
     })
 }
 

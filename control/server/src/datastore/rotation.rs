@@ -165,7 +165,7 @@ async fn new_key(store: &Store, min_id: u32) -> Result<KeyRef> {
     generated.await.context("generate a key")?
 }
 
-/// What a server does next about its keys.
+/// A server's next step in a key rotation.
 #[derive(Debug, PartialEq, Eq)]
 enum KeyAction {
     Nothing,

@@ -107,8 +107,7 @@ async fn a_restore_to_another_disk_can_be_repeated_or_is_completed() {
         drop(locked);
 
         let locked = Datastore::lock(&config).unwrap();
-        // `is_begun` tells whether the directory contains a store, or a part of one.
-        assert_eq!(caravel_store::is_begun(disk.path()), done > 1);
+        assert_eq!(caravel_store::contains_datastore(disk.path()), done > 1);
         if done == 1 {
             let backup = Survivor::read(&locked.store("source")).unwrap().backup;
             assert_eq!(locked.replace(backup, None, &mut |_| ()).unwrap(), None);
@@ -227,7 +226,7 @@ async fn a_committed_store_that_cannot_be_opened_does_not_block_another_restore(
         let locked = Datastore::lock(&config).unwrap();
         assert_eq!(tree(&config.etc_dir), before);
         assert_eq!(
-            caravel_store::is_begun(&locked.path(CURRENT)),
+            caravel_store::contains_datastore(&locked.path(CURRENT)),
             name != CURRENT
         );
         Survivor::read(&locked.store(old)).unwrap();

@@ -73,8 +73,8 @@ async fn try_raise(membership: &Membership) -> Result<Option<RaiseError>, Roster
             address: member.address,
         };
         if let Ok(seen) = membership.transport().observe(&target).await {
-            // A release from before levels reports 0, which `told` maps to the first level.
-            reports.insert(target.id, Level::told(seen.supports));
+            // A release from before levels reports 0, which means the first level.
+            reports.insert(target.id, Level::from_reported(seen.supports));
         }
     }
     Ok(match store.raise(epoch, &reports).await {

@@ -84,7 +84,7 @@ pub(crate) async fn run(
             Step::Pass if !has_passed => {
                 tracing::info!("the new binary has passed its trial as the leader");
                 // Tell the upgrade that this server has passed.
-                caravel_upgrade::readiness::has_led();
+                caravel_upgrade::readiness::record_leadership();
                 has_passed = true;
             }
             Step::RequestLeadership if !has_passed && Instant::now() >= next_request => {

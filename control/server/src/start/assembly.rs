@@ -95,7 +95,7 @@ impl Assembly {
             authentication: config.authentication.clone(),
             ui: crate::admin::ui::new(&config, store.clone(), &gathering),
             leader: Leader {
-                who: leader_locator(store.clone()),
+                locate: leader_locator(store.clone()),
                 address: {
                     let store = store.clone();
                     Arc::new(move |id| crate::quorum::liveness::address(&store, id))

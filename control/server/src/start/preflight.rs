@@ -108,7 +108,7 @@ pub fn check_open_store() -> Result<()> {
 pub fn has_datastore(data_dir: &Path) -> bool {
     ["db", "db.committed", "db/restore.committed"]
         .iter()
-        .any(|name| caravel_store::is_begun(&data_dir.join(name)))
+        .any(|name| caravel_store::contains_datastore(&data_dir.join(name)))
 }
 
 /// Whether the server with these directories has created or restored a cluster, as opposed to

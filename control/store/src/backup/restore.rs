@@ -20,7 +20,9 @@ use tokio::sync::oneshot;
 use super::{Backup, BackupError, REVISIONS_APART};
 use crate::disk::io::{Job, Writer};
 use crate::disk::keys::{self, KEY};
-use crate::disk::open::{DATABASE, GUARD, OpenError, Recovered, is_begun, open_directory};
+use crate::disk::open::{
+    DATABASE, GUARD, OpenError, Recovered, contains_datastore, open_directory,
+};
 use crate::disk::record::Applied;
 use crate::objects::state::State;
 use crate::objects::stubs::Stubs;
@@ -93,11 +95,11 @@ fn write_and_open(
     progress: &mut dyn FnMut(u64) -> bool,
 ) -> Result<Restored, BackupError> {
     // Refuse a directory that holds a datastore, or a part of one.
-    if is_begun(&config.dir) {
+    if contains_datastore(&config.dir) {
         return Err(BackupError::Begun(config.dir.clone()));
     }
     // Refuse a backup whose feature level this release does not support.
-    level::holdable(backup.level, config.supports)?;
+    level::check_supported(backup.level, config.supports)?;
     let attempt = || {
         let empty = open_directory(config, key)?;
         let restored = write(empty, config, backup, leave_out, progress)?;

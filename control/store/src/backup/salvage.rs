@@ -25,7 +25,7 @@ use crate::disk::backend::sled::SledBackend;
 use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
 use crate::disk::keys::KeyRing;
-use crate::disk::open::{DATABASE, GUARD, OpenError, from_disk, is_begun, open};
+use crate::disk::open::{DATABASE, GUARD, OpenError, contains_datastore, from_disk, open};
 use crate::disk::record::{self, Applied, Identity, RecordError, Redo, names};
 use crate::objects::state::State;
 use crate::objects::state::redo::Skipped;
@@ -77,7 +77,7 @@ impl Salvage {
     /// The datastore is absent, its keys are missing, or its objects are damaged too.
     pub fn read(config: &StoreConfig) -> Result<Option<Self>, BackupError> {
         // Fail if the directory has no datastore, not even a partial one.
-        if !is_begun(&config.dir) {
+        if !contains_datastore(&config.dir) {
             return Err(BackupError::Empty(config.dir.clone()));
         }
         // Open the store as a server would, but without keeping the objects in memory. `lost` is
@@ -136,7 +136,7 @@ fn read(
         .filter(|redo| redo.generation == generation && redo.until.log_id > applied.log_id);
     let newest = redo.as_ref().map_or(&applied, |redo| &redo.until);
     // Fail if this release does not support the state's feature level.
-    level::holdable(newest.level, config.supports)?;
+    level::check_supported(newest.level, config.supports)?;
 
     // The log is known to have reached this index (exclusive), even if its end is unreadable now.
     let known_end = [committed, newest.log_id].into_iter().flatten();

@@ -12,7 +12,7 @@ use openraft::EntryPayload;
 
 use super::{Backup, BackupError, BackupHead, Source};
 use crate::disk::io::open_log_entry;
-use crate::disk::open::{OpenError, Recovered, is_begun, open};
+use crate::disk::open::{OpenError, Recovered, contains_datastore, open};
 use crate::disk::record::Identity;
 use crate::objects::entry::Entry;
 use crate::objects::state::{Image, State};
@@ -33,8 +33,7 @@ impl Survivor {
     /// # Errors
     /// The store is absent, empty or damaged.
     pub fn read(config: &StoreConfig) -> Result<Self, BackupError> {
-        // `is_begun` checks that the directory holds at least a part of a datastore.
-        if !is_begun(&config.dir) {
+        if !contains_datastore(&config.dir) {
             return Err(BackupError::Empty(config.dir.clone()));
         }
         Self::of(open(config)?, config)

@@ -115,7 +115,7 @@ pub(crate) trait Backend: Send + 'static {
 
     /// Reports whether the disk has space for more writes, and refills the backend's reserve of
     /// preallocated disk blocks. This method is cheap enough to call before every write.
-    fn room(&mut self) -> DiskSpace {
+    fn check_space(&mut self) -> DiskSpace {
         DiskSpace::Enough
     }
 }

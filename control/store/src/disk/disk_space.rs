@@ -1,7 +1,7 @@
 //! Detects a disk that is filling up before a write fails.
 //!
 //! sled cannot continue after ENOSPC, so the thread that writes to the disk keeps a *reserve* of
-//! preallocated blocks beyond the ends of the database's files (see `Backend::room`). While the
+//! preallocated blocks beyond the ends of the database's files (see `Backend::check_space`). While the
 //! reserve cannot be refilled, a leader refuses new writes and says why, and writes in flight use
 //! the rest of the reserve. Once the reserve is almost used up, nothing is written, and writers
 //! wait. Reads need no disk. Writes resume when space is freed.
@@ -63,7 +63,7 @@ pub struct DiskUsage {
 
 /// Classifies a disk with `left` bytes of reserve. `has_free_space` says whether the file system
 /// has free space beyond the reserve.
-pub(crate) fn room(left: u64, has_free_space: bool) -> DiskSpace {
+pub(crate) fn classify(left: u64, has_free_space: bool) -> DiskSpace {
     if left < MIN_RESERVE {
         DiskSpace::None
     } else if has_free_space {

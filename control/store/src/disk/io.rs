@@ -61,7 +61,7 @@ const STEP: usize = 512;
 /// How often a full disk is checked for free space.
 const FULL_DISK_CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// What must be durable before a turn's jobs are acknowledged.
+/// The data that must be durable before a turn's jobs are acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Flush {
     Log,
@@ -217,7 +217,7 @@ impl Writer {
         if self.failed.is_some() {
             return true;
         }
-        let space = self.backend.room();
+        let space = self.backend.check_space();
         if let Some(alarm) = &self.alarm {
             alarm.set(space);
         }

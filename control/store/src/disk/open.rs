@@ -133,7 +133,7 @@ pub(crate) fn open_with_received(
         Some(lost) if !received.serves(&lost) => Err(OpenError::Lost(Box::new(lost))),
         Some(lost) => {
             // Check that this release supports the format version (level) of the received objects.
-            level::holdable(received.image.0.level(), config.supports)
+            level::check_supported(received.image.0.level(), config.supports)
                 .map_err(|error| from_disk(&lost.file, error.into()))?;
             rewrite_database(config, found.writer, Some(received))?;
             open(config)
@@ -154,7 +154,7 @@ fn rewrite_database(
 
 /// Whether `dir` contains a datastore, or a part of one.
 #[must_use]
-pub fn is_begun(dir: &Path) -> bool {
+pub fn contains_datastore(dir: &Path) -> bool {
     dir.join(GUARD).exists() || dir.join(DATABASE).join("db").exists()
 }
 

@@ -64,7 +64,7 @@ pub struct State {
 #[derive(Clone)]
 pub struct Image(pub(crate) Arc<State>);
 
-/// What one change did to one key, for watchers and for the disk.
+/// The effect of one change on one key, for watchers and for the disk.
 pub(crate) struct Changed {
     pub entry: Arc<Entry>,
     pub previous: Option<Arc<Entry>>,

@@ -376,7 +376,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     ) -> Result<(), io::Error> {
         let Image(state) = snapshot;
         // Fail if the snapshot has a higher level than this replica supports.
-        level::holdable(state.level(), self.supports)?;
+        level::check_supported(state.level(), self.supports)?;
         let revision = state.revision();
         let applied = Applied {
             log_id: meta.last_log_id,

@@ -208,7 +208,7 @@ mod tests {
 
     const EPOCH: Epoch = Epoch { term: 3, node: 2 };
 
-    /// What this replica's log does after the leader fell silent.
+    /// The behaviour of this replica's log after the leader fell silent.
     #[derive(Clone, Copy, Debug)]
     enum LogEvent {
         AppliesBatch,

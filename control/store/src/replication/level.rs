@@ -32,7 +32,7 @@ impl Level {
     /// The level of a server that reports `reported`. Releases that predate feature levels report
     /// 0, which means the first level.
     #[must_use]
-    pub fn told(reported: u32) -> Level {
+    pub fn from_reported(reported: u32) -> Level {
         Level(reported.max(Level::FIRST.0))
     }
 }
@@ -107,7 +107,7 @@ impl From<LevelError> for std::io::Error {
 
 /// Checks that this replica can hold a state of `level`. `supports` is the highest level that it
 /// supports.
-pub(crate) fn holdable(level: Level, supports: Level) -> Result<(), LevelError> {
+pub(crate) fn check_supported(level: Level, supports: Level) -> Result<(), LevelError> {
     match level > supports {
         true => Err(LevelError::State {
             needs: level,

@@ -123,8 +123,7 @@ async fn disk_with_one_object(level: Level) -> (MemoryDisk, LogId) {
         let reports = BTreeMap::from([(store.identity().node, store.supports())]);
         assert_eq!(store.raise(epoch, &reports).await, Ok(level));
     }
-    // `place` returns the replica's positions in the log.
-    let last = store.place().last.unwrap();
+    let last = store.log_position().last.unwrap();
     store.shutdown().await;
     (disk, last)
 }

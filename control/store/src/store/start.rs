@@ -247,7 +247,7 @@ struct Consensus {
     guard: Arc<RollbackGuard>,
     /// The failure detector, which tracks whether the leader or a quorum is reachable.
     detector: Arc<Detector>,
-    /// What the task that trims the log needs to know about the followers.
+    /// The followers' progress, for the task that trims the log.
     followers: Arc<Followers>,
 }
 

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::objects::entry::{Entry, Held, meta_size};
 
-/// What happened to an object.
+/// The kind of change to an object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventKind {
     Added,

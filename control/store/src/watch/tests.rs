@@ -293,7 +293,7 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
 /// The rings of all kinds share a total byte limit. Trimming to that limit evicts events of the
 /// busy kinds, and spares a kind with few events.
 #[tokio::test(start_paused = true)]
-async fn the_history_of_all_kinds_has_a_total_and_a_quiet_kind_keeps_its_own() {
+async fn the_total_watch_history_limit_evicts_events_of_busy_kinds_and_spares_quiet_ones() {
     let hub = Hub::new(RingLimits::default(), Revision(0));
     for revision in 1..=5 {
         publish(&hub, None, &pod(revision, "a/p", "n", "a"));
@@ -397,7 +397,7 @@ async fn old_object_versions_count_towards_the_total_limit_and_the_read_ahead_li
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
-    /// What a client does before the burst. It returns the client's watch, if that stays open.
+    /// A client's action before the burst. It returns the client's watch, if that stays open.
     type Use = fn(&Arc<Hub>) -> Option<Watch>;
     fn watch(hub: &Arc<Hub>, prefix: &str) -> Option<Watch> {
         let range = KeyRange::prefix(prefix);

@@ -52,7 +52,7 @@ async fn a_follower_refuses_entries_with_a_gap() {
     let answers: Vec<_> = peer.appends(stream::iter(requests)).collect().await;
     // Only the first request is accepted, so the log ends at index 1.
     assert_eq!(answers, [Ok(Ok(Some(id(1))))]);
-    assert_eq!(store.place().last, Some(id(1)));
+    assert_eq!(store.log_position().last, Some(id(1)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -166,8 +166,7 @@ impl Cluster {
     /// Returns the number of entries.
     async fn assert_same_states(&self) -> usize {
         let deadline = Instant::now() + TIMEOUT;
-        // `place` returns a replica's positions in the log.
-        let applied = |store: &Store| store.place().applied;
+        let applied = |store: &Store| store.log_position().applied;
         let newest = applied(self.leader().await);
         while self.stores.values().any(|store| applied(store) < newest) {
             assert!(Instant::now() < deadline, "a replica does not catch up");
@@ -186,7 +185,10 @@ impl Cluster {
         // No replica has skipped an entry.
         for (id, digests) in &self.digests {
             let seen: BTreeSet<u64> = digests.all().into_iter().map(|(index, _)| index).collect();
-            let last = self.stores[id].place().applied.map(|applied| applied.index);
+            let last = self.stores[id]
+                .log_position()
+                .applied
+                .map(|applied| applied.index);
             assert!(seen.iter().copied().eq(0..=last.unwrap()), "replica {id}");
         }
         known.len()

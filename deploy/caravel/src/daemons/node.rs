@@ -15,7 +15,7 @@ use crate::daemons::balancer::{DRAIN, MEMORY_LIMIT};
 use anyhow::Context as _;
 use caravel_agent::{DaemonState, Drain, NodeConfig, OfflineMode};
 use caravel_auth::join::JoinToken;
-use caravel_bootstrap::address::lasting;
+use caravel_bootstrap::address::stable_address;
 use caravel_bootstrap::joining::{Identity, Joining, identity};
 use caravel_bootstrap::pinned_cluster;
 use caravel_bootstrap::resident::Resident;
@@ -124,9 +124,10 @@ pub async fn join_and_run(
         // In a dual-stack cluster, the address of the other IP family is detected unless it is set.
         let detects_second_ip = settings.node_ip.len() < 2
             && ranges.is_some_and(|ranges| ranges.of(Family::of(address).other()).is_some());
-        // With `false`, `lasting` finds a non-temporary address of the other family.
-        let second_ip = (settings.node_ip.get(1).copied())
-            .or(lasting(address, false).await.filter(|_| detects_second_ip));
+        // With `false`, `stable_address` finds a non-temporary address of the other family.
+        let second_ip = (settings.node_ip.get(1).copied()).or(stable_address(address, false)
+            .await
+            .filter(|_| detects_second_ip));
         let address_watch = AddressWatch {
             address,
             second_ip,

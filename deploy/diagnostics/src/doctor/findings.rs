@@ -43,7 +43,7 @@ pub struct Finding {
     /// The server, node or object that the finding is about. Empty for the whole cluster.
     pub subject: String,
     pub message: String,
-    /// What to do.
+    /// The remedy.
     pub remedy: String,
 }
 

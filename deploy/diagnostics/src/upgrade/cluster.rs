@@ -130,8 +130,8 @@ pub fn judge(facts: &Facts, report: &mut Report) {
         }
     }
     let mut add = |severity, code, why: &str| report.add(severity, code, "cluster", why);
-    // `Level::told` maps 0, which releases without levels report, to the first level.
-    let level = Level::told(
+    // `Level::from_reported` maps 0, which releases without levels report, to the first level.
+    let level = Level::from_reported(
         facts
             .healths()
             .map(|health| health.level)

@@ -119,7 +119,7 @@ fn the_last_rule_wins() {
 /// Checks that discovery lists a limited number of metrics, and that one namespace's many metrics
 /// do not crowd out those of another namespace.
 #[test]
-fn discovery_is_bounded_and_shared() {
+fn metrics_discovery_is_bounded_and_shared_fairly_among_namespaces() {
     let kinds = "namespace,pod,service,secret,configmap,deployment,job,role";
     // The greedy namespaces have 3000 metrics between them, each of which describes many kinds. The
     // single metric of the namespace `z` must still be listed.

@@ -260,7 +260,7 @@ fn the_rate_of_a_deleted_pod_decreases_until_its_samples_expire() {
 }
 
 #[test]
-fn a_namespace_cannot_use_up_the_wants_of_another() {
+fn a_namespace_cannot_exhaust_another_namespaces_quota_of_queried_metrics() {
     let mut world = World::new();
     world.scrape(0, "greedy/a", &[], 0, "x 1\n");
     world.scrape(0, "shop/b", &[], 0, "x 5\n");
@@ -296,7 +296,7 @@ fn a_namespace_cannot_use_up_the_wants_of_another() {
 /// A query by Service copies each series once for each Service. The query fails if those copies
 /// exceed its memory limit.
 #[test]
-fn services_times_series_are_bounded() {
+fn a_query_by_service_fails_if_its_series_copies_exceed_the_memory_limit() {
     let mut world = World::new();
     let services: Vec<String> = (0..100).map(|index| format!("s{index}")).collect();
     let services: Vec<&str> = services.iter().map(String::as_str).collect();

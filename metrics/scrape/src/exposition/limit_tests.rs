@@ -51,7 +51,7 @@ fn labels(count: usize, size: usize) -> Vec<(String, String)> {
 }
 
 #[test]
-fn expensive_pages_are_refused() {
+fn scrapes_that_exceed_name_and_label_limits_are_rejected() {
     // An empty `gauge` field of a `Metric`, which counts as one sample.
     let gauge = field(2, &[]);
     let parse_limit_error = "more than 32 MiB of names and labels";
@@ -112,7 +112,7 @@ fn an_accepted_page_is_within_the_size_limit_and_has_only_valid_names() {
         };
         accepted += 1;
         assert!(
-            samples.keys().map(Series::size).sum::<usize>() <= MOST_BYTES,
+            samples.keys().map(Series::size).sum::<usize>() <= MAX_KEPT_BYTES,
             "seed {seed}"
         );
         for series in samples.keys().take(3) {

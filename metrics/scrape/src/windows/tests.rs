@@ -156,7 +156,7 @@ fn many_series(name: &str, numbers: std::ops::Range<usize>, size: usize) -> Samp
 
 /// A pod's quota counts the size of its labels, and also the series of its earlier scrapes.
 #[test]
-fn a_pod_is_limited_in_bytes_and_over_time() {
+fn a_pods_series_quota_counts_label_size_and_series_from_earlier_scrapes() {
     let mut windows = Windows::new("n1");
     for round in 0..20 {
         let changing = many_series("x", round * 1000..(round + 1) * 1000, 4000);
@@ -184,7 +184,7 @@ fn a_pod_is_limited_in_bytes_and_over_time() {
 
 /// A namespace always gets its fair share of the node's quota, even if others have filled it.
 #[test]
-fn a_namespace_always_gets_its_equal_part_of_the_node() {
+fn a_namespace_always_gets_its_fair_share_of_the_nodes_series_quota() {
     for seed in 0..2 {
         let (random, mut windows) = (&mut StdRng::seed_from_u64(seed), Windows::new("n1"));
         let mut refused = 0;
@@ -216,7 +216,7 @@ fn a_namespace_always_gets_its_equal_part_of_the_node() {
 
 /// If the response to the leader would be too large, only the large namespace's data is omitted.
 #[test]
-fn a_namespace_cannot_push_another_out_of_the_answer() {
+fn an_oversized_metrics_response_omits_only_the_large_namespaces_data() {
     let mut windows = Windows::new("n1");
     for name in ["1", "2", "3", "4"] {
         windows

@@ -28,7 +28,7 @@ impl DaemonState {
     }
 }
 
-/// What this machine knows about the *original*: another machine that may run under the same node
+/// This machine's knowledge of the *original*: another machine that may run under the same node
 /// name, because this machine's disk is a clone of the original's.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum Original {

@@ -199,7 +199,7 @@ mod tests {
 
     /// Each path is read only once, and the total size over all paths is limited.
     #[test]
-    fn a_file_is_read_once_and_all_files_have_a_limit() {
+    fn env_files_are_read_once_and_their_total_size_is_limited() {
         let directory = tempfile::tempdir().unwrap();
         let text = format!("K='v'\n#{}", "x".repeat(3 << 20));
         std::fs::write(directory.path().join("env"), &text).unwrap();

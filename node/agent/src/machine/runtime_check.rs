@@ -86,6 +86,6 @@ async fn problem(runtime: &dyn Runtime, runtimes_dir: &Path) -> Option<String> {
         )),
     };
     // Record the result for the readiness check of an upgrade.
-    caravel_upgrade::readiness::runs_containers(problem.is_none());
+    caravel_upgrade::readiness::record_container_check(problem.is_none());
     problem
 }

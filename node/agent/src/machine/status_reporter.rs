@@ -225,7 +225,7 @@ impl StatusReporter {
             .await?;
         *self.config.daemon.reported.lock() = Some(written.clone());
         self.reported_health.send_replace(observed.health.clone());
-        caravel_upgrade::readiness::reported_ready(observed.health.is_ready());
+        caravel_upgrade::readiness::record_ready_condition(observed.health.is_ready());
         if observed.health.is_ready() && !is_ready(node) {
             let message = format!("Node {name} status is now: NodeReady");
             self.events

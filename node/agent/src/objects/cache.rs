@@ -52,7 +52,7 @@ struct Token {
     renew: Timestamp,
 }
 
-/// What to do if the API server does not respond.
+/// The behaviour if the API server does not respond.
 #[derive(Clone, Copy, Default)]
 struct Fallback<'a> {
     /// A request timeout that is shorter than usual.

@@ -30,8 +30,7 @@ use tokio::time::Instant;
 
 use super::observed::{ImageState, Observed, ProbeType};
 use super::paths::PodPaths;
-use super::plan::{self, Step, plan};
-use super::plan::{backoff, order};
+use super::plan::{self, Step, backoff, order, plan};
 use super::resize::{Change, ResizeError};
 use super::status::{SHOW_PULL_ERROR, status};
 use super::steps::container_spec::Start;
@@ -78,16 +77,18 @@ const RESYNC: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub(crate) struct PodUpdate {
     pub pod: Arc<Pod>,
-    /// The Pod object no longer exists in its source.
-    pub gone: bool,
+    pub is_object_deleted: bool,
     /// A resize that the node has not admitted. `pod` then has the resources from before the resize.
     pub pending: Option<Pending>,
 }
 
 impl PodUpdate {
-    pub fn new(pod: Arc<Pod>, gone: bool) -> Self {
-        let pending = None;
-        Self { pod, gone, pending }
+    pub fn new(pod: Arc<Pod>, is_object_deleted: bool) -> Self {
+        Self {
+            pod,
+            is_object_deleted,
+            pending: None,
+        }
     }
 }
 
@@ -124,7 +125,6 @@ pub(crate) struct NodeHandles {
     pub demands: watch::Sender<BTreeMap<String, Demand>>,
 }
 
-/// The result of a step.
 enum StepResult {
     Sandbox(Result<CreatedSandbox, StepError<SandboxError>>),
     Volumes(Result<BTreeMap<String, PathBuf>, StepError<VolumesError>>),
@@ -155,8 +155,7 @@ pub(crate) struct Actor {
     executors: Arc<Executors>,
     node: NodeHandles,
     pod: Arc<Pod>,
-    /// The pod's observed state, from which the plan and the status are computed.
-    seen: Observed,
+    observed: Observed,
     netns: Option<PathBuf>,
     volumes: BTreeMap<String, PathBuf>,
     /// The status that was computed last.
@@ -232,8 +231,8 @@ impl Actor {
         let host = executors.network.host_addresses();
         let node_ip = (host.ip, host.second_ip);
         let now = caravel_api::time::local();
-        let mut seen = Observed {
-            gone: update.gone,
+        let mut observed = Observed {
+            is_object_deleted: update.is_object_deleted,
             refused,
             // During a shutdown, the pod is suspended with a grace period of 0 seconds.
             suspended: node.health.borrow().is_shutting_down().then_some(0),
@@ -241,15 +240,15 @@ impl Actor {
         };
         executors.images.adopt(&pod, &found);
         // Restore which existing containers were in their postStart hook or were stopping.
-        if !seen.attempts.is_empty() {
+        if !observed.attempts.is_empty() {
             let directory = node.paths.directory(&pod);
-            caravel_host::blocking(|| checkpoint::restore(&directory, &mut seen, now));
+            caravel_host::blocking(|| checkpoint::restore(&directory, &mut observed, now));
         }
-        seen.resize.pending.clone_from(&update.pending);
-        if seen.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
+        observed.resize.pending.clone_from(&update.pending);
+        if observed.termination.is_none() && !caravel_pod::status::is_terminal(&pod) {
             // A previous daemon may have recorded on disk that the node terminates this pod.
             let uid = pod.metadata.uid();
-            seen.termination =
+            observed.termination =
                 caravel_host::blocking(|| marker::termination(node.paths.data_dir(), uid));
         }
         let stop_signal = |container: &RuntimeContainer| {
@@ -266,14 +265,14 @@ impl Actor {
         let stop_signals = found.iter().filter_map(stop_signal).collect();
         let now = Instant::now();
         Self {
-            first_seen: seen.attempts.is_empty().then(std::time::Instant::now),
+            first_seen: observed.attempts.is_empty().then(std::time::Instant::now),
             inspected_at: None,
             reported: Reported::new(&pod),
             executors,
             node,
             awaits_network: false,
             pod,
-            seen,
+            observed,
             netns: sandbox.and_then(|sandbox| sandbox.netns),
             volumes: BTreeMap::new(),
             last: None,
@@ -325,38 +324,38 @@ impl Actor {
             let is_standalone = connectivity.is_standalone();
             self.inspect().await;
             let now = caravel_api::time::now_micro();
-            super::plan::restart_all::observe(&self.pod, &mut self.seen, now);
-            self.seen.holds_claims = self.executors.sandboxes.holds_claims(&uid);
-            // Apply the node's demand to terminate or suspend the pod, if there is one.
+            super::plan::restart_all::observe(&self.pod, &mut self.observed, now);
+            self.observed.has_prepared_claims = self.executors.sandboxes.has_prepared_claims(&uid);
             let demand = demands.borrow_and_update().get(&uid).cloned();
             if let Some(demand) = demand {
-                self.follow(demand, now);
+                self.apply_demand(demand, now);
             }
             // Restart the pod with a new IP address if its address is outside the node's pod CIDR.
             self.follow_pod_range(now);
             let renewal_error = lease_renewals.borrow_and_update().clone();
             self.follow_lease(renewal_error, now);
-            let mut again = self.report_status(now);
+            let mut sync_at = self.report_status(now);
             self.measure_start();
-            if plan::is_ending(&self.pod, &self.seen, now) || self.seen.suspended.is_some() {
-                self.seen.ending.get_or_insert(now);
+            if plan::is_ending(&self.pod, &self.observed, now) || self.observed.suspended.is_some()
+            {
+                self.observed.terminating_since.get_or_insert(now);
             }
-            let steps = plan(&self.pod, &self.seen, now);
+            let steps = plan(&self.pod, &self.observed, now);
             // Update the node's list of pods, and tell it whether a container is about to start.
             self.publish(steps.iter().any(|step| matches!(step, Step::Start { .. })));
-            if self.seen.gone && self.seen.cleaned {
+            if self.observed.is_object_deleted && self.observed.cleaned {
                 break;
             }
             for step in steps {
-                if let Step::Again(at) = step {
-                    again = Some(again.map_or(at, |known: Timestamp| known.min(at)));
+                if let Step::SyncAt(at) = step {
+                    sync_at = Some(sync_at.map_or(at, |known: Timestamp| known.min(at)));
                 } else {
                     self.begin(step);
                 }
             }
             self.refresh_volumes();
             metrics::observe(&METRICS.pod_worker, &["sync"], began);
-            let next_sync = self.next_sync_time(again, now);
+            let next_sync = self.next_sync_time(sync_at, now);
             tokio::select! {
                 changed = updates.changed() => {
                     if changed.is_err() { return }
@@ -376,11 +375,11 @@ impl Actor {
                 () = own_exit(&mut exits, &uid) => {}
                 () = volumes_outdated.notified() => {}
                 Ok(()) = demands.changed() => {}
-                Ok(()) = lease_renewals.changed(), if self.seen.permit != Permit::NotFenced => {}
+                Ok(()) = lease_renewals.changed(), if self.observed.permit != Permit::NotFenced => {}
                 Ok(()) = health.changed() => {}
                 Ok(()) = network.changed() => {}
                 () = connectivity.until_standalone_ends(), if is_standalone => {}
-                Ok(()) = devices.changed(), if !self.seen.devices.is_empty() => {}
+                Ok(()) = devices.changed(), if !self.observed.devices.is_empty() => {}
                 () = tokio::time::sleep_until(next_sync) => {}
             }
         }
@@ -400,11 +399,11 @@ impl Actor {
         self.pod.metadata.uid()
     }
 
-    /// Returns when to sync next if nothing else happens. `again` is the earliest time that the plan or the status has requested.
-    fn next_sync_time(&self, again: Option<Timestamp>, now: Timestamp) -> Instant {
+    /// Returns when to sync next if nothing else happens. `sync_at` is the earliest time that the plan or the status has requested.
+    fn next_sync_time(&self, sync_at: Option<Timestamp>, now: Timestamp) -> Instant {
         let base = Instant::now();
         let mut next_sync = base + RESYNC;
-        if let Some(at) = again {
+        if let Some(at) = sync_at {
             let wait = Duration::try_from(at.duration_since(now)).unwrap_or_default();
             next_sync = next_sync.min(base + wait + Duration::from_millis(5));
         }
@@ -416,8 +415,8 @@ impl Actor {
             next_sync = next_sync.min(at);
         }
         // If the current status is not written yet, sync when the next token is available.
-        if !self.seen.written
-            && !self.seen.gone
+        if !self.observed.is_status_written
+            && !self.observed.is_object_deleted
             && !self.writing
             && self.executors.status.connectivity().can_report()
         {
@@ -437,7 +436,7 @@ impl Actor {
     /// Computes the status, and writes it if it has changed. Returns when to compute it again, if
     /// the passing of time alone will change it.
     fn report_status(&mut self, now: Timestamp) -> Option<Timestamp> {
-        let new = status(&self.pod, &self.seen, self.last.as_ref(), now);
+        let new = status(&self.pod, &self.observed, self.last.as_ref(), now);
         let elapsed = self.token_at.elapsed();
         let earned =
             u32::try_from(elapsed.as_millis() / WRITE_EVERY.as_millis()).unwrap_or(u32::MAX);
@@ -446,11 +445,12 @@ impl Actor {
             self.token_at = Instant::now();
         }
         let is_node_ready = self.node.health.borrow().is_ready();
-        self.seen.written = self
-            .reported
-            .is_current(&new, is_node_ready, Instant::now());
+        self.observed.is_status_written =
+            self.reported
+                .is_current(&new, is_node_ready, Instant::now());
         let held_until = (self.replaced_by).filter(|until| now < *until && !is_ready(Some(&new)));
-        let is_due = !self.seen.written && !self.seen.gone && held_until.is_none();
+        let needs_write = !self.observed.is_status_written && !self.observed.is_object_deleted;
+        let is_due = needs_write && held_until.is_none();
         if is_due
             && !self.writing
             && self.tokens > 0
@@ -477,14 +477,14 @@ impl Actor {
             let message = new.message.clone().unwrap_or_default();
             (self.node.events).pod(&self.pod, Kind::Normal, "DeadlineExceeded", message);
         }
-        self.seen.start_time = new.start_time.as_ref().map(|time| time.0);
+        self.observed.start_time = new.start_time.as_ref().map(|time| time.0);
         self.last = Some(new);
         // A failed pull shows as ErrImagePull at first, and as ImagePullBackOff after `SHOW_PULL_ERROR`.
         let mut next = held_until;
-        for (container, state) in &self.seen.images {
+        for (container, state) in &self.observed.images {
             let ImageState::Failed {
                 image,
-                again,
+                retry_at,
                 failures,
                 reason: "ErrImagePull",
                 ..
@@ -492,8 +492,8 @@ impl Actor {
             else {
                 continue;
             };
-            // `again` is the retry time. Subtracting the back-off gives the failure time.
-            let shown_at = again
+            // Subtracting the back-off from the retry time gives the failure time.
+            let shown_at = retry_at
                 .saturating_sub(SignedDuration::from_secs(backoff::after_failures(
                     *failures,
                 )))
@@ -527,7 +527,7 @@ impl Actor {
     }
 
     fn apply_update(&mut self, new: PodUpdate) {
-        self.seen.gone |= new.gone;
+        self.observed.is_object_deleted |= new.is_object_deleted;
         let metadata_changed = self.pod.metadata.labels != new.pod.metadata.labels
             || self.pod.metadata.annotations != new.pod.metadata.annotations;
         if metadata_changed
@@ -535,7 +535,7 @@ impl Actor {
         {
             caravel_host::blocking(|| self.executors.logs.track(&new.pod));
         }
-        self.seen.resize.pending = new.pending;
+        self.observed.resize.pending = new.pending;
         let specs = self.pod.spec.as_ref().zip(new.pod.spec.as_ref());
         let resized = specs.is_some_and(|(old, new)| caravel_pod::resize::is_resized(old, new));
         if resized {
@@ -551,7 +551,7 @@ impl Actor {
         }
         if let Some((old, new)) = specs {
             // A new image or new resources may fix a container, so its back-offs are reset.
-            for name in backoff::forget_repaired(old, new, &mut self.seen) {
+            for name in backoff::forget_repaired(old, new, &mut self.observed) {
                 self.image_failures.remove(&name);
             }
         }

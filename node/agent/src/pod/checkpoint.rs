@@ -100,23 +100,22 @@ impl Checkpoint {
     }
 }
 
-/// Adds the hooks and stops that the previous daemon left unfinished to the pod's observed state,
-/// `seen`. A container whose stop was unfinished is added to `seen.condemned`, the containers to
-/// be killed. This function blocks.
-pub(super) fn restore(pod_directory: &Path, seen: &mut Observed, now: Timestamp) {
+/// Adds the hooks and stops that the previous daemon left unfinished to the pod's observed state. A
+/// container whose stop was unfinished is added to `observed.kill_requests`. This function blocks.
+pub(super) fn restore(pod_directory: &Path, observed: &mut Observed, now: Timestamp) {
     // An attempt is one run of a container.
-    for (name, attempts) in &mut seen.attempts {
+    for (name, attempts) in &mut observed.attempts {
         let Some(last) = attempts.last_mut() else {
             continue;
         };
         let checkpoint = Checkpoint::new(pod_directory, name, &last.id);
-        if let Some(probes) = seen.probes.get_mut(&last.id) {
-            // `hooked` means that the postStart hook has finished, or that there is none.
-            probes.hooked = !checkpoint.path(POST_START).exists();
+        if let Some(probes) = observed.probes.get_mut(&last.id) {
+            probes.post_start_done = !checkpoint.path(POST_START).exists();
         }
         if let Some(stopping) = checkpoint.stopping() {
             last.must_restart = stopping.restarts;
-            seen.condemned
+            observed
+                .kill_requests
                 .insert(last.id.clone(), stopping.resumed(now));
         }
     }

@@ -36,9 +36,9 @@ pub(crate) struct Observed {
     /// The error, if any, because of which `permit` does not allow containers to start.
     pub lease_problem: Option<String>,
     /// All containers are being killed for a `RestartAllContainers` rule.
-    pub restarting: bool,
+    pub is_restarting_all: bool,
     /// A DRA driver may still have devices prepared for the pod.
-    pub holds_claims: bool,
+    pub has_prepared_claims: bool,
     pub sandbox: Stage<()>,
     /// The pod's IP address, which is the node's if the pod uses the host network.
     pub ip: Option<IpAddr>,
@@ -63,7 +63,7 @@ pub(crate) struct Observed {
     /// The containers that are being stopped, by ID, each with the deadline for SIGKILL.
     pub stopping: BTreeMap<String, Timestamp>,
     /// The running containers that must be killed, for example after a failed probe, by ID.
-    pub condemned: BTreeMap<String, KillRequest>,
+    pub kill_requests: BTreeMap<String, KillRequest>,
     /// The IDs of the containers whose postStart hook this daemon has started.
     pub hooks_begun: std::collections::BTreeSet<String>,
     /// The names of the containers that are being started.
@@ -74,21 +74,21 @@ pub(crate) struct Observed {
     /// The phase that this node wrote last. The watch may still deliver older copies of the pod.
     pub written_phase: Option<String>,
     /// When the pod began to terminate. All its containers share one grace period from then.
-    pub ending: Option<Timestamp>,
+    pub terminating_since: Option<Timestamp>,
     /// Whether the step that unprepares the pod's ResourceClaims has started.
-    pub unpreparing: bool,
+    pub unprepare_started: bool,
     /// Whether the step that releases the pod's containers, network and volumes has started.
-    pub cleaning: bool,
-    /// Whether the step that `cleaning` describes has finished.
+    pub cleanup_started: bool,
+    /// Whether the step that `cleanup_started` describes has finished.
     pub cleaned: bool,
     /// Whether the step that deletes the Pod object has started.
-    pub deleting: bool,
+    pub delete_started: bool,
     /// Whether the current status has been written to the API server. The pod is not deleted before
     /// that.
-    pub written: bool,
+    pub is_status_written: bool,
     /// The Pod object does not exist in the API: it was deleted, or the pod is known only from
     /// containers that were found in the runtime.
-    pub gone: bool,
+    pub is_object_deleted: bool,
 }
 
 impl Observed {
@@ -97,7 +97,7 @@ impl Observed {
     }
 
     /// Whether any container may be running.
-    pub fn runs(&self) -> bool {
+    pub fn may_be_running(&self) -> bool {
         !self.starting.is_empty() || self.attempts.values().flatten().any(Attempt::running)
     }
 
@@ -113,7 +113,9 @@ impl Observed {
 
     /// Whether this attempt's postStart hook has not succeeded yet.
     pub fn awaits_hook(&self, id: &str) -> bool {
-        self.probes.get(id).is_some_and(|probes| !probes.hooked)
+        self.probes
+            .get(id)
+            .is_some_and(|probes| !probes.post_start_done)
     }
 
     pub fn last(&self, container: &str) -> Option<&Attempt> {
@@ -126,11 +128,11 @@ impl Observed {
 pub(crate) struct Resize {
     /// Why the node has not admitted the requested resize, if it has not.
     pub pending: Option<Pending>,
-    /// What the pod's cgroup enforces, once it has one.
+    /// The resources that the pod's cgroup enforces, once it has one.
     pub pod: Option<Resources>,
     /// The pod-level `spec.resources` that the pod's cgroup reflects.
     pub pod_level: Option<ResourceRequirements>,
-    /// What each container's cgroup enforces, by container ID.
+    /// The resources that each container's cgroup enforces, by container ID.
     pub containers: BTreeMap<String, ResourceRequirements>,
     /// Whether the cgroups' actual values are unknown, so that all must be written again. This is
     /// the case after a failed resize, and after a restart of the daemon, which may have written
@@ -148,12 +150,12 @@ pub(crate) enum Stage<T> {
     #[default]
     Absent,
     /// The step is in progress.
-    Making,
+    InProgress,
     Ready(T),
-    /// The step failed, and is retried at `again`.
+    /// The step failed, and is retried at `retry_at`.
     Failed {
         message: String,
-        again: Timestamp,
+        retry_at: Timestamp,
     },
 }
 
@@ -174,13 +176,13 @@ pub(crate) struct Attempt {
     pub image: String,
     pub image_id: String,
     /// The image exactly as the pod spec named it. `image` is the normalized name.
-    pub asked: String,
+    pub requested_image: String,
     pub state: ContainerState,
     /// The termination message, once the attempt has exited.
     pub message: Option<String>,
     /// When the attempt was first seen not running. This serves as the exit time of a *lost*
     /// container, which is one whose exit the runtime has not recorded.
-    pub seen: Timestamp,
+    pub exit_seen_at: Timestamp,
     /// The container was created but failed to start. `message` has the cause.
     pub start_failed: bool,
     /// The attempt ran in a sandbox that no longer exists: before a reboot, or with an IP address that the node has lost.
@@ -231,8 +233,8 @@ impl Attempt {
                 code: 137,
                 signal: Some(9),
                 oom: false,
-                started_at: self.seen,
-                finished_at: self.seen,
+                started_at: self.exit_seen_at,
+                finished_at: self.exit_seen_at,
             }),
             ContainerState::Creating | ContainerState::Running(_) => None,
         }
@@ -245,7 +247,7 @@ pub(crate) enum ImageState {
     Unknown,
     Pulling,
     Present,
-    /// The pull has failed `failures` times, and is retried at `again`. `reason` is ErrImagePull,
+    /// The pull has failed `failures` times, and is retried at `retry_at`. `reason` is ErrImagePull,
     /// InvalidImageName or ErrImageNeverPull.
     Failed {
         /// The container's image, or that of a volume which it mounts.
@@ -253,24 +255,24 @@ pub(crate) enum ImageState {
         reason: &'static str,
         message: String,
         failures: u32,
-        again: Timestamp,
+        retry_at: Timestamp,
     },
 }
 
-/// A container that could not be created or started. The next try is at `again`.
+/// A container that could not be created or started. The next try is at `retry_at`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct StartFailure {
     pub reason: &'static str,
     pub message: String,
     pub failures: u32,
-    pub again: Timestamp,
+    pub retry_at: Timestamp,
 }
 
 /// The probe results of one container. A probe that the container does not define counts as passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Probes {
     /// The postStart hook has succeeded, or there is none.
-    pub hooked: bool,
+    pub post_start_done: bool,
     pub started: bool,
     pub ready: bool,
 }

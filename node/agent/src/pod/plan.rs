@@ -1,8 +1,8 @@
 //! Decides the next steps for a pod, such as pulling an image or starting a container. The inputs
-//! are the Pod, its observed state (`seen`) and the time. This module does no I/O. It follows
+//! are the Pod, its observed state and the time. This module does no I/O. It follows
 //! computePodActions and syncPod of pkg/kubelet.
 //!
-//! An *attempt* is one run of a container. A step that is in progress is visible in `seen` and is
+//! An *attempt* is one run of a container. A step that is in progress is visible in `observed` and is
 //! not planned again, so `plan` can be called at any time. A new pod goes through these plans:
 //!
 //! ```text
@@ -71,7 +71,7 @@ pub(crate) enum Step {
     /// Delete the Pod object from the API, once the pod is cleaned up.
     DeleteObject,
     /// Plan again at this time, unless something happens sooner.
-    Again(Timestamp),
+    SyncAt(Timestamp),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,36 +95,35 @@ pub(crate) enum PullPolicy {
     Never,
 }
 
-pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
+pub(crate) fn plan(pod: &Pod, observed: &Observed, now: Timestamp) -> Vec<Step> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
-    if is_ending(pod, seen, now) {
-        return end(pod, spec, seen, now);
+    if is_ending(pod, observed, now) {
+        return end(pod, spec, observed, now);
     }
-    // A *suspended* pod is stopped for now, as for a reboot, and runs again later. `restarting`
-    // means that a `RestartAllContainers` rule has matched.
-    if seen.suspended.is_some() || seen.restarting {
-        return stop_all(pod, spec, seen, now);
+    // A *suspended* pod is stopped for now, as for a reboot, and runs again later.
+    if observed.suspended.is_some() || observed.is_restarting_all {
+        return stop_all(pod, spec, observed, now);
     }
     // A pod can opt in to *fencing*, which lets it run only while the node renews its Lease. Such a
     // pod starts no containers until a renewal is confirmed.
-    if !seen.permit.allows_starts() {
+    if !observed.permit.allows_starts() {
         return Vec::new();
     }
 
     let mut steps = Vec::new();
-    retry(&seen.sandbox, now, Step::CreateSandbox, &mut steps);
-    retry(&seen.volumes, now, Step::SetUpVolumes, &mut steps);
-    if resize::is_due(spec, seen) {
-        retry(&seen.resize.stage, now, Step::Resize, &mut steps);
+    retry(&observed.sandbox, now, Step::CreateSandbox, &mut steps);
+    retry(&observed.volumes, now, Step::SetUpVolumes, &mut steps);
+    if resize::is_due(spec, observed) {
+        retry(&observed.resize.stage, now, Step::Resize, &mut steps);
     }
     // Plan again when `activeDeadlineSeconds` expires.
-    if let Some(deadline) = phase::deadline(pod, seen) {
-        steps.push(Step::Again(deadline));
+    if let Some(deadline) = phase::deadline(pod, observed) {
+        steps.push(Step::SyncAt(deadline));
     }
 
-    let incomplete_init = order::incomplete(pod, seen);
+    let incomplete_init = order::incomplete(pod, observed);
     let mut earlier_init_done = true;
     let mut earlier_hook_due = false;
     for (container, role) in order::containers(spec) {
@@ -133,8 +132,8 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
         let is_past = role == Role::Init && is_done;
         if earlier_init_done && !is_past {
             let first = steps.len();
-            plan_container(pod, spec, container, role, seen, now, &mut steps);
-            let is_hook_due = is_hook_due(container, seen, &steps[first..]);
+            plan_container(pod, spec, container, role, observed, now, &mut steps);
+            let is_hook_due = is_hook_due(container, observed, &steps[first..]);
             if earlier_hook_due {
                 // An earlier container's postStart hook delays this start, but not the image pull.
                 steps.pop_if(|step| matches!(step, Step::Start { container: name, .. } if *name == container.name));
@@ -142,7 +141,7 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
             earlier_hook_due |= is_hook_due;
         }
         earlier_init_done &= is_done;
-        for old in seen
+        for old in observed
             .attempts
             .get(&container.name)
             .into_iter()
@@ -162,7 +161,7 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
             spec,
             &container,
             Role::Ephemeral,
-            seen,
+            observed,
             now,
             &mut steps,
         );
@@ -170,31 +169,32 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     steps
 }
 
-fn is_deleted(pod: &Pod, seen: &Observed) -> bool {
-    // `gone` means that the Pod object no longer exists in the API.
-    seen.gone || pod.metadata.deletion_timestamp.is_some()
+fn is_deleted(pod: &Pod, observed: &Observed) -> bool {
+    observed.is_object_deleted || pod.metadata.deletion_timestamp.is_some()
 }
 
 /// Whether the pod is terminating: it is deleted, the node is terminating it, or its outcome is final.
-pub(crate) fn is_ending(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
-    is_deleted(pod, seen) || seen.termination.is_some() || phase::outcome(pod, seen, now).is_final()
+pub(crate) fn is_ending(pod: &Pod, observed: &Observed, now: Timestamp) -> bool {
+    is_deleted(pod, observed)
+        || observed.termination.is_some()
+        || phase::outcome(pod, observed, now).is_final()
 }
 
 /// Whether the container's postStart hook is running or about to run, which delays the containers after it.
 ///
 /// As upstream, a container that is backing off or cannot be created does not delay the others.
 /// `planned` has the steps that were just planned for this container.
-fn is_hook_due(container: &Container, seen: &Observed, planned: &[Step]) -> bool {
+fn is_hook_due(container: &Container, observed: &Observed, planned: &[Step]) -> bool {
     let name = &container.name;
     if order::post_start(container).is_none() {
         return false;
     }
-    if let Some(last) = seen.last(name).filter(|last| last.running()) {
-        return seen.awaits_hook(&last.id);
+    if let Some(last) = observed.last(name).filter(|last| last.running()) {
+        return observed.awaits_hook(&last.id);
     }
     let is_starting = |step: &Step| matches!(step, Step::GetImage { .. } | Step::Start { .. });
-    seen.starting.contains(name)
-        || seen.images.get(name) == Some(&ImageState::Pulling)
+    observed.starting.contains(name)
+        || observed.images.get(name) == Some(&ImageState::Pulling)
         || planned.iter().any(is_starting)
 }
 
@@ -204,18 +204,18 @@ fn plan_container(
     spec: &PodSpec,
     container: &Container,
     role: Role,
-    seen: &Observed,
+    observed: &Observed,
     now: Timestamp,
     steps: &mut Vec<Step>,
 ) {
     let name = &container.name;
-    let attempts = seen.attempts.get(name).map_or(&[][..], Vec::as_slice);
+    let attempts = observed.attempts.get(name).map_or(&[][..], Vec::as_slice);
     let last = attempts.last();
     if let Some(last) = last.filter(|last| last.running()) {
-        if seen.stopping.contains_key(&last.id) {
+        if observed.stopping.contains_key(&last.id) {
             return;
         }
-        if let Some(request) = kill::request(spec, container, role, last, seen) {
+        if let Some(request) = kill::request(spec, container, role, last, observed) {
             steps.push(Step::Stop(Stop {
                 container: name.clone(),
                 id: last.id.clone(),
@@ -225,8 +225,8 @@ fn plan_container(
                 after: Vec::new(),
             }));
         } else if matches!(last.state, ContainerState::Running(_))
-            && seen.awaits_hook(&last.id)
-            && !seen.hooks_begun.contains(&last.id)
+            && observed.awaits_hook(&last.id)
+            && !observed.hooks_begun.contains(&last.id)
         {
             steps.push(Step::PostStart {
                 container: name.clone(),
@@ -235,15 +235,16 @@ fn plan_container(
         }
         return;
     }
-    if seen.starting.contains(name) {
+    if observed.starting.contains(name) {
         return;
     }
     let (restart, streak) = match last {
         None => (known_restarts(pod, name), 0),
         Some(last) => {
             // An init container runs again if its last attempt was in an earlier sandbox, unless
-            // the restart policy is Never. `counts` is false for such an attempt.
-            let initializes_again = role == Role::Init && !order::counts(spec, last);
+            // the restart policy is Never.
+            let initializes_again =
+                role == Role::Init && !order::counts_for_initialization(spec, last);
             if !initializes_again && !restarts(spec, container, role, last) {
                 return;
             }
@@ -257,7 +258,7 @@ fn plan_container(
                         container: name.clone(),
                         message,
                     });
-                    steps.push(Step::Again(next.at));
+                    steps.push(Step::SyncAt(next.at));
                     return;
                 }
                 Some(next) => (last.restart + 1, next.streak),
@@ -265,21 +266,23 @@ fn plan_container(
             }
         }
     };
-    if let Some(failure) = seen.failures.get(name)
-        && failure.again > now
+    if let Some(failure) = observed.failures.get(name)
+        && failure.retry_at > now
     {
-        steps.push(Step::Again(failure.again));
+        steps.push(Step::SyncAt(failure.retry_at));
         return;
     }
-    match seen.images.get(name).unwrap_or(&ImageState::Unknown) {
+    match observed.images.get(name).unwrap_or(&ImageState::Unknown) {
         ImageState::Unknown => steps.push(get_image(container)),
         ImageState::Pulling => {}
-        ImageState::Failed { again, .. } if *again > now => steps.push(Step::Again(*again)),
+        ImageState::Failed { retry_at, .. } if *retry_at > now => {
+            steps.push(Step::SyncAt(*retry_at))
+        }
         ImageState::Failed { .. } => steps.push(get_image(container)),
         ImageState::Present => {
             // A container's limits may not exceed the pod's, so the pod's cgroup is resized first.
-            let is_resizing = resize::holds_starts(spec, seen) || steps.contains(&Step::Resize);
-            if seen.sandbox.is_ready() && seen.volumes.is_ready() && !is_resizing {
+            let is_resizing = resize::holds_starts(spec, observed) || steps.contains(&Step::Resize);
+            if observed.sandbox.is_ready() && observed.volumes.is_ready() && !is_resizing {
                 steps.push(Step::Start {
                     container: name.clone(),
                     restart,
@@ -291,29 +294,28 @@ fn plan_container(
 }
 
 /// The longest grace period, in seconds, that an eviction or a shutdown leaves to the pod's
-/// containers. `seen.suspended` holds the grace period of a suspension.
-pub(crate) fn grace_limit(seen: &Observed) -> i64 {
-    let of_termination = seen
+/// containers. `observed.suspended` holds the grace period of a suspension.
+pub(crate) fn grace_limit(observed: &Observed) -> i64 {
+    let of_termination = observed
         .termination
         .as_ref()
         .map(|termination| termination.grace);
-    let limits = of_termination.into_iter().chain(seen.suspended);
+    let limits = of_termination.into_iter().chain(observed.suspended);
     limits.min().unwrap_or(i64::MAX)
 }
 
 /// Stops every container within one grace period. All preStop hooks run concurrently, and sidecars get their signal last.
-fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
-    // `ending` is the time at which the pod began to terminate.
-    let elapsed = seen
-        .ending
+fn stop_all(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<Step> {
+    let elapsed = observed
+        .terminating_since
         .map_or(0, |since| now.duration_since(since).as_secs().max(0));
     // As upstream, a container that had to wait for others still gets at least two seconds.
     let min_grace = grace(pod).min(2);
-    let grace = (grace(pod).min(grace_limit(seen)) - elapsed).max(min_grace);
-    let grace = if seen.restarting { 0 } else { grace };
-    let resumes = seen.suspended.is_some() && !is_ending(pod, seen, now);
+    let grace = (grace(pod).min(grace_limit(observed)) - elapsed).max(min_grace);
+    let grace = if observed.is_restarting_all { 0 } else { grace };
+    let resumes = observed.suspended.is_some() && !is_ending(pod, observed, now);
     let mut steps = Vec::new();
-    for (container, attempt) in seen
+    for (container, attempt) in observed
         .attempts
         .iter()
         .flat_map(|(name, list)| list.iter().map(move |attempt| (name, attempt)))
@@ -321,12 +323,12 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
         // `RestartAllContainers` stops only the `superseded` attempts, which began before it
         // matched.
         if !attempt.running()
-            || seen.restarting && !attempt.superseded
-            || seen.stopping.contains_key(&attempt.id)
+            || observed.is_restarting_all && !attempt.superseded
+            || observed.stopping.contains_key(&attempt.id)
         {
             continue;
         }
-        let after = order::dependents(spec, seen, container);
+        let after = order::dependents(spec, observed, container);
         // A sidecar stops after its dependents, the containers that started later. A stop without a
         // grace period would not wait for them, so it is planned only once they have exited.
         if grace == 0 && !after.is_empty() {
@@ -334,8 +336,8 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
         }
         // A container that was already marked to be killed, as after a failed probe, may have a
         // shorter grace period.
-        let kill_grace = seen
-            .condemned
+        let kill_grace = observed
+            .kill_requests
             .get(&attempt.id)
             .and_then(|request| request.grace);
         // `interrupts_work` is true if the container must run again after the suspension even if it
@@ -353,32 +355,40 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
 }
 
 /// The steps of a terminating pod: stop its containers, release its resources, and delete the object if its deletion was requested.
-fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
-    let mut steps = stop_all(pod, spec, seen, now);
-    let stages = [&seen.sandbox, &seen.volumes, &seen.resize.stage];
-    // Clean up only when nothing runs and no step is in progress (`Stage::Making`).
+fn end(pod: &Pod, spec: &PodSpec, observed: &Observed, now: Timestamp) -> Vec<Step> {
+    let mut steps = stop_all(pod, spec, observed, now);
+    let stages = [&observed.sandbox, &observed.volumes, &observed.resize.stage];
+    // Clean up only when nothing runs and no step is in progress.
     //
     // `Permit::Expired` means that the node failed to renew its Lease, and fencing is still killing
     // the pod. Unmounting now could flush pending writes to a volume that another node is using.
-    if seen.runs() || stages.contains(&&Stage::Making) || seen.permit == Permit::Expired {
+    if observed.may_be_running()
+        || stages.contains(&&Stage::InProgress)
+        || observed.permit == Permit::Expired
+    {
         return steps;
     }
 
-    if !seen.cleaned {
-        // The cleanup removes the containers, so it waits until their final statuses are `written`
-        // to the API. An eviction does not wait for that write, because the API server may run on
-        // this machine's full disk and need the space that the cleanup frees.
-        let evicted = (seen.termination.as_ref())
+    if !observed.cleaned {
+        // The cleanup removes the containers, so it waits until their final statuses are written to
+        // the API. An eviction does not wait for that write, because the API server may run on this
+        // machine's full disk and need the space that the cleanup frees.
+        let evicted = (observed.termination.as_ref())
             .is_some_and(|termination| termination.cause != Cause::Shutdown);
-        // `holds_claims` means that a DRA driver may still have devices prepared for the pod.
-        if seen.holds_claims && !seen.gone && !evicted {
-            steps.extend((!seen.unpreparing).then_some(Step::Unprepare));
-        } else if !seen.cleaning && (seen.written || seen.gone || evicted) {
+        if observed.has_prepared_claims && !observed.is_object_deleted && !evicted {
+            steps.extend((!observed.unprepare_started).then_some(Step::Unprepare));
+        } else if !observed.cleanup_started
+            && (observed.is_status_written || observed.is_object_deleted || evicted)
+        {
             steps.push(Step::CleanUp);
         }
         return steps;
     }
-    if is_deleted(pod, seen) && !seen.gone && !seen.deleting && seen.written {
+    if is_deleted(pod, observed)
+        && !observed.is_object_deleted
+        && !observed.delete_started
+        && observed.is_status_written
+    {
         steps.push(Step::DeleteObject);
     }
     steps
@@ -388,9 +398,9 @@ fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> 
 fn retry(stage: &Stage<()>, now: Timestamp, step: Step, steps: &mut Vec<Step>) {
     match stage {
         Stage::Absent => steps.push(step),
-        Stage::Failed { again, .. } if *again > now => steps.push(Step::Again(*again)),
+        Stage::Failed { retry_at, .. } if *retry_at > now => steps.push(Step::SyncAt(*retry_at)),
         Stage::Failed { .. } => steps.push(step),
-        Stage::Making | Stage::Ready(()) => {}
+        Stage::InProgress | Stage::Ready(()) => {}
     }
 }
 

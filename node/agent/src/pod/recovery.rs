@@ -85,7 +85,7 @@ pub(super) fn recover(
         };
         let probes = Probes {
             // The postStart hook counts as finished.
-            hooked: true,
+            post_start_done: true,
             started,
             ready: status.is_some_and(|status| status.ready),
         };
@@ -160,7 +160,7 @@ fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
         image: text(label::IMAGE),
         image_id: text(label::IMAGE_ID),
         // The image name as the spec wrote it, before normalization.
-        asked: text(label::REQUESTED_IMAGE),
+        requested_image: text(label::REQUESTED_IMAGE),
         // An exited container is recorded as `Creating`, which makes the pod's task query its state
         // at once. An exit during the daemon's downtime is then handled like any other exit.
         state: match found.state.is_running() {
@@ -169,7 +169,7 @@ fn attempt_from_runtime(found: &RuntimeContainer, now: Timestamp) -> Attempt {
         },
         message: None,
         // Serves as the exit time if the runtime has recorded none.
-        seen: now,
+        exit_seen_at: now,
         start_failed: false,
         stale: false,
         must_restart: false,
@@ -213,9 +213,9 @@ fn attempts_from_status(
             streak: 0,
             image: status.image.clone(),
             image_id: status.image_id.clone(),
-            asked: status.image.clone(),
+            requested_image: status.image.clone(),
             message: ended.and_then(|terminated| terminated.message.clone()),
-            seen: now,
+            exit_seen_at: now,
             must_restart: false,
             superseded: false,
             start_failed: reason == Some("StartError"),

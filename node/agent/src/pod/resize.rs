@@ -4,9 +4,9 @@
 //! the cgroups, and then containers may start again. Follows `doPodResizeAction` of
 //! pkg/kubelet/kuberuntime.
 //!
-//! `spec` always has the allocated resources. `seen` is the pod's observed state, and `seen.resize`
-//! has the values that the cgroups currently enforce. An `Attempt` is one run of a container. The
-//! module `qos` computes cgroup settings from a spec.
+//! `spec` always has the allocated resources. `observed.resize` has the values that the cgroups
+//! currently enforce. An `Attempt` is one run of a container. The module `qos` computes cgroup
+//! settings from a spec.
 
 use caravel_pod::resize::changed;
 use caravel_pod::spec::containers;
@@ -38,21 +38,28 @@ pub(super) fn cpu_and_memory(resources: &Resources) -> Resources {
 
 fn running<'a>(
     spec: &'a PodSpec,
-    seen: &'a Observed,
+    observed: &'a Observed,
 ) -> impl Iterator<Item = (&'a Container, &'a Attempt)> {
     containers(spec).filter_map(|container| {
         Some((
             container,
-            seen.last(&container.name).filter(|last| last.running())?,
+            observed
+                .last(&container.name)
+                .filter(|last| last.running())?,
         ))
     })
 }
 
 /// The names of the resources, such as `memory`, in which a running container's cgroup differs from
 /// its allocation.
-fn outdated(spec: &PodSpec, container: &Container, id: &str, seen: &Observed) -> Vec<&'static str> {
+fn outdated(
+    spec: &PodSpec,
+    container: &Container,
+    id: &str,
+    observed: &Observed,
+) -> Vec<&'static str> {
     let allocated = qos::inherited(container.resources.as_ref(), spec.resources.as_ref());
-    let actual = seen.resize.containers.get(id);
+    let actual = observed.resize.containers.get(id);
     actual.map_or_else(Vec::new, |actual| changed(Some(actual), allocated.as_ref()))
 }
 
@@ -60,11 +67,11 @@ pub(super) fn needs_restart(
     spec: &PodSpec,
     container: &Container,
     id: &str,
-    seen: &Observed,
+    observed: &Observed,
 ) -> bool {
     container.resize_policy.iter().flatten().any(|policy| {
         policy.restart_policy == "RestartContainer"
-            && outdated(spec, container, id, seen).contains(&policy.resource_name.as_str())
+            && outdated(spec, container, id, observed).contains(&policy.resource_name.as_str())
     })
 }
 
@@ -90,43 +97,43 @@ pub(super) fn reported(
 }
 
 /// Whether any cgroup differs from the allocation.
-pub(super) fn is_in_progress(spec: &PodSpec, seen: &Observed) -> bool {
-    let Some(pod) = &seen.resize.pod else {
+pub(super) fn is_in_progress(spec: &PodSpec, observed: &Observed) -> bool {
+    let Some(pod) = &observed.resize.pod else {
         return false;
     };
     *pod != qos::pod(spec)
-        || !changed(seen.resize.pod_level.as_ref(), spec.resources.as_ref()).is_empty()
-        || running(spec, seen)
-            .any(|(container, last)| !outdated(spec, container, &last.id, seen).is_empty())
+        || !changed(observed.resize.pod_level.as_ref(), spec.resources.as_ref()).is_empty()
+        || running(spec, observed)
+            .any(|(container, last)| !outdated(spec, container, &last.id, observed).is_empty())
 }
 
 /// Whether the cgroups should be written now. `is_uncertain` means that their values are unknown,
 /// after a failed resize or a restart of the daemon. The write waits for containers that are
 /// starting, and for those that must be stopped first.
-pub(super) fn is_due(spec: &PodSpec, seen: &Observed) -> bool {
-    (seen.resize.is_uncertain || is_in_progress(spec, seen))
-        && seen.sandbox.is_ready()
-        && seen.starting.is_empty()
-        && !running(spec, seen)
-            .any(|(container, last)| needs_restart(spec, container, &last.id, seen))
+pub(super) fn is_due(spec: &PodSpec, observed: &Observed) -> bool {
+    (observed.resize.is_uncertain || is_in_progress(spec, observed))
+        && observed.sandbox.is_ready()
+        && observed.starting.is_empty()
+        && !running(spec, observed)
+            .any(|(container, last)| needs_restart(spec, container, &last.id, observed))
 }
 
 /// Whether containers must wait before they start. A container's limits may not exceed the pod's,
 /// so the pod's cgroup is written first. A resize that has failed, for example because memory
 /// cannot shrink, does not block starts.
-pub(super) fn holds_starts(spec: &PodSpec, seen: &Observed) -> bool {
-    match seen.resize.stage {
+pub(super) fn holds_starts(spec: &PodSpec, observed: &Observed) -> bool {
+    match observed.resize.stage {
         // The cgroups are being written right now.
-        Stage::Making => true,
-        _ => seen.resize.error.is_none() && is_in_progress(spec, seen),
+        Stage::InProgress => true,
+        _ => observed.resize.error.is_none() && is_in_progress(spec, observed),
     }
 }
 
-pub(super) fn change(spec: &PodSpec, seen: &Observed) -> Change {
-    let all = running(spec, seen)
+pub(super) fn change(spec: &PodSpec, observed: &Observed) -> Change {
+    let all = running(spec, observed)
         .map(|(container, last)| (last.id.clone(), qos::effective(spec, container)));
     Change {
-        from: seen.resize.pod.clone().unwrap_or_default(),
+        from: observed.resize.pod.clone().unwrap_or_default(),
         to: qos::pod(spec),
         pod_level: spec.resources.clone(),
         containers: all.collect(),

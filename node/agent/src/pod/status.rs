@@ -1,4 +1,4 @@
-//! Computes a pod's status from its observed state, `seen`. It does no I/O.
+//! Computes a pod's status from its observed state. It does no I/O.
 //!
 //! An *attempt* is one run of a container. The pod's *outcome* is the phase that it is heading for,
 //! which can be Succeeded or Failed while containers still run.
@@ -40,7 +40,7 @@ pub(crate) const SHOW_PULL_ERROR: SignedDuration = SignedDuration::from_secs(3);
 /// for the conditions that have not changed.
 pub(crate) fn status(
     pod: &Pod,
-    seen: &Observed,
+    observed: &Observed,
     previous: Option<&PodStatus>,
     now: Timestamp,
 ) -> PodStatus {
@@ -48,11 +48,11 @@ pub(crate) fn status(
     let Some(spec) = &pod.spec else {
         return PodStatus::default();
     };
-    let outcome = phase::outcome(pod, seen, now);
-    let (reason, message) = reason_and_message(pod, seen, now);
+    let outcome = phase::outcome(pod, observed, now);
+    let (reason, message) = reason_and_message(pod, observed, now);
     // A pod that was rejected never had containers, so it has no container statuses.
     let never_ran = outcome.is_final()
-        && seen.attempts.is_empty()
+        && observed.attempts.is_empty()
         && previous.is_none_or(|old| {
             old.container_statuses.is_none() && old.init_container_statuses.is_none()
         });
@@ -65,7 +65,7 @@ pub(crate) fn status(
                     pod,
                     container_spec,
                     role,
-                    seen,
+                    observed,
                     before.and_then(|all| all.iter().find(|old| old.name == container_spec.name)),
                     outcome,
                     now,
@@ -98,11 +98,11 @@ pub(crate) fn status(
         .filter(|status| !status.ready)
         .map(|status| status.name.clone())
         .collect();
-    let facts = condition_facts(pod, spec, seen, previous, outcome, unready);
-    let ips = pod_ips(seen, previous);
-    let hosts = host_ips(seen, previous);
+    let facts = condition_facts(pod, spec, observed, previous, outcome, unready);
+    let ips = pod_ips(observed, previous);
+    let hosts = host_ips(observed, previous);
     PodStatus {
-        phase: Some(phase::phase(pod, seen, outcome).as_str().into()),
+        phase: Some(phase::phase(pod, observed, outcome).as_str().into()),
         conditions: Some(conditions::conditions(pod, &facts, previous, now)),
         message: message.or_else(|| previous.and_then(|old| old.message.clone())),
         reason: reason.or_else(|| previous.and_then(|old| old.reason.clone())),
@@ -125,8 +125,8 @@ pub(crate) fn status(
         allocated_resources: Some(to_api_quantities(&requests(spec)))
             .filter(|resources| !resources.is_empty()),
         // Once the pod has a cgroup, report the pod-level resources that the cgroup enforces.
-        resources: match seen.resize.pod {
-            Some(_) => seen.resize.pod_level.clone(),
+        resources: match observed.resize.pod {
+            Some(_) => observed.resize.pod_level.clone(),
             None => spec.resources.clone(),
         },
         init_container_statuses: init,
@@ -139,10 +139,10 @@ pub(crate) fn status(
 /// Explains why the node rejected or terminated the pod, if it did.
 fn reason_and_message(
     pod: &Pod,
-    seen: &Observed,
+    observed: &Observed,
     now: Timestamp,
 ) -> (Option<String>, Option<String>) {
-    match (&seen.refused, &seen.termination) {
+    match (&observed.refused, &observed.termination) {
         (Some(refusal), _) => (
             Some(refusal.reason.clone()),
             Some(format!("Pod was rejected: {}", refusal.message)),
@@ -151,7 +151,7 @@ fn reason_and_message(
             Some(termination.cause.reason().into()),
             Some(termination.message.clone()),
         ),
-        (None, None) if phase::is_past_deadline(pod, seen, now) => (
+        (None, None) if phase::is_past_deadline(pod, observed, now) => (
             Some("DeadlineExceeded".into()),
             Some("Pod was active on the node longer than the specified deadline".into()),
         ),
@@ -163,7 +163,7 @@ fn reason_and_message(
 fn condition_facts(
     pod: &Pod,
     spec: &PodSpec,
-    seen: &Observed,
+    observed: &Observed,
     previous: Option<&PodStatus>,
     outcome: Phase,
     unready: Vec<String>,
@@ -176,32 +176,39 @@ fn condition_facts(
         phase: outcome,
         // `sandbox` becomes the condition PodReadyToStartContainers. A restarted daemon sets up the
         // volumes again, which must not change that condition for a pod that has already run.
-        sandbox: seen.sandbox.is_ready()
-            && (seen.volumes.is_ready() || !seen.attempts.is_empty())
-            && !seen.cleaned,
+        sandbox: observed.sandbox.is_ready()
+            && (observed.volumes.is_ready() || !observed.attempts.is_empty())
+            && !observed.cleaned,
         incomplete: if was_initialized {
             // A pod stays Initialized even if a sidecar stops or its init containers run again.
             Vec::new()
         } else {
             // The names of the init containers that have not completed.
-            order::incomplete(pod, seen)
+            order::incomplete(pod, observed)
         },
         // `is_fenced` means that the node stopped the pod because the node's Lease was not renewed.
-        disruption: (seen.termination.as_ref())
+        disruption: (observed.termination.as_ref())
             .filter(|termination| termination.cause.is_disruption())
             .map(|termination| termination.message.clone())
-            .or_else(|| (seen.is_fenced && outcome == Phase::Failed).then(|| FENCED.to_owned())),
+            .or_else(|| {
+                (observed.is_fenced && outcome == Phase::Failed).then(|| FENCED.to_owned())
+            }),
         // This says whether a `RestartAllContainers` rule is being applied, if the pod has one.
-        restarting: may_restart_all(spec).then_some(seen.restarting && !outcome.is_final()),
-        resize_pending: seen.resize.pending.clone().filter(|_| !outcome.is_final()),
-        is_resizing: !outcome.is_final() && resize::is_in_progress(spec, seen),
-        resize_error: seen.resize.error.clone(),
+        restarting: may_restart_all(spec)
+            .then_some(observed.is_restarting_all && !outcome.is_final()),
+        resize_pending: observed
+            .resize
+            .pending
+            .clone()
+            .filter(|_| !outcome.is_final()),
+        is_resizing: !outcome.is_final() && resize::is_in_progress(spec, observed),
+        resize_error: observed.resize.error.clone(),
         unready,
     }
 }
 
-fn pod_ips(seen: &Observed, previous: Option<&PodStatus>) -> Option<Vec<String>> {
-    addresses(seen.ip, seen.second_ip).or_else(|| {
+fn pod_ips(observed: &Observed, previous: Option<&PodStatus>) -> Option<Vec<String>> {
+    addresses(observed.ip, observed.second_ip).or_else(|| {
         let (first, all) =
             previous.and_then(|previous| Some((previous.pod_ip.clone()?, &previous.pod_ips)))?;
         let second = all.iter().flatten().skip(1).map(|entry| entry.ip.clone());
@@ -209,8 +216,9 @@ fn pod_ips(seen: &Observed, previous: Option<&PodStatus>) -> Option<Vec<String>>
     })
 }
 
-fn host_ips(seen: &Observed, previous: Option<&PodStatus>) -> Option<Vec<String>> {
-    addresses(seen.host_ip, seen.second_host_ip).or_else(|| Some(vec![previous?.host_ip.clone()?]))
+fn host_ips(observed: &Observed, previous: Option<&PodStatus>) -> Option<Vec<String>> {
+    addresses(observed.host_ip, observed.second_host_ip)
+        .or_else(|| Some(vec![previous?.host_ip.clone()?]))
 }
 
 fn addresses(first: Option<IpAddr>, second: Option<IpAddr>) -> Option<Vec<String>> {
@@ -222,12 +230,15 @@ fn container(
     pod: &Pod,
     spec: &Container,
     role: Role,
-    seen: &Observed,
+    observed: &Observed,
     before: Option<&ContainerStatus>,
     outcome: Phase,
     now: Timestamp,
 ) -> ContainerStatus {
-    let attempts = seen.attempts.get(&spec.name).map_or(&[][..], Vec::as_slice);
+    let attempts = observed
+        .attempts
+        .get(&spec.name)
+        .map_or(&[][..], Vec::as_slice);
     let last = attempts.last();
     if let (Role::Ephemeral, None, Some(before)) = (role, last, before)
         && before.container_id.is_some()
@@ -245,7 +256,7 @@ fn container(
             || outcome.is_final())
     {
         let ran = before.container_id.is_some();
-        if outcome.is_final() && (ran || role == Role::Main && order::initialized(pod, seen)) {
+        if outcome.is_final() && (ran || role == Role::Main && order::initialized(pod, observed)) {
             return lost(before);
         }
         let mut kept = before.clone();
@@ -253,13 +264,13 @@ fn container(
             return kept;
         }
         kept.last_state = kept.state.take();
-        kept.state = Some(waiting(pod, spec, seen, None, now));
+        kept.state = Some(waiting(pod, spec, observed, None, now));
         kept.ready = false;
         kept.started = Some(false);
         return kept;
     }
     let running = last.is_some_and(Attempt::running);
-    let (state, last_state) = states(pod, spec, role, seen, attempts, outcome, now);
+    let (state, last_state) = states(pod, spec, role, observed, attempts, outcome, now);
     if let Some(completed) =
         final_init_status(pod, spec, role).filter(|_| state.terminated.is_none())
     {
@@ -267,9 +278,8 @@ fn container(
     }
     let probes = last
         .filter(|_| running)
-        .and_then(|attempt| seen.probes.get(&attempt.id));
-    // `hooked` means that the postStart hook has succeeded, or that there is none.
-    let started = running && probes.is_some_and(|probes| probes.started && probes.hooked);
+        .and_then(|attempt| observed.probes.get(&attempt.id));
+    let started = running && probes.is_some_and(|probes| probes.started && probes.post_start_done);
     let ready = match role {
         Role::Init => last
             .and_then(Attempt::exit)
@@ -278,16 +288,16 @@ fn container(
         Role::Sidecar | Role::Main => started && probes.is_some_and(|probes| probes.ready),
     };
     let enforced_resources =
-        (last.filter(|_| running)).and_then(|attempt| seen.resize.containers.get(&attempt.id));
+        (last.filter(|_| running)).and_then(|attempt| observed.resize.containers.get(&attempt.id));
     // After a reboot, only the previous status still has the user that an attempt ran as.
     let user = last.and_then(|attempt| {
         let before = before.filter(|before| before.container_id == Some(id(&attempt.id)));
-        let read = seen.users.get(&attempt.id).cloned().flatten();
+        let read = observed.users.get(&attempt.id).cloned().flatten();
         read.or_else(|| before?.user.clone())
     });
     ContainerStatus {
         user,
-        allocated_resources_status: seen
+        allocated_resources_status: observed
             .devices
             .get(&spec.name)
             .filter(|_| role == Role::Main)
@@ -322,7 +332,7 @@ fn states(
     pod: &Pod,
     spec: &Container,
     role: Role,
-    seen: &Observed,
+    observed: &Observed,
     attempts: &[Attempt],
     outcome: Phase,
     now: Timestamp,
@@ -336,9 +346,9 @@ fn states(
         let code = last.exit().map_or(0, |exit| exit.code);
         last.must_restart && !should_restart(pod_spec, spec, code)
     });
-    // `seen.suspended` is set while no container of the pod may run.
+    // `observed.suspended` is set while no container of the pod may run.
     let will_restart = !outcome.is_final()
-        && (seen.suspended.is_none() || overrides_policy)
+        && (observed.suspended.is_none() || overrides_policy)
         && pod.metadata.deletion_timestamp.is_none()
         && pod
             .spec
@@ -346,10 +356,10 @@ fn states(
             .zip(last)
             .is_some_and(|(pod_spec, last)| phase::restarts(pod_spec, spec, role, last));
     match last {
-        None => (waiting(pod, spec, seen, None, now), previous),
+        None => (waiting(pod, spec, observed, None, now), previous),
         Some(attempt) => match &attempt.state {
             caravel_runtime::ContainerState::Creating => {
-                (waiting(pod, spec, seen, None, now), previous)
+                (waiting(pod, spec, observed, None, now), previous)
             }
             caravel_runtime::ContainerState::Running(started) => {
                 let running = ContainerStateRunning {
@@ -364,10 +374,10 @@ fn states(
                 )
             }
             _ if will_restart
-                && (overrides_policy || is_restart_delayed(spec, attempt, seen, now)) =>
+                && (overrides_policy || is_restart_delayed(spec, attempt, observed, now)) =>
             {
                 (
-                    waiting(pod, spec, seen, Some(attempt), now),
+                    waiting(pod, spec, observed, Some(attempt), now),
                     terminated(attempt),
                 )
             }
@@ -442,12 +452,20 @@ fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
 /// Whether the restart of an exited container is delayed. The causes are, in order: a back-off, a
 /// restart of all containers, a problem with the node's Lease, a failed creation, and a failed
 /// pull.
-fn is_restart_delayed(spec: &Container, last: &Attempt, seen: &Observed, now: Timestamp) -> bool {
+fn is_restart_delayed(
+    spec: &Container,
+    last: &Attempt,
+    observed: &Observed,
+    now: Timestamp,
+) -> bool {
     backoff::after(spec, last).is_some_and(|next| next.waits(now))
         || last.superseded
-        || seen.lease_problem.is_some()
-        || seen.failures.contains_key(&spec.name)
-        || matches!(seen.images.get(&spec.name), Some(ImageState::Failed { .. }))
+        || observed.lease_problem.is_some()
+        || observed.failures.contains_key(&spec.name)
+        || matches!(
+            observed.images.get(&spec.name),
+            Some(ImageState::Failed { .. })
+        )
 }
 
 fn terminated(attempt: &Attempt) -> Option<ApiState> {
@@ -518,14 +536,14 @@ mod tests {
     #[test]
     fn a_rejected_pod_stays_failed() {
         let mut pod = pod();
-        let seen = Observed {
+        let observed = Observed {
             refused: Some(Refusal {
                 reason: "OutOfcpu".into(),
                 message: "too much".into(),
             }),
             ..Observed::default()
         };
-        let first = status(&pod, &seen, None, at(0));
+        let first = status(&pod, &observed, None, at(0));
         let summary = |status: &PodStatus| {
             (
                 status.phase.clone(),
@@ -542,7 +560,7 @@ mod tests {
         );
         assert_eq!(summary(&first), expected);
         assert_eq!(
-            crate::pod::plan::plan(&pod, &seen, at(0)),
+            crate::pod::plan::plan(&pod, &observed, at(0)),
             [],
             "no step is planned until the rejection has been reported"
         );

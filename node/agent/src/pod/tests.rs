@@ -1,8 +1,8 @@
 //! Table tests of `plan` and `status`, which compute a pod's next steps and its status from its
 //! observed state. Times are in seconds.
 //!
-//! `seen` is the observed state. An *attempt* is one run of a container, and its *streak* is the
-//! number of consecutive restarts, which determines the back-off.
+//! An *attempt* is one run of a container, and its *streak* is the number of consecutive restarts,
+//! which determines the back-off.
 
 mod actions;
 mod ending;
@@ -50,10 +50,10 @@ fn attempt(restart: u32, streak: u32, state: ContainerState) -> Attempt {
         streak,
         image: "a:1".into(),
         image_id: "sha".into(),
-        asked: "a:1".into(),
+        requested_image: "a:1".into(),
         state,
         message: None,
-        seen: at(0),
+        exit_seen_at: at(0),
         start_failed: false,
         stale: false,
         must_restart: false,
@@ -89,36 +89,36 @@ fn ended(restart: u32, streak: u32, code: i32, from: i64, to: i64) -> Attempt {
 }
 
 /// Builds a state in which the sandbox and the volumes are set up, the images are present, and the
-/// status has been `written` to the API server.
+/// status has been written to the API server.
 fn ready() -> Observed {
-    let mut seen = Observed {
+    let mut observed = Observed {
         sandbox: Stage::Ready(()),
         volumes: Stage::Ready(()),
-        written: true,
+        is_status_written: true,
         ip: "10.42.0.2".parse().ok(),
         ..Observed::default()
     };
     for name in ["main", "init", "side"] {
-        seen.images.insert(name.into(), ImageState::Present);
+        observed.images.insert(name.into(), ImageState::Present);
     }
-    seen
+    observed
 }
 
 /// Sets the attempts of the container `name`. A running attempt has passed its postStart hook and
 /// its probes.
-fn with(mut seen: Observed, name: &str, attempts: Vec<Attempt>) -> Observed {
+fn with(mut observed: Observed, name: &str, attempts: Vec<Attempt>) -> Observed {
     for attempt in attempts.iter().filter(|a| a.running()) {
-        seen.probes.insert(
+        observed.probes.insert(
             attempt.id.clone(),
             Probes {
-                hooked: true,
+                post_start_done: true,
                 started: true,
                 ready: true,
             },
         );
     }
-    seen.attempts.insert(name.into(), attempts);
-    seen
+    observed.attempts.insert(name.into(), attempts);
+    observed
 }
 
 /// Formats the steps. A start is `start CONTAINER RESTART_COUNT/STREAK`, and `again at TIME` says
@@ -143,7 +143,7 @@ fn shown(steps: &[Step]) -> String {
         Step::Unprepare => "unprepare".into(),
         Step::CleanUp => "clean up".into(),
         Step::DeleteObject => "delete".into(),
-        Step::Again(when) => format!("again at {}", when.duration_since(at(0)).as_secs()),
+        Step::SyncAt(when) => format!("again at {}", when.duration_since(at(0)).as_secs()),
     };
     steps.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
@@ -176,29 +176,28 @@ fn plans() {
         pod
     };
     let changed_image = || pod(json!({"containers": [{"name": "main", "image": "b:2"}]}));
-    let failed_pull = |again| {
-        let mut seen = ready();
-        seen.images.insert(
+    let failed_pull = |retry_at| {
+        let mut observed = ready();
+        observed.images.insert(
             "main".into(),
             ImageState::Failed {
                 image: "a:1".into(),
                 reason: "ErrImagePull",
                 message: "x".into(),
                 failures: 1,
-                again: at(again),
+                retry_at: at(retry_at),
             },
         );
-        seen
+        observed
     };
     let stopping = {
-        let mut seen = with(ready(), "main", vec![running(0)]);
-        seen.stopping.insert("id0".into(), at(30));
-        seen
+        let mut observed = with(ready(), "main", vec![running(0)]);
+        observed.stopping.insert("id0".into(), at(30));
+        observed
     };
     let unhealthy = {
-        let mut seen = with(ready(), "main", vec![running(0)]);
-        // `condemned` lists the running containers that must be killed.
-        seen.condemned.insert(
+        let mut observed = with(ready(), "main", vec![running(0)]);
+        observed.kill_requests.insert(
             "id0".into(),
             KillRequest {
                 message: "unhealthy".into(),
@@ -206,23 +205,23 @@ fn plans() {
                 restarts: true,
             },
         );
-        seen
+        observed
     };
     let misconfigured = {
-        let mut seen = ready();
-        seen.failures.insert(
+        let mut observed = ready();
+        observed.failures.insert(
             "main".into(),
             StartFailure {
                 reason: "CreateContainerConfigError",
                 message: "x".into(),
                 failures: 1,
-                again: at(10),
+                retry_at: at(10),
             },
         );
-        seen
+        observed
     };
     // The calls of `ended` read: restart count, streak, exit code, start time, exit time.
-    for (case, pod, seen, now, want) in [
+    for (case, pod, observed, now, want) in [
         (
             "a new pod",
             one("Always"),
@@ -234,8 +233,8 @@ fn plans() {
             "setup is in progress",
             one("Always"),
             Observed {
-                sandbox: Stage::Making,
-                volumes: Stage::Making,
+                sandbox: Stage::InProgress,
+                volumes: Stage::InProgress,
                 images: [("main".to_owned(), ImageState::Pulling)].into(),
                 ..Observed::default()
             },
@@ -319,7 +318,7 @@ fn plans() {
             "cleanup waits for the final status write",
             one("Never"),
             Observed {
-                written: false,
+                is_status_written: false,
                 ..with(ready(), "main", vec![ended(0, 0, 2, 0, 1)])
             },
             1,
@@ -426,7 +425,7 @@ fn plans() {
             "deleted and cleaned up",
             deleted(one("Always"), 12),
             Observed {
-                cleaning: true,
+                cleanup_started: true,
                 cleaned: true,
                 ..with(ready(), "main", vec![ended(0, 0, 0, 0, 1)])
             },
@@ -437,7 +436,7 @@ fn plans() {
             "deleted before it started",
             deleted(one("Always"), 0),
             Observed {
-                written: true,
+                is_status_written: true,
                 ..Observed::default()
             },
             0,
@@ -447,7 +446,7 @@ fn plans() {
             "force-deleted from the API",
             one("Always"),
             Observed {
-                gone: true,
+                is_object_deleted: true,
                 ..with(ready(), "main", vec![running(0)])
             },
             0,
@@ -468,14 +467,14 @@ fn plans() {
             "again at 5",
         ),
     ] {
-        assert_eq!(shown(&plan(&pod, &seen, at(now))), want, "{case}");
+        assert_eq!(shown(&plan(&pod, &observed, at(now))), want, "{case}");
     }
 }
 
 /// Formats the status as `PHASE | CONTAINERS | CONDITIONS THAT ARE NOT TRUE`. A container is `NAME
 /// STATE last LAST_STATE xRESTARTS`, followed by `ready` if the container is ready.
-fn status_summary(pod: &Pod, seen: &Observed, now: i64) -> String {
-    let status = status(pod, seen, None, at(now));
+fn status_summary(pod: &Pod, observed: &Observed, now: i64) -> String {
+    let status = status(pod, observed, None, at(now));
     let container = |s: &k8s_openapi::api::core::v1::ContainerStatus| {
         let of = |state: &Option<k8s_openapi::api::core::v1::ContainerState>| match state {
             Some(s) => match (&s.waiting, &s.running, &s.terminated) {

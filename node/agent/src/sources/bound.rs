@@ -83,7 +83,7 @@ pub(crate) struct RecoveryError(#[from] RuntimeError);
 impl PodSource {
     pub async fn run(self) -> Result<(), RecoveryError> {
         let stop = self.stop.clone();
-        let mut bound = Bound::open(self).await?;
+        let mut bound = BoundPods::open(self).await?;
         let work = async {
             Box::pin(bound.run_until_registered()).await;
             bound.watch().await
@@ -97,7 +97,7 @@ impl PodSource {
 
 /// The state of a running [`PodSource`]: the actors of the bound pods, and the containers and files
 /// that no actor has taken over yet.
-struct Bound {
+struct BoundPods {
     inputs: PodSource,
     /// The channel to each pod's actor, by UID.
     actors: BTreeMap<String, watch::Sender<PodUpdate>>,
@@ -117,7 +117,7 @@ struct Bound {
     leftovers: BTreeMap<String, Option<marker::Name>>,
 }
 
-impl Bound {
+impl BoundPods {
     async fn open(inputs: PodSource) -> Result<Self, RuntimeError> {
         // The supervisor reports a stall if this guard is held for too long.
         let _stall_guard = busy();
@@ -331,7 +331,8 @@ impl Bound {
         let seen = self.inputs.node.pods.by_uid(uid);
         let has_terminated =
             is_terminal(&update.pod) || seen.is_some_and(|view| is_terminal(&view.pod));
-        (!update.gone && !has_terminated && !self.refused.contains(uid)).then(|| update.pod.clone())
+        (!update.is_object_deleted && !has_terminated && !self.refused.contains(uid))
+            .then(|| update.pod.clone())
     }
 
     /// Starts the pod's actor, and hands it the pod's existing containers and sandbox.
@@ -405,7 +406,9 @@ impl Bound {
         self.inputs.mirrors.send_replace(Some(mirrors));
         for (uid, actor) in &self.actors {
             if !listed.contains_key(uid) && !is_static(uid) {
-                actor.send_if_modified(|update| !std::mem::replace(&mut update.gone, true));
+                actor.send_if_modified(|update| {
+                    !std::mem::replace(&mut update.is_object_deleted, true)
+                });
             }
         }
         let mut pods: Vec<Pod> = listed.into_values().collect();

@@ -32,7 +32,7 @@ const LISTINGS: [(&str, Listing); 3] = [
     ("unknown\n", Listing::Unknown),
 ];
 
-/// What [`visit`] does with the reserve file.
+/// The action of [`visit`] on the reserve file.
 #[derive(Clone, Copy)]
 pub(crate) enum Reserve {
     Leave,

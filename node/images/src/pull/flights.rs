@@ -42,7 +42,7 @@ pub struct Pulled {
     pub resolved_by: Option<String>,
 }
 
-/// What makes two pulls the same: the image's name, the credentials, and whether the whole image
+/// The key by which equal pulls are recognized: the image's name, the credentials, and whether the whole image
 /// may come from other nodes if the registry fails.
 type Key = (String, Vec<Credential>, bool);
 type Outcome = Result<Pulled, PullError>;

@@ -56,7 +56,7 @@ pub enum LayerError {
     Create { path: PathBuf, source: io::Error },
 }
 
-/// What unpacking reports to an observer. The observer stores a copy of the tar without the content
+/// The events that unpacking reports to an observer. The observer stores a copy of the tar without the content
 /// of files, so that the tar can later be rebuilt from that copy and the unpacked files.
 #[derive(Clone, Copy)]
 pub(crate) enum Event<'a> {

@@ -131,7 +131,7 @@ mod tests {
     /// A cached password is accepted without waiting for a hashing thread. It is no longer accepted
     /// once the stored hash has changed.
     #[tokio::test(start_paused = true)]
-    async fn a_known_password_needs_no_turn_and_ends_with_its_hash() {
+    async fn a_cached_password_skips_hashing_until_the_stored_hash_changes() {
         let (passwords, name) = (Passwords::default(), ObjectName::new("a", "users"));
         let check = async |credentials: &str| {
             let value = format!("basic {}", STANDARD.encode(credentials));

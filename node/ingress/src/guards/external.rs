@@ -22,7 +22,7 @@ use crate::limits::shares::{Account, MAX_BUFFER, size_of_headers, size_of_target
 use crate::pool::Target;
 use crate::pool::backend_tls::BackendTls;
 use crate::pool::balancer::Pods;
-use crate::proxy::body::{self, Cut};
+use crate::proxy::body::{self, AbortReason};
 use crate::proxy::page::Page;
 use crate::routing::routes::Routes;
 use crate::routing::upstreams::Upstream;
@@ -71,7 +71,10 @@ impl Call<'_> {
         prepare(self.external, self.request, &mut head).ok_or(INVALID)?;
         // Charge the head twice, because a copy is kept for a retry.
         let size = 2 * (size_of_headers(&head.headers) + size_of_target(&head.uri));
-        let _charge = self.account.charge(size).map_err(|_| Cut::OverShare)?;
+        let _charge = self
+            .account
+            .charge(size)
+            .map_err(|_| AbortReason::OverShare)?;
         let (location, tls) = self.locate(&mut head).await.map_err(Page::unavailable)?;
         let (pods, is_anonymous) = match &location {
             Location::Service(upstream) => (upstream.pods(), false),

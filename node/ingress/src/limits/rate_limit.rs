@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn many_clients_take_bounded_memory_and_a_busy_one_stays_limited() {
+    fn rate_limiter_memory_is_bounded_and_an_active_client_stays_throttled() {
         let (limiter, limits, now) = (Arc::<Limiter>::default(), limits(1, 0, 0), Instant::now());
         let admits = |ingress, ip: u32| {
             limiter

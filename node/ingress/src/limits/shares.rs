@@ -366,7 +366,7 @@ mod tests {
     /// Reserves and `charge_spare`, which pays for wide HTTP/2 windows, use at most half of the
     /// pool.
     #[test]
-    fn reserves_and_wide_windows_take_only_half_of_the_pool() {
+    fn connection_reserves_and_large_http2_windows_use_at_most_half_of_the_memory_pool() {
         let clients = Clients::new(100, 10 * RESERVE);
         let accounts =
             Vec::from_iter((0..50).map(|host| clients.admit([192, 0, 2, host].into()).unwrap()));
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn large_heads_and_blocked_writes_close_only_connections_of_the_largest_holder() {
+    fn large_headers_and_blocked_writes_disconnect_only_the_client_using_the_most_memory() {
         let floods: [fn(&Account); 3] = [
             |account| account.note_sent_head(MAX_BUFFER, false),
             |account| account.note_received(MAX_BUFFER),

@@ -304,7 +304,7 @@ mod tests {
 
     /// More connections are opened at the stream limit, up to `MAX_CONNECTIONS_PER_POD`.
     #[tokio::test]
-    async fn a_pod_at_its_stream_limit_gets_another_connection_up_to_a_limit() {
+    async fn the_proxy_opens_a_bounded_number_of_extra_connections_at_a_pods_http2_stream_limit() {
         let ((address, accepted), connections) = (pod().await, Connections::default());
         let pod = Peer {
             address,

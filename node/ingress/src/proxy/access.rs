@@ -15,7 +15,7 @@ use super::exchange::{Exchange, MALFORMED};
 use crate::guards::basic::Denial;
 use crate::guards::external::Call;
 use crate::limits::shares::{Account, Charge, size_of_headers};
-use crate::proxy::body::Cut;
+use crate::proxy::body::AbortReason;
 use crate::proxy::page::{self, LocalResponse, Page};
 
 const UNAUTHORIZED: Page = Page::new(StatusCode::UNAUTHORIZED, "401 unauthorized\n");
@@ -62,7 +62,7 @@ pub(super) async fn check<'a>(
     let charge = account
         .charge(2 * size_of_headers(&headers))
         // The client is over its share of the proxy's memory.
-        .map_err(|_| Page::from(Cut::OverShare))?;
+        .map_err(|_| Page::from(AbortReason::OverShare))?;
     Ok(Some(Box::new(Granted {
         features,
         headers,

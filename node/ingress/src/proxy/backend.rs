@@ -1,9 +1,9 @@
 //! The last step of handling a request: forwards it to a pod, and returns the pod's response.
 //!
-//! A `Page` is an error response of the proxy's own, and a `Cut` is the reason why a body was
-//! aborted. An `Upstream` is the pods behind a Service's port. An `account` tracks the memory of
-//! one connection, and a `Backlog` charges a body's buffered data to it. `connection.shared.held`
-//! is the queue of requests that wait for a Service to scale up from zero.
+//! A `Page` is an error response of the proxy's own. An `Upstream` is the pods behind a Service's
+//! port. An `account` tracks the memory of one connection, and a `Backlog` charges a body's
+//! buffered data to it. `connection.shared.hold_queue` is the queue of requests that wait for a
+//! Service to scale up from zero.
 
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -24,7 +24,7 @@ use super::upgrade::Upgrade;
 use crate::limits::backlog::Backlog;
 use crate::pool::balancer::Pods;
 use crate::pool::{Failure, Target};
-use crate::proxy::body::{self, Body, Cut, Limits, Progress};
+use crate::proxy::body::{self, AbortReason, Body, Limits, Progress};
 use crate::proxy::page::{NAMESPACE_IS_FULL, Page, TIMED_OUT};
 use crate::proxy::{buffering, headers};
 use crate::routing::destination::Destination;
@@ -60,7 +60,7 @@ impl Call<'_> {
         let (exchange, destination) = (self.exchange, self.destination);
         let (connection, route) = (exchange.connection, exchange.route);
         if body.size_hint().lower() > route.options.max_body {
-            return Err(Cut::TooLarge.into());
+            return Err(AbortReason::TooLarge.into());
         }
         let upstream = destination.upstream.read().clone();
         if !upstream.is_available() {
@@ -70,8 +70,8 @@ impl Call<'_> {
         // These guards count the request as open for limits, autoscaling and metrics. They are kept
         // until the response's body or the WebSocket is finished.
         let guards = (
-            admission.held,
-            connection.shared.held.loads.open(&upstream.load),
+            admission.reservations,
+            connection.shared.hold_queue.loads.open(&upstream.load),
             self.tally.begin(),
         );
         // A Service is asleep while it is scaled to zero, or its first pod does not listen yet.
@@ -112,7 +112,8 @@ impl Call<'_> {
                     &mut head.headers,
                 ))
                 .await;
-                body = buffered.map_err(|_| progress.lock().cut.unwrap_or(Cut::Broken))?;
+                body = buffered
+                    .map_err(|_| progress.lock().abort_reason.unwrap_or(AbortReason::Broken))?;
             }
         }
         let target = Target {
@@ -180,12 +181,12 @@ impl Call<'_> {
                 Ok(Err(failure)) => {
                     return Err(progress
                         .lock()
-                        .cut
+                        .abort_reason
                         .map_or_else(|| self.failed(&failure), Page::from));
                 }
                 Err(_) if Instant::now() < deadline() => {}
                 // The client, and not the backend, has stopped sending.
-                Err(_) if progress.lock().awaits_sender => return Err(Cut::Stalled.into()),
+                Err(_) if progress.lock().awaits_sender => return Err(AbortReason::Stalled.into()),
                 Err(_) => return Err(TIMED_OUT),
             }
         }
@@ -205,7 +206,7 @@ impl Call<'_> {
         };
         let woken = connection
             .shared
-            .held
+            .hold_queue
             .hold(&upstream.load, limit, accepts)
             .await;
         woken.map_err(|refusal| {

@@ -22,7 +22,7 @@ pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 
 /// Why a body was aborted.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(crate) enum Cut {
+pub(crate) enum AbortReason {
     #[error("the body is too large")]
     TooLarge,
     #[error("the body stalled")]
@@ -42,7 +42,7 @@ pub(crate) struct Progress {
     /// Whether the proxy is waiting for the body's sender, rather than for its receiver.
     pub awaits_sender: bool,
     /// Why a body was aborted, if one was.
-    pub cut: Option<Cut>,
+    pub abort_reason: Option<AbortReason>,
 }
 
 impl Progress {
@@ -75,7 +75,7 @@ struct Limited<B, T> {
     /// An error to return from the next poll.
     error: Option<BoxError>,
     /// Guards that must live as long as the body.
-    _held: T,
+    _guard: T,
 }
 
 /// Returns an empty body, without allocating.
@@ -100,10 +100,10 @@ pub(crate) fn head_of(request: &Request<Body>) -> Request<Body> {
     copy
 }
 
-/// Keeps `held` until the body is dropped.
-pub(crate) fn holding(body: Body, held: impl Send + 'static) -> Body {
+/// Keeps `guard` until the body is dropped.
+pub(crate) fn holding(body: Body, guard: impl Send + 'static) -> Body {
     let body = body.map_err(move |error| {
-        let _held = &held;
+        let _guard = &guard;
         error
     });
     body.boxed_unsync()
@@ -125,7 +125,7 @@ impl http_body::Body for Until {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.1.as_mut().poll(context).is_ready() {
-            return Poll::Ready(Some(Err(Cut::Stalled.into())));
+            return Poll::Ready(Some(Err(AbortReason::Stalled.into())));
         }
         Pin::new(&mut self.0).poll_frame(context)
     }
@@ -139,11 +139,11 @@ impl http_body::Body for Until {
     }
 }
 
-/// Wraps a body so that it enforces `limits`, and keeps `held` until it is dropped.
+/// Wraps a body so that it enforces `limits`, and keeps `guard` until it is dropped.
 pub(crate) fn limited(
     inner: impl http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
     limits: Limits,
-    held: impl Unpin + Send + 'static,
+    guard: impl Unpin + Send + 'static,
 ) -> Body {
     Limited {
         inner,
@@ -151,7 +151,7 @@ pub(crate) fn limited(
         waiting_since: None,
         timer: None,
         error: None,
-        _held: held,
+        _guard: guard,
     }
     .boxed_unsync()
 }
@@ -190,7 +190,9 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
         // Release the memory that was charged for the body until its first read.
         self.limits.backlog.release();
         let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
-            return self.poll_idle(context).map(|()| Err(Cut::Stalled.into()));
+            return self
+                .poll_idle(context)
+                .map(|()| Err(AbortReason::Stalled.into()));
         };
         self.waiting_since = None;
         let limits = &mut self.limits;
@@ -200,11 +202,11 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited
             limits.bytes = limits
                 .bytes
                 .checked_sub(data.len() as u64)
-                .ok_or(Cut::TooLarge)?;
+                .ok_or(AbortReason::TooLarge)?;
             let charged = limits
                 .backlog
                 .attach(std::mem::take(data), self.inner.size_hint().upper());
-            *data = charged.map_err(|_| Cut::OverShare)?;
+            *data = charged.map_err(|_| AbortReason::OverShare)?;
         }
         Poll::Ready(Ok(frame))
     }
@@ -224,19 +226,19 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T: Unpin> 
             return Poll::Ready(Some(Err(error)));
         }
         let next = ready!(self.poll_next(context));
-        let cut = next
+        let abort_reason = next
             .as_ref()
             .err()
-            .map(|error| error.downcast_ref().copied().unwrap_or(Cut::Broken));
+            .map(|error| error.downcast_ref().copied().unwrap_or(AbortReason::Broken));
         let mut progress = self.limits.progress.lock();
         *progress = Progress {
             last_frame: Instant::now(),
             awaits_sender: false,
-            cut,
+            abort_reason,
             ..*progress
         };
         drop(progress);
-        if matches!(cut, Some(Cut::Broken)) {
+        if matches!(abort_reason, Some(AbortReason::Broken)) {
             // Delay the error by one poll, so that the connection can first write its buffered
             // data. An immediate error would discard that data.
             self.error = next.err();

@@ -56,7 +56,7 @@ mod tests {
     use crate::limits::shares::Clients;
 
     #[tokio::test]
-    async fn an_upload_that_is_too_large_to_buffer_arrives_whole_without_a_length() {
+    async fn an_upload_too_large_to_buffer_is_streamed_intact_without_content_length() {
         // The columns are the upload's size in MiB, the memory for all clients in MiB, and whether
         // the upload gets a `Content-Length`.
         for (mib, pool, has_length) in [(16, 160, true), (17, 160, false), (3, 2, false)] {

@@ -14,7 +14,7 @@ use super::exchange::Exchange;
 use crate::limits::backlog::Backlog;
 use crate::limits::rate_limit::Open;
 use crate::limits::shares::{Account, BACKEND_COST, Charge, size_of_headers, size_of_target};
-use crate::proxy::body::{Body, Cut};
+use crate::proxy::body::{AbortReason, Body};
 use crate::proxy::page::{self, FORBIDDEN, LocalResponse, NAMESPACE_IS_FULL, Page};
 
 /// The memory charged for a request, in addition to its head. The charge includes the cost of a
@@ -33,7 +33,7 @@ pub(super) struct Admission {
     /// The charge for the request body's buffered data.
     pub backlog: Backlog,
     /// The request's memory charge and rate limit slot, to be kept until the response is complete.
-    pub held: (Charge, Option<Open>),
+    pub reservations: (Charge, Option<Open>),
 }
 
 /// Returns the proxy's own response as the error, if the request is redirected to HTTPS, is
@@ -79,7 +79,7 @@ pub(super) fn reserve(
             NAMESPACE_IS_FULL,
         )
     } else {
-        (connection_account.clone(), Cut::OverShare.into())
+        (connection_account.clone(), AbortReason::OverShare.into())
     };
     let request_line_size =
         head.method.as_str().len() + exchange.authority.as_str().len() + size_of_target(&head.uri);
@@ -93,7 +93,7 @@ pub(super) fn reserve(
     Ok(Admission {
         account,
         backlog,
-        held: (charge, rate_limit_slot),
+        reservations: (charge, rate_limit_slot),
     })
 }
 

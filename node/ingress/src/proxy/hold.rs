@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_for_pods_that_never_start_leaves_room_for_another_namespace() {
+    async fn a_request_flood_to_a_service_scaled_to_zero_does_not_starve_other_namespaces() {
         let (queue, other) = (Queue::default(), scaled_to_zero("other"));
         let flooded = [(); 4].map(|()| scaled_to_zero("flooded"));
         let hold = |load| queue.hold(load, MINUTE, |_| ready(true));

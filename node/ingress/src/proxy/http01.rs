@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_flood_of_challenge_requests_shares_few_reads() {
+    async fn concurrent_acme_challenge_requests_are_coalesced_into_few_reads() {
         let (challenges, reads) = (Challenges::default(), Cell::new(0));
         let read = || async {
             reads.update(|count| count + 1);

@@ -2,7 +2,7 @@
 
 use http::{HeaderValue, Response, StatusCode, header};
 
-use crate::proxy::body::{self, Body, Cut};
+use crate::proxy::body::{self, AbortReason, Body};
 
 /// A response that the proxy gives in place of a backend's.
 pub(crate) type LocalResponse = Box<Response<Body>>;
@@ -65,20 +65,21 @@ impl Page {
     }
 }
 
-// A `Cut` is the reason why the proxy stopped reading a request's body.
-impl From<Cut> for Page {
-    fn from(cut: Cut) -> Self {
-        let page = match cut {
-            Cut::TooLarge => Self::new(
+impl From<AbortReason> for Page {
+    fn from(abort_reason: AbortReason) -> Self {
+        let page = match abort_reason {
+            AbortReason::TooLarge => Self::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "the request body is too large\n",
             ),
-            Cut::Stalled => Self::new(
+            AbortReason::Stalled => Self::new(
                 StatusCode::REQUEST_TIMEOUT,
                 "the request body did not arrive in time\n",
             ),
-            Cut::Broken => Self::bad_request("the request body is malformed or incomplete\n"),
-            Cut::OverShare => Self::new(
+            AbortReason::Broken => {
+                Self::bad_request("the request body is malformed or incomplete\n")
+            }
+            AbortReason::OverShare => Self::new(
                 StatusCode::TOO_MANY_REQUESTS,
                 "too many open requests from this address\n",
             )

@@ -46,7 +46,7 @@ impl Upgrade {
         headers.insert(header::UPGRADE, self.protocols.clone());
     }
 
-    /// Starts the tunnel in a new task, which keeps the value `held` alive until the tunnel closes.
+    /// Starts the tunnel in a new task, which keeps the value `guard` alive until the tunnel closes.
     /// `backend` is the memory account of the connection to the pod. The tunnel closes if either
     /// connection is evicted to free memory.
     pub fn open(
@@ -54,7 +54,7 @@ impl Upgrade {
         connection: Arc<Connection>,
         pod: OnUpgrade,
         backend: Arc<Account>,
-        held: impl Send + 'static,
+        guard: impl Send + 'static,
     ) {
         spawn::serving(connection.account.clone(), async move {
             // A tunnel's buffers have a fixed size, so the accounts stop counting received bytes.
@@ -67,7 +67,7 @@ impl Upgrade {
                 let copy = tokio::io::copy_bidirectional(&mut client, &mut pod);
                 backend.close_token.run_until_cancelled(copy).await;
             }
-            drop((connection, held));
+            drop((connection, guard));
         });
     }
 }

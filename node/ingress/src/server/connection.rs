@@ -41,7 +41,7 @@ pub(crate) struct Shared {
     /// The memory pool for mirrored requests.
     pub mirrors: Mirrors,
     /// The requests that wait for a Service that is scaled to zero.
-    pub held: crate::proxy::hold::Queue,
+    pub hold_queue: crate::proxy::hold::Queue,
 }
 
 impl Shared {
@@ -184,7 +184,7 @@ impl Connection {
             last_frame: Instant::now(),
             has_response: false,
             awaits_sender: false,
-            cut: None,
+            abort_reason: None,
         }));
         let open = &mut self.requests.lock().open;
         open.retain(|(other, _)| other.strong_count() > 0);

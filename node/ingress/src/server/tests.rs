@@ -167,7 +167,7 @@ async fn assert_served(client: u8, proxy: SocketAddr, url: &str) {
 /// A client that holds all connections cannot open another. When a second client connects, the
 /// first client's newest connection is closed to make room.
 #[tokio::test]
-async fn an_address_with_all_connections_is_refused_and_loses_one_to_another() {
+async fn a_client_that_fills_the_connection_pool_is_rejected_and_cannot_lock_out_others() {
     let proxy = proxy(Clients::new(3, PLENTY), Backends::default(), false).await;
     let mut held = Vec::new();
     for _ in 0..3 {
@@ -183,7 +183,7 @@ async fn an_address_with_all_connections_is_refused_and_loses_one_to_another() {
 
 /// A client that fills the memory with open streams does not block other clients.
 #[tokio::test]
-async fn open_streams_and_unread_responses_refuse_only_their_client() {
+async fn a_client_that_fills_memory_with_open_streams_does_not_block_other_clients() {
     // Columns: the URL, whether the pod speaks HTTP/2, and the expected range for the number of
     // such streams that fit into 1 MiB.
     for (url, h2c, fit) in [
@@ -221,7 +221,7 @@ async fn behind_a_trusted_proxy_one_namespace_cannot_use_up_the_memory_of_anothe
 
 /// If a backend hangs, the proxy refuses only the requests to that backend's namespace.
 #[tokio::test]
-async fn a_backend_that_hangs_refuses_only_requests_to_its_namespace() {
+async fn a_hung_backend_causes_rejections_only_for_its_own_namespace() {
     // Columns: whether the pod speaks HTTP/2, and how many requests fit. With HTTP/2, the
     // connection itself costs as much as one request.
     for (h2c, fit) in [(false, 8), (true, 7)] {

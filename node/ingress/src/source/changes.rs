@@ -102,7 +102,7 @@ mod tests {
     use serde_json::{from_value, json};
 
     #[test]
-    fn many_edits_of_an_ingress_make_one_change() {
+    fn repeated_updates_of_an_ingress_are_coalesced_into_one_change() {
         let ingress = |namespace: &str, host: u32| -> Ingress {
             let spec =
                 json!({"ingressClassName": "caravel", "rules": [{"host": host.to_string()}]});

@@ -89,7 +89,7 @@ mod tests {
 
     /// Each namespace has its own rate limit, and a long path is truncated.
     #[test]
-    fn each_namespace_has_its_own_rate_of_bounded_lines() {
+    fn the_access_log_is_rate_limited_per_namespace_and_truncates_long_paths() {
         let (log, start) = (AccessLog::default(), Instant::now());
         let admitted = (0..1000).filter(|_| log.admits("busy", start));
         assert_eq!(admitted.count() as u64, LINES_PER_SECOND);

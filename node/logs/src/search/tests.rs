@@ -62,7 +62,7 @@ fn a_search_finds_the_newest_matches_in_its_range() {
 }
 
 #[test]
-fn a_search_that_is_cut_short_says_where_to_continue() {
+fn a_truncated_log_search_reports_where_to_resume() {
     let shop = namespace("shop", "1", 1);
     let node = Node::new(GIB);
     let pod = node.start("shop", "web");

@@ -127,7 +127,7 @@ mod tests {
 
     /// At the connection limit, an idle connection is closed so that a new one can be served.
     #[tokio::test]
-    async fn silent_connections_to_a_health_check_port_make_way() {
+    async fn an_idle_health_check_connection_is_closed_at_the_connection_limit() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let check = HealthCheck {

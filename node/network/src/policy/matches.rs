@@ -47,7 +47,7 @@ pub(super) struct Builder<'a> {
     /// The chains and the newly charged sets of the policy that is being compiled.
     pub table: Table,
     pub new_set_names: Vec<String>,
-    /// What is left of the namespace's budget.
+    /// The remainder of the namespace's budget.
     pub budget: usize,
 }
 

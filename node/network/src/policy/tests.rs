@@ -193,7 +193,7 @@ fn a_local_pod_with_unknown_labels_is_isolated() {
 }
 
 #[test]
-fn a_policy_over_the_budget_allows_nothing_and_harms_no_other_namespace() {
+fn an_over_budget_network_policy_fails_closed_without_affecting_other_namespaces() {
     let spec =
         |rule: &Value, count| json!({"policyTypes": ["Ingress"], "ingress": vec![rule; count]});
     let small = cluster(spec(&json!({}), 1)).0.policies["a/p"].clone();
@@ -349,7 +349,7 @@ fn the_kernel_has_the_same_rules_after_changes_as_after_a_fresh_start() {
 }
 
 #[test]
-fn pods_can_take_a_namespace_over_its_budget_and_back() {
+fn the_network_policy_budget_is_reevaluated_when_pods_are_added_or_removed() {
     // These rules use up nearly the whole budget, so the size of one set decides whether it fits.
     let mut rules = vec![json!({}); 4994];
     rules.push(json!({"from": [{"podSelector": {}}]}));
@@ -399,7 +399,7 @@ fn no_change_visits_the_pods_of_unrelated_namespaces() {
 
 /// A namespace with a new pod is compiled alone, ahead of a namespace whose policies have changed.
 #[test]
-fn a_new_pod_compiles_only_its_namespace_and_goes_before_changed_policies() {
+fn a_namespace_with_a_new_pod_is_compiled_alone_and_before_network_policy_changes() {
     // The new pods are in namespace `b`, and the policies of `a` change.
     for policies_in_b in [0, 1] {
         let (mut objects, mut machine) =

@@ -28,7 +28,7 @@ pub struct Inputs {
     pub slices: Vec<Arc<EndpointSlice>>,
 }
 
-/// What a Service's `healthCheckNodePort` reports.
+/// The state that a Service's `healthCheckNodePort` reports.
 #[derive(Debug, Clone)]
 pub struct HealthCheck {
     pub namespace: String,

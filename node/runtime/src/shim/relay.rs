@@ -485,7 +485,7 @@ impl Relay {
     }
 }
 
-/// What a polled descriptor belongs to.
+/// The owner of a polled descriptor.
 #[derive(Clone, Copy)]
 enum Watch {
     Signals,

@@ -105,7 +105,7 @@ mod tests {
     /// A namespace fills the pool with log streams. When another namespace needs a connection, one
     /// of the first namespace's connections is closed.
     #[test]
-    fn a_namespace_that_follows_many_logs_loses_a_connection_to_another() {
+    fn a_pool_full_of_log_streams_evicts_one_to_admit_another_namespace() {
         let connections = Connections::new();
         let follow = |namespace| {
             let slot = connections.admit([192, 0, 2, 1].into()).unwrap();

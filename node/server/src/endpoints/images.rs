@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_upload_ends_if_its_peer_stops_reading_or_is_deleted() {
+    async fn an_image_upload_is_aborted_if_the_peer_stops_reading_or_is_deleted() {
         for (chunks_before_deletion, expected) in [(u32::MAX, "timed out"), (1, "deleted")] {
             let (sender, _receiver) = mpsc::channel(2);
             let checks = std::cell::Cell::new(0);

@@ -98,7 +98,7 @@ mod tests {
 
     /// The slow pods of one namespace do not keep another namespace's pod from being scraped.
     #[test]
-    fn slow_pods_of_one_namespace_leave_room() {
+    fn slow_pods_in_one_namespace_do_not_block_scrapes_of_other_namespaces() {
         let (mut schedule, now) = (Schedule::default(), Instant::now());
         let slow: Vec<String> = (0..50).map(|at| at.to_string()).collect();
         assert_eq!(

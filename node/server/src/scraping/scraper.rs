@@ -238,7 +238,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn services_of_a_pod() {
+    fn a_pod_is_matched_to_the_services_in_its_namespace_that_select_it() {
         let read = |value| serde_json::from_value::<Service>(value).unwrap();
         let service = |name: &str, namespace: &str, selector: serde_json::Value| {
             let metadata = serde_json::json!({"name": name, "namespace": namespace});

@@ -29,12 +29,12 @@ pub(crate) struct Device<'a> {
 #[derive(Debug, PartialEq)]
 enum Content<'a> {
     Blank,
-    /// What `blkid` found, such as `ext4` or a partition table.
+    /// The content that `blkid` found, such as `ext4` or a partition table.
     Signature(&'a str),
     Unrecognized,
 }
 
-/// What to do with a device. Each variant has the file system's type.
+/// The action to take on a device. Each variant has the file system's type.
 #[derive(Debug, PartialEq)]
 enum Step {
     Format(&'static str),

@@ -91,11 +91,10 @@ impl Catalog {
                 .then_with(version)
                 .then_with(|| a.plural.cmp(&b.plural))
         });
-        // `Made` is the variant for custom resources.
         resource_types.extend(
             custom
                 .into_iter()
-                .map(|resource_type| ResourceTypeRef::Made(resource_type.clone())),
+                .map(|resource_type| ResourceTypeRef::Custom(resource_type.clone())),
         );
         let mut by_name: Vec<u32> = (0..).take(resource_types.len()).collect();
         // The sort is stable, so a lookup finds a built-in type before a custom one of the same
@@ -175,13 +174,13 @@ impl Catalog {
 
     /// A resource type through which the objects of the CRD named `definition` can be listed and
     /// deleted, even if the CRD serves no version.
-    pub fn reaching(&self, definition: &str) -> Option<ResourceTypeRef> {
+    pub fn type_for_crd(&self, definition: &str) -> Option<ResourceTypeRef> {
         let crd = self.0.crds.get(definition)?;
         match crd.resource_types.first() {
-            Some(resource_type) => Some(ResourceTypeRef::Made(resource_type.clone())),
+            Some(resource_type) => Some(ResourceTypeRef::Custom(resource_type.clone())),
             None => {
                 let resource_type = crd.definition.hidden_type(&crd.source)?;
-                Some(ResourceTypeRef::Made(Arc::new(resource_type)))
+                Some(ResourceTypeRef::Custom(Arc::new(resource_type)))
             }
         }
     }
@@ -324,7 +323,7 @@ mod tests {
         );
         let resource_type =
             |catalog: &Catalog| match catalog.by_resource("e.com", "v1", "xs").unwrap() {
-                ResourceTypeRef::Made(resource_type) => resource_type.clone(),
+                ResourceTypeRef::Custom(resource_type) => resource_type.clone(),
                 ResourceTypeRef::BuiltIn(_) => unreachable!("the type is a custom resource"),
             };
         let touched = catalog(

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn evaluation_ends_at_its_time_limit() {
+    fn cel_evaluation_fails_at_its_time_limit() {
         let mut budget = Budget::until(Some(std::time::Instant::now()));
         let error = matches("true", &plain_device(), &mut budget).unwrap_err();
         assert!(matches!(error, SelectorError::Runtime(Failure::TimeLimit)));

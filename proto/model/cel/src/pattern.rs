@@ -323,7 +323,7 @@ mod tests {
 
     /// Many patterns from tenants do not evict the pattern of a CRD, called a definition here.
     #[test]
-    fn a_tenants_patterns_do_not_evict_those_of_definitions() {
+    fn tenant_regexes_do_not_evict_crd_regexes_from_the_cache() {
         let mut cache = Cache::default();
         cache.insert("definition", Arc::new(compile("a")), Author::Administrator);
         let large = Arc::new(Compiled {

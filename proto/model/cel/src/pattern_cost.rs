@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn case_folding_is_charged_before_it_is_done() {
+    fn regex_case_folding_is_charged_to_the_cost_budget_before_compilation() {
         for (class, is_costly) in [
             ("[a-z]", false),
             (r"[\x{0}-\x{10FFFF}]", true),

@@ -93,7 +93,7 @@ fn bad_expressions_fail() {
 }
 
 #[test]
-fn depth_is_bounded() {
+fn nesting_depth_is_limited() {
     // Each case is the text before and after an expression that nests it one level deeper.
     for (before, after) in [
         ("(", ")"),
@@ -132,7 +132,7 @@ fn depth_is_bounded() {
 }
 
 #[test]
-fn work_and_memory_are_bounded() {
+fn cel_expressions_that_use_too_much_cpu_or_memory_exceed_the_cost_limit() {
     let doubled = |step: &str| format!("['aa']{}", format!(".map(x, {step})").repeat(40));
     for source in [
         doubled("x + x"),

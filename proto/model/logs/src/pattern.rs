@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn long_and_costly_patterns_are_refused() {
+    fn overlong_or_too_complex_log_search_regexes_are_rejected() {
         for (pattern, expected) in [
             ("a".repeat(1025).as_str(), "no more than 1024 bytes"),
             ("((a?){100}){100}", "too complex"),

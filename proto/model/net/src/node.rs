@@ -68,11 +68,6 @@ pub fn segments(node: &Node) -> Option<Vec<IpNet>> {
     Some(written.filter_map(|cidr| cidr.parse().ok()).collect())
 }
 
-pub fn is_on_segment_of(node: &Node, address: IpAddr) -> bool {
-    let segments = segments(node).unwrap_or_default();
-    segments.iter().any(|segment| segment.contains(&address))
-}
-
 pub fn ports_in_use(node: &Node) -> BTreeSet<Port> {
     let written = annotation(node, PORTS_IN_USE).unwrap_or_default();
     (written.split(',').take(MAX_PORTS).filter_map(Port::parse)).collect()

@@ -70,7 +70,7 @@ impl JoinError {
         )
     }
 
-    /// What to do if a temporary error lasts.
+    /// The behaviour if a temporary error lasts.
     pub fn remedy(&self) -> &'static str {
         match self {
             JoinError::Clock(..) => "synchronize both with NTP (systemd-timesyncd or chrony)",

@@ -171,7 +171,7 @@ async fn a_node_notices_a_restored_datastore() {
 
 /// The server frees the data that it keeps for a stream once that stream lags too far behind.
 #[test]
-fn streams_that_are_not_read_lose_their_memory() {
+fn buffered_data_is_freed_when_a_stream_lags_too_far_behind() {
     let mut large = vec![0; 1 << 20];
     StdRng::seed_from_u64(0).fill(&mut large[..]);
     // The first case exceeds the limit on versions, and the second exceeds the limit on bytes of

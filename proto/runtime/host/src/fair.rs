@@ -106,7 +106,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backlog_delays_another_holder_by_one_turn() {
+    async fn fair_semaphore_serves_waiting_tenants_round_robin() {
         let semaphore = FairSemaphore::new(1);
         let first = semaphore.acquire(&"greedy").await;
         let mut backlog = Vec::from_iter((0..100).map(|_| Box::pin(semaphore.acquire(&"greedy"))));

@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_that_shrinks_takes_from_its_largest_holder() {
+    fn a_shrunken_pool_reclaims_capacity_from_its_largest_consumer() {
         static TOTAL: Mutex<usize> = Mutex::new(10);
         let pool = Pool::sized_by(|| *TOTAL.lock().unwrap());
         let _greedy: Vec<_> = (0..8).map(|_| pool.take("greedy", 1).unwrap()).collect();

@@ -169,7 +169,7 @@ async fn the_tunnel_of_a_directly_reachable_node_closes_after_its_last_stream() 
 
 /// Streams that nobody reads do not block the other streams of the same tunnel.
 #[tokio::test]
-async fn unread_streams_block_no_other() {
+async fn unread_tunnel_streams_do_not_block_other_streams() {
     let cluster = Cluster::new();
     let api = cluster.start_api("a").await;
     let a = node("a", api);
@@ -187,7 +187,7 @@ async fn unread_streams_block_no_other() {
 
 /// A node's new tunnel replaces its old tunnel, and revoking a tunnel closes the tunnel's streams.
 #[tokio::test]
-async fn a_node_has_one_tunnel_and_a_revoked_one_ends_its_streams() {
+async fn a_new_tunnel_replaces_the_old_one_and_revoking_a_tunnel_closes_its_streams() {
     let cluster = Cluster::new();
     let api = cluster.start_api("a").await;
     let a = node("a", api);

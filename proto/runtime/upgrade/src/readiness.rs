@@ -21,7 +21,7 @@ static REPORTED_READY: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static STARTING: PerHost<Mutex<BTreeSet<&'static str>>> = PerHost::new(Mutex::default);
 
 /// Records that this server has been the leader, and has run the controllers and the scheduler.
-pub fn has_led() {
+pub fn record_leadership() {
     HAS_LED.store(true, Ordering::Relaxed);
 }
 
@@ -47,12 +47,12 @@ pub(crate) fn check_panics() -> Result<(), CallError> {
 }
 
 /// Records whether the node's last attempt to run a test container succeeded.
-pub fn runs_containers(runs: bool) {
+pub fn record_container_check(runs: bool) {
     RUNS_CONTAINERS.store(runs, Ordering::Relaxed);
 }
 
 /// Records the Ready condition that the API last accepted from this process.
-pub fn reported_ready(ready: bool) {
+pub fn record_ready_condition(ready: bool) {
     REPORTED_READY.store(ready, Ordering::Relaxed);
 }
 
@@ -60,7 +60,7 @@ pub fn reported_ready(ready: bool) {
 /// balancer. `runs` is true if the helper runs from this binary, and also if it is not needed. The
 /// Node's condition does not show this, because it stays Ready while the old binary's helper still
 /// serves.
-pub fn service_runs(name: &'static str, runs: bool) {
+pub fn record_helper_state(name: &'static str, runs: bool) {
     let mut starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
     if runs {
         starting.remove(name);

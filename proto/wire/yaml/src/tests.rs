@@ -81,7 +81,7 @@ fn byte_order_marks() {
 }
 
 #[test]
-fn bad_input_and_limits() {
+fn malformed_yaml_and_excessive_aliasing_or_nesting_are_rejected() {
     let billion_laughs = (1..40).fold("- &a0 x\n".to_owned(), |text, n| {
         format!("{text}- &a{n} [*a{0}, *a{0}]\n", n - 1)
     });

@@ -39,7 +39,7 @@ pub async fn run(world: World, id: u64, disk: Disk, setup: Setup) -> anyhow::Res
     world.lock().stores.insert(id, store.clone());
     // The first server forms the cluster, unless it already did so before a restart. In that case,
     // its Raft log has a last entry.
-    if id == 1 && store.place().last.is_none() {
+    if id == 1 && store.log_position().last.is_none() {
         let members = (1..=setup.servers).map(|id| (id, address(id)));
         store.form(members.collect()).await?;
     }

@@ -1,4 +1,4 @@
-//! What users do in the simulated cluster: their applications, and their API requests.
+//! The users of the simulated cluster: their applications, and their API requests.
 
 pub mod apps;
 pub mod client;

@@ -56,7 +56,7 @@ pub struct Network {
     cut: BTreeSet<(u64, u64)>,
 }
 
-/// What happens to one message.
+/// The outcome of sending one message.
 pub(super) enum Fate {
     Lost,
     /// The message arrives after the first delay. If the second delay is set, a duplicate arrives

@@ -79,7 +79,7 @@ pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u3
 pub(super) async fn reset(world: &World, tries: &mut u32) -> anyhow::Result<()> {
     let (leader, revision) = write(world, tries).await.context("no write was accepted")?;
     let expected = objects(&leader);
-    let log_position = leader.place();
+    let log_position = leader.log_position();
     let applied = log_position.applied;
     let all = world.all();
     let follower = all

@@ -67,7 +67,10 @@ pub(super) async fn check_log_bounds(world: World) {
             }
             let old_index = samples.front().map_or(0, |(index, _)| *index);
             let (old_log_bytes, objects) = store.log_and_object_bytes(old_index);
-            samples.push_back((store.place().applied.map_or(0, |id| id.index), objects));
+            samples.push_back((
+                store.log_position().applied.map_or(0, |id| id.index),
+                objects,
+            ));
             if samples.len() > GRACE {
                 let objects = samples.iter().map(|(_, bytes)| *bytes).fold(0, u64::max);
                 if old_log_bytes > limit + objects.max(limit / 8) {

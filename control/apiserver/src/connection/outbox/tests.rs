@@ -3,9 +3,6 @@
 //! The periodic `sweep` aborts stalled responses, and returns how many it aborted. Its argument is
 //! the number of bytes in *superseded* objects: old revisions that only responses still keep in
 //! memory. A `Holder` is the user or namespace that a response is charged to.
-//!
-//! A `Pace` marks a response of unlimited duration. `Pace::Lasting` is a watch, and
-//! `Pace::PassedOn` is a proxied response, such as a pod's log.
 
 use super::*;
 use crate::encoding::respond;
@@ -52,8 +49,8 @@ async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
     let client = Client::new(CancellationToken::new());
     let mut stuck = send(&outbox, &client, MB, None);
     let mut slow = send(&outbox, &client, MB, None);
-    let mut proxied = send(&outbox, &client, MB, Some(Pace::PassedOn));
-    let idle = send(&outbox, &client, MB, Some(Pace::Lasting));
+    let mut proxied = send(&outbox, &client, MB, Some(Pace::Proxied));
+    let idle = send(&outbox, &client, MB, Some(Pace::Watch));
     let (stuck_frame, mut slow_frame) = (read_frame(&mut stuck).await, read_frame(&mut slow).await);
     // A frame has `PIECE` bytes, and counts as unread by the client for as long as the test holds
     // it.
@@ -148,7 +145,7 @@ async fn each_connection_and_the_total_are_limited() {
 /// When the outbox is full, only the holder with the most memory has its responses aborted and its
 /// new requests refused.
 #[tokio::test(start_paused = true)]
-async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
+async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_most_memory() {
     // A `Footprint` is the memory behind a body. `retained` bytes belong to the response alone, and
     // `pinned` bytes are stored objects that the response refers to.
     let retained = Footprint {
@@ -162,10 +159,10 @@ async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
     // The greedy holder fills the outbox in four ways: with the frames of watches, with those of
     // proxied responses, with memory that its bodies retain, and with superseded objects.
     for (size, footprint, superseded, pace) in [
-        (20 * MB, Footprint::default(), 0, Pace::Lasting),
-        (20 * MB, Footprint::default(), 0, Pace::PassedOn),
-        (MB, retained, 0, Pace::Lasting),
-        (1, pinned, 2 * MAX_TOTAL_BYTES, Pace::Lasting),
+        (20 * MB, Footprint::default(), 0, Pace::Watch),
+        (20 * MB, Footprint::default(), 0, Pace::Proxied),
+        (MB, retained, 0, Pace::Watch),
+        (1, pinned, 2 * MAX_TOTAL_BYTES, Pace::Watch),
     ] {
         let outbox = Outbox::new();
         let [greedy, other] = ["greedy", "other"].map(|name| Holder::Namespace(name.into()));

@@ -61,7 +61,7 @@ fn shapes(count: usize, size: usize) -> [List; 3] {
 
 /// Every list is sent in small frames, which together equal the list encoded in one step.
 #[tokio::test]
-async fn lists_stream_in_every_shape_and_encoding() {
+async fn list_responses_are_streamed_in_small_frames_in_every_format() {
     for count in [0, 2, 40] {
         for (encoding, pretty) in [
             (Encoding::Json, true),

@@ -22,7 +22,7 @@ use crate::write::{Current, Origin, Pipeline, Request, Target, Writer, autoscale
 
 const API_VERSION: &str = "autoscaling/v1";
 
-/// What a client sent to the subresource.
+/// The scale that a client sent to the subresource.
 enum Change {
     Replace(Value),
     Patch(Patch),

@@ -67,7 +67,7 @@ pub(crate) async fn replace(
     }
     let resource = target.resource();
     // A PUT that creates the object also needs the permission to create.
-    let authorize = || authorization::also(&pipeline.store, context, "create");
+    let authorize = || authorization::check_additional_verb(&pipeline.store, context, "create");
     let mut request = Request::update(target);
     if resource.allow_create_on_update() && target.subresource.is_empty() {
         request.verb = Verb::UpdateOrCreate(&authorize);

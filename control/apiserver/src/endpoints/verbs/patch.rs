@@ -175,7 +175,11 @@ pub(crate) async fn patch(
     // An error message quotes the patched object only if the user is also authorized to `get` the
     // object. That matters for nodes: the authorizer lets a node patch the status of any pod, but
     // read only its own pods.
-    let quote = |result: &Value| match authorization::also(&pipeline.store, context, "get") {
+    let quote = |result: &Value| match authorization::check_additional_verb(
+        &pipeline.store,
+        context,
+        "get",
+    ) {
         Ok(()) => without_managed_fields(result.clone()).to_string(),
         Err(_) => patch.value.to_string(),
     };

@@ -327,7 +327,7 @@ impl Stream {
             StreamBody::new(frames).boxed_unsync(),
         );
         // The response may stay open for as long as the client keeps reading.
-        response.extensions_mut().insert(Pace::Lasting);
+        response.extensions_mut().insert(Pace::Watch);
         response.extensions_mut().insert(footprint);
         response
     }

@@ -61,7 +61,7 @@ pub(crate) async fn reserve(
     deadline: Duration,
 ) -> Result<Reserved, ApiError> {
     let info = &context.info;
-    let Route::Kind(resource_type, subresource) = &info.place else {
+    let Route::Kind(resource_type, subresource) = &info.route else {
         return Ok(Reserved::default());
     };
     let stored = || {
@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_bodies_that_may_decode_into_megabytes_need_a_turn() {
+    fn only_request_bodies_that_may_decode_into_megabytes_need_a_large_object_permit() {
         let volumes = |count| {
             format!(
                 r#"{{"volumes":[{}]}}"#,

@@ -86,7 +86,7 @@ pub(crate) async fn read_body<'a>(
         return Ok(None);
     }
     // A path that is not served by a known kind may belong to an aggregated API.
-    if !matches!(info.place, Route::Kind(..))
+    if !matches!(info.route, Route::Kind(..))
         && let Some((group, version)) = info.extension()
         && aggregation::remote(&limits.store.snapshot(), group, version).is_some()
     {

@@ -112,8 +112,7 @@ impl ComputedRequest<'_> {
     /// # Errors
     /// 400, with upstream's message, if the selector names another field.
     pub fn fields(&self, known: &[&str]) -> Result<Vec<FieldRequirement>, ApiError> {
-        // `unclear` is set if the field selector could not be parsed.
-        if let Some(parse_error) = &self.info.unclear {
+        if let Some(parse_error) = &self.info.field_selector_error {
             return Err(ApiError::bad_request(parse_error.to_string()));
         }
         let fields = self.info.fields.clone();

@@ -18,7 +18,7 @@ pub enum LeaderLocation {
 #[derive(Clone)]
 pub struct Leader {
     /// Returns the leader's current location.
-    pub who: Arc<dyn Fn() -> LeaderLocation + Send + Sync>,
+    pub locate: Arc<dyn Fn() -> LeaderLocation + Send + Sync>,
     /// Looks up a server's API address by its Raft member ID.
     pub address: Arc<dyn Fn(u64) -> Option<SocketAddr> + Send + Sync>,
     /// Presents the front-proxy client certificate.

@@ -48,7 +48,7 @@ pub(crate) async fn pass(
     }
     // This marks the response as proxied. A slow client then only slows down the backend, and is
     // not disconnected as stalled.
-    response.extensions_mut().insert(Pace::PassedOn);
+    response.extensions_mut().insert(Pace::Proxied);
     Ok(response)
 }
 
@@ -101,10 +101,10 @@ pub(super) async fn send(
         .header(header::HOST, format!("{host}:443"))
         .body(body)
         .map_err(|error| failed(error.to_string()))?;
-    // `passed_on` drops hop-by-hop headers and credentials. `false` means no protocol upgrade.
+    // `false` means no protocol upgrade.
     request
         .headers_mut()
-        .extend(kubelet::passed_on(&head.headers, false));
+        .extend(kubelet::forwardable_headers(&head.headers, false));
     let response = timeout(
         RESPONSE_HEAD_TIMEOUT,
         Box::pin(backend.send(outbound, request, replay)),
@@ -112,7 +112,7 @@ pub(super) async fn send(
     .await;
     let response = response.unwrap_or_else(|_| Err(failed("i/o timeout".to_owned())));
     let (mut head, body) = response.map_err(explained)?.into_parts();
-    head.headers = kubelet::passed_on(&head.headers, false);
+    head.headers = kubelet::forwardable_headers(&head.headers, false);
     Ok(Response::from_parts(
         head,
         body.map_err(Into::into).boxed_unsync(),

@@ -41,7 +41,7 @@ fn node_name(pod: &Pod) -> &str {
 /// Marks a response as proxied from a node. A client that reads such a response slowly is not
 /// disconnected as stalled, because it only slows down the node's sending.
 fn mark_proxied(mut response: Response<Body>) -> Response<Body> {
-    response.extensions_mut().insert(Pace::PassedOn);
+    response.extensions_mut().insert(Pace::Proxied);
     response
 }
 
@@ -313,7 +313,7 @@ pub(crate) async fn proxy(
 ) -> Result<Response<Body>, ApiError> {
     if kubelet::wants_upgrade(request.headers()) {
         // An upgrade can run commands in containers even with a GET, so it also requires `create`.
-        authorization::also(&nodes.store, context, "create")?;
+        authorization::check_additional_verb(&nodes.store, context, "create")?;
     }
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
     // The name in the URL has the form `[scheme:]name[:port]`.

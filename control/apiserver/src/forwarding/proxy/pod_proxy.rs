@@ -81,7 +81,7 @@ pub(crate) async fn proxy(
     }
     .rewrite(response);
     // Pass a slow client's back-pressure on to the pod, instead of disconnecting that client.
-    response.extensions_mut().insert(Pace::PassedOn);
+    response.extensions_mut().insert(Pace::Proxied);
     Ok(response)
 }
 

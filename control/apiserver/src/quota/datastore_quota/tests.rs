@@ -84,7 +84,7 @@ fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
 }
 
 #[test]
-fn the_largest_namespace_is_refused_first() {
+fn the_datastore_quota_rejects_writes_of_the_largest_namespace_first() {
     // The columns are the size of the largest namespace, the size of all objects, the size of all
     // objects when the quota took effect (`baseline`), and the priorities with which the largest
     // namespace may still write. Sizes are percentages of the quota.
@@ -130,7 +130,7 @@ fn grow(sizes: &mut [u64], namespace: usize, priority: Priority, wanted: u64) ->
 /// However much one namespace writes with high priorities, smaller namespaces can still make
 /// `Ordinary` writes.
 #[test]
-fn the_reserves_of_a_namespace_leave_smaller_ones_their_ordinary_space() {
+fn high_priority_writes_of_one_namespace_do_not_block_ordinary_writes_of_smaller_ones() {
     const TENANT_PRIORITIES: [Priority; 4] = [Ordinary, Small, Healing, Status];
     for seed in 0..500 {
         let random = &mut StdRng::seed_from_u64(seed);
@@ -178,7 +178,7 @@ fn each_higher_priority_gives_a_smaller_namespace_more_room() {
 
 /// Writes in flight count against the quota, so concurrent writers cannot exceed it together.
 #[test]
-fn concurrent_writers_cannot_pass_the_datastore_quota() {
+fn concurrent_writers_cannot_exceed_the_datastore_quota() {
     let txn = write("core/secrets/a", MB);
     // `expected` is the number of 1 MB writes that one server admits at the same time.
     for (servers, expected) in [(1, 7), (3, 3)] {

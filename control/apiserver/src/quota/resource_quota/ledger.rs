@@ -10,7 +10,7 @@ use k8s_openapi::api::core::v1::ResourceQuota;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What one write adds to the usage of one quota.
+/// The amounts that one write adds to the usage of one quota.
 pub(crate) struct Charge {
     /// The quota's key in the store.
     pub key: Key,

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_is_decompressed_within_its_limit() {
+    async fn the_grpc_message_size_limit_applies_after_decompression() {
         let inbox = Inbox::default();
         for (sent, expected) in [
             (gzipped(&[7; SMALL]), Ok(framed(0, &[7; SMALL]))),

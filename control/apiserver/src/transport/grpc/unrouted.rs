@@ -17,7 +17,7 @@ pub(super) fn explain(
 ) -> Option<String> {
     let info = RequestInfo::parse(method, path, &Query::default(), catalog);
     // The path is a known resource, or a non-resource URL (`Page`).
-    if matches!(info.place, Route::Kind(..) | Route::Page) {
+    if matches!(info.route, Route::Kind(..) | Route::NonResource) {
         return None;
     }
     let RequestInfo {

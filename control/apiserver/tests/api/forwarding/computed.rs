@@ -108,7 +108,7 @@ fn server(
     let mut config = test_server::config(store.clone(), authority.clone(), None);
     config.computed = vec![Arc::new(Toys(name))];
     config.leader = Leader {
-        who: Arc::new(move || leader_location),
+        locate: Arc::new(move || leader_location),
         address: Arc::new(|_| None),
         tls: proxy_tls(authority),
     };

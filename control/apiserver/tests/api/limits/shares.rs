@@ -53,7 +53,7 @@ fn prefix(length: usize) -> Vec<u8> {
 
 /// An anonymous gRPC call is refused if its message is too large, or does not arrive in time.
 #[tokio::test(start_paused = true)]
-async fn an_anonymous_grpc_message_is_small_and_has_a_deadline() {
+async fn anonymous_grpc_messages_have_a_size_limit_and_a_deadline() {
     let (api, _) = server().await;
     // Each call announces a message of `length` bytes, and never sends it. The gRPC statuses are 4
     // (DEADLINE_EXCEEDED), 7 (PERMISSION_DENIED), 8 (RESOURCE_EXHAUSTED) and 16 (UNAUTHENTICATED).
@@ -127,7 +127,7 @@ async fn a_large_grpc_list_is_sent_in_several_frames() {
 /// A request takes a seat in API Priority and Fairness only after its body has arrived. So a
 /// thousand stalled bodies from one namespace must not delay a request from another namespace.
 #[tokio::test(start_paused = true)]
-async fn slow_bodies_hold_no_seats() {
+async fn slow_request_bodies_do_not_occupy_priority_and_fairness_seats() {
     let (api, _) = server().await;
     let rbac = "/apis/rbac.authorization.k8s.io/v1";
     let rule =

@@ -457,7 +457,7 @@ async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not
 
 /// YAML is parsed as in Kubernetes. A body that would take too much memory when decoded is refused.
 #[tokio::test]
-async fn bodies_are_read_as_kubernetes_reads_them_and_cannot_expand() {
+async fn request_bodies_are_parsed_as_in_kubernetes_and_their_decoded_size_is_limited() {
     let [api, _] = servers().await;
     let path = format!("yaml:{CORE}/pods?dryRun=All");
     let pod = "\u{feff}metadata: {name: p}\nspec:\n  enableServiceLinks: no\n  containers: [{name: c, image: a, args: [no]}]\n  volumes: [{name: v, secret: {secretName: s, defaultMode: 0400}}]\n";
@@ -495,7 +495,7 @@ async fn the_limit_ranger_annotation_lists_init_containers_last() {
 /// A LimitRange's defaults are copied into every container. A pod is refused if that would make it
 /// huge.
 #[tokio::test]
-async fn defaults_cannot_be_multiplied_by_containers() {
+async fn a_pod_is_rejected_if_limit_range_defaults_would_make_it_too_large() {
     let [api, _] = servers().await;
     let names = (0..1000).map(|n| (format!("example.com/r{n}"), json!("1")));
     let limit = json!({"type": "Container", "default": Value::from_iter(names)});

@@ -146,7 +146,7 @@ fn history(text: &str) -> impl Iterator<Item = (Moment, i32)> {
 impl Scenario {
     pub fn parse(target: &str, states: &str, metrics: &str, is_second_run: bool) -> Self {
         let words = Vec::from_iter(target.split_whitespace());
-        let asked = number(words[0]);
+        let spec_replicas = number(words[0]);
         let (min, max) = words[1].split_once('-').unwrap();
         let mut options = std::collections::BTreeMap::from_iter(
             words[2..]
@@ -174,12 +174,12 @@ impl Scenario {
             memory.changed(at, by);
         }
         if option("new").is_some() {
-            memory = Memory::begin(None, asked, AT, now());
+            memory = Memory::begin(None, spec_replicas, AT, now());
         }
-        // `asked` is the target's `spec.replicas`, and the option `there` is its `status.replicas`.
+        // The option `there` is the target's `status.replicas`.
         let scale = Scale {
-            asked,
-            status_replicas: option("there").map_or(asked, number),
+            spec_replicas,
+            status_replicas: option("there").map_or(spec_replicas, number),
             is_autoscaled_to_zero: option("annotated").is_some(),
             ..Scale::default()
         };
@@ -217,7 +217,7 @@ impl Scenario {
         });
         let size = match (&decision.rescale, &self.seen.scale) {
             (Some(rescale), _) if !self.is_refused => rescale.to,
-            (_, Ok(scale)) if self.memory.draining.is_none() => scale.asked,
+            (_, Ok(scale)) if self.memory.draining.is_none() => scale.spec_replicas,
             _ => 0,
         };
         (size, decision)

@@ -61,17 +61,21 @@ pub(super) fn samples(values: &[i64]) -> Result<Reading, String> {
     Ok(Reading::Pods(all))
 }
 
-/// Builds the observed state of a target whose `spec.replicas` is `asked`. All its pods are ready.
-pub(super) fn seen(spec: Value, asked: i32, readings: Vec<Result<Reading, String>>) -> Observed {
+/// Builds the observed state of a target whose pods are all ready.
+pub(super) fn seen(
+    spec: Value,
+    spec_replicas: i32,
+    readings: Vec<Result<Reading, String>>,
+) -> Observed {
     Observed {
         hpa: hpa(spec),
         scale: Ok(Scale {
-            asked,
-            status_replicas: asked,
+            spec_replicas,
+            status_replicas: spec_replicas,
             selector: "app=web".to_owned(),
             ..Scale::default()
         }),
-        pods: Ok(pods(asked)),
+        pods: Ok(pods(spec_replicas)),
         readings,
         services: Vec::new(),
         is_in_use: false,
@@ -166,8 +170,8 @@ event FailedComputeMetricsReplicas: invalid metrics (1 invalid out of 1), first 
 
 #[test]
 fn a_size_outside_the_bounds_is_corrected_without_metrics() {
-    let rescale_and_last_line = |asked| {
-        let seen = seen(json!({"metrics": [cpu()]}), asked, Vec::new());
+    let rescale_and_last_line = |spec_replicas| {
+        let seen = seen(json!({"metrics": [cpu()]}), spec_replicas, Vec::new());
         let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
         decision.record_rescale(Err("no".to_owned()));
         (
@@ -190,14 +194,14 @@ fn a_size_outside_the_bounds_is_corrected_without_metrics() {
 fn an_unknown_metric_never_causes_a_scale_down() {
     for seed in 0..3000 {
         let mut random = StdRng::seed_from_u64(seed);
-        let asked = random.random_range(2..=10);
+        let spec_replicas = random.random_range(2..=10);
         let mut metrics = Vec::new();
         let mut readings = Vec::new();
         for _ in 0..random.random_range(1..4) {
             let is_cpu = random.random_bool(0.5);
             metrics.push(if is_cpu { cpu() } else { queue("10") });
             let known = random.random_bool(0.7);
-            let levels: Vec<i64> = (0..random.random_range(0..=asked))
+            let levels: Vec<i64> = (0..random.random_range(0..=spec_replicas))
                 .map(|_| random.random_range(0..3000))
                 .collect();
             readings.push(match (known, is_cpu) {
@@ -207,11 +211,14 @@ fn an_unknown_metric_never_causes_a_scale_down() {
             });
         }
         let unknown = readings.iter().any(Result::is_err);
-        let seen = seen(json!({"metrics": metrics}), asked, readings);
+        let seen = seen(json!({"metrics": metrics}), spec_replicas, readings);
         let decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
         if let Some(rescale) = &decision.rescale {
             assert!((2..=10).contains(&rescale.to), "seed {seed}: {rescale:?}");
-            assert!(!unknown || rescale.to > asked, "seed {seed}: {rescale:?}");
+            assert!(
+                !unknown || rescale.to > spec_replicas,
+                "seed {seed}: {rescale:?}"
+            );
         }
     }
 }

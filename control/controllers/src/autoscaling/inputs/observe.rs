@@ -115,7 +115,7 @@ pub async fn observe(
     let reads = stream::iter(reads)
         .buffer_unordered(CONCURRENT_READS)
         .count();
-    let spec_replicas = scale.asked;
+    let spec_replicas = scale.spec_replicas;
     let is_asleep = spec_replicas == 0 || sleep::Sleep::of(&observed.hpa).is_asleep;
     let can_wake = is_asleep && !observed.services.is_empty();
     tokio::select! {

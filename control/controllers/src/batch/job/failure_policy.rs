@@ -8,7 +8,7 @@ use k8s_openapi::api::batch::v1::{
 };
 use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
-/// What a pod's failure means for its Job.
+/// The effect of a pod's failure on its Job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The failure counts towards the backoff limits.

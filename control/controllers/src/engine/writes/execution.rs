@@ -444,7 +444,7 @@ mod tests {
 
     /// A plan whose turn has already expired still makes one write, and then stops.
     #[tokio::test]
-    async fn a_plan_ends_with_its_turn_but_not_before_a_write() {
+    async fn a_plan_whose_time_slice_has_expired_makes_one_write_and_then_stops() {
         let (store, executor) = cluster(&[] as &[&str]).await;
         let actions = (0..500).map(|at| Action::create_later(move || create(&format!("m{at}"))));
         let execution = Execution {

@@ -57,8 +57,7 @@ impl Kind {
     /// The kind's resource type, or `None` if its CRD is not installed.
     pub fn resource_type(self, cluster: &Cluster) -> Option<ResourceTypeRef> {
         let definition = format!("{}.{GROUP}", KINDS[self as usize].2);
-        // `reaching` finds a type for the CRD's objects even if none of its versions is served.
-        cluster.catalog().reaching(&definition)
+        cluster.catalog().type_for_crd(&definition)
     }
 
     /// The key of an object in the controller's work queue: its namespace, and `KIND/NAME` as the

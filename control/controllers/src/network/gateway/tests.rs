@@ -295,7 +295,7 @@ async fn a_route_is_reconciled_when_its_namespace_or_gateway_class_changes() {
 /// A route that is too costly or unsupported reports the reason in its status, and its requests
 /// fail instead of reaching a backend.
 #[tokio::test]
-async fn costly_and_unsupported_routes_say_why_and_open_nothing() {
+async fn over_budget_and_unsupported_routes_report_the_reason_and_fail_closed() {
     let mut world = World::new().await;
     let regex = |text: &str| json!({"path": {"type": "RegularExpression", "value": text}});
     for (rule, expected) in [
@@ -343,7 +343,7 @@ async fn a_tenant_cannot_give_its_gateway_another_node_port_or_other_endpoints()
 }
 
 #[tokio::test]
-async fn many_references_to_a_large_ca_are_not_all_read() {
+async fn the_total_size_of_referenced_ca_certificates_is_limited() {
     let mut world = World::new().await;
     let ca = rcgen::generate_simple_self_signed(["ca".to_owned()]).unwrap();
     let padded = ca.cert.pem() + &format!("{}\n", "#".repeat(1023)).repeat(250);

@@ -4,7 +4,7 @@
 
 use caravel_api::csi::attachment_name;
 
-use crate::testing::plan_waited;
+use crate::testing::plan_after_waiting;
 
 /// The volume's name in a Node's status: the driver `d` and the handle `h`.
 const UNIQUE: &str = "kubernetes.io/csi/d^h";
@@ -86,7 +86,7 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
         (360, vec![attached()], "delete again"),
     ];
     for (index, (waited, objects, expected)) in cases.into_iter().enumerate() {
-        let plan = plan_waited(waited, &super::CONTROLLER, "n1", &objects).await;
+        let plan = plan_after_waiting(waited, &super::CONTROLLER, "n1", &objects).await;
         let verbs = Vec::from_iter(plan.lines().filter_map(|line| line.split(' ').next()));
         assert_eq!(verbs.join(" "), expected, "case {index}: {plan}");
     }
@@ -123,7 +123,7 @@ async fn a_shared_volume_needs_no_attacher_and_never_times_out() {
     ];
     for (index, (objects, expected)) in cases.into_iter().enumerate() {
         let objects = Vec::from_iter(objects.into_iter().map(shared));
-        let plan = plan_waited(9999, &super::CONTROLLER, "n1", &objects).await;
+        let plan = plan_after_waiting(9999, &super::CONTROLLER, "n1", &objects).await;
         let verbs = Vec::from_iter(plan.lines().filter_map(|line| line.split(' ').next()));
         assert_eq!(verbs.join(" "), expected, "case {index}: {plan}");
     }

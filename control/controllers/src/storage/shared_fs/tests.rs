@@ -7,7 +7,7 @@ use crate::engine::controller::Controller;
 use crate::engine::writes::outcomes::{Attempt, Outcomes, Verb};
 use crate::settings::Settings;
 use crate::storage::{claim, volume};
-use crate::testing::{cluster, decide_deferred, plan_waited};
+use crate::testing::{cluster, decide_deferred, plan_after_waiting};
 
 const PARAMETERS: &str = "type: glusterfs, servers: s, path: p";
 
@@ -90,7 +90,8 @@ async fn a_volume_is_created_after_its_directory() {
         if expected == "n1 create event" {
             // After ten minutes without a result, the next node is tried.
             let late =
-                plan_waited(600, &claim::CONTROLLER, "a/c", &with_nodes(objects.clone())).await;
+                plan_after_waiting(600, &claim::CONTROLLER, "a/c", &with_nodes(objects.clone()))
+                    .await;
             assert!(late.contains("a shared directory on n2"), "{late}");
         }
         let refusal = error.map(|error| (Verb::Provision, error));

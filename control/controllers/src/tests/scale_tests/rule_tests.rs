@@ -264,7 +264,7 @@ fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_plan_that_time_would_change_sets_a_timer() {
+async fn a_time_dependent_reconcile_sets_a_requeue_timer() {
     let found = violations(writes_before_the_timer).await;
     assert!(found.is_empty(), "planned before the timer: {found:#?}");
 }
@@ -310,7 +310,7 @@ fn blocking_writes(reconcile: &Reconcile<'_>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn a_refused_write_stops_only_what_depends_on_it() {
+async fn a_rejected_write_blocks_only_the_writes_that_depend_on_it() {
     let mut found = violations(blocking_writes).await;
     found.retain(|write, _| !MAY_BLOCK.iter().any(|(listed, _)| listed == write));
     assert!(

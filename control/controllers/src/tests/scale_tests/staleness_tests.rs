@@ -103,7 +103,7 @@ fn removals_based_on_stale_status(reconcile: &Reconcile<'_>) -> Vec<String> {
 
 /// Checks that no deletion or scale-down depends on the contents of a stale status.
 #[tokio::test]
-async fn no_deletion_rests_on_a_stale_status() {
+async fn deletions_and_scale_downs_do_not_depend_on_a_stale_status() {
     // Check every reconcile, first while all kinds of objects are created and deleted, and then
     // during rollouts.
     let mut found = lifecycle(removals_based_on_stale_status).await;
@@ -183,7 +183,7 @@ async fn finish_rollouts(harness: &mut Harness) {
 }
 
 #[tokio::test]
-async fn rollouts_stay_available_in_any_order_of_controllers() {
+async fn rollouts_keep_minimum_availability_in_any_reconcile_order() {
     let seeds = std::env::var("CARAVEL_SEEDS").map_or(2, |seeds| seeds.parse().unwrap());
     let workloads = workloads();
     for seed in 0..seeds {

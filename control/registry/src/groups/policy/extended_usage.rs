@@ -22,7 +22,7 @@ pub const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
 
 /// Returns the UID of the owning pod, if the claim is annotated as backing a pod's extended
 /// resources.
-pub fn made_for(claim: &ResourceClaim) -> Option<&str> {
+pub fn backed_pod_uid(claim: &ResourceClaim) -> Option<&str> {
     let annotations = claim.metadata.annotations.as_ref()?;
     annotations
         .get(ANNOTATION)

@@ -39,7 +39,7 @@ impl Cache {
         let record: Record =
             serde_json::from_slice(restored.captured.get(&Self::source())?).ok()?;
         Some(Self {
-            // What the backup recorded for the server with this name.
+            // The settings that the backup recorded for the server with this name.
             given: record.before_restore(&config.name, &config.settings.given),
             values: record.values?,
         })

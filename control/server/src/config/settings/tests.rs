@@ -34,7 +34,7 @@ fn usage() -> Usage {
     }
 }
 
-/// What a server reports about its configuration. An incarnation is the ID of a data directory, and
+/// A server's report about its configuration. An incarnation is the ID of a data directory, and
 /// a restore creates a new one. In these tests, the incarnation's last digit names the server, so
 /// 11 is server 1 after a restore.
 fn report(incarnation: u64, given: &str) -> Report {

@@ -80,7 +80,7 @@ pub(super) enum Outcome {
     Incomplete,
 }
 
-/// What earlier attempts at one version of a file achieved.
+/// The progress of earlier attempts at one version of a file.
 #[derive(Default)]
 pub(super) struct Progress {
     /// The positions in the file of the objects that are applied. A retry writes only the others.

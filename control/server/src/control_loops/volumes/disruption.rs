@@ -33,7 +33,7 @@ pub(super) struct Shortfall {
 }
 
 impl Disruption {
-    /// What a backup of `claim` would pause. `node` stores the claim's volume.
+    /// Returns the pods that a backup of `claim` would pause. `node` stores the claim's volume.
     pub fn of(cluster: &Cluster, claim: &ObjectName, node: &str) -> Self {
         let mut disruption = Self {
             claim: claim.clone(),

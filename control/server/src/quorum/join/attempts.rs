@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     #[rustfmt::skip] // a table
-    fn wrong_secrets_are_limited_by_address_and_in_total() {
+    fn attempts_with_a_wrong_secret_are_rate_limited_per_address_and_in_total() {
         let attempts = Attempts::default();
         let start = Instant::now();
         // Each row makes 200 attempts from each of its hosts, `seconds` after the start. `checked`

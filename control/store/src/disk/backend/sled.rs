@@ -194,14 +194,14 @@ fn refill_reserve(file: &File) -> io::Result<DiskSpace> {
         // A file system that does not report its size returns zeros.
         let full = file_system.f_blocks > 0
             && file_system.f_bavail * file_system.f_frsize < disk_space::SPARE;
-        return Ok(disk_space::room(left, !full));
+        return Ok(disk_space::classify(left, !full));
     }
     match fallocate(file, FallocateFlags::KEEP_SIZE, metadata.len(), RESERVE) {
-        Ok(()) => Ok(disk_space::room(RESERVE, true)),
+        Ok(()) => Ok(disk_space::classify(RESERVE, true)),
         // Blocks that were allocated before the space ran out still count.
         Err(Errno::NOSPC | Errno::DQUOT) => {
             let left = (file.metadata()?.blocks() * 512).saturating_sub(metadata.len());
-            Ok(disk_space::room(left, false))
+            Ok(disk_space::classify(left, false))
         }
         Err(error) => Err(error.into()),
     }
@@ -473,7 +473,7 @@ impl Backend for SledBackend {
         self.reclaim_some()
     }
 
-    fn room(&mut self) -> DiskSpace {
+    fn check_space(&mut self) -> DiskSpace {
         if self
             .space_checked_at
             .is_none_or(|at| at.elapsed() >= SPACE_CHECK_EVERY)

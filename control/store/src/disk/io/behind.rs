@@ -209,7 +209,7 @@ impl Writer {
 
     /// Writes the checkpoints that are begun or due, if the disk has room. The others are left to the next start's replay.
     pub(super) fn finish_behind(&mut self) -> io::Result<()> {
-        if self.backend.room() != DiskSpace::Enough {
+        if self.backend.check_space() != DiskSpace::Enough {
             return Ok(());
         }
         while self.behind.writing.is_some() || self.behind.objects_due_in() == Some(Duration::ZERO)

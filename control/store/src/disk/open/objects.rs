@@ -64,7 +64,7 @@ pub(super) fn load_state(
     let end = redo.as_ref().map_or(applied, |redo| &redo.until);
     // The *level* is the version of the data formats. Refuse a level that this release does not
     // support.
-    level::holdable(end.level, config.supports)?;
+    level::check_supported(end.level, config.supports)?;
     let mut state = State::default();
     // *Stubs* replace the objects that the configuration says not to load.
     state.set_stubs(config.stubs.clone());

@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn an_evicted_object_is_shared_and_counted_while_it_is_in_use() {
+    fn an_object_evicted_from_the_cache_is_still_shared_and_counted_while_referenced() {
         let cache = &mut Cache::default();
         let entries = entries(20);
         let held: [Decoded; 2] = [Arc::new(()), Arc::new(())];

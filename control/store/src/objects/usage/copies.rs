@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_fields_that_stay_in_memory_are_charged() {
+    fn only_fields_cached_in_memory_are_charged_extra_against_the_datastore_quota() {
         let toleration = json!({"key": "node.kubernetes.io/unreachable", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300});
         let many = vec![json!({"operator": "Exists"}); 1000];
         let labels = BTreeMap::from_iter((1000..2000).map(|key| (key.to_string(), "")));

@@ -1,8 +1,7 @@
 //! Releases everything that a terminated pod holds, in order, and retries until that succeeds.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. Its field `seen` is the
-//! pod's observed state, including each run (*attempt*) of each container. `Executors` has the
-//! node's subsystems, which all actors share.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. An *attempt* is one run
+//! of a container. `Executors` has the node's subsystems, which all actors share.
 
 use std::error::Error;
 use std::time::Duration;
@@ -36,7 +35,7 @@ enum CleanupError {
 impl Actor {
     /// Tells the DRA drivers to unprepare the pod's ResourceClaims.
     pub(super) fn unprepare(&mut self) {
-        self.seen.unpreparing = true;
+        self.observed.unprepare_started = true;
         self.spawn(move |executors, pod| async move {
             retry(&pod, || executors.sandboxes.unprepare_claims(&pod)).await;
             StepResult::Finished
@@ -46,8 +45,8 @@ impl Actor {
     /// Removes all of the pod's containers, including those of earlier runs, and then releases its
     /// network, sandbox and volumes.
     pub(super) fn clean_up(&mut self) {
-        self.seen.cleaning = true;
-        let attempts = self.seen.attempts.values().flatten();
+        self.observed.cleanup_started = true;
+        let attempts = self.observed.attempts.values().flatten();
         let ids = Vec::from_iter(attempts.map(|attempt| attempt.id.clone()));
         self.spawn(move |executors, pod| async move {
             retry(&pod, || release(&executors, &pod, &ids)).await;

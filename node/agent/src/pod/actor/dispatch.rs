@@ -1,11 +1,11 @@
 //! Starts the steps that were planned for a pod. A *step* is one action on a pod, such as pulling
 //! an image or starting a container.
 //!
-//! The [`Actor`] is the task that manages one pod, and its field `seen` is the pod's observed
-//! state. The actor marks a step as in progress there, and then spawns a task in which an
-//! *executor* does the work. The module `unwind` handles a panic in that task: `catch` turns it
-//! into an error, `outcome` turns it into `None`, and `restart` runs the step again. An *attempt*
-//! is one run of a container, with its own container ID.
+//! The [`Actor`] is the task that manages one pod. The actor marks a step as in progress in the
+//! pod's observed state, and then spawns a task in which an *executor* does the work. The module
+//! `unwind` handles a panic in that task: `catch` turns it into an error, `outcome` turns it into
+//! `None`, and `restart` runs the step again. An *attempt* is one run of a container, with its own
+//! container ID.
 
 use caravel_host::spawn_blocking;
 use caravel_node_state::events::Kind;
@@ -53,20 +53,20 @@ impl Actor {
             Step::Unprepare => self.unprepare(),
             Step::CleanUp => self.clean_up(),
             Step::DeleteObject => {
-                self.seen.deleting = true;
+                self.observed.delete_started = true;
                 self.spawn(move |executors, pod| async move {
                     unwind::restart(|| executors.status.delete(&pod)).await;
                     StepResult::Deleted
                 });
             }
             // This step only says when to plan again, so there is nothing to start.
-            Step::Again(_) => {}
+            Step::SyncAt(_) => {}
         }
     }
 
     fn create_sandbox(&mut self) {
-        self.seen.sandbox = Stage::Making;
-        let is_new = self.seen.is_sandbox_unused();
+        self.observed.sandbox = Stage::InProgress;
+        let is_new = self.observed.is_sandbox_unused();
         let directory = self.node.paths.directory(&self.pod);
         self.spawn(move |executors, pod| async move {
             if is_new {
@@ -83,7 +83,7 @@ impl Actor {
     }
 
     fn set_up_volumes(&mut self) {
-        self.seen.volumes = Stage::Making;
+        self.observed.volumes = Stage::InProgress;
         self.spawn(move |executors, pod| async move {
             let began = std::time::Instant::now();
             let result = unwind::catch(executors.volumes.set_up(&pod)).await;
@@ -94,7 +94,7 @@ impl Actor {
 
     /// Ensures that the container's image and the images of its volumes are on the node.
     fn get_image(&mut self, container: String, image: String, policy: PullPolicy) {
-        self.seen
+        self.observed
             .images
             .insert(container.clone(), ImageState::Pulling);
         let container_spec = self.container(&container).unwrap_or_default();
@@ -121,15 +121,14 @@ impl Actor {
     /// Forgets the container's attempt `id`, removes it from the runtime, and deletes its
     /// checkpoint file and its logs.
     fn remove_attempt(&mut self, container: String, id: String) {
-        let attempts = self.seen.attempts.get_mut(&container);
+        let attempts = self.observed.attempts.get_mut(&container);
         let removed =
             attempts.and_then(|all| all.extract_if(.., |attempt| attempt.id == id).next());
-        self.seen.probes.remove(&id);
-        // `condemned` has the containers that must be killed, for example after a failed probe.
-        self.seen.condemned.remove(&id);
-        self.seen.hooks_begun.remove(&id);
+        self.observed.probes.remove(&id);
+        self.observed.kill_requests.remove(&id);
+        self.observed.hooks_begun.remove(&id);
         let checkpoint = self.checkpoint(&container, &id);
-        self.seen.resize.containers.remove(&id);
+        self.observed.resize.containers.remove(&id);
         self.spawn(move |executors, pod| async move {
             let runtime = executors.containers.runtime();
             if let Err(error) = unwind::catch(runtime.remove(&id)).await {

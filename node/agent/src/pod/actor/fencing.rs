@@ -3,8 +3,7 @@
 //! deadline, it derives the pod's *permit*, which says whether the pod may run (ADR 90).
 //!
 //! When the deadline passes, a process outside the daemon kills the containers. The pod's *actor*,
-//! the task that runs it, only refrains from starting new containers. `seen` is the actor's
-//! observed state of the pod.
+//! the task that runs it, only refrains from starting new containers.
 
 use caravel_fencing::Permit;
 use caravel_node_state::events::Kind;
@@ -38,11 +37,11 @@ impl Actor {
     pub(super) fn follow_lease(&mut self, mut problem: Option<String>, now: Timestamp) {
         let ledger = &self.executors.fencing;
         let mut recorded = Ok(());
-        if !is_static(self.uid()) && !plan::is_ending(&self.pod, &self.seen, now) {
+        if !is_static(self.uid()) && !plan::is_ending(&self.pod, &self.observed, now) {
             // Add the pod to the ledger, or update it, according to its fencing annotation.
             recorded = ledger.follow(&self.pod);
         }
-        let may_be_running = self.seen.runs();
+        let may_be_running = self.observed.may_be_running();
         let mut permit = ledger.permit(self.uid(), may_be_running);
         if let Err(error) = recorded {
             permit = Permit::Unconfirmed;
@@ -52,7 +51,7 @@ impl Actor {
         if has_expired(permit) {
             // Report the expiry once, and only if a container has run. `attempts` has the runs of
             // each container.
-            if !has_expired(self.seen.permit) && !self.seen.attempts.is_empty() {
+            if !has_expired(self.observed.permit) && !self.observed.attempts.is_empty() {
                 tracing::warn!(
                     pod = self.pod.metadata.name,
                     namespace = self.pod.metadata.namespace,
@@ -64,16 +63,17 @@ impl Actor {
             }
             // The containers did not fail, so reset their count of consecutive restarts. They then
             // restart without a back-off.
-            for attempt in self.seen.attempts.values_mut().flatten() {
+            for attempt in self.observed.attempts.values_mut().flatten() {
                 attempt.streak = 0;
             }
         }
         // `is_fenced` means that the deadline has passed. It keeps its value once the pod has begun
         // to terminate.
-        if self.seen.ending.is_none() && !caravel_pod::status::is_terminal(&self.pod) {
-            self.seen.is_fenced = has_expired(permit);
+        if self.observed.terminating_since.is_none() && !caravel_pod::status::is_terminal(&self.pod)
+        {
+            self.observed.is_fenced = has_expired(permit);
         }
-        self.seen.permit = permit;
-        self.seen.lease_problem = problem.filter(|_| !permit.allows_starts());
+        self.observed.permit = permit;
+        self.observed.lease_problem = problem.filter(|_| !permit.allows_starts());
     }
 }

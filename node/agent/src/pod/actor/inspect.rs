@@ -1,7 +1,7 @@
 //! Reads the state of a pod's containers from the runtime, and updates their metrics.
 //!
-//! An `Actor` is the task that runs one pod, like the kubelet's pod worker. Its field `seen` is the
-//! pod's observed state. An *attempt* is one run of a container, with its own container ID.
+//! An `Actor` is the task that runs one pod, like the kubelet's pod worker. An *attempt* is one run
+//! of a container, with its own container ID.
 
 use std::time::Instant;
 
@@ -19,7 +19,7 @@ impl Actor {
         let now = caravel_api::time::now_micro();
         let began = Instant::now();
         let mut exited = Vec::new();
-        for (name, attempts) in &mut self.seen.attempts {
+        for (name, attempts) in &mut self.observed.attempts {
             for attempt in attempts.iter_mut().filter(|attempt| attempt.running()) {
                 // While this guard lives, the supervisor treats a call that hangs as a stall.
                 let _round = caravel_supervisor::busy();
@@ -33,7 +33,7 @@ impl Actor {
                 };
                 if !state.is_running() {
                     // This serves as the exit time if the runtime has recorded none.
-                    attempt.seen = now;
+                    attempt.exit_seen_at = now;
                     exited.push((
                         name.clone(),
                         attempt.id.clone(),
@@ -56,7 +56,7 @@ impl Actor {
             metrics::observe(&METRICS.relist_interval, &[], last);
         }
         self.read_users().await;
-        self.seen.devices = self.executors.sandboxes.devices().health(self.uid());
+        self.observed.devices = self.executors.sandboxes.devices().health(self.uid());
         // If the containers share a PID namespace, the sandbox's PID 1 may have died together with
         // them. Marking the sandbox as absent makes the actor check the sandbox again before it
         // starts a container.
@@ -66,9 +66,12 @@ impl Actor {
             .as_ref()
             .and_then(|spec| spec.share_process_namespace)
             == Some(true);
-        if shares_pids && !exited.is_empty() && self.seen.sandbox.is_ready() && !self.seen.cleaning
+        if shares_pids
+            && !exited.is_empty()
+            && self.observed.sandbox.is_ready()
+            && !self.observed.cleanup_started
         {
-            self.seen.sandbox = Stage::Absent;
+            self.observed.sandbox = Stage::Absent;
         }
         for (name, id, restart, succeeded) in exited {
             self.stop_probes(&id);
@@ -81,7 +84,7 @@ impl Actor {
                 logs::termination_message(&file, &log, falls_back && !succeeded)
             });
             if let Some(attempt) = self
-                .seen
+                .observed
                 .attempts
                 .get_mut(&name)
                 .and_then(|attempts| attempts.iter_mut().find(|attempt| attempt.id == id))
@@ -89,7 +92,7 @@ impl Actor {
                 attempt.message = message;
             }
             // The next start checks again whether the image is present.
-            self.seen.images.remove(&name);
+            self.observed.images.remove(&name);
             // The next back-off gets a new Event.
             self.reported_backoffs.remove(&name);
         }
@@ -98,13 +101,13 @@ impl Actor {
     /// Reads the user of each container's latest attempt from the runtime, once for each attempt.
     async fn read_users(&mut self) {
         let latest = self
-            .seen
+            .observed
             .attempts
             .values()
             .filter_map(|attempts| attempts.last());
         let mut users = std::collections::BTreeMap::new();
         for attempt in latest.filter(|attempt| attempt.state != ContainerState::Creating) {
-            let user = match self.seen.users.remove(&attempt.id) {
+            let user = match self.observed.users.remove(&attempt.id) {
                 Some(known) => known,
                 None => self
                     .executors
@@ -116,7 +119,7 @@ impl Actor {
             };
             users.insert(attempt.id.clone(), user);
         }
-        self.seen.users = users;
+        self.observed.users = users;
     }
 
     /// Records the pod's start-up latency when it first becomes Running.

@@ -1,12 +1,11 @@
 //! Stops a pod's containers on the node's initiative: for an eviction, a shutdown, or a new pod
 //! CIDR. It also recovers the pod's IP address after a restart of the daemon.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is the actor's
-//! observed state of the pod.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker.
 //!
 //! A *demand* is the node's request to the actor. A demand either *terminates* the pod for good, or
 //! *suspends* it. A suspended pod's containers are stopped, but run again later. While a pod is
-//! suspended, `seen.suspended` holds the longest grace period for its containers, in seconds.
+//! suspended, `observed.suspended` holds the longest grace period for its containers, in seconds.
 
 use std::time::Duration;
 
@@ -24,11 +23,11 @@ use crate::pod::{marker, plan};
 impl Actor {
     /// Applies the node's demand to terminate or suspend the pod. This is idempotent. A pod whose
     /// final phase is already decided is only suspended, so that it keeps that phase.
-    pub(super) fn follow(&mut self, demand: Demand, now: Timestamp) {
+    pub(super) fn apply_demand(&mut self, demand: Demand, now: Timestamp) {
         let grace = demand.grace();
-        let previous_grace = plan::grace_limit(&self.seen);
-        let decided = phase::outcome(&self.pod, &self.seen, now).is_final();
-        match (demand, &mut self.seen.termination) {
+        let previous_grace = plan::grace_limit(&self.observed);
+        let decided = phase::outcome(&self.pod, &self.observed, now).is_final();
+        match (demand, &mut self.observed.termination) {
             (Demand::Terminate(_), Some(known)) => known.grace = known.grace.min(grace),
             (Demand::Terminate(termination), unset) if !decided => {
                 if termination.cause != Cause::Shutdown {
@@ -45,7 +44,9 @@ impl Actor {
                 });
                 *unset = Some(termination);
             }
-            _ => self.seen.suspended = Some(self.seen.suspended.unwrap_or(grace).min(grace)),
+            _ => {
+                self.observed.suspended = Some(self.observed.suspended.unwrap_or(grace).min(grace))
+            }
         }
         if grace < previous_grace {
             self.stop_within(grace);
@@ -72,18 +73,22 @@ impl Actor {
     /// The sandbox is marked as absent, so that its setup step runs again. The step finds the
     /// existing sandbox, and also recovers a dual-stack pod's second address.
     pub(super) fn adopt_address(&mut self) {
-        if self.netns.is_none() || !self.seen.runs() {
+        if self.netns.is_none() || !self.observed.may_be_running() {
             return;
         }
         let stored = self.executors.network.stored_address(self.uid());
-        if stored.is_some() && stored != self.seen.ip {
-            (self.seen.sandbox, self.seen.ip, self.seen.second_ip) = (Stage::Absent, stored, None);
+        if stored.is_some() && stored != self.observed.ip {
+            (
+                self.observed.sandbox,
+                self.observed.ip,
+                self.observed.second_ip,
+            ) = (Stage::Absent, stored, None);
         }
     }
 
     /// Whether the pod's IP address belongs to a former pod CIDR or network mode of the node.
     fn has_outdated_address(&self) -> bool {
-        let (Some(ip), Some(_)) = (self.seen.ip, &self.netns) else {
+        let (Some(ip), Some(_)) = (self.observed.ip, &self.netns) else {
             return false;
         };
         self.executors.network.is_outdated(self.uid(), ip)
@@ -95,29 +100,33 @@ impl Actor {
     pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
         // Once the network is ready, a pod that was waiting for it skips the rest of its back-off.
         if self.awaits_network
-            && matches!(self.seen.sandbox, Stage::Failed { .. })
+            && matches!(self.observed.sandbox, Stage::Failed { .. })
             && self.executors.network.wait_reason(&self.pod).is_none()
         {
-            self.seen.sandbox = Stage::Absent;
+            self.observed.sandbox = Stage::Absent;
         }
-        if !self.has_outdated_address() || plan::is_ending(&self.pod, &self.seen, now) {
+        if !self.has_outdated_address() || plan::is_ending(&self.pod, &self.observed, now) {
             return;
         }
-        if self.seen.suspended.is_none() {
+        if self.observed.suspended.is_none() {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             self.node
                 .events
                 .pod(&self.pod, Kind::Normal, "SandboxChanged", message);
             // Suspend the pod without shortening its grace period.
-            self.seen.suspended = Some(i64::MAX);
+            self.observed.suspended = Some(i64::MAX);
         }
         // Once all containers have stopped, forget the old sandbox and resume the pod. `mark_stale`
         // records that a container's run belongs to a sandbox that no longer exists.
-        if !self.seen.runs() && !self.node.health.borrow().is_shutting_down() {
-            let attempts = self.seen.attempts.values_mut().flatten();
+        if !self.observed.may_be_running() && !self.node.health.borrow().is_shutting_down() {
+            let attempts = self.observed.attempts.values_mut().flatten();
             attempts.for_each(Attempt::mark_stale);
-            (self.seen.sandbox, self.seen.ip, self.seen.second_ip) = (Stage::Absent, None, None);
-            (self.seen.suspended, self.seen.ending) = (None, None);
+            (
+                self.observed.sandbox,
+                self.observed.ip,
+                self.observed.second_ip,
+            ) = (Stage::Absent, None, None);
+            (self.observed.suspended, self.observed.terminating_since) = (None, None);
         }
     }
 }

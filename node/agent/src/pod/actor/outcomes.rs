@@ -1,9 +1,9 @@
 //! Starts and stops a pod's containers, and records the result of each finished step.
 //!
-//! An `Actor` is the task that runs one pod, like the kubelet's pod worker. Its field `seen` is the
-//! pod's observed state, from which the next steps are planned. A *step* is one action, such as
-//! pulling an image, and runs in a task of its own. The functions of `unwind` catch a step's
-//! panics. An *attempt* is one run of a container, with its own container ID.
+//! An `Actor` is the task that runs one pod, like the kubelet's pod worker. It plans the next steps
+//! from the pod's observed state. A *step* is one action, such as pulling an image, and runs in a
+//! task of its own. The functions of `unwind` catch a step's panics. An *attempt* is one run of a
+//! container, with its own container ID.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ impl Actor {
         let Some(container) = self.container(name) else {
             return;
         };
-        self.seen.starting.insert(name.to_owned());
+        self.observed.starting.insert(name.to_owned());
         let id = hex::encode(caravel_host::random::value::<[u8; ID_BYTES]>());
         let start = Box::new(Start {
             pod: self.pod.clone(),
@@ -53,11 +53,15 @@ impl Actor {
             id,
             restart,
             streak,
-            ips: self.seen.ips(),
+            ips: self.observed.ips(),
             volumes: self.volumes.clone(),
             // An ephemeral container joins the PID namespace of its target, which must be running.
             target: order::target(&self.pod, name).map(|target| {
-                let last = self.seen.attempts.get(target).and_then(|all| all.last());
+                let last = self
+                    .observed
+                    .attempts
+                    .get(target)
+                    .and_then(|all| all.last());
                 last.filter(|last| last.running())
                     .map(|last| last.id.clone())
                     .ok_or_else(|| TargetNotRunning(target.to_owned()))
@@ -88,10 +92,10 @@ impl Actor {
             .unwrap_or(Timestamp::MAX);
         let (sender, receiver) = watch::channel(deadline);
         self.deadlines.insert(id.clone(), sender);
-        self.seen.stopping.insert(id.clone(), until);
+        self.observed.stopping.insert(id.clone(), until);
         // A container that is stopped for a resize restarts without a back-off.
         self.note_resize_restart(name, &id);
-        let mut attempts = self.seen.attempts.get_mut(name).into_iter().flatten();
+        let mut attempts = self.observed.attempts.get_mut(name).into_iter().flatten();
         let restarts = attempts
             .find(|attempt| attempt.id == id)
             .is_some_and(|attempt| {
@@ -120,7 +124,7 @@ impl Actor {
             container: self.container(name),
             id: id.clone(),
             signal,
-            ip: self.seen.ip,
+            ip: self.observed.ip,
             after,
         };
         let events = self.node.events.clone();
@@ -153,14 +157,14 @@ impl Actor {
     /// Schedules the kill and restart of the running container `holder`, whose mount of a network
     /// volume has gone stale.
     pub(super) fn restart_for_mount(&mut self, LostMount { holder, volume }: &LostMount) {
-        let last = self.seen.last(&holder.name);
+        let last = self.observed.last(&holder.name);
         if last.is_some_and(|last| last.id == holder.id && last.running())
             && let Some((spec, container)) =
                 self.pod.spec.as_ref().zip(self.container(&holder.name))
             && let Some(request) = kill::for_volume(spec, &container, volume)
         {
-            let condemned = self.seen.condemned.entry(holder.id.clone());
-            condemned.or_insert(request);
+            let pending_kill = self.observed.kill_requests.entry(holder.id.clone());
+            pending_kill.or_insert(request);
         }
     }
 
@@ -194,7 +198,7 @@ impl Actor {
                     unwind::restart(|| executors.volumes.claims().maintain(&pod)).await;
                     StepResult::Finished
                 });
-                self.seen.volumes = Stage::Ready(());
+                self.observed.volumes = Stage::Ready(());
             }
             StepResult::Volumes(Err(error)) => {
                 let message = error.to_string();
@@ -202,10 +206,7 @@ impl Actor {
                 self.node
                     .events
                     .pod(&self.pod, Kind::Warning, "FailedMount", message.clone());
-                self.seen.volumes = Stage::Failed {
-                    message,
-                    again: retry_at,
-                };
+                self.observed.volumes = Stage::Failed { message, retry_at };
             }
             // The spec's image changed during the pull, so the result is discarded.
             StepResult::Image(container, pulled, _)
@@ -213,25 +214,25 @@ impl Actor {
                     .container(&container)
                     .is_some_and(|current| order::image(&current) != pulled) =>
             {
-                self.seen.images.remove(&container);
+                self.observed.images.remove(&container);
             }
             StepResult::Image(container, _, Ok(())) => {
                 self.image_failures.remove(&container);
-                self.seen.images.insert(container, ImageState::Present);
+                self.observed.images.insert(container, ImageState::Present);
             }
             StepResult::Image(container, _, Err(error)) => self.image_failed(container, error, now),
             StepResult::Started(start, result) => self.started(*start, result, now),
-            StepResult::Hooked(name, id, result) => self.hooked(&name, &id, result),
+            StepResult::Hooked(name, id, result) => self.record_post_start(&name, &id, result),
             StepResult::Stopped(id, result) => {
                 if let Err(error) = result {
                     tracing::warn!(container = id, %error, "container not stopped yet");
                 }
                 self.deadlines.remove(&id);
                 // If the container is still running, the next plan stops it again.
-                self.seen.stopping.remove(&id);
+                self.observed.stopping.remove(&id);
             }
-            StepResult::CleanedUp => self.seen.cleaned = true,
-            StepResult::Deleted => self.seen.gone = true,
+            StepResult::CleanedUp => self.observed.cleaned = true,
+            StepResult::Deleted => self.observed.is_object_deleted = true,
             StepResult::Wrote(status, result) => self.wrote_status(*status, result),
             StepResult::Refreshed(failures) => {
                 self.refreshing = false;
@@ -249,7 +250,7 @@ impl Actor {
                     grace: IMMEDIATE,
                 };
                 // Evict the pod.
-                self.follow(Demand::Terminate(termination), now);
+                self.apply_demand(Demand::Terminate(termination), now);
             }
             StepResult::Resized(change, result) => self.resized(*change, result, now),
             StepResult::Finished => {}
@@ -257,10 +258,10 @@ impl Actor {
     }
 
     fn sandbox_created(&mut self, created: CreatedSandbox) {
-        self.seen.sandbox = Stage::Ready(());
-        (self.seen.ip, self.seen.second_ip) = (created.ip, created.second_ip);
-        self.seen.resize.pod = Some(created.resources);
-        self.seen.resize.pod_level = self
+        self.observed.sandbox = Stage::Ready(());
+        (self.observed.ip, self.observed.second_ip) = (created.ip, created.second_ip);
+        self.observed.resize.pod = Some(created.resources);
+        self.observed.resize.pod_level = self
             .pod
             .spec
             .as_ref()
@@ -288,28 +289,25 @@ impl Actor {
             reason,
             format!("{prefix}{message}"),
         );
-        self.seen.sandbox = Stage::Failed {
-            message,
-            again: retry_at,
-        };
+        self.observed.sandbox = Stage::Failed { message, retry_at };
     }
 
     fn image_failed(&mut self, container: String, error: NoImage, now: Timestamp) {
         let failures = self.image_failures.entry(container.clone()).or_default();
         *failures += 1;
-        let again = now
+        let retry_at = now
             .saturating_add(SignedDuration::from_secs(backoff::after_failures(
                 *failures,
             )))
             .unwrap_or(now);
-        self.seen.images.insert(
+        self.observed.images.insert(
             container,
             ImageState::Failed {
                 image: error.image,
                 reason: error.reason,
                 message: error.message,
                 failures: *failures,
-                again,
+                retry_at,
             },
         );
     }
@@ -322,12 +320,14 @@ impl Actor {
         self.writing = false;
         match result {
             Ok(response) => {
-                self.seen.written_phase.clone_from(&status.phase);
+                self.observed.written_phase.clone_from(&status.phase);
                 self.reported.finish_write(status, *response);
             }
             // The pod was deleted or replaced, as the watch will report too. A static pod keeps
             // running even if its mirror pod is gone.
-            Err(error) if is_not_found(&error) => self.seen.gone |= !is_static(self.uid()),
+            Err(error) if is_not_found(&error) => {
+                self.observed.is_object_deleted |= !is_static(self.uid())
+            }
             Err(error) => {
                 tracing::warn!(pod = %pod_format(&self.pod), %error, "status not written")
             }
@@ -336,20 +336,18 @@ impl Actor {
 
     fn started(&mut self, start: Start, result: Result<Running, StartError>, now: Timestamp) {
         let name = start.container.name.clone();
-        self.seen.starting.remove(&name);
-        self.seen.images.remove(&name);
-        // `asked` keeps the image as the spec names it, while `image` is later normalized. `seen`
-        // serves as the exit time if the runtime records none.
+        self.observed.starting.remove(&name);
+        self.observed.images.remove(&name);
         let mut attempt = Attempt {
             id: start.id.clone(),
             restart: start.restart,
             streak: start.streak,
             image: start.container.image.clone().unwrap_or_default(),
             image_id: String::new(),
-            asked: start.container.image.clone().unwrap_or_default(),
+            requested_image: start.container.image.clone().unwrap_or_default(),
             state: ContainerState::Creating,
             message: None,
-            seen: now,
+            exit_seen_at: now,
             start_failed: false,
             stale: false,
             must_restart: false,
@@ -359,10 +357,10 @@ impl Actor {
         metrics::count(&METRICS.started_containers, &[kind]);
         match result {
             Ok(running) => {
-                self.seen.failures.remove(&name);
+                self.observed.failures.remove(&name);
                 self.reported_backoffs.remove(&name);
                 let resources = start.container.resources.clone().unwrap_or_default();
-                (self.seen.resize.containers).insert(start.id.clone(), resources);
+                (self.observed.resize.containers).insert(start.id.clone(), resources);
                 attempt.image = running.image;
                 attempt.image_id = running.image_id;
                 self.stop_signals.insert(name.clone(), running.stop_signal);
@@ -370,12 +368,12 @@ impl Actor {
                 let has_hook = order::post_start(&start.container).is_some();
                 // A postStart hook or a probe that the container does not define counts as passed.
                 let probes = Probes {
-                    hooked: !has_hook,
+                    post_start_done: !has_hook,
                     started: start.container.startup_probe.is_none(),
                     ready: start.container.readiness_probe.is_none(),
                 };
-                self.seen.probes.insert(start.id.clone(), probes);
-                self.seen
+                self.observed.probes.insert(start.id.clone(), probes);
+                self.observed
                     .attempts
                     .entry(name.clone())
                     .or_default()
@@ -397,7 +395,7 @@ impl Actor {
             }) => {
                 attempt.image = image;
                 attempt.image_id = image_id;
-                self.seen.failures.remove(&name);
+                self.observed.failures.remove(&name);
                 attempt.state = ContainerState::Exited(Exit {
                     code: 128,
                     signal: None,
@@ -412,7 +410,11 @@ impl Actor {
                     &[kind, "RunContainerError"],
                 );
                 super::inspect::count_exit(&self.pod, &name, &attempt);
-                self.seen.attempts.entry(name).or_default().push(attempt);
+                self.observed
+                    .attempts
+                    .entry(name)
+                    .or_default()
+                    .push(attempt);
             }
         }
     }
@@ -427,31 +429,32 @@ impl Actor {
             format!("Error: {}", error.message),
         );
         let failures = self
-            .seen
+            .observed
             .failures
             .get(&name)
             .map_or(0, |failure| failure.failures)
             + 1;
-        let again = now
+        let retry_at = now
             .saturating_add(SignedDuration::from_secs(
                 backoff::after_failures(failures).min(30),
             ))
             .unwrap_or(now);
-        self.seen.failures.insert(
+        self.observed.failures.insert(
             name,
             StartFailure {
                 reason: error.reason,
                 message: error.message,
                 failures,
-                again,
+                retry_at,
             },
         );
     }
 
     /// Rewrites the volumes if a ConfigMap, a Secret or the pod's downward API values have changed, or if a token is due for renewal.
     pub(super) fn refresh_volumes(&mut self) {
-        let is_blocked = self.seen.cleaning || self.seen.gone || self.refreshing;
-        if is_blocked || !self.seen.volumes.is_ready() {
+        let is_blocked =
+            self.observed.cleanup_started || self.observed.is_object_deleted || self.refreshing;
+        if is_blocked || !self.observed.volumes.is_ready() {
             return;
         }
         // After a failed refresh, wait for the retry timer `refresh_at`. A service account token
@@ -474,7 +477,7 @@ impl Actor {
             return;
         }
         self.refreshing = true;
-        let ips = self.seen.ips();
+        let ips = self.observed.ips();
         self.spawn(move |executors, pod| async move {
             let failures = unwind::outcome(executors.volumes.refresh(&pod, &ips)).await;
             StepResult::Refreshed(failures.unwrap_or_else(|| vec![unwind::PANICKED.to_owned()]))

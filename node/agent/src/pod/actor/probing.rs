@@ -1,9 +1,8 @@
 //! Runs the postStart hook and the probes of a pod's containers, and records their results.
 //!
 //! An [`Actor`] is the task that runs one pod, like the kubelet's pod worker. An *attempt* is one
-//! run of a container, with its own container ID. The actor's field `seen` is the pod's observed
-//! state: `seen.probes` has each attempt's probe results, and `seen.condemned` has the attempts
-//! that must be killed. The actor's own field `probes` has the tasks that run the probes.
+//! run of a container, with its own container ID. `observed.probes` has each attempt's probe
+//! results, whereas the actor's own field `probes` has the tasks that run the probes.
 
 use std::time::Duration;
 
@@ -23,7 +22,7 @@ impl Actor {
     /// How long the container's latest attempt has run. It is zero if the attempt is not running,
     /// or if the clock was set back.
     fn age(&self, name: &str) -> Duration {
-        let Some(ContainerState::Running(run)) = self.seen.last(name).map(|last| &last.state)
+        let Some(ContainerState::Running(run)) = self.observed.last(name).map(|last| &last.state)
         else {
             return Duration::ZERO;
         };
@@ -32,10 +31,10 @@ impl Actor {
     }
 
     pub(super) fn post_start(&mut self, name: String, id: String) {
-        self.seen.hooks_begun.insert(id.clone());
+        self.observed.hooks_begun.insert(id.clone());
         let container = self.container(&name).unwrap_or_default();
         let Some(mut hook) = order::post_start(&container).cloned() else {
-            return self.hooked(&name, &id, Ok(()));
+            return self.record_post_start(&name, &id, Ok(()));
         };
         // A hook that is run again after a restart of the daemon sleeps only for the remaining
         // time.
@@ -46,7 +45,7 @@ impl Actor {
         // The checkpoint records on disk that the hook is unfinished, so that a restarted daemon
         // runs the hook again.
         let checkpoint = self.checkpoint(&name, &id);
-        let ip = self.seen.ip;
+        let ip = self.observed.ip;
         self.spawn(move |executors, _| async move {
             let runtime = executors.containers.runtime().as_ref();
             // `unwind::catch` turns a panic into an error.
@@ -59,7 +58,7 @@ impl Actor {
     }
 
     /// Records the result of a postStart hook. Success starts the probes, and a failure kills the container.
-    pub(super) fn hooked(
+    pub(super) fn record_post_start(
         &mut self,
         name: &str,
         id: &str,
@@ -67,14 +66,14 @@ impl Actor {
     ) {
         match result {
             Ok(()) => {
-                if let Some(probes) = self.seen.probes.get_mut(id) {
-                    probes.hooked = true;
+                if let Some(probes) = self.observed.probes.get_mut(id) {
+                    probes.post_start_done = true;
                 }
                 // Start the probes only if the container still runs. A sleep hook can finish after
                 // its container has exited, and nothing would stop probes that are started after
                 // the exit has been handled.
                 if self
-                    .seen
+                    .observed
                     .last(name)
                     .is_some_and(|last| last.id == id && last.running())
                 {
@@ -89,7 +88,9 @@ impl Actor {
                     "FailedPostStartHook",
                     format!("PostStartHook failed: {message}"),
                 );
-                self.seen.condemned.insert(id.to_owned(), kill::for_hook());
+                self.observed
+                    .kill_requests
+                    .insert(id.to_owned(), kill::for_hook());
             }
         }
     }
@@ -97,7 +98,7 @@ impl Actor {
     /// Starts the probes of containers that were already running when this daemon started.
     pub(super) fn adopt_probes(&mut self) {
         let running: Vec<(String, String)> = self
-            .seen
+            .observed
             .attempts
             .iter()
             .flat_map(|(name, list)| {
@@ -114,11 +115,11 @@ impl Actor {
                 container.startup_probe.is_some(),
                 container.readiness_probe.is_some(),
             );
-            if let Some(probes) = self.seen.probes.get_mut(&id) {
+            if let Some(probes) = self.observed.probes.get_mut(&id) {
                 probes.started |= !has_startup_probe;
                 probes.ready |= !has_readiness_probe;
             }
-            if !self.seen.awaits_hook(&id) {
+            if !self.observed.awaits_hook(&id) {
                 self.begin_probes(&name, &id);
             }
         }
@@ -128,7 +129,11 @@ impl Actor {
         let Some(container) = self.container(name) else {
             return;
         };
-        let started = self.seen.probes.get(id).is_none_or(|probes| probes.started);
+        let started = self
+            .observed
+            .probes
+            .get(id)
+            .is_none_or(|probes| probes.started);
         // This channel tells the other probes when the startup probe has succeeded.
         let (sender, receiver) = watch::channel(started);
         let mut handles = Vec::new();
@@ -147,7 +152,7 @@ impl Actor {
                 pod: self.pod.clone(),
                 container: container.clone(),
                 id: id.to_owned(),
-                ip: self.seen.ip,
+                ip: self.observed.ip,
                 which,
                 age: self.age(name),
                 started: receiver.clone(),
@@ -177,14 +182,14 @@ impl Actor {
 
     /// Records that a probe has reached its success or failure threshold.
     pub(super) fn record_verdict(&mut self, verdict: &Verdict) {
-        let Some((name, _)) = self.seen.attempts.iter().find(|(_, list)| {
+        let Some((name, _)) = self.observed.attempts.iter().find(|(_, list)| {
             list.iter()
                 .any(|attempt| attempt.id == verdict.id && attempt.running())
         }) else {
             return;
         };
         let name = name.clone();
-        let Some(probes) = self.seen.probes.get_mut(&verdict.id) else {
+        let Some(probes) = self.observed.probes.get_mut(&verdict.id) else {
             return;
         };
         match (verdict.which, verdict.healthy) {
@@ -199,8 +204,8 @@ impl Actor {
             (which @ (ProbeType::Startup | ProbeType::Liveness), false) => {
                 if let Some((spec, container)) = self.pod.spec.as_ref().zip(self.container(&name)) {
                     let request = kill::for_probe(spec, &container, which);
-                    self.seen
-                        .condemned
+                    self.observed
+                        .kill_requests
                         .entry(verdict.id.clone())
                         .or_insert(request);
                 }

@@ -1,7 +1,6 @@
 //! Starts an in-place resize of a pod's cgroups, and records its result.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. The field `seen` holds
-//! what the actor has observed of the pod.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker.
 
 use caravel_node_state::events::Kind;
 use jiff::{SignedDuration, Timestamp};
@@ -16,9 +15,8 @@ const RETRY: SignedDuration = SignedDuration::from_secs(2);
 impl Actor {
     pub(super) fn resize(&mut self) {
         let Some(spec) = &self.pod.spec else { return };
-        let change = Box::new(resize::change(spec, &self.seen));
-        // `Making` means in progress.
-        self.seen.resize.stage = Stage::Making;
+        let change = Box::new(resize::change(spec, &self.observed));
+        self.observed.resize.stage = Stage::InProgress;
         let uid = self.uid().to_owned();
         self.spawn(move |executors, _| async move {
             // `catch` turns a panic into an error.
@@ -31,13 +29,13 @@ impl Actor {
     /// resize, so that it restarts without a back-off. `attempts` has the runs of each container.
     pub(super) fn note_resize_restart(&mut self, name: &str, id: &str) {
         let container = self.pod.spec.as_ref().zip(self.container(name));
-        if container
-            .is_some_and(|(spec, current)| resize::needs_restart(spec, &current, id, &self.seen))
-            && let Some(last) = self
-                .seen
-                .attempts
-                .get_mut(name)
-                .and_then(|all| all.last_mut())
+        if container.is_some_and(|(spec, current)| {
+            resize::needs_restart(spec, &current, id, &self.observed)
+        }) && let Some(last) = self
+            .observed
+            .attempts
+            .get_mut(name)
+            .and_then(|all| all.last_mut())
         {
             last.streak = 0;
         }
@@ -50,7 +48,7 @@ impl Actor {
         result: Result<(), StepError<ResizeError>>,
         now: Timestamp,
     ) {
-        let (state, events) = (&mut self.seen.resize, &self.node.events);
+        let (state, events) = (&mut self.observed.resize, &self.node.events);
         if let Err(error) = result {
             let message = error.to_string();
             if state.error.is_none() {
@@ -64,8 +62,8 @@ impl Actor {
             // The resize may have failed halfway, so the cgroups' values are unknown until all have
             // been written again.
             (state.error, state.is_uncertain) = (Some(message.clone()), true);
-            let again = now.saturating_add(RETRY).unwrap_or(now);
-            state.stage = Stage::Failed { message, again };
+            let retry_at = now.saturating_add(RETRY).unwrap_or(now);
+            state.stage = Stage::Failed { message, retry_at };
             return;
         }
         // If the cgroups were written only because their values were unknown, no Event is emitted.

@@ -1,8 +1,8 @@
 //! Publishes an actor's view of its pod to the node's pod table, which serves logs, exec and statistics.
 //!
-//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `seen` is the actor's
-//! observed state of the pod, and `last` is the newest status that the actor has computed. An
-//! *attempt* is one run of a container, with its own container ID.
+//! A pod's *actor* is the task that runs it, like the kubelet's pod worker. `last` is the newest
+//! status that the actor has computed. An *attempt* is one run of a container, with its own
+//! container ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ impl Actor {
     /// rules for host ports are built from the pod table, so the pod's host ports would otherwise
     /// close in the meantime.
     pub fn show_if_running(&self) {
-        if self.seen.ip.is_some() {
+        if self.observed.ip.is_some() {
             self.publish(false);
             self.executors.network.sync_rules();
         }
@@ -29,11 +29,11 @@ impl Actor {
         pod.status.clone_from(&self.last);
         let log = |name: &str, restart: u32| self.node.paths.log_path(&self.pod, name, restart);
         let mut containers = BTreeMap::new();
-        for (name, attempts) in &self.seen.attempts {
+        for (name, attempts) in &self.observed.attempts {
             if let Some(attempt) = attempts.last() {
                 let view = ContainerView {
                     // `cleaned` means that the pod's containers, network and volumes were released.
-                    id: (!self.seen.cleaned).then(|| attempt.id.clone()),
+                    id: (!self.observed.cleaned).then(|| attempt.id.clone()),
                     running: attempt.running(),
                     log: Some(log(name, attempt.restart)),
                     previous_log: attempt
@@ -72,14 +72,14 @@ impl Actor {
             uid: self.uid().to_owned(),
             pod: Arc::new(pod),
             netns: self.netns.clone(),
-            ip: self.seen.ip,
-            second_ip: self.seen.second_ip,
+            ip: self.observed.ip,
+            second_ip: self.observed.second_ip,
             containers,
             volumes: self.volumes.clone(),
-            runs: will_start || self.seen.runs(),
+            runs: will_start || self.observed.may_be_running(),
             // The API server has the pod's current status, or the Pod object no longer exists.
-            reported: self.seen.written || self.seen.gone,
-            cleaned: self.seen.cleaned,
+            reported: self.observed.is_status_written || self.observed.is_object_deleted,
+            cleaned: self.observed.cleaned,
         });
         if relabelled {
             self.executors.network.sync_policies();

@@ -58,33 +58,39 @@ impl Next {
 /// back-off, as with upstream's `GetBackoffKey`.
 pub(crate) fn after(container: &Container, last: &Attempt) -> Option<Next> {
     let exit = last.exit()?;
-    // `asked` is the image that the pod's spec named for that attempt.
-    let has_same_image = last.asked == image(container);
+    let has_same_image = last.requested_image == image(container);
     let streak = if has_same_image { last.streak } else { 0 };
     Some(next(streak, exit.started_at, exit.finished_at))
 }
 
-/// Resets the back-offs in the pod's observed state, `seen`, for containers whose image or
-/// resources have changed, since the change may have fixed the failure. Returns the names of the
-/// containers with a new image.
-pub(crate) fn forget_repaired(old: &PodSpec, new: &PodSpec, seen: &mut Observed) -> Vec<String> {
+/// Resets the back-offs in the pod's observed state for containers whose image or resources have
+/// changed, since the change may have fixed the failure. Returns the names of the containers with a
+/// new image.
+pub(crate) fn forget_repaired(
+    old: &PodSpec,
+    new: &PodSpec,
+    observed: &mut Observed,
+) -> Vec<String> {
     let mut replaced = Vec::new();
     let pairs = caravel_pod::spec::containers(old).zip(caravel_pod::spec::containers(new));
     for (old, new) in pairs {
         let name = &new.name;
         let resized = caravel_pod::resize::changed(old.resources.as_ref(), new.resources.as_ref());
         if !resized.is_empty()
-            && let Some(last) = seen.attempts.get_mut(name).and_then(|all| all.last_mut())
+            && let Some(last) = observed
+                .attempts
+                .get_mut(name)
+                .and_then(|all| all.last_mut())
         {
             last.streak = 0;
         }
         if old.image != new.image {
             // Forget the failures to create the container, and the state of its image pull.
-            seen.failures.remove(name);
+            observed.failures.remove(name);
             // A pull of the old image that is still running keeps its state. Its result is
             // discarded later.
-            if seen.images.get(name) != Some(&ImageState::Pulling) {
-                seen.images.remove(name);
+            if observed.images.get(name) != Some(&ImageState::Pulling) {
+                observed.images.remove(name);
             }
             replaced.push(name.clone());
         }

@@ -5,8 +5,7 @@
 //! hung process may exit with 0 on SIGTERM. If it is false, the exit code and the restart policy
 //! decide. Follows computePodActions of pkg/kubelet.
 //!
-//! `seen` is the pod's observed state, in which a *condemned* container already has a pending kill,
-//! for example for a failed probe. An *attempt* is one run of a container.
+//! An *attempt* is one run of a container.
 
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
@@ -21,21 +20,20 @@ pub(crate) fn request(
     container: &Container,
     role: Role,
     last: &Attempt,
-    seen: &Observed,
+    observed: &Observed,
 ) -> Option<KillRequest> {
     let name = &container.name;
-    let condemned = seen.condemned.get(&last.id);
-    // `last.asked` is the image that the spec named when this attempt started.
-    let message = if role != Role::Init && last.asked != image(container) {
+    let pending_kill = observed.kill_requests.get(&last.id);
+    let message = if role != Role::Init && last.requested_image != image(container) {
         format!("Container {name} definition changed, will be restarted")
-    } else if resize::needs_restart(spec, container, &last.id, seen) {
+    } else if resize::needs_restart(spec, container, &last.id, observed) {
         format!("Container {name} resize requires restart")
     } else {
-        return condemned.cloned();
+        return pending_kill.cloned();
     };
     Some(KillRequest {
         message,
-        grace: condemned.and_then(|request| request.grace),
+        grace: pending_kill.and_then(|request| request.grace),
         restarts: true,
     })
 }

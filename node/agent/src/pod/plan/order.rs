@@ -3,10 +3,9 @@
 //!
 //! This module does no I/O. It follows `computePodActions` of `pkg/kubelet/kuberuntime`.
 //!
-//! `seen` is the pod's observed state. An *attempt* is one run of a container, and
-//! `seen.last(name)` is a container's latest attempt. An attempt is *stale* if it ran in an earlier
-//! sandbox, for example before a reboot. It is *superseded* if a `RestartAllContainers` rule has
-//! fired since it began.
+//! An *attempt* is one run of a container, and `observed.last(name)` is a container's latest
+//! attempt. An attempt is *stale* if it ran in an earlier sandbox, for example before a reboot. It
+//! is *superseded* if a `RestartAllContainers` rule has fired since it began.
 
 pub(crate) use caravel_pod::spec::is_sidecar;
 use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
@@ -62,20 +61,21 @@ pub(crate) fn target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
 }
 
 /// Whether every init container is complete: it has exited with 0 or, if it is a sidecar, has started.
-pub(crate) fn initialized(pod: &Pod, seen: &Observed) -> bool {
-    incomplete(pod, seen).is_empty()
+pub(crate) fn initialized(pod: &Pod, observed: &Observed) -> bool {
+    incomplete(pod, observed).is_empty()
 }
 
 /// The names of the init containers that are not complete.
-pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
+pub(crate) fn incomplete(pod: &Pod, observed: &Observed) -> Vec<String> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
     // If a main container has started, the init containers were complete, even if the runtime no
     // longer lists those init containers.
     if spec.containers.iter().any(|container| {
-        seen.last(&container.name)
-            .is_some_and(|last| counts(spec, last))
+        observed
+            .last(&container.name)
+            .is_some_and(|last| counts_for_initialization(spec, last))
     }) {
         return Vec::new();
     }
@@ -83,12 +83,13 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
     // an earlier sidecar that exits afterwards does not block the initialization.
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let has_begun = |container: &Container| {
-        seen.last(&container.name)
+        observed
+            .last(&container.name)
             .is_some_and(|last| !last.stale && !last.superseded)
     };
     init.iter()
         .skip(init.iter().rposition(has_begun).unwrap_or(0))
-        .filter(|container| !is_complete(spec, container, seen))
+        .filter(|container| !is_complete(spec, container, observed))
         .map(|container| container.name.clone())
         .collect()
 }
@@ -96,22 +97,25 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
 /// Whether an attempt counts towards initialization. A superseded or stale attempt does not,
 /// because the init containers then run again. The exception is a stale attempt with
 /// `restartPolicy: Never`, under which init containers do not run again in a new sandbox.
-pub(crate) fn counts(spec: &PodSpec, attempt: &Attempt) -> bool {
+pub(crate) fn counts_for_initialization(spec: &PodSpec, attempt: &Attempt) -> bool {
     !attempt.superseded && (!attempt.stale || spec.restart_policy.as_deref() == Some("Never"))
 }
 
 /// Whether this init container is complete.
-fn is_complete(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
-    let Some(last) = seen.last(&container.name).filter(|last| counts(spec, last)) else {
+fn is_complete(spec: &PodSpec, container: &Container, observed: &Observed) -> bool {
+    let Some(last) = observed
+        .last(&container.name)
+        .filter(|last| counts_for_initialization(spec, last))
+    else {
         return false;
     };
     if is_sidecar(container) {
-        // The startup probe (`started`) and the postStart hook (`hooked`) must have succeeded.
+        // The startup probe (`started`) and the postStart hook must have succeeded.
         last.running()
-            && seen
+            && observed
                 .probes
                 .get(&last.id)
-                .is_some_and(|probes| probes.started && probes.hooked)
+                .is_some_and(|probes| probes.started && probes.post_start_done)
     } else {
         // `must_restart` means that the node has stopped the attempt in order to restart it.
         !last.must_restart && last.exit().is_some_and(|exit| exit.code == 0)
@@ -121,7 +125,7 @@ fn is_complete(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
 /// The IDs of the running containers that must exit before the container `name` gets its stop
 /// signal. A sidecar waits for all containers that come later in start order. For any other
 /// container, the result is empty.
-pub(crate) fn dependents(spec: &PodSpec, seen: &Observed, name: &str) -> Vec<String> {
+pub(crate) fn dependents(spec: &PodSpec, observed: &Observed, name: &str) -> Vec<String> {
     let mut from_here = containers(spec).skip_while(|(container, _)| container.name != name);
     if from_here
         .next()
@@ -130,7 +134,7 @@ pub(crate) fn dependents(spec: &PodSpec, seen: &Observed, name: &str) -> Vec<Str
         return Vec::new();
     }
     from_here
-        .filter_map(|(later, _)| seen.attempts.get(&later.name))
+        .filter_map(|(later, _)| observed.attempts.get(&later.name))
         .flatten()
         .filter(|attempt| attempt.running())
         .map(|attempt| attempt.id.clone())

@@ -4,9 +4,8 @@
 //! The *outcome* is the phase that the pod is heading for, which can be Succeeded or Failed while containers still run. The reported phase
 //! becomes final only after the last container has exited, because controllers replace a pod as soon as they see a final phase.
 //!
-//! `seen` is the pod's state as the node observes it. An *attempt* is one run of a container, and
-//! `seen.last(name)` is a container's latest attempt. An attempt is *stale* if it ran in an earlier
-//! sandbox, for example before a reboot.
+//! An *attempt* is one run of a container, and `observed.last(name)` is a container's latest
+//! attempt. An attempt is *stale* if it ran in an earlier sandbox, for example before a reboot.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
@@ -40,99 +39,102 @@ impl Phase {
 
 /// The final phase that the API server has stored, if any. It never changes. `pod` may be older
 /// than this node's last status write, so the phase of that write is checked too.
-fn stored_final(pod: &Pod, seen: &Observed) -> Option<Phase> {
+fn stored_final(pod: &Pod, observed: &Observed) -> Option<Phase> {
     let parse = |name: &str| match name {
         "Succeeded" => Some(Phase::Succeeded),
         "Failed" => Some(Phase::Failed),
         _ => None,
     };
-    parse(caravel_pod::status::phase(pod)).or(seen.written_phase.as_deref().and_then(parse))
+    parse(caravel_pod::status::phase(pod)).or(observed.written_phase.as_deref().and_then(parse))
 }
 
 /// The phase to report for an outcome.
-pub(crate) fn phase(pod: &Pod, seen: &Observed, outcome: Phase) -> Phase {
+pub(crate) fn phase(pod: &Pod, observed: &Observed, outcome: Phase) -> Phase {
     // A final phase is not reported while a container runs. Nor is it reported while a DRA driver
     // has devices prepared for the pod, because it frees the pod's ResourceClaims for other pods.
     if !outcome.is_final()
-        || !(seen.runs() || seen.holds_claims)
-        || stored_final(pod, seen).is_some()
+        || !(observed.may_be_running() || observed.has_prepared_claims)
+        || stored_final(pod, observed).is_some()
     {
         return outcome;
     }
     let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
-    match containers.all(|container| seen.last(&container.name).is_some()) {
+    match containers.all(|container| observed.last(&container.name).is_some()) {
         true => Phase::Running,
         false => Phase::Pending,
     }
 }
 
 /// The current phase, or the final phase that the pod will have once its containers have stopped.
-pub(crate) fn outcome(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
-    if let Some(phase) = stored_final(pod, seen) {
+pub(crate) fn outcome(pod: &Pod, observed: &Observed, now: Timestamp) -> Phase {
+    if let Some(phase) = stored_final(pod, observed) {
         return phase;
     }
     // The node terminates a pod for an eviction or a shutdown. `refused` is set if the node's
     // admission has rejected the pod.
-    let evicted =
-        (seen.termination.as_ref()).is_some_and(|termination| termination.cause != Cause::Shutdown);
-    if seen.refused.is_some() || evicted || is_past_deadline(pod, seen, now) {
+    let evicted = (observed.termination.as_ref())
+        .is_some_and(|termination| termination.cause != Cause::Shutdown);
+    if observed.refused.is_some() || evicted || is_past_deadline(pod, observed, now) {
         return Phase::Failed;
     }
-    of_containers(pod, seen)
+    of_containers(pod, observed)
 }
 
 /// When the pod's `activeDeadlineSeconds` expires, if the pod has started.
-pub(crate) fn deadline(pod: &Pod, seen: &Observed) -> Option<Timestamp> {
+pub(crate) fn deadline(pod: &Pod, observed: &Observed) -> Option<Timestamp> {
     let seconds = SignedDuration::from_secs(pod.spec.as_ref()?.active_deadline_seconds?);
     let start_in_status = pod
         .status
         .as_ref()
         .and_then(|status| status.start_time.as_ref());
-    let start = seen.start_time.or(start_in_status.map(|time| time.0))?;
+    let start = observed.start_time.or(start_in_status.map(|time| time.0))?;
     Some(start.saturating_add(seconds).unwrap_or(Timestamp::MAX))
 }
 
 /// Whether the pod has exceeded its `activeDeadlineSeconds`. The result is false for a pod whose
 /// containers finished before the deadline, even if `now` is past the deadline.
-pub(crate) fn is_past_deadline(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
-    let Some(deadline) = deadline(pod, seen).filter(|deadline| *deadline <= now) else {
+pub(crate) fn is_past_deadline(pod: &Pod, observed: &Observed, now: Timestamp) -> bool {
+    let Some(deadline) = deadline(pod, observed).filter(|deadline| *deadline <= now) else {
         return false;
     };
     let mut last_attempts = (pod.spec.iter().flat_map(order::containers))
         .filter(|(_, role)| *role != Role::Sidecar)
-        .filter_map(|(container, _)| seen.last(&container.name));
+        .filter_map(|(container, _)| observed.last(&container.name));
     let exited_in_time =
         last_attempts.all(|last| last.exit().is_some_and(|exit| exit.finished_at < deadline));
-    !(stored_final(pod, seen).is_some() || exited_in_time && of_containers(pod, seen).is_final())
+    !(stored_final(pod, observed).is_some()
+        || exited_in_time && of_containers(pod, observed).is_final())
 }
 
 /// The outcome that follows from the containers' states and restart policies alone.
-fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
+fn of_containers(pod: &Pod, observed: &Observed) -> Phase {
     let Some(spec) = &pod.spec else {
         return Phase::Pending;
     };
     // If no container will be started any more, the pod must reach a final phase once nothing runs,
     // because a Job may be waiting for that.
     let starts_nothing_more = pod.metadata.deletion_timestamp.is_some()
-        || seen.termination.is_some()
-        || has_lost_sandbox_for_good(spec, seen);
-    // `order::counts` is false for an attempt that initialization will repeat anyway, for example
-    // in a new sandbox.
+        || observed.termination.is_some()
+        || has_lost_sandbox_for_good(spec, observed);
+    // An attempt does not count if initialization will repeat it anyway, for example in a new
+    // sandbox.
     let is_failed_init_container = |(container, role): (&Container, Role)| {
-        let last = seen.last(&container.name).filter(|_| role == Role::Init);
+        let last = observed
+            .last(&container.name)
+            .filter(|_| role == Role::Init);
         last.is_some_and(|last| {
             last.exit().is_some_and(|exit| exit.code != 0)
-                && order::counts(spec, last)
+                && order::counts_for_initialization(spec, last)
                 && !restarts(spec, container, role, last)
         })
     };
-    if !order::initialized(pod, seen) && order::containers(spec).any(is_failed_init_container) {
+    if !order::initialized(pod, observed) && order::containers(spec).any(is_failed_init_container) {
         return Phase::Failed;
     }
     let (mut running, mut will_restart, mut failed) = (false, false, false);
     for container in &spec.containers {
-        let Some(last) = seen.last(&container.name) else {
-            return match starts_nothing_more && !seen.runs() {
+        let Some(last) = observed.last(&container.name) else {
+            return match starts_nothing_more && !observed.may_be_running() {
                 true => Phase::Failed,
                 false => Phase::Pending,
             };
@@ -154,10 +156,10 @@ fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
 
 /// Whether a pod with `restartPolicy: Never` has lost its sandbox after it started. Such a pod gets
 /// no new sandbox, unless a container's own restart policy or rules restart it.
-fn has_lost_sandbox_for_good(spec: &PodSpec, seen: &Observed) -> bool {
+fn has_lost_sandbox_for_good(spec: &PodSpec, observed: &Observed) -> bool {
     let ran = || {
         let all = order::containers(spec).filter(|(_, role)| *role != Role::Sidecar);
-        all.filter_map(|(container, role)| Some((container, role, seen.last(&container.name)?)))
+        all.filter_map(|(container, role)| Some((container, role, observed.last(&container.name)?)))
     };
     spec.restart_policy.as_deref() == Some("Never")
         && ran().next().is_some()

@@ -1,6 +1,6 @@
 //! Computes the state of a container that is waiting, with the kubelet's reasons and messages.
 //!
-//! `seen` is what the node has observed of the pod. An `Attempt` is one run of a container.
+//! An `Attempt` is one run of a container.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
@@ -15,11 +15,11 @@ use crate::pod::plan::{backoff, restart_all};
 pub(super) fn waiting(
     pod: &Pod,
     spec: &Container,
-    seen: &Observed,
+    observed: &Observed,
     last: Option<&Attempt>,
     now: Timestamp,
 ) -> ApiState {
-    let (reason, message) = why_waiting(pod, spec, seen, last, now);
+    let (reason, message) = why_waiting(pod, spec, observed, last, now);
     ApiState {
         waiting: Some(ContainerStateWaiting {
             reason: Some(reason),
@@ -34,7 +34,7 @@ pub(super) fn waiting(
 fn why_waiting(
     pod: &Pod,
     spec: &Container,
-    seen: &Observed,
+    observed: &Observed,
     last: Option<&Attempt>,
     now: Timestamp,
 ) -> (String, Option<String>) {
@@ -52,11 +52,11 @@ fn why_waiting(
         );
     }
     // A pod that has opted in to fencing may start containers only while the node's Lease is valid.
-    if let Some(problem) = &seen.lease_problem {
+    if let Some(problem) = &observed.lease_problem {
         return ("WaitingForLease".into(), Some(problem.clone()));
     }
     // The container could not be created.
-    if let Some(failure) = seen.failures.get(&spec.name) {
+    if let Some(failure) = observed.failures.get(&spec.name) {
         return (failure.reason.into(), Some(failure.message.clone()));
     }
     if let Some(ImageState::Failed {
@@ -64,17 +64,16 @@ fn why_waiting(
         reason,
         message,
         failures,
-        again,
-    }) = seen.images.get(&spec.name)
+        retry_at,
+    }) = observed.images.get(&spec.name)
     {
-        // `again` is the time of the next pull. Subtracting the back-off gives the time of the
-        // failure. The reason ErrImagePull is shown only briefly after that, and then
-        // ImagePullBackOff.
-        let failed_at = again
+        // Subtracting the back-off from the time of the next pull gives the time of the failure.
+        // The reason ErrImagePull is shown only briefly after that, and then ImagePullBackOff.
+        let failed_at = retry_at
             .saturating_sub(SignedDuration::from_secs(backoff::after_failures(
                 *failures,
             )))
-            .unwrap_or(*again);
+            .unwrap_or(*retry_at);
         if *reason == "ErrImagePull" && now.duration_since(failed_at) >= SHOW_PULL_ERROR {
             return (
                 "ImagePullBackOff".into(),
@@ -102,7 +101,7 @@ fn why_waiting(
             "ContainerCreating"
         }
         .into(),
-        match &seen.sandbox {
+        match &observed.sandbox {
             Stage::Failed { message, .. } => Some(message.clone()),
             _ => None,
         },

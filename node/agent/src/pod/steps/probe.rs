@@ -197,7 +197,7 @@ pub(crate) async fn watch(mut watched: Watched) {
     }
 }
 
-/// What is left of `initialDelaySeconds`, which counts from the container's start.
+/// The remainder of `initialDelaySeconds`, which counts from the container's start.
 fn initial_delay(probe: &Probe, age: Duration) -> Duration {
     let seconds = u64::try_from(probe.initial_delay_seconds.unwrap_or(0)).unwrap_or(0);
     Duration::from_secs(seconds).saturating_sub(age)

@@ -142,7 +142,7 @@ impl Sandboxes {
     }
 
     /// Whether any of the pod's ResourceClaims is prepared.
-    pub fn holds_claims(&self, uid: &str) -> bool {
+    pub fn has_prepared_claims(&self, uid: &str) -> bool {
         self.dra.is_used_by(uid)
     }
 

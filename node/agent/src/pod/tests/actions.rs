@@ -30,15 +30,15 @@ use super::*;
 use crate::pod::observed::ProbeType;
 use crate::pod::plan::kill;
 
-/// Puts the container `name` into `state`, in the pod's observed state `seen`.
-fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
-    seen.images.insert(name.into(), ImageState::Present);
-    // The calls in these arms are made for their effect on `seen`, and each arm is true.
+/// Puts the container `name` into `state`, in the pod's observed state.
+fn observe(pod: &Pod, observed: &mut Observed, name: &str, state: &str) {
+    observed.images.insert(name.into(), ImageState::Present);
+    // The calls in these arms are made for their effect on `observed`, and each arm is true.
     let has_not_run = match state {
         "new" => true,
-        "starting" => seen.starting.insert(name.into()),
-        "unpulled" => seen.images.remove(name).is_some(),
-        "pulling" => seen
+        "starting" => observed.starting.insert(name.into()),
+        "unpulled" => observed.images.remove(name).is_some(),
+        "pulling" => observed
             .images
             .insert(name.into(), ImageState::Pulling)
             .is_some(),
@@ -47,9 +47,9 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
                 reason: "CreateContainerConfigError",
                 message: String::new(),
                 failures: 1,
-                again: at(9),
+                retry_at: at(9),
             };
-            seen.failures.insert(name.into(), failure).is_none()
+            observed.failures.insert(name.into(), failure).is_none()
         }
         _ => false,
     };
@@ -59,9 +59,8 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
     // The arguments of `ended` are the restart count, the number of consecutive crashes, the exit
     // code, and the start and end times.
     let exited = |code| ended(0, 0, code, 0, 1);
-    // `hooked` means that the postStart hook has succeeded, or that there is none.
     let mut probes = Probes {
-        hooked: true,
+        post_start_done: true,
         started: true,
         ready: true,
     };
@@ -70,12 +69,12 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
         "up" => {}
         "probing" => probes.started = false,
         "in-hook" => {
-            seen.hooks_begun.insert(name.into());
-            probes.hooked = false;
+            observed.hooks_begun.insert(name.into());
+            probes.post_start_done = false;
         }
-        "hook-lost" => probes.hooked = false,
-        // `asked` is the image that the container was started with. The spec has `a:1`.
-        "outdated" => last.asked = "a:0".into(),
+        "hook-lost" => probes.post_start_done = false,
+        // The spec has the image `a:1`.
+        "outdated" => last.requested_image = "a:0".into(),
         "not-live" | "not-started" => {
             let spec = pod.spec.as_ref().unwrap();
             let container =
@@ -86,15 +85,14 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
             } else {
                 ProbeType::Startup
             };
-            // `condemned` has the containers that must be killed.
-            seen.condemned.insert(
+            observed.kill_requests.insert(
                 name.into(),
                 kill::for_probe(spec, container.unwrap(), which),
             );
         }
         "hook-failed" => {
-            probes.hooked = false;
-            seen.condemned.insert(name.into(), kill::for_hook());
+            probes.post_start_done = false;
+            observed.kill_requests.insert(name.into(), kill::for_hook());
         }
         "killed-0" => {
             last = Attempt {
@@ -105,7 +103,7 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
         "crashing" => last = ended(3, 3, 1, 0, 1),
         "repaired" => {
             last = Attempt {
-                asked: "a:0".into(),
+                requested_image: "a:0".into(),
                 ..ended(3, 3, 1, 0, 1)
             }
         }
@@ -118,8 +116,8 @@ fn observe(pod: &Pod, seen: &mut Observed, name: &str, state: &str) {
         code => last = exited(code.parse().unwrap()),
     }
     last.id = name.into();
-    seen.probes.insert(name.into(), probes);
-    seen.attempts.insert(name.into(), vec![last]);
+    observed.probes.insert(name.into(), probes);
+    observed.attempts.insert(name.into(), vec![last]);
 }
 
 /// Builds the pod and its observed state from the first two cells of a row.
@@ -152,19 +150,19 @@ fn situation(policy: &str, containers: &str) -> (Pod, Observed) {
         states.push((name, state));
     }
     let mut pod = pod(spec);
-    let mut seen = ready();
+    let mut observed = ready();
     for (name, state) in states {
-        observe(&pod, &mut seen, name, state);
+        observe(&pod, &mut observed, name, state);
     }
     match condition {
         "deleted" => pod = deleted(pod, 30),
-        "suspended" => seen.suspended = Some(30),
+        "suspended" => observed.suspended = Some(30),
         _ => {}
     }
     // Begin a `RestartAllContainers` restart if a container's exit code triggers one. `at(2)` is
     // the current time.
-    crate::pod::plan::restart_all::observe(&pod, &mut seen, at(2));
-    (pod, seen)
+    crate::pod::plan::restart_all::observe(&pod, &mut observed, at(2));
+    (pod, observed)
 }
 
 fn describe(step: Step) -> Option<String> {
@@ -177,7 +175,7 @@ fn describe(step: Step) -> Option<String> {
             format!("{verb} {}{after}", stop.container)
         }
         Step::CleanUp => "finish".into(),
-        Step::Again(_) => return None,
+        Step::SyncAt(_) => return None,
         other => shown(&[other]),
     })
 }
@@ -186,8 +184,12 @@ fn check(table: &str) {
     let mut wrong = Vec::new();
     for row in table.lines().filter(|row| !row.trim().is_empty()) {
         let cells = Vec::from_iter(row.split('|').map(str::trim));
-        let (pod, seen) = situation(cells[0], cells[1]);
-        let steps = Vec::from_iter(plan(&pod, &seen, at(2)).into_iter().filter_map(describe));
+        let (pod, observed) = situation(cells[0], cells[1]);
+        let steps = Vec::from_iter(
+            plan(&pod, &observed, at(2))
+                .into_iter()
+                .filter_map(describe),
+        );
         if steps.join(", ") != cells[2] {
             wrong.push(format!("{row} <- {steps:?}"));
         }
@@ -397,8 +399,8 @@ fn only_main_containers_decide_the_final_phase() {
         ("OnFailure suspended", "c1=killed-0", "Running"),
         ("OnFailure deleted", "c1=killed-0", "Failed"),
     ] {
-        let (pod, seen) = situation(policy, containers);
-        let reported = status(&pod, &seen, None, at(2)).phase.unwrap();
+        let (pod, observed) = situation(policy, containers);
+        let reported = status(&pod, &observed, None, at(2)).phase.unwrap();
         assert_eq!(reported, phase, "{policy} {containers}");
     }
 }
@@ -406,8 +408,8 @@ fn only_main_containers_decide_the_final_phase() {
 #[test]
 fn a_container_that_restarts_against_its_policy_is_never_reported_as_terminated() {
     for policy in ["OnFailure", "Never", "OnFailure suspended"] {
-        let (pod, seen) = situation(policy, "c1=killed-0");
-        let reported = status_summary(&pod, &seen, 2);
+        let (pod, observed) = situation(policy, "c1=killed-0");
+        let reported = status_summary(&pod, &observed, 2);
         assert!(
             reported.starts_with("Running | c1 ContainerCreating last Completed:0"),
             "{policy}: {reported}"

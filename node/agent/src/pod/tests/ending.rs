@@ -1,10 +1,9 @@
 //! Tests the termination of pods and containers: the order of stops, restart rules, and the final
 //! phase. `plan` returns a pod's next steps, and `status` computes its status.
 //!
-//! `seen` is the pod's observed state, and times are in seconds. `one(policy)` is a pod with the
-//! single container `main`. `ready()` is the state of a pod whose setup is complete, and `with`
-//! adds the runs of one container to it. `deleted(pod, grace period)` marks a pod as deleted. A run
-//! is one of:
+//! Times are in seconds. `one(policy)` is a pod with the single container `main`. `ready()` is the
+//! state of a pod whose setup is complete, and `with` adds the runs of one container to it.
+//! `deleted(pod, grace period)` marks a pod as deleted. A run is one of:
 //!
 //! - `running(restarts)`, whose container ID is `id` followed by that number
 //! - `ended(restarts, consecutive restarts, exit code, start, end)`
@@ -25,10 +24,10 @@ fn a_sidecar_outlives_the_main_container_within_one_grace_period() {
         (ended(1, 0, 0, 0, 10), 10, "side 20 []"),
         (ended(1, 0, 137, 0, 30), 30, "side 2 []"),
     ] {
-        let mut seen = with(with(ready(), "side", vec![running(0)]), "main", vec![main]);
+        let mut observed = with(with(ready(), "side", vec![running(0)]), "main", vec![main]);
         // The pod began to terminate at time 0.
-        seen.ending = Some(at(0));
-        let stops = plan(&pod, &seen, at(now)).into_iter().map(|step| {
+        observed.terminating_since = Some(at(0));
+        let stops = plan(&pod, &observed, at(now)).into_iter().map(|step| {
             let Step::Stop(stop) = step else {
                 panic!("{step:?}")
             };
@@ -50,8 +49,8 @@ fn a_containers_restart_rules_override_the_pods_policy() {
         json!({"containers": [{"name": "main", "restartPolicy": "Never", "restartPolicyRules": [rule]}]}),
     );
     for (code, phase) in [(42, "Running"), (1, "Failed"), (0, "Succeeded")] {
-        let seen = with(ready(), "main", vec![ended(0, 0, code, 0, 1)]);
-        assert_eq!(status(&pod, &seen, None, at(2)).phase.unwrap(), phase);
+        let observed = with(ready(), "main", vec![ended(0, 0, code, 0, 1)]);
+        assert_eq!(status(&pod, &observed, None, at(2)).phase.unwrap(), phase);
     }
 }
 
@@ -62,7 +61,7 @@ fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
     let with_init = json!({"initContainers": [{"name": "init"}], "containers": [side]});
     let (unknown, finished) = (Some("ContainerStatusUnknown"), ended(0, 0, 0, 0, 1));
     // `reason` is the expected termination reason of the container `side`, which never started.
-    for (spec, seen, phase, reason) in [
+    for (spec, observed, phase, reason) in [
         (&plain, ready(), "Failed", unknown),
         (
             &plain,
@@ -84,8 +83,13 @@ fn a_deleted_pod_with_an_unstarted_container_fails_once_nothing_runs() {
             None,
         ),
     ] {
-        let before = status(&pod(spec.clone()), &seen, None, at(1));
-        let after = status(&deleted(pod(spec.clone()), 30), &seen, Some(&before), at(2));
+        let before = status(&pod(spec.clone()), &observed, None, at(1));
+        let after = status(
+            &deleted(pod(spec.clone()), 30),
+            &observed,
+            Some(&before),
+            at(2),
+        );
         let side = after.container_statuses.unwrap().pop().unwrap();
         let side_reason = side.state.unwrap().terminated.and_then(|end| end.reason);
         assert_eq!(
@@ -117,17 +121,17 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
             "start main,start side",
         ),
     ] {
-        let seen = with(
+        let observed = with(
             with(ready(), "init", vec![init.clone()]),
             "side",
             vec![side],
         );
-        let mut seen = with(seen, "main", vec![ended(0, 0, code, 1, 10)]);
+        let mut observed = with(observed, "main", vec![ended(0, 0, code, 1, 10)]);
         for name in ["init", "main", "side"] {
-            seen.images.insert(name.into(), ImageState::Present);
+            observed.images.insert(name.into(), ImageState::Present);
         }
-        crate::pod::plan::restart_all::observe(&pod, &mut seen, at(14));
-        let steps = plan(&pod, &seen, at(14))
+        crate::pod::plan::restart_all::observe(&pod, &mut observed, at(14));
+        let steps = plan(&pod, &observed, at(14))
             .into_iter()
             .filter_map(|step| match step {
                 Step::Stop(stop) if stop.container == "side" && code == 42 => {
@@ -137,7 +141,10 @@ fn restarting_all_containers_kills_the_others_and_initializes_again() {
                 _ => None,
             });
         assert_eq!(Vec::from_iter(steps).join(","), expected);
-        assert_eq!(status(&pod, &seen, None, at(14)).phase.unwrap(), "Running");
+        assert_eq!(
+            status(&pod, &observed, None, at(14)).phase.unwrap(),
+            "Running"
+        );
     }
 }
 
@@ -149,8 +156,8 @@ fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
         json!({"restartPolicy": "Never", "initContainers": [side], "containers": [{"name": "main"}]}),
     );
     // A restarted daemon finds an exit of `side` that matches the rule, but must not start a
-    // restart of all containers (`seen.restarting`). Either that restart has already happened, or
-    // `main` has finished and with it the pod.
+    // restart of all containers. Either that restart has already happened, or `main` has finished
+    // and with it the pod.
     for (side, main, phase) in [
         (
             vec![ended(0, 0, 1, -9, -8), running(1)],
@@ -168,26 +175,24 @@ fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
             "Running",
         ),
     ] {
-        let mut seen = with(with(ready(), "side", side), "main", vec![main]);
-        crate::pod::plan::restart_all::observe(&pod, &mut seen, at(12));
-        assert!(!seen.restarting);
-        assert_eq!(status(&pod, &seen, None, at(12)).phase.unwrap(), phase);
+        let mut observed = with(with(ready(), "side", side), "main", vec![main]);
+        crate::pod::plan::restart_all::observe(&pod, &mut observed, at(12));
+        assert!(!observed.is_restarting_all);
+        assert_eq!(status(&pod, &observed, None, at(12)).phase.unwrap(), phase);
     }
 }
 
 #[test]
 fn claims_are_unprepared_before_the_phase_is_final() {
     let pod = pod(json!({"restartPolicy": "Never", "containers": [{"name": "main"}]}));
-    for (holds_claims, phase, step) in [
+    for (has_prepared_claims, phase, step) in [
         (true, "Running", Step::Unprepare),
         (false, "Succeeded", Step::CleanUp),
     ] {
-        let mut seen = with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]);
-        // `holds_claims` means that DRA devices are still prepared for the pod, and `written` that
-        // the API server has the current status.
-        (seen.holds_claims, seen.written) = (holds_claims, true);
-        assert_eq!(status(&pod, &seen, None, at(2)).phase.unwrap(), phase);
-        assert_eq!(plan(&pod, &seen, at(2)), [step]);
+        let mut observed = with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]);
+        (observed.has_prepared_claims, observed.is_status_written) = (has_prepared_claims, true);
+        assert_eq!(status(&pod, &observed, None, at(2)).phase.unwrap(), phase);
+        assert_eq!(plan(&pod, &observed, at(2)), [step]);
     }
 }
 
@@ -199,9 +204,11 @@ fn a_pod_that_fails_because_it_was_fenced_gets_the_disruption_target_condition()
         ("Never", false, false),
         ("Always", true, false),
     ] {
-        let mut seen = with(ready(), "main", vec![ended(0, 0, 137, 0, 1)]);
-        seen.is_fenced = is_fenced;
-        let conditions = status(&one(policy), &seen, None, at(2)).conditions.unwrap();
+        let mut observed = with(ready(), "main", vec![ended(0, 0, 137, 0, 1)]);
+        observed.is_fenced = is_fenced;
+        let conditions = status(&one(policy), &observed, None, at(2))
+            .conditions
+            .unwrap();
         let is_target = conditions
             .iter()
             .any(|condition| condition.type_ == "DisruptionTarget");
@@ -228,10 +235,10 @@ fn the_active_deadline_and_a_final_phase_do_not_depend_on_a_stale_watched_status
         (late(), "Succeeded", 20, "Succeeded", None),
         (late(), "Failed", 5, "Failed", None),
     ] {
-        let mut seen = with(ready(), "main", vec![main]);
-        seen.start_time = Some(at(0));
-        seen.written_phase = Some(written.to_owned());
-        let new = status(&pod, &seen, None, at(now));
+        let mut observed = with(ready(), "main", vec![main]);
+        observed.start_time = Some(at(0));
+        observed.written_phase = Some(written.to_owned());
+        let new = status(&pod, &observed, None, at(now));
         assert_eq!(
             (new.phase.as_deref(), new.reason.as_deref()),
             (Some(phase), reason),

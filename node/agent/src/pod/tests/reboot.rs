@@ -1,9 +1,9 @@
 //! Tests of what a pod does after a reboot, and of when its phase becomes final.
 //!
-//! The tests build a pod's observed state, `seen`, and check the pod's status and the planned
-//! steps, which `shown` formats as text. Times are in seconds. In the step `start main 8/1`, 8 is
-//! the new restart count, and 1 is the number of consecutive restarts. The helpers come from the
-//! parent module:
+//! The tests build a pod's observed state, and check the pod's status and the planned steps, which
+//! `shown` formats as text. Times are in seconds. In the step `start main 8/1`, 8 is the new
+//! restart count, and 1 is the number of consecutive restarts. The helpers come from the parent
+//! module:
 //!
 //! - `one(policy)` is a pod with that restart policy and the single container `main`.
 //! - `with(ready(), name, attempts)` is the state of a pod whose sandbox, volumes and image are
@@ -52,13 +52,13 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
     let found: Vec<RuntimeContainer> = attempts.map(record).collect();
     // `recover` builds the observed state from the runtime's containers and the pod's status. Its
     // other arguments are the sandbox, the node's IPs and the time.
-    let mut seen = recover(&pod, &found, None, ([192, 0, 2, 1].into(), None), at(9));
-    for attempt in seen.attempts.values_mut().flatten() {
+    let mut observed = recover(&pod, &found, None, ([192, 0, 2, 1].into(), None), at(9));
+    for attempt in observed.attempts.values_mut().flatten() {
         if let Some(found) = found.iter().find(|container| container.id() == attempt.id) {
             attempt.state = found.state.clone();
         }
     }
-    let attempts = seen.attempts;
+    let attempts = observed.attempts;
     (
         pod,
         Observed {
@@ -71,7 +71,7 @@ fn rebooted(mut pod: Pod, before: &Observed, has_records: bool) -> (Pod, Observe
 #[test]
 fn after_a_reboot_the_restart_policy_decides() {
     let main = |attempts| with(ready(), "main", attempts);
-    let initialized = |seen| with(seen, "init", vec![ended(0, 0, 0, 0, 1)]);
+    let initialized = |observed| with(observed, "init", vec![ended(0, 0, 0, 0, 1)]);
     for (pod, before, phase, steps) in [
         (one("Never"), main(vec![running(0)]), "Failed", "clean up"),
         (one("Never"), ready(), "Pending", "start main 0/0"),
@@ -113,9 +113,9 @@ fn after_a_reboot_the_restart_policy_decides() {
         ),
     ] {
         for has_records in [true, false] {
-            let (pod, seen) = rebooted(pod.clone(), &before, has_records);
-            let reported = status(&pod, &seen, None, at(10)).phase.unwrap();
-            let planned = shown(&plan(&pod, &seen, at(10)));
+            let (pod, observed) = rebooted(pod.clone(), &before, has_records);
+            let reported = status(&pod, &observed, None, at(10)).phase.unwrap();
+            let planned = shown(&plan(&pod, &observed, at(10)));
             assert_eq!(
                 (reported.as_str(), planned.as_str()),
                 (phase, steps),
@@ -140,12 +140,12 @@ fn a_container_that_containerd_ran_is_treated_as_interrupted_by_a_reboot() {
         let stored = json!({"phase": "Running", "containerStatuses": [container]});
         pod.status = Some(serde_json::from_value(stored).unwrap());
         let found = recover(&pod, &[], None, ([192, 0, 2, 1].into(), None), at(9));
-        let seen = Observed {
+        let observed = Observed {
             attempts: found.attempts,
             ..ready()
         };
-        let reported = status(&pod, &seen, None, at(10)).phase.unwrap();
-        let planned = shown(&plan(&pod, &seen, at(10)));
+        let reported = status(&pod, &observed, None, at(10)).phase.unwrap();
+        let planned = shown(&plan(&pod, &observed, at(10)));
         assert_eq!((reported.as_str(), planned.as_str()), (phase, steps));
     }
 }
@@ -161,10 +161,10 @@ fn a_container_that_succeeded_before_the_reboot_does_not_run_again() {
         vec![running(2)],
     );
     for has_records in [true, false] {
-        let (pod, mut seen) = rebooted(pod.clone(), &before, has_records);
-        assert_eq!(shown(&plan(&pod, &seen, at(10))), "start main 3/1");
-        seen.attempts.get_mut("main").unwrap().push(running(3));
-        let main = status(&pod, &seen, None, at(11))
+        let (pod, mut observed) = rebooted(pod.clone(), &before, has_records);
+        assert_eq!(shown(&plan(&pod, &observed, at(10))), "start main 3/1");
+        observed.attempts.get_mut("main").unwrap().push(running(3));
+        let main = status(&pod, &observed, None, at(11))
             .container_statuses
             .unwrap()
             .remove(1);
@@ -197,22 +197,22 @@ fn no_phase_is_final_while_a_container_runs() {
         (limit, 0, 10, "Failed", Some("Evicted"), false),
         (shutdown, 143, 10, "Failed", Some("Terminated"), true),
     ] {
-        let mut seen = with(ready(), "main", vec![ended(0, 0, code, 0, exited)]);
-        seen.termination = cause.map(|cause| Termination {
+        let mut observed = with(ready(), "main", vec![ended(0, 0, code, 0, exited)]);
+        observed.termination = cause.map(|cause| Termination {
             cause,
             message: "why".into(),
             grace: 2,
         });
         // While the sidecar runs, the phase stays Running, and the next step stops the sidecar.
-        let seen = with(seen, "side", vec![running(1)]);
+        let observed = with(observed, "side", vec![running(1)]);
         let mut reported = pod.clone();
-        reported.status = Some(status(&pod, &seen, None, at(80)));
+        reported.status = Some(status(&pod, &observed, None, at(80)));
         assert_eq!(caravel_pod::status::phase(&reported), "Running");
-        assert_eq!(Termination::in_status(&reported), seen.termination);
-        assert!(shown(&plan(&pod, &seen, at(80))).starts_with("stop id1"));
+        assert_eq!(Termination::in_status(&reported), observed.termination);
+        assert!(shown(&plan(&pod, &observed, at(80))).starts_with("stop id1"));
 
-        let seen = with(seen, "side", vec![ended(1, 0, 0, 0, 80)]);
-        let last = status(&pod, &seen, None, at(81));
+        let observed = with(observed, "side", vec![ended(1, 0, 0, 0, 80)]);
+        let last = status(&pod, &observed, None, at(81));
         let is_target = last
             .conditions
             .iter()
@@ -231,12 +231,14 @@ fn a_pod_suspended_for_a_reboot_stops_its_containers_and_starts_none() {
         (running(0), "stop id0 7s (Stopping container main)"),
         (ended(0, 0, 143, 0, 1), ""),
     ] {
-        let mut seen = with(ready(), "main", vec![attempt]);
+        let mut observed = with(ready(), "main", vec![attempt]);
         // The containers have 7 s to stop.
-        seen.suspended = Some(7);
-        assert_eq!(shown(&plan(&one("Always"), &seen, at(2))), steps);
+        observed.suspended = Some(7);
+        assert_eq!(shown(&plan(&one("Always"), &observed, at(2))), steps);
         assert_eq!(
-            status(&one("Always"), &seen, None, at(2)).phase.unwrap(),
+            status(&one("Always"), &observed, None, at(2))
+                .phase
+                .unwrap(),
             "Running"
         );
     }
@@ -245,14 +247,14 @@ fn a_pod_suspended_for_a_reboot_stops_its_containers_and_starts_none() {
 #[test]
 fn a_clock_that_is_behind_after_a_reboot_does_not_delay_the_restart() {
     let before = with(ready(), "main", vec![ended(4, 4, 143, 0, 3)]);
-    let (pod, seen) = rebooted(one("Always"), &before, true);
-    assert_eq!(shown(&plan(&pod, &seen, at(-86_400))), "start main 5/1");
+    let (pod, observed) = rebooted(one("Always"), &before, true);
+    assert_eq!(shown(&plan(&pod, &observed, at(-86_400))), "start main 5/1");
 }
 
 #[test]
 fn a_huge_grace_period_is_capped() {
-    let seen = with(ready(), "main", vec![running(0)]);
-    let steps = plan(&deleted(one("Always"), i64::MAX), &seen, at(1));
+    let observed = with(ready(), "main", vec![running(0)]);
+    let steps = plan(&deleted(one("Always"), i64::MAX), &observed, at(1));
     assert_eq!(
         shown(&steps),
         "stop id0 2147483647s (Stopping container main)"
@@ -263,9 +265,9 @@ fn a_huge_grace_period_is_capped() {
 fn a_pod_stays_initialized_while_its_init_containers_run_again() {
     let before = with(ready(), "init", vec![ended(0, 0, 0, 0, 1)]);
     let before = with(before, "main", vec![running(3)]);
-    let (mut pod, seen) = rebooted(with_init("Always"), &before, true);
-    pod.status = Some(status(&pod, &seen, None, at(10)));
+    let (mut pod, observed) = rebooted(with_init("Always"), &before, true);
+    pod.status = Some(status(&pod, &observed, None, at(10)));
     let initialized = caravel_pod::status::condition(&pod, "Initialized").unwrap();
     assert_eq!(initialized.status, "True");
-    assert_eq!(shown(&plan(&pod, &seen, at(10))), "start init 1/1");
+    assert_eq!(shown(&plan(&pod, &observed, at(10))), "start init 1/1");
 }

@@ -1,10 +1,9 @@
 //! Tests of in-place resize.
 //!
-//! `seen` is the pod's observed state, which includes the values that its cgroups enforce.
-//! An `Attempt` is one run of a container: `running(0)` is a first run with the ID `id0`, and
-//! `ended(0, 0, 0, 0, 5)` is a first run that exited with 0 after five seconds. `plan` returns the
-//! pod's next steps, and `shown` formats them. A start is shown as `start CONTAINER
-//! RESTARTS/CONSECUTIVE_RESTARTS`.
+//! The pod's observed state includes the values that its cgroups enforce. An `Attempt` is one run
+//! of a container: `running(0)` is a first run with the ID `id0`, and `ended(0, 0, 0, 0, 5)` is a
+//! first run that exited with 0 after five seconds. `plan` returns the pod's next steps, and
+//! `shown` formats them. A start is shown as `start CONTAINER RESTARTS/CONSECUTIVE_RESTARTS`.
 
 use super::*;
 use crate::admission::Pending;
@@ -22,23 +21,23 @@ fn sized(cpu: &str, memory: &str) -> Pod {
 /// The observed state of a container that started with one CPU and 1Gi of memory.
 fn started(attempt: Attempt) -> Observed {
     let spec = sized("1", "1Gi").spec.unwrap();
-    let mut seen = with(ready(), "main", vec![attempt]);
+    let mut observed = with(ready(), "main", vec![attempt]);
     // `qos::pod` computes the settings of the pod's cgroup.
-    seen.resize.pod = Some(qos::pod(&spec));
+    observed.resize.pod = Some(qos::pod(&spec));
     let resources = spec.containers[0].resources.clone().unwrap();
-    seen.resize.containers.insert("id0".into(), resources);
-    seen
+    observed.resize.containers.insert("id0".into(), resources);
+    observed
 }
 
 #[test]
 fn a_resize_restarts_only_where_the_policy_says_so() {
-    let steps = |pod: &Pod, seen: &Observed| shown(&plan(pod, seen, at(9)));
-    let seen = started(running(0));
-    assert_eq!(steps(&sized("1000m", "1Gi"), &seen), "");
-    assert_eq!(steps(&sized("2", "1Gi"), &seen), "resize");
+    let steps = |pod: &Pod, observed: &Observed| shown(&plan(pod, observed, at(9)));
+    let observed = started(running(0));
+    assert_eq!(steps(&sized("1000m", "1Gi"), &observed), "");
+    assert_eq!(steps(&sized("2", "1Gi"), &observed), "resize");
     let larger = sized("1", "2Gi");
     assert_eq!(
-        steps(&larger, &seen),
+        steps(&larger, &observed),
         "stop id0 30s (Container main resize requires restart)"
     );
     // Once the container has stopped, the pod's cgroup is resized, and then the container starts.
@@ -53,9 +52,9 @@ fn a_resize_restarts_only_where_the_policy_says_so() {
 
 #[test]
 fn the_status_distinguishes_allocated_from_actual_resources() {
-    let mut seen = started(running(0));
-    seen.resize.pending = Some(Pending::deferred("no room".into()));
-    let status = json!(status(&sized("2", "1Gi"), &seen, None, at(9)));
+    let mut observed = started(running(0));
+    observed.resize.pending = Some(Pending::deferred("no room".into()));
+    let status = json!(status(&sized("2", "1Gi"), &observed, None, at(9)));
     let container = &status["containerStatuses"][0];
     assert_eq!(container["allocatedResources"]["cpu"], "2");
     assert_eq!(status["allocatedResources"]["cpu"], "2");
@@ -74,19 +73,20 @@ fn a_container_without_a_limit_inherits_the_pod_level_limit() {
         pod
     };
     let spec = limited("2").spec.unwrap();
-    let mut seen = started(running(0));
-    let change = crate::pod::resize::change(&spec, &seen);
+    let mut observed = started(running(0));
+    let change = crate::pod::resize::change(&spec, &observed);
     let container = &change.containers[0].1;
     assert_eq!(qos::container(container).cpu_quota, Some(200_000));
     // Record the change as applied.
-    seen.resize
+    observed
+        .resize
         .containers
         .insert("id0".into(), container.resources.clone().unwrap());
-    (seen.resize.pod, seen.resize.pod_level) = (Some(change.to), change.pod_level);
-    assert_eq!(shown(&plan(&limited("2"), &seen, at(9))), "");
-    assert_eq!(shown(&plan(&limited("3"), &seen, at(9))), "resize");
+    (observed.resize.pod, observed.resize.pod_level) = (Some(change.to), change.pod_level);
+    assert_eq!(shown(&plan(&limited("2"), &observed, at(9))), "");
+    assert_eq!(shown(&plan(&limited("3"), &observed, at(9))), "resize");
     // The status does not show the inherited CPU limit.
-    let status = json!(status(&limited("2"), &seen, None, at(9)));
+    let status = json!(status(&limited("2"), &observed, None, at(9)));
     assert_eq!(
         status["containerStatuses"][0]["resources"]["limits"],
         json!({"memory": "1Gi"})

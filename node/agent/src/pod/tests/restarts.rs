@@ -2,8 +2,8 @@
 //!
 //! A *checkpoint* is a file that records a postStart hook or a container stop that is in progress.
 //!
-//! The tests build a pod's observed state, `seen`, and compare the planned steps as text. Times are
-//! in seconds. In the step `start main 5/1`, 5 is the new restart count, and 1 is the number of
+//! The tests build a pod's observed state, and compare the planned steps as text. Times are in
+//! seconds. In the step `start main 5/1`, 5 is the new restart count, and 1 is the number of
 //! consecutive restarts. The helpers come from the parent module:
 //!
 //! - `one(policy)` is a pod with that restart policy and the single container `main`.
@@ -21,9 +21,9 @@ use crate::pod::plan::backoff::forget_repaired;
 /// Returns the steps that a restarted daemon plans, given the checkpoints in `directory` and the
 /// container's `last` run.
 fn planned(directory: &Path, pod: &Pod, last: Attempt, now: i64) -> String {
-    let mut seen = with(ready(), "main", vec![last]);
-    restore(directory, &mut seen, at(now));
-    shown(&plan(pod, &seen, at(now)))
+    let mut observed = with(ready(), "main", vec![last]);
+    restore(directory, &mut observed, at(now));
+    shown(&plan(pod, &observed, at(now)))
 }
 
 fn checkpoint(directory: &Path) -> Checkpoint {
@@ -83,7 +83,7 @@ fn the_first_checkpoint_format_still_opens() {
     let directory =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/upgrade/run-record/pod-directory");
     let id = "5f0c2a9be1d34c7788a6b0f1e2d3c4b5";
-    let mut seen = with(
+    let mut observed = with(
         ready(),
         "main",
         vec![Attempt {
@@ -93,13 +93,12 @@ fn the_first_checkpoint_format_still_opens() {
     );
     restore(
         &directory,
-        &mut seen,
+        &mut observed,
         "2026-12-26T01:00:15Z".parse().unwrap(),
     );
-    assert!(seen.awaits_hook(id));
-    assert!(seen.last("main").unwrap().must_restart);
-    // `condemned` holds the containers that must be stopped, by ID.
-    assert_eq!(seen.condemned[id].grace, Some(20));
+    assert!(observed.awaits_hook(id));
+    assert!(observed.last("main").unwrap().must_restart);
+    assert_eq!(observed.kill_requests[id].grace, Some(20));
 }
 
 #[test]
@@ -116,11 +115,11 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
         reason: "ErrImagePull",
         message: String::new(),
         failures: 6,
-        again: at(300),
+        retry_at: at(300),
     };
     unpullable.images.insert("main".into(), failed);
     let old = sized("a:1", "1Gi").spec.unwrap();
-    for (seen, image, memory, expected) in [
+    for (observed, image, memory, expected) in [
         (&crashing, "a:1", "1Gi", "backing off main, again at 81"),
         (&crashing, "a:1", "2Gi", "start main 5/1"),
         (&crashing, "b:2", "1Gi", "image main IfNotPresent"),
@@ -128,10 +127,10 @@ fn a_new_image_or_new_resources_reset_a_back_off() {
         (&unpullable, "b:2", "1Gi", "image main IfNotPresent"),
     ] {
         let new = sized(image, memory);
-        let mut seen = seen.clone();
+        let mut observed = observed.clone();
         // Reset the back-offs of the containers that differ between the two specs.
-        forget_repaired(&old, new.spec.as_ref().unwrap(), &mut seen);
-        assert_eq!(shown(&plan(&new, &seen, at(2))), expected);
+        forget_repaired(&old, new.spec.as_ref().unwrap(), &mut observed);
+        assert_eq!(shown(&plan(&new, &observed, at(2))), expected);
     }
 }
 

@@ -1,4 +1,4 @@
-//! Tests of the status that is computed from a pod's observed state, `seen`. Times are in seconds.
+//! Tests of the status that is computed from a pod's observed state. Times are in seconds.
 //!
 //! `one(policy)` is a pod with the single container `main`. `ready()` is the state of a pod whose
 //! setup is complete, and `with` adds the runs of one container to it. A run is `running(restarts)`
@@ -17,8 +17,8 @@ fn statuses() {
         )
     };
     let failed_pull = {
-        let mut seen = ready();
-        seen.images.insert(
+        let mut observed = ready();
+        observed.images.insert(
             "main".into(),
             ImageState::Failed {
                 image: "volume:1".into(),
@@ -26,29 +26,28 @@ fn statuses() {
                 message: "refused".into(),
                 failures: 1,
                 // The time of the next pull attempt.
-                again: at(10),
+                retry_at: at(10),
             },
         );
-        seen
+        observed
     };
     let unready = {
-        let mut seen = with(ready(), "main", vec![running(0)]);
-        seen.probes.insert(
+        let mut observed = with(ready(), "main", vec![running(0)]);
+        observed.probes.insert(
             "id0".into(),
             Probes {
                 // The postStart hook has succeeded.
-                hooked: true,
+                post_start_done: true,
                 started: true,
                 ready: false,
             },
         );
-        seen
+        observed
     };
     let not_ready = "Ready ContainersNotReady containers with unready status: [main]; ContainersReady ContainersNotReady containers with unready status: [main]";
-    // `Stage::Making` means that a setup step is still in progress.
-    for (case, pod, seen, now, want) in [
+    for (case, pod, observed, now, want) in [
         ("new", one("Always"), Observed::default(), 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not_ready}")),
-        ("without its volumes", one("Always"), Observed { volumes: Stage::Making, ..ready() }, 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not_ready}")),
+        ("without its volumes", one("Always"), Observed { volumes: Stage::InProgress, ..ready() }, 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not_ready}")),
         ("running", one("Always"), with(ready(), "main", vec![running(0)]), 0, "Running | main Running last - x0 ready | ".into()),
         ("unready", one("Always"), unready, 0, format!("Running | main Running last - x0 | {not_ready}")),
         ("waiting for init", init(), with(ready(), "init", vec![running(0)]), 0, format!("Pending | init Running last - x0; main PodInitializing last - x0 | Initialized ContainersNotInitialized containers with incomplete status: [init]; {not_ready}")),
@@ -61,7 +60,7 @@ fn statuses() {
         ("succeeded", one("Never"), with(ready(), "main", vec![ended(0, 0, 0, 0, 1)]), 4, "Succeeded | main Completed:0 last - x0 | Ready PodCompleted; ContainersReady PodCompleted".into()),
         ("failed", one("Never"), with(ready(), "main", vec![ended(0, 0, 3, 0, 1)]), 4, "Failed | main Error:3 last - x0 | Ready PodFailed; ContainersReady PodFailed".into()),
     ] {
-        assert_eq!(status_summary(&pod, &seen, now), want, "{case}");
+        assert_eq!(status_summary(&pod, &observed, now), want, "{case}");
     }
 }
 

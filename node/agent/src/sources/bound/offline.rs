@@ -4,7 +4,7 @@
 //!
 //! Any other pod is left as it is, neither started nor cleaned up, until a server is reachable.
 //!
-//! `Bound` manages the pods that are bound to this node. It runs each pod in a task, the pod's
+//! `BoundPods` manages the pods that are bound to this node. It runs each pod in a task, the pod's
 //! *actor*.
 
 use std::net::IpAddr;
@@ -12,9 +12,9 @@ use std::net::IpAddr;
 use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::Bound;
+use super::BoundPods;
 
-/// What the node's disk records about a pod.
+/// The record on the node's disk about a pod.
 #[derive(Clone, Copy, Debug)]
 struct Records {
     /// Whether the pod still has its *marker*, a symlink that is removed once the pod has been
@@ -27,7 +27,7 @@ struct Records {
     address: Option<IpAddr>,
 }
 
-impl Bound {
+impl BoundPods {
     pub(super) fn may_resume(&self, pod: &Pod) -> bool {
         let uid = pod.metadata.uid();
         // The pod is already running.

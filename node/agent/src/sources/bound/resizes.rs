@@ -1,10 +1,10 @@
 //! Admits in-place resizes of pods one at a time, as new pods are admitted. Follows
 //! pkg/kubelet/allocation.
 //!
-//! `Bound` tracks the pods that are bound to this node. Each pod has an *actor*, the task that runs
-//! it, like the kubelet's pod worker. `Bound` sends the actor a `PodUpdate` with the resources that
+//! `BoundPods` tracks the pods that are bound to this node. Each pod has an *actor*, the task that runs
+//! it, like the kubelet's pod worker. `BoundPods` sends the actor a `PodUpdate` with the resources that
 //! the node has allocated, which may differ from the spec in the API. A resize that does not fit
-//! waits in the queue `Bound::resizes`.
+//! waits in the queue `BoundPods::resizes`.
 
 use std::sync::Arc;
 
@@ -14,11 +14,11 @@ use caravel_pod::resize::{container_status, is_resized, may_be_resized};
 use caravel_pod::spec::{containers, containers_mut, priority};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::Bound;
+use super::BoundPods;
 use crate::admission::{self, Pending};
 use crate::pod::actor::PodUpdate;
 
-impl Bound {
+impl BoundPods {
     /// Builds the actor's update for a new version of its pod. If a resize does not fit, the update keeps the old resources.
     pub(super) fn allocate(
         &mut self,
@@ -50,7 +50,7 @@ impl Bound {
         }
         PodUpdate {
             pod,
-            gone: false,
+            is_object_deleted: false,
             pending,
         }
     }
@@ -80,8 +80,7 @@ impl Bound {
         });
         for (uid, desired) in waiting {
             let current = self.actors.get(&uid).map(|actor| actor.borrow().clone());
-            // `gone` means that the Pod object has been deleted.
-            let Some(current) = current.filter(|update| !update.gone) else {
+            let Some(current) = current.filter(|update| !update.is_object_deleted) else {
                 continue;
             };
             let update = self.allocate(&uid, desired, &current);

@@ -12,7 +12,7 @@ use caravel_network::Attacher;
 use caravel_network_sync::SavedNetwork;
 use k8s_openapi::api::core::v1::{Pod, PodIP, PodStatus};
 
-use super::Bound;
+use super::BoundPods;
 use crate::admission::Refusal;
 use crate::config::NodeConfig;
 use crate::pod::actor::PodUpdate;
@@ -38,9 +38,9 @@ pub(crate) fn saved_network(config: &NodeConfig) -> Option<SavedNetwork> {
     saved.filter(|_| !config.network().has_plugin_network())
 }
 
-// `Bound` runs the pods that are bound to this node. It has their `actors` by pod UID, and the
+// `BoundPods` runs the pods that are bound to this node. It has their `actors` by pod UID, and the
 // actors' tasks in `running`.
-impl Bound {
+impl BoundPods {
     pub(super) async fn run_until_registered(&mut self) {
         let mut registered = self.inputs.registered.clone();
         loop {

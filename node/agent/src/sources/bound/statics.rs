@@ -1,7 +1,7 @@
 //! Starts and stops the actors of static pods. An *actor* is the task that runs one pod.
 //!
-//! [`Bound`] holds the actors of all pods that are bound to this node. Its `actors` are channels,
-//! by pod UID, on which each actor receives a [`PodUpdate`]. Setting the update's `gone` stops the
+//! [`BoundPods`] holds the actors of all pods that are bound to this node. Its `actors` are channels,
+//! by pod UID, on which each actor receives a [`PodUpdate`]. Setting the update's `is_object_deleted` stops the
 //! pod.
 
 use std::sync::Arc;
@@ -11,11 +11,11 @@ use caravel_node_state::pods::is_static;
 use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
-use super::Bound;
+use super::BoundPods;
 use crate::pod::actor::PodUpdate;
 use crate::sources::static_pods::{DesiredPods, mirror};
 
-impl Bound {
+impl BoundPods {
     /// Records that a mirror pod was added or changed, or, if `exists` is false, deleted.
     pub(super) async fn mirrored(&mut self, pod: Pod, exists: bool) {
         let uid = pod.metadata.uid().to_owned();
@@ -58,7 +58,9 @@ impl Bound {
         let wanted = self.inputs.statics.borrow_and_update().clone();
         for (uid, actor) in &self.actors {
             if is_static(uid) && !wanted.pods.contains_key(uid) {
-                actor.send_if_modified(|update| !std::mem::replace(&mut update.gone, true));
+                actor.send_if_modified(|update| {
+                    !std::mem::replace(&mut update.is_object_deleted, true)
+                });
             }
         }
         // An orphan is a pod that is known only from containers or files on this node. It is
@@ -76,7 +78,7 @@ impl Bound {
         };
         self.actors.values().any(|actor| {
             let update = actor.borrow();
-            update.gone && has_same_name(&update)
+            update.is_object_deleted && has_same_name(&update)
         })
     }
 }

@@ -47,7 +47,7 @@ impl Login {
     }
 }
 
-/// Who a login belongs to, which decides who may use the images that it pulls.
+/// The owner of a login, which decides who may use the images that it pulls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner {
     /// The node itself, and so every pod on it.

@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_mirror_gets_the_whole_body_or_an_error_and_never_delays_the_request() {
+    async fn request_mirroring_copies_the_whole_body_or_fails_without_delaying_the_original() {
         for (frames, expected) in [(FRAMES - 1, Some(FRAMES - 1)), (FRAMES + 1, None)] {
             let permit = Arc::new(Mirrors::default().0.take(String::new(), 0).unwrap());
             let parts = (0..frames).map(|_| Ok::<_, BoxError>(Frame::data(Bytes::from("x"))));

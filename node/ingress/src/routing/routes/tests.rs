@@ -17,7 +17,7 @@ fn rule(host: &str, paths: impl IntoIterator<Item = (String, String)>) -> Value 
 
 /// No Ingress takes more memory than its estimated cost.
 #[test]
-fn no_ingress_takes_more_memory_than_its_price() {
+fn ingress_memory_use_does_not_exceed_its_estimated_cost() {
     // `each` builds 1,000 items, and `hostless` one rule without a host that has 1,000 paths.
     let each = |item: &dyn Fn(usize) -> Value| Value::from_iter((0..1000).map(item));
     let hostless =

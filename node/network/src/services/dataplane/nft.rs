@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_does_not_finish_is_killed() {
+    fn a_firewall_command_is_killed_when_it_times_out() {
         let (status, output) = run(Command::new("cat"), "script", LIMIT).unwrap();
         assert!(status.success() && output == b"script");
         let mut endless = Command::new("tail");

@@ -81,7 +81,7 @@ fn above_the_endpoint_limit_each_node_uses_a_different_subset() {
 
 /// A *frontend* is an external IP, a load balancer's address or a node port.
 #[test]
-fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
+fn a_service_cannot_claim_a_reserved_port_or_a_pod_ip() {
     #[rustfmt::skip] // a table
     let cases = [
         // Columns: the address, the port, whether they are served as an external IP, whether they
@@ -124,7 +124,7 @@ fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
 /// If Services or the Ingress proxy compete for an external IP and port, the first to have claimed
 /// them keeps them.
 #[test]
-fn an_external_ip_stays_with_whoever_had_it_first() {
+fn an_external_ip_conflict_is_won_by_the_earliest_claim() {
     let mut machine = machine();
     let own = machine.addresses[0];
     machine.occupied.ingress_ports = [(own, caravel_net::Port::tcp(80))].into();
@@ -173,7 +173,7 @@ fn an_external_ip_stays_with_whoever_had_it_first() {
 }
 
 #[test]
-fn chains_and_sets_do_not_grow_with_ports() {
+fn nftables_chain_and_set_counts_do_not_depend_on_the_number_of_service_ports() {
     let sizes = [1, 200].map(|count| {
         let ports = Vec::from_iter((1..=count).map(|n| json!({"name": format!("p{n}"), "port": 1000 + n, "nodePort": 30000 + n})));
         let spec = json!({"ports": ports, "sessionAffinity": "ClientIP", "loadBalancerSourceRanges": ["10.0.0.0/8"]});
@@ -188,7 +188,7 @@ fn chains_and_sets_do_not_grow_with_ports() {
 }
 
 #[test]
-fn a_namespace_over_its_budget_loses_only_its_newest_services() {
+fn only_the_newest_services_of_a_namespace_over_its_rule_budget_are_not_proxied() {
     let mut proxy = ServiceProxy::new(FakeFirewall::default());
     for (key, host, ranges) in [
         ("a/old", 4, 20_000),
@@ -222,7 +222,7 @@ fn a_namespace_over_its_budget_loses_only_its_newest_services() {
 
 /// A small change is applied in the next sync, even while large changes are still queued.
 #[test]
-fn a_small_change_waits_for_no_backlog_of_services() {
+fn a_small_service_change_is_synced_ahead_of_queued_large_changes() {
     let mut proxy = proxy(&[]);
     for (key, host) in [("a/z", 1), ("a/y", 2), ("b/x", 3)] {
         set(&mut proxy, key, Some(costly(host, 2000)));
@@ -250,7 +250,7 @@ fn a_small_change_waits_for_no_backlog_of_services() {
 /// Tests session affinity with real connections: a client changes its endpoint only when that
 /// endpoint is removed.
 #[test]
-fn the_kernel_keeps_a_client_with_its_endpoint_until_that_is_gone() {
+fn session_affinity_pins_a_client_to_its_endpoint_until_the_endpoint_is_removed() {
     if caravel_support::skip::without_root() {
         return;
     }

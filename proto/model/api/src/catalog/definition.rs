@@ -208,9 +208,8 @@ impl Definition {
             &self.status.accepted_names,
             &self.spec.versions[version_index],
         );
-        // `Made` is the variant for a list that is built at run time.
         let name_list =
-            |list: &Option<Vec<String>>| NameList::Made(list.clone().unwrap_or_default());
+            |list: &Option<Vec<String>>| NameList::Custom(list.clone().unwrap_or_default());
         let text = |text: &str| Text::from(text.to_owned());
         let has_status = version
             .subresources
@@ -412,7 +411,7 @@ impl ResourceType {
     /// Whether an object that was stored at the revision `written` can be served without conversion
     /// or defaulting. This type must be the storage version. For a custom resource, the CRD's spec
     /// must also be unchanged since the write.
-    pub fn shows_as_it_lies(&self, written: Revision) -> bool {
+    pub fn can_serve_as_stored(&self, written: Revision) -> bool {
         self.is_storage_version()
             && self
                 .custom

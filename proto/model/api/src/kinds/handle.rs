@@ -12,7 +12,7 @@ use super::ResourceType;
 pub enum ResourceTypeRef {
     BuiltIn(&'static ResourceType),
     /// A custom resource, built from a CRD at run time.
-    Made(Arc<ResourceType>),
+    Custom(Arc<ResourceType>),
 }
 
 impl ResourceTypeRef {
@@ -24,7 +24,7 @@ impl ResourceTypeRef {
             ResourceTypeRef::BuiltIn(resource_type) => {
                 ResourceTypeRef::BuiltIn(resource_type.typed_version())
             }
-            ResourceTypeRef::Made(_) => self.clone(),
+            ResourceTypeRef::Custom(_) => self.clone(),
         }
     }
 }
@@ -34,7 +34,7 @@ impl Deref for ResourceTypeRef {
     fn deref(&self) -> &ResourceType {
         match self {
             ResourceTypeRef::BuiltIn(resource_type) => resource_type,
-            ResourceTypeRef::Made(resource_type) => resource_type,
+            ResourceTypeRef::Custom(resource_type) => resource_type,
         }
     }
 }

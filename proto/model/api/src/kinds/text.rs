@@ -94,14 +94,14 @@ pub enum NameList {
     /// The names of a built-in kind.
     Fixed(&'static [&'static str]),
     /// The names from a CRD.
-    Made(Vec<String>),
+    Custom(Vec<String>),
 }
 
 impl NameList {
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         let (fixed, owned) = match self {
             NameList::Fixed(names) => (*names, &[][..]),
-            NameList::Made(names) => (&[][..], names.as_slice()),
+            NameList::Custom(names) => (&[][..], names.as_slice()),
         };
         fixed
             .iter()
@@ -113,7 +113,7 @@ impl NameList {
     pub(super) const fn fixed(&self) -> &'static [&'static str] {
         match self {
             NameList::Fixed(names) => names,
-            NameList::Made(_) => panic!("the names are not static"),
+            NameList::Custom(_) => panic!("the names are not static"),
         }
     }
 

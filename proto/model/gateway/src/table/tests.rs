@@ -82,7 +82,7 @@ fn the_most_specific_match_wins_whatever_the_insertion_order() {
 }
 
 #[test]
-fn a_request_that_is_too_costly_does_not_fall_through_to_a_wider_route() {
+fn a_request_over_the_regex_budget_fails_instead_of_matching_a_less_specific_route() {
     let mut table = Table::default();
     table.insert(&route("open", &[], json!({})));
     table.insert(&route(
@@ -125,7 +125,7 @@ fn regex_route(namespace: &str, expression: &str, backends: Value) -> Route {
 }
 
 #[test]
-fn a_namespace_spends_only_its_own_steps() {
+fn the_regex_step_budget_for_route_matching_is_per_namespace() {
     let service = json!([{"weight": 1, "service": 0}]);
     // Columns: the namespace and the backends of the costly route, and the result for a request
     // that the route `own` of namespace `a` matches.

@@ -66,7 +66,7 @@ mod tests {
 
     /// A namespace that is added after the total limit is reached still gets its few Secrets.
     #[test]
-    fn namespaces_with_many_secrets_displace_none_of_a_newer_one() {
+    fn a_new_namespace_gets_its_secrets_even_after_the_total_secret_limit_is_reached() {
         let mut names = SecretNames::default();
         let mut add = |namespace: &str, count: usize| {
             let tls =

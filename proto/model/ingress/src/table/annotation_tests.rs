@@ -153,7 +153,7 @@ fn an_invalid_or_costly_expression_does_not_expose_a_guarded_path() {
 /// A greedy expression cannot capture another namespace's paths. When it competes with them, an
 /// expression counts only as its literal prefix.
 #[test]
-fn an_expression_takes_only_its_literal_segments_from_other_namespaces() {
+fn a_regex_path_competes_with_other_namespaces_only_by_its_literal_prefix() {
     for host in ["", "a"] {
         let url = |path: &str| format!("{host}{path}");
         let mut owner = ingress("n/1", &[], &[(&url("/shop"), "shop")]);

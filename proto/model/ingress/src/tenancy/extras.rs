@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn aliases_beyond_their_budget_are_ignored_and_the_rules_stay() {
+    fn over_budget_host_aliases_are_ignored_while_ingress_rules_are_still_served() {
         // Returns whether the alias is routed, the cost of the extras, and the number of warnings.
         let observe = |ingress: &Ingress| {
             let table = Table::build([ingress]);

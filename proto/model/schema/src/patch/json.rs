@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn depth_is_bounded() {
+    fn nesting_depth_is_limited() {
         let nest = |times: usize| {
             let nest_once = [
                 json!({"op": "move", "from": "/a", "path": "/t"}),
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_are_bounded() {
+    fn json_patch_copy_operations_have_a_size_limit() {
         let mut operations = vec![json!({"op": "add", "path": "/a", "value": ["x".repeat(100)]})];
         operations.extend((0..40).map(|_| json!({"op": "copy", "from": "/a", "path": "/a/-"})));
         let refused = apply(&json!({}), json!(operations).to_string().as_bytes()).unwrap_err();

@@ -368,7 +368,7 @@ mod tests {
 
     /// Long lists are merged, but a patch that repeats an item too often exceeds the work budget.
     #[test]
-    fn long_lists_merge_and_repeated_items_are_refused() {
+    fn strategic_merge_accepts_long_lists_but_rejects_excessively_repeated_items() {
         let env = |names: std::ops::Range<usize>| -> Value {
             names.map(|n| json!({"name": format!("v{n}")})).collect()
         };

@@ -46,7 +46,7 @@ async fn connections_to_a_failed_server_are_closed_and_new_ones_go_to_another() 
 /// When one client, such as a pod, holds all connections, its newest is closed to make room for
 /// another client.
 #[tokio::test]
-async fn a_pod_that_holds_all_connections_loses_one_to_another() {
+async fn a_pool_filled_by_one_pod_closes_its_newest_connection_to_admit_another_client() {
     let (backend, server) = server().await;
     let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = front.local_addr().unwrap();

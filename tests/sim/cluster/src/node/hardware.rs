@@ -1,4 +1,4 @@
-//! What a simulated node reads from /proc, /sys and `statvfs` during one boot.
+//! The values that a simulated node reads from /proc, /sys and `statvfs` during one boot.
 
 use std::io;
 use std::path::Path;

@@ -37,7 +37,8 @@ pub(super) async fn apply(
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
 
     // An apply that creates the object also needs the permission `create`.
-    let authorize = || authorization::also(&writer.pipeline.store, context, "create");
+    let authorize =
+        || authorization::check_additional_verb(&writer.pipeline.store, context, "create");
     let mut request = Request::update(target).with_managed_fields();
     if target.subresource.is_empty() {
         request.verb = Verb::UpdateOrCreate(&authorize);

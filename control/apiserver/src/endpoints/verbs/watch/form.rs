@@ -63,10 +63,9 @@ impl Form {
     }
 
     /// Whether this watch can use the frame that is cached in the event. The watch must want whole
-    /// objects, and the stored object must need no conversion or defaulting, which
-    /// `shows_as_it_lies` checks.
+    /// objects, and the stored object must need no conversion or defaulting.
     fn is_shared(&self, event: &Event) -> bool {
-        self.shape == Shape::Object && self.resource_type.shows_as_it_lies(event.entry.revision)
+        self.shape == Shape::Object && self.resource_type.can_serve_as_stored(event.entry.revision)
     }
 
     /// Encodes an event for an object that was stored at the revision `written`.

@@ -88,7 +88,7 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
     }
     let path = format!("/apis/{}/{version}", group.group());
     let cached = groups.cache.lock().get(&path).cloned();
-    let leader = match (groups.leader.who)() {
+    let leader = match (groups.leader.locate)() {
         LeaderLocation::Here => return (local_resources(), true),
         LeaderLocation::At(leader) => leader,
         LeaderLocation::Nobody => {

@@ -39,7 +39,7 @@ pub(crate) async fn to_leader(
     context: &RequestContext,
     uri: &Uri,
 ) -> Result<Option<Response<Body>>, ApiError> {
-    let address = match (leader.who)() {
+    let address = match (leader.locate)() {
         LeaderLocation::Here => return Ok(None),
         LeaderLocation::At(address) if !is_forwarded(context) => address,
         LeaderLocation::At(_) | LeaderLocation::Nobody => {

@@ -50,7 +50,7 @@ pub(crate) async fn hide_from_helm(
         "get" => Err(ApiError::not_found(resource_type, &context.info.name)),
         "patch" if context.is_apply() => {
             // The apply will create an object, so the user also needs the verb `create`.
-            authorization::also(&aggregator.store, context, "create")?;
+            authorization::check_additional_verb(&aggregator.store, context, "create")?;
             remove(pipeline, context, &entry).await.map(drop)
         }
         _ => Ok(()),
@@ -59,7 +59,7 @@ pub(crate) async fn hide_from_helm(
 
 /// Deletes the built-in entry that made a create fail with AlreadyExists. Returns whether to retry
 /// the create.
-pub(crate) async fn make_way(
+pub(crate) async fn remove_conflicting_entry(
     aggregator: &Aggregator,
     pipeline: &Pipeline,
     context: &RequestContext,

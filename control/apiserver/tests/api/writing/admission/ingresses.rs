@@ -49,7 +49,7 @@ async fn a_client_cannot_change_the_recorded_revision_of_a_claim() {
 }
 
 #[tokio::test]
-async fn rules_beyond_a_namespaces_budget_are_accepted_with_a_warning() {
+async fn ingress_rules_over_the_namespace_budget_are_accepted_with_a_warning() {
     let api = api().await;
     // Each path segment counts against the budget, so long paths exhaust the budget even though the
     // objects are small.

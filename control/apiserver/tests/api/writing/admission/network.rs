@@ -11,7 +11,7 @@ const NODES: &str = "/api/v1/nodes";
 /// admission sets the annotation `POD_CIDR_RANK` to one more than their highest rank. No client can
 /// set or change that annotation.
 #[tokio::test]
-async fn a_pod_range_is_not_the_nodes_choice_and_an_overlap_is_recorded() {
+async fn a_node_cannot_set_its_own_pod_cidr_and_overlapping_cidrs_are_annotated() {
     let api = api().await;
     let node = |name: &str, range: &str| json!({"metadata": {"name": name, "annotations": {POD_CIDR_RANK: "7"}}, "spec": {"podCIDR": range}});
     for (range, expected) in [("10.42.9.0/24", 403), ("", 201)] {

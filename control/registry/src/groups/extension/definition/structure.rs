@@ -15,7 +15,7 @@ use crate::validation::error_list::{At, ErrorList, text};
 
 type Schema = JSONSchemaProps;
 
-/// What a schema describes: the whole object, the items of a list, or a field of an object.
+/// The part of an object that a schema describes: the whole object, the items of a list, or a field of an object.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Level {
     Root,

@@ -167,7 +167,7 @@ fn rules_must_compile_and_stay_within_the_cost_budget() {
 }
 
 #[test]
-fn defaults_and_patterns_are_bounded() {
+fn crd_default_expansion_and_compiled_regex_size_are_limited() {
     // Each of the four levels has a default with 1,000 items, which would expand to 1,000^4.
     let nested = (0..4).fold(json!({"type": "string"}), |inner, _| {
         json!({"type": "array", "default": vec![json!({}); 1000], "items": {"type": "object", "properties": {"a": inner}}})

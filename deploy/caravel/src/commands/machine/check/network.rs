@@ -26,7 +26,7 @@ const RANGES: &str = "address ranges";
 
 pub struct Outcome {
     pub name: &'static str,
-    /// What the check has found, as text for the user.
+    /// The check's result, as text for the user.
     pub found: String,
     /// How to fix the problem, or `None` if the check passed.
     pub remedy: Option<String>,

@@ -39,7 +39,7 @@ const NAT_DESTINATION: u16 = 13;
 const STATUS_SEEN_REPLY: u32 = 2;
 const STATUS_CONFIRMED: u32 = 8;
 
-/// What to do with a flow. Changes are applied in this order. `Restore` comes last, because a
+/// The change to make to a flow. Changes are applied in this order. `Restore` comes last, because a
 /// restored flow has the same key as the client's current flow. Deleting or parking the current
 /// flow later would remove the restored flow instead.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
