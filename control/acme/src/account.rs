@@ -105,10 +105,9 @@ async fn register(
     let (account, credentials) = created.await.map_err(|error| {
         let mut failure = Failure::from(error);
         failure.message = format!("cannot register an account: {}", failure.message);
-        // After a failure that is marked as a refusal, the namespace's orders back off for up to a
-        // day. That is too long here: once the operator has fixed the registration, certificates
-        // should follow soon.
-        failure.is_refusal = false;
+        // After a permanent failure, the namespace's orders back off for up to a day. That is too
+        // long here: once the operator has fixed the registration, certificates should follow soon.
+        failure.is_permanent = false;
         let until = |pause| Instant::now() + MAX_RETRY_AFTER.min(pause);
         *delayed = failure
             .retry_after
@@ -136,7 +135,8 @@ async fn register(
     Ok(secret.into())
 }
 
-/// Deletes the stored account after the CA has lost it, as a test CA does on restart. The next order registers anew.
+/// Deletes the stored account after the CA has lost it, as a test CA does on restart. The next
+/// order registers anew.
 pub async fn forget(context: &Context, config: &Config, account: &Account) {
     let stored =
         stored(context, config).filter(|secret| field(secret, URL) == account.id().as_bytes());

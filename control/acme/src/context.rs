@@ -40,12 +40,11 @@ pub struct Ca {
     /// The delay between publishing challenges and asking the CA to validate them. If this is the
     /// cluster's first Ingress, the Ingress proxy starts during this delay. The delay also lets the
     /// forwarding rules for a new port take effect.
-    pub settle: Duration,
+    pub validation_delay: Duration,
     /// This lock is held during the account's registration. If a registration failed and the CA
     /// requested a delay, the value is the end of that delay and the failure.
     pub registration: tokio::sync::Mutex<Option<(Instant, Failure)>>,
-    /// The hosts of running orders.
-    pub ordering: Mutex<HashSet<String>>,
+    pub hosts_being_ordered: Mutex<HashSet<String>>,
 }
 
 impl Ca {
@@ -53,9 +52,9 @@ impl Ca {
         Self {
             config,
             transport,
-            settle: Duration::from_secs(3),
+            validation_delay: Duration::from_secs(3),
             registration: tokio::sync::Mutex::default(),
-            ordering: Mutex::default(),
+            hosts_being_ordered: Mutex::default(),
         }
     }
 }
@@ -78,7 +77,8 @@ impl Context {
     }
 }
 
-/// The first 8 bytes of the SHA-256 of `parts`, in hex. Digests are stored, so this function must not change.
+/// The first 8 bytes of the SHA-256 of `parts`, in hex. Digests are stored, so this function must
+/// not change.
 pub fn digest<T: AsRef<[u8]>>(parts: impl IntoIterator<Item = T>) -> String {
     let mut hash = Sha256::new();
     for part in parts {

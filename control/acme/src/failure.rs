@@ -11,7 +11,7 @@ use instant_acme::{Error, Problem};
 const ERROR_PREFIX: &str = "urn:ietf:params:acme:error:";
 /// The maximum length of a message in bytes. Messages are stored in a ConfigMap and shown in
 /// events.
-const MAX_MESSAGE: usize = 600;
+const MAX_MESSAGE_BYTES: usize = 600;
 /// The pause after a rate limit without a `Retry-After` header.
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(3600);
 
@@ -20,7 +20,7 @@ const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(3600);
 pub struct Failure {
     pub message: String,
     /// The same order will fail again until somebody changes something.
-    pub is_refusal: bool,
+    pub is_permanent: bool,
     /// The failure did not invalidate the order, so the next attempt can resume it.
     pub is_resumable: bool,
     pub is_account_unknown: bool,
@@ -35,14 +35,14 @@ impl Failure {
     pub fn transient(message: impl AsRef<str>) -> Self {
         let message = message.as_ref().replace(char::is_control, " ");
         Self {
-            message: message[..message.floor_char_boundary(MAX_MESSAGE)].to_owned(),
+            message: message[..message.floor_char_boundary(MAX_MESSAGE_BYTES)].to_owned(),
             ..Self::default()
         }
     }
 
-    pub fn refusal(message: impl AsRef<str>) -> Self {
+    pub fn permanent(message: impl AsRef<str>) -> Self {
         Self {
-            is_refusal: true,
+            is_permanent: true,
             ..Self::transient(message)
         }
     }
@@ -63,7 +63,7 @@ impl Failure {
     pub fn of_problem(problem: &Problem) -> Self {
         let kind = kind(problem);
         Self {
-            is_refusal: !matches!(
+            is_permanent: !matches!(
                 kind,
                 "serverInternal" | "badNonce" | "rateLimited" | "accountDoesNotExist"
             ),
@@ -92,7 +92,7 @@ impl Failure {
         failure.retry_after = caravel_http::retry_after(response.headers()).or(default);
         failure.is_resumable =
             is_rate_limit || failure.is_bad_nonce || caravel_http::is_transient(status);
-        failure.is_refusal &= !failure.is_resumable;
+        failure.is_permanent &= !failure.is_resumable;
         failure
     }
 }

@@ -1,7 +1,8 @@
-//! One attempt to get a certificate: places or resumes the order, publishes its challenges, and stores the result.
+//! One attempt to get a certificate: places or resumes the order, publishes its challenges, and
+//! stores the result.
 //!
-//! [`Wanted`] describes the certificate: its hosts, and the *tenant's Secret*, which is the TLS
-//! Secret that an Ingress or Gateway names.
+//! The certificate is stored in the *tenant's Secret*, which is the TLS Secret that an Ingress or
+//! Gateway names.
 //!
 //! Each attempt is written to the namespace's [`Records`], which are stored in `kube-system` and
 //! have two parts. The *ledger* is a history of orders, from which rate limits and back-offs are
@@ -23,15 +24,14 @@ use crate::failure::Failure;
 use crate::open_orders::{OpenOrder, OpenOrders};
 use crate::order::{self, Order, Request, Token};
 use crate::plan::Renewal;
-use crate::records::{self, Record, Records};
-use crate::secret::{self, Content, Leaf};
+use crate::records::{self, Records, StoredConfigMap};
+use crate::secret::{self, Leaf, SecretContent};
 use crate::transport::Session;
-use crate::wanted::Wanted;
+use crate::wanted::WantedCertificate;
 
 /// The time limit of one attempt, after which other orders get their turn.
 const DEADLINE: Duration = Duration::from_secs(240);
-/// The time limit for deactivating an order's authorizations.
-const CLEANUP: Duration = Duration::from_secs(30);
+const DEACTIVATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How many times the write of the tenant's Secret is tried if it conflicts with other writers.
 const STORE_ATTEMPTS: u32 = 5;
 /// The most challenges that one namespace publishes for all its open orders. They are limited
@@ -45,7 +45,7 @@ pub struct Issuance<'a> {
     context: &'a Context,
     ca: &'a Ca,
     secret: ObjectName,
-    wanted: &'a Wanted,
+    wanted: &'a WantedCertificate,
     session: Session,
     started: Timestamp,
     /// The order, once it is placed or resumed.
@@ -54,29 +54,30 @@ pub struct Issuance<'a> {
 
 impl Drop for Issuance<'_> {
     fn drop(&mut self) {
-        let mut ordering = self.ca.ordering.lock();
-        ordering.retain(|host| !self.wanted.hosts.contains_key(host));
+        let mut hosts_being_ordered = self.ca.hosts_being_ordered.lock();
+        hosts_being_ordered.retain(|host| !self.wanted.hosts.contains_key(host));
     }
 }
 
 impl<'a> Issuance<'a> {
-    /// Reserves the hosts by adding them to `ca.ordering`. Returns `None` if another order includes
-    /// any of the hosts, or still has a challenge published for any of them.
+    /// Reserves the hosts by adding them to `ca.hosts_being_ordered`. Returns `None` if another
+    /// order includes any of the hosts, or still has a challenge published for any of them.
     pub fn reserve(
         context: &'a Context,
         ca: &'a Ca,
         namespace: &str,
-        wanted: &'a Wanted,
+        wanted: &'a WantedCertificate,
     ) -> Option<Self> {
-        let mut ordering = ca.ordering.lock();
+        let mut hosts_being_ordered = ca.hosts_being_ordered.lock();
         let cluster = context.cluster();
         let is_taken = |host: &String| {
-            ordering.contains(host) || records::is_ordered_by_other(&cluster, host, namespace)
+            hosts_being_ordered.contains(host)
+                || records::is_ordered_by_other(&cluster, host, namespace)
         };
         if wanted.hosts.keys().any(is_taken) {
             return None;
         }
-        ordering.extend(wanted.hosts.keys().cloned());
+        hosts_being_ordered.extend(wanted.hosts.keys().cloned());
         let secret = ObjectName::new(namespace, &wanted.secret);
         Some(Self {
             context,
@@ -132,7 +133,7 @@ impl<'a> Issuance<'a> {
             && !result.is_err_and(|failure| failure.retry_after.is_some())
             && let Some(order) = &mut self.order
         {
-            _ = timeout(CLEANUP, order.deactivate()).await;
+            _ = timeout(DEACTIVATION_TIMEOUT, order.deactivate()).await;
         }
         Ok(())
     }
@@ -221,24 +222,24 @@ impl<'a> Issuance<'a> {
         }
         let mut challenges = Vec::from_iter(tokens.iter().map(|token| self.challenge(token)));
         // Fail if a host has no frontend, which is an Ingress or Gateway that serves its challenge.
-        // `unreachable` is the message that explains why.
         if challenges
             .iter()
             .any(|challenge| challenge.frontends.is_empty())
         {
-            return Err(Failure::resumable(self.wanted.unreachable));
+            return Err(Failure::resumable(self.wanted.no_frontend_reason));
         }
-        let mut record = Record::challenges(&self.context.cluster(), &self.secret.namespace);
-        let mut others: Vec<Challenge> = record.read();
+        let mut config_map =
+            StoredConfigMap::challenges(&self.context.cluster(), &self.secret.namespace);
+        let mut others: Vec<Challenge> = config_map.read();
         others.retain(|challenge| {
             !self.wanted.hosts.contains_key(&challenge.host) && orders.reserves(&challenge.host)
         });
         challenges.extend(others);
         challenges.truncate(MAX_CHALLENGES);
-        let published = record.write(self.context, &challenges).await;
+        let published = config_map.write(self.context, &challenges).await;
         published.map_err(|error| Failure::of_write("the challenges", &error))?;
         // Give the proxies time to start serving the challenges before the CA fetches them.
-        sleep(self.ca.settle).await;
+        sleep(self.ca.validation_delay).await;
         Ok(())
     }
 
@@ -264,7 +265,7 @@ impl<'a> Issuance<'a> {
         for attempt in 1.. {
             let stored = context.cluster().get::<Secret>(&self.secret).ok().flatten();
             // Never overwrite a Secret that somebody else created or changed.
-            if let Content::Foreign(why) = secret::content(stored.as_deref(), directory) {
+            if let SecretContent::Unmanaged(why) = secret::content(stored.as_deref(), directory) {
                 return Err(Failure::transient(why));
             }
             let action = secret::write(&self.secret, stored.as_deref(), pem, directory);
@@ -290,5 +291,5 @@ impl<'a> Issuance<'a> {
 }
 
 fn unusable(why: &str) -> Failure {
-    Failure::refusal(format!("the CA's certificate is unusable: {why}"))
+    Failure::permanent(format!("the CA's certificate is unusable: {why}"))
 }

@@ -3,8 +3,7 @@
 //!
 //! The *tenant* is whoever can write to the namespace. A namespace has *proved* a host once the CA
 //! has validated that host for one of the namespace's own orders. A *duplicate* is a certificate
-//! for exactly the same hosts as an earlier one. A [`Wanted`] is a certificate that the namespace
-//! needs: its hosts, and the name of the Secret to store it in.
+//! for exactly the same hosts as an earlier one.
 //!
 //! All namespaces share one ACME account, so the ledger keeps each namespace within a share of the
 //! CA's limits. A *back-off* follows a failure, and the tenant can reset it by changing the hosts
@@ -16,8 +15,8 @@
 //! 10:01  the second order fails    back-off until 10:05, limit until 13:00
 //! ```
 //!
-//! The ledger is stored where the tenant cannot write (ADR 61). An order is recorded as failed before it is placed, so
-//! that it still counts if the leader changes.
+//! The ledger is stored where the tenant cannot write (ADR 61). An order is recorded as failed
+//! before it is placed, so that it still counts if the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -31,7 +30,7 @@ use crate::config::Config;
 use crate::context::digest;
 use crate::failure::Failure;
 use crate::secret::Leaf;
-use crate::wanted::{MAX_HOSTS_OF_NAMESPACE, Wanted};
+use crate::wanted::{MAX_HOSTS_OF_NAMESPACE, WantedCertificate};
 
 pub const MINUTE: i64 = 60;
 pub const HOUR: i64 = 3600;
@@ -52,7 +51,7 @@ const QUICK_DUPLICATES: usize = 3;
 const DUPLICATE_PAUSE: i64 = 34 * HOUR;
 /// How long a namespace keeps its proof of a host that it no longer requests. With a longer time,
 /// the namespace could take back a host that has moved to another namespace.
-const MAX_GAP: i64 = HOUR;
+const PROOF_RETENTION: i64 = HOUR;
 /// The message that is recorded before an attempt. It remains if the attempt never finishes.
 const INTERRUPTED: &str = "the order was interrupted";
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
@@ -62,10 +61,11 @@ pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
 pub struct Ledger {
     /// The directory URL of the CA that the orders and certificates belong to.
     pub directory: String,
-    /// The hosts that the namespace has proved and still requests. No other namespace gets a certificate for them.
+    /// The hosts that the namespace has proved and still requests. No other namespace gets a
+    /// certificate for them.
     pub hosts: BTreeSet<String>,
-    /// When the namespace stopped requesting a proved host, by the host's digest. Other namespaces may take such a
-    /// host.
+    /// When the namespace stopped requesting a proved host, by the host's digest. Other namespaces
+    /// may take such a host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     released: BTreeMap<String, Timestamp>,
     /// The last certificate of each of the tenant's Secrets, by the Secret's name.
@@ -139,7 +139,7 @@ fn domain(host: &str) -> &str {
     dot.map_or(host, |(index, _)| &host[index + 1..])
 }
 
-fn request_digest(wanted: &Wanted) -> String {
+fn request_digest(wanted: &WantedCertificate) -> String {
     digest([&wanted.hosts_digest(), &wanted.retry])
 }
 
@@ -153,7 +153,8 @@ impl Ledger {
     }
 
     /// Releases the proved hosts that are no longer requested. A released host that is requested
-    /// again within [`MAX_GAP`] counts as proved again, unless another namespace has taken it.
+    /// again within [`PROOF_RETENTION`] counts as proved again, unless another namespace has taken
+    /// it.
     pub fn update_proved_hosts(
         &mut self,
         requested: &BTreeSet<&str>,
@@ -161,7 +162,7 @@ impl Ledger {
         now: Timestamp,
     ) {
         self.released
-            .retain(|_, at| after(*at, MAX_GAP) > now && *at <= after(now, DAY));
+            .retain(|_, at| after(*at, PROOF_RETENTION) > now && *at <= after(now, DAY));
         for host in requested {
             let key = digest([host]);
             if self.released.contains_key(&key) && !is_taken(host) {
@@ -183,7 +184,7 @@ impl Ledger {
     /// proved and released hosts are kept.
     pub fn prune(
         &mut self,
-        wanted: &[Wanted],
+        wanted: &[WantedCertificate],
         leaf: impl Fn(&str) -> Option<Leaf>,
         config: &Config,
         now: Timestamp,
@@ -211,7 +212,7 @@ impl Ledger {
             is_stored && unwanted <= MAX_SECRETS_OF_NAMESPACE
         });
         self.backoffs.retain(|secret, backoff| {
-            let is_same = |wanted: &&Wanted| request_digest(wanted) == backoff.request;
+            let is_same = |wanted: &&WantedCertificate| request_digest(wanted) == backoff.request;
             secrets.get(secret).is_some_and(is_same) && backoff.until <= after(tomorrow, WEEK)
         });
         self.orders.retain(|order| {
@@ -226,14 +227,18 @@ impl Ledger {
 
     /// Whether the Secret's last certificate had the same hosts. CAs do not count such a renewal as
     /// a new certificate.
-    fn is_renewal(&self, wanted: &Wanted) -> bool {
+    fn is_renewal(&self, wanted: &WantedCertificate) -> bool {
         let issued = self.issued.get(&wanted.secret);
         issued.is_some_and(|issued| issued.hosts == wanted.hosts_digest())
     }
 
     /// The end of the delay that the CA requested for these hosts, with a description. It is the
     /// only limit that also applies to resuming an order.
-    pub fn retry_after(&self, wanted: &Wanted, now: Timestamp) -> Option<(Timestamp, String)> {
+    pub fn retry_after(
+        &self,
+        wanted: &WantedCertificate,
+        now: Timestamp,
+    ) -> Option<(Timestamp, String)> {
         let hosts = wanted.hosts_digest();
         let same = self.orders.iter().filter(|order| order.hosts == hosts);
         let until = same.filter_map(|order| order.retry_at).max()?;
@@ -243,7 +248,7 @@ impl Ledger {
     /// If a limit forbids a new order now, returns when the limit expires, and a description of it.
     pub fn limit(
         &self,
-        wanted: &Wanted,
+        wanted: &WantedCertificate,
         config: &Config,
         now: Timestamp,
     ) -> Option<(Timestamp, String)> {
@@ -281,7 +286,7 @@ impl Ledger {
     /// The limit on duplicates: after [`QUICK_DUPLICATES`] in a week, each further one needs a
     /// pause, and [`MAX_DUPLICATES`] is the maximum. The limit expires at the latest when the
     /// Secret's certificate is due for renewal, so it never delays a renewal.
-    fn duplicate_limit(&self, wanted: &Wanted) -> Option<(Timestamp, String)> {
+    fn duplicate_limit(&self, wanted: &WantedCertificate) -> Option<(Timestamp, String)> {
         let hosts = wanted.hosts_digest();
         let is_same = |order: &Order| order.issued && order.hosts == hosts;
         let quick = self.below_limit_at(QUICK_DUPLICATES, WEEK, is_same)?;
@@ -315,17 +320,17 @@ impl Ledger {
         Some(after(newest_first.nth(max.saturating_sub(1))?.at, window))
     }
 
-    fn new_domains(&self, wanted: &Wanted) -> BTreeSet<String> {
+    fn new_domains(&self, wanted: &WantedCertificate) -> BTreeSet<String> {
         let new_hosts = wanted.hosts.keys().filter(|_| !self.is_renewal(wanted));
         new_hosts.map(|host| digest([domain(host)])).collect()
     }
 
-    fn last_order(&mut self, wanted: &Wanted) -> Option<&mut Order> {
+    fn last_order(&mut self, wanted: &WantedCertificate) -> Option<&mut Order> {
         let hosts = wanted.hosts_digest();
         self.orders.iter_mut().rfind(|order| order.hosts == hosts)
     }
 
-    fn push_order(&mut self, wanted: &Wanted, now: Timestamp) {
+    fn push_order(&mut self, wanted: &WantedCertificate, now: Timestamp) {
         self.orders.push(Order {
             at: now,
             hosts: wanted.hosts_digest(),
@@ -334,14 +339,15 @@ impl Ledger {
         });
     }
 
-    fn backoff(&mut self, wanted: &Wanted) -> &mut Backoff {
+    fn backoff(&mut self, wanted: &WantedCertificate) -> &mut Backoff {
         let backoff = self.backoffs.entry(wanted.secret.clone()).or_default();
         backoff.request = request_digest(wanted);
         backoff
     }
 
-    /// Counts an attempt as failed in advance. The message of an earlier failure stays until this attempt has a result.
-    fn count_attempt(&mut self, wanted: &Wanted) -> &mut Backoff {
+    /// Counts an attempt as failed in advance. The message of an earlier failure stays until this
+    /// attempt has a result.
+    fn count_attempt(&mut self, wanted: &WantedCertificate) -> &mut Backoff {
         let backoff = self.backoff(wanted);
         if backoff.failures == 0 {
             backoff.message = INTERRUPTED.to_owned();
@@ -350,8 +356,14 @@ impl Ledger {
         backoff
     }
 
-    /// Records a new order before it is placed. `expires` is the expiry of the certificate that it renews.
-    pub fn begin(&mut self, wanted: &Wanted, expires: Option<Timestamp>, now: Timestamp) {
+    /// Records a new order before it is placed. `expires` is the expiry of the certificate that it
+    /// renews.
+    pub fn begin(
+        &mut self,
+        wanted: &WantedCertificate,
+        expires: Option<Timestamp>,
+        now: Timestamp,
+    ) {
         self.push_order(wanted, now);
         let backoff = self.count_attempt(wanted);
         backoff.until = after(now, delay(backoff.failures, false, expires, now));
@@ -359,7 +371,7 @@ impl Ledger {
 
     /// Records an attempt to resume an order. `placed` is when the order was placed. The order is
     /// added only if the ledger lacks it, so it counts once.
-    pub fn resume(&mut self, wanted: &Wanted, placed: Timestamp, now: Timestamp) {
+    pub fn resume(&mut self, wanted: &WantedCertificate, placed: Timestamp, now: Timestamp) {
         if self
             .last_order(wanted)
             .is_none_or(|order| order.at < placed)
@@ -371,26 +383,28 @@ impl Ledger {
 
     /// Lifts the back-off once the order is stored, so that a new leader can resume the order at
     /// once.
-    pub fn record_placed(&mut self, wanted: &Wanted) {
+    pub fn record_placed(&mut self, wanted: &WantedCertificate) {
         self.backoff(wanted).until = Timestamp::UNIX_EPOCH;
     }
 
-    /// Records why a limit delays the order, for metrics and `doctor`. A failure's message takes precedence.
-    pub fn record_delay(&mut self, wanted: &Wanted, why: &str) {
+    /// Records why a limit delays the order, for metrics and `doctor`. A failure's message takes
+    /// precedence.
+    pub fn record_delay(&mut self, wanted: &WantedCertificate, why: &str) {
         let backoff = self.backoff(wanted);
         if backoff.failures == 0 || !backoff.has_failed() {
             why.clone_into(&mut backoff.message);
         }
     }
 
-    pub fn record_failed_validations(&mut self, wanted: &Wanted, hosts: &[String]) {
+    pub fn record_failed_validations(&mut self, wanted: &WantedCertificate, hosts: &[String]) {
         if let Some(order) = self.last_order(wanted) {
             order.failed.extend(hosts.iter().map(|host| digest([host])));
         }
     }
 
-    /// Records that the CA has accepted the CSR. The CA counts the certificate whether or not it is ever fetched.
-    pub fn record_finalized(&mut self, wanted: &Wanted) {
+    /// Records that the CA has accepted the CSR. The CA counts the certificate whether or not it is
+    /// ever fetched.
+    pub fn record_finalized(&mut self, wanted: &WantedCertificate) {
         let domains = self.new_domains(wanted);
         if let Some(order) = self.last_order(wanted) {
             order.issued = true;
@@ -405,7 +419,7 @@ impl Ledger {
     }
 
     /// Records that the certificate was fetched, whether or not it can be stored.
-    pub fn record_issued(&mut self, wanted: &Wanted, leaf: &Leaf, now: Timestamp) {
+    pub fn record_issued(&mut self, wanted: &WantedCertificate, leaf: &Leaf, now: Timestamp) {
         self.record_finalized(wanted);
         self.hosts.extend(wanted.hosts.keys().cloned());
         let issued = Issued {
@@ -423,7 +437,7 @@ impl Ledger {
     /// Records the failure of the last order for these hosts, and sets the back-off.
     pub fn record_failure(
         &mut self,
-        wanted: &Wanted,
+        wanted: &WantedCertificate,
         failure: &Failure,
         expires: Option<Timestamp>,
         now: Timestamp,
@@ -439,7 +453,7 @@ impl Ledger {
         if let Some(backoff) = self.backoffs.get_mut(&wanted.secret) {
             let backoff_end = after(
                 now,
-                delay(backoff.failures, failure.is_refusal, expires, now),
+                delay(backoff.failures, failure.is_permanent, expires, now),
             );
             backoff.until = retry_at.map_or(backoff_end, |at| at.max(backoff_end));
             backoff.message.clone_from(&failure.message);
@@ -448,11 +462,11 @@ impl Ledger {
 }
 
 /// The back-off in seconds: 1, 4, 16 minutes and so on, up to an hour. The cap is a day after a
-/// *refusal*, a failure that will repeat until somebody changes something. Near the certificate's
+/// permanent failure, which will repeat until somebody changes something. Near the certificate's
 /// expiry, before or after it, the cap shrinks to a quarter of the time between now and the expiry,
 /// but not below a minute.
-fn delay(failures: u32, is_refusal: bool, expires: Option<Timestamp>, now: Timestamp) -> i64 {
-    let longest = if is_refusal { DAY } else { HOUR };
+fn delay(failures: u32, is_permanent: bool, expires: Option<Timestamp>, now: Timestamp) -> i64 {
+    let longest = if is_permanent { DAY } else { HOUR };
     let distance = expires.map(|at| (at.as_second() - now.as_second()).abs());
     let longest = distance.map_or(longest, |distance| (distance / 4).clamp(MINUTE, longest));
     (MINUTE << (2 * failures.saturating_sub(1).min(8))).min(longest)

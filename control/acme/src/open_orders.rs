@@ -1,6 +1,5 @@
 //! Stores a namespace's unfinished (*open*) ACME orders and their private keys in a Secret in
-//! `kube-system`, so that any leader can resume the orders (ADR 79). A [`Wanted`] is a certificate
-//! that the namespace needs: its hosts, and the name of its TLS Secret.
+//! `kube-system`, so that any leader can resume the orders (ADR 79).
 //!
 //! An open order *reserves* its hosts: no other order for them is placed. All namespaces use one
 //! ACME account, so the CA would give two orders for one host the same authorization. A challenge
@@ -22,15 +21,14 @@ use serde::{Deserialize, Serialize};
 use crate::config::Config;
 use crate::context::{Context, digest};
 use crate::ledger::DAY;
-use crate::wanted::Wanted;
+use crate::wanted::WantedCertificate;
 
 /// The label of the Secrets that hold open orders. Its value is the namespace of the orders.
 const LABEL: &str = "acme.caravel.io/orders";
 /// The most open orders of one namespace. This many orders fit in a Secret, even with the largest
 /// certificate chains.
 const MAX_ORDERS: usize = 16;
-/// The seconds after which an open order is dropped.
-const MAX_AGE: i64 = DAY;
+const MAX_ORDER_AGE_SECONDS: i64 = DAY;
 
 static BY_RESERVED_HOST: Index<Secret> = Index::of_entry(|entry| {
     parse(entry)
@@ -39,7 +37,8 @@ static BY_RESERVED_HOST: Index<Secret> = Index::of_entry(|entry| {
         .collect()
 });
 
-/// An order that was placed and is not finished. It does not implement `Debug`, which would print the key.
+/// An order that was placed and is not finished. It does not implement `Debug`, which would print
+/// the key.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct OpenOrder {
     pub url: String,
@@ -60,7 +59,7 @@ impl OpenOrder {
     pub fn new(
         url: &str,
         key: String,
-        wanted: &Wanted,
+        wanted: &WantedCertificate,
         config: &Config,
         placed: Timestamp,
     ) -> Self {
@@ -75,7 +74,7 @@ impl OpenOrder {
     }
 }
 
-fn request_digest(wanted: &Wanted, config: &Config) -> String {
+fn request_digest(wanted: &WantedCertificate, config: &Config) -> String {
     let profile = config.profile.as_deref().unwrap_or_default();
     digest([config.directory.as_str(), profile, &wanted.hosts_digest()])
 }
@@ -160,11 +159,11 @@ impl OpenOrders {
 
     /// Drops the orders that are too old, that are dated more than a day ahead, or that no longer
     /// match a certificate in `wanted`.
-    pub fn prune(&mut self, wanted: &[Wanted], config: &Config, now: Timestamp) {
+    pub fn prune(&mut self, wanted: &[WantedCertificate], config: &Config, now: Timestamp) {
         self.0.retain(|secret, order| {
             let wanted = wanted.iter().find(|wanted| wanted.secret == *secret);
             wanted.is_some_and(|wanted| request_digest(wanted, config) == order.request)
-                && after(now, -MAX_AGE) < order.placed
+                && after(now, -MAX_ORDER_AGE_SECONDS) < order.placed
                 && order.placed <= after(now, DAY)
         });
     }
@@ -202,7 +201,13 @@ mod tests {
         let mut orders = OpenOrders::default();
         for second in 0..20 {
             let placed = Timestamp::from_second(second).unwrap();
-            let order = OpenOrder::new("", String::new(), &Wanted::default(), &config(), placed);
+            let order = OpenOrder::new(
+                "",
+                String::new(),
+                &WantedCertificate::default(),
+                &config(),
+                placed,
+            );
             orders.insert(&second.to_string(), order);
         }
         let kept = BTreeSet::from_iter(orders.0.values().map(|order| order.placed.as_second()));

@@ -23,8 +23,8 @@ use crate::failure::{Failure, describe};
 use crate::transport::Session;
 
 /// How long one attempt waits for validation, and for the certificate.
-const POLLING: Duration = Duration::from_secs(90);
-const FIRST_POLL: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT: Duration = Duration::from_secs(90);
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The longest `Retry-After` that polling honours, so that a certificate that is ready is fetched
 /// soon.
@@ -71,8 +71,9 @@ pub fn new_key() -> Result<String, Failure> {
 }
 
 impl Order {
-    /// Places an order with a fresh challenge for every host. `failed` receives the hosts whose pending authorization
-    /// had to be deactivated, which Let's Encrypt counts as a failed validation.
+    /// Places an order with a fresh challenge for every host. `failed` receives the hosts whose
+    /// pending authorization had to be deactivated, which Let's Encrypt counts as a failed
+    /// validation.
     pub async fn place(
         account: &Account,
         session: &Session,
@@ -95,7 +96,7 @@ impl Order {
                 return Ok(order);
             }
         }
-        Err(Failure::refusal(
+        Err(Failure::permanent(
             "the CA does not offer a new HTTP-01 challenge for every host",
         ))
     }
@@ -122,7 +123,8 @@ impl Order {
         matches!(self.status(), OrderStatus::Processing | OrderStatus::Valid)
     }
 
-    /// Deactivates the authorizations that were answered before, and returns whether there were any.
+    /// Deactivates the authorizations that were answered before, and returns whether there were
+    /// any.
     async fn deactivate_answered(&mut self, failed: &mut Vec<String>) -> Result<bool, Failure> {
         let mut authorizations = self.order.authorizations();
         let mut is_any_answered = false;
@@ -214,11 +216,11 @@ impl Order {
         Ok(())
     }
 
-    /// Polls the order while its status is one of `waiting`, for up to [`POLLING`]. Returns the
-    /// last status. An invalid order is an error.
+    /// Polls the order while its status is one of `waiting`, for up to [`POLL_TIMEOUT`]. Returns
+    /// the last status. An invalid order is an error.
     async fn poll_while(&mut self, waiting: &[OrderStatus]) -> Result<OrderStatus, Failure> {
-        let deadline = Instant::now() + POLLING;
-        let mut interval = FIRST_POLL;
+        let deadline = Instant::now() + POLL_TIMEOUT;
+        let mut interval = FIRST_POLL_INTERVAL;
         while waiting.contains(&self.status()) && Instant::now() < deadline {
             let requested = self.session.retry_after().unwrap_or_default();
             sleep(requested.clamp(interval, MAX_POLL_RETRY_AFTER)).await;
@@ -257,7 +259,7 @@ impl Order {
                 hosts.push(host);
             }
         }
-        let mut failure = reason.map_or(failure, Failure::refusal);
+        let mut failure = reason.map_or(failure, Failure::permanent);
         if !failure.is_resumable {
             failure.hosts = hosts;
         }

@@ -3,9 +3,7 @@
 //! The *ledger* is the controller's record of a namespace's certificates, back-offs and rate
 //! limits. An *open order* is one that was placed and is not finished.
 //!
-//! [`Wanted`] describes the certificate that is needed, and [`Content`] says what its Secret holds
-//! now. `wanted.events` builds the Events to record, which are warnings if its first argument is
-//! true.
+//! `wanted.events` builds the Events to record, which are warnings if its first argument is true.
 
 use caravel_api::time::after;
 use caravel_controllers::EventRecord;
@@ -14,8 +12,8 @@ use jiff::Timestamp;
 
 use crate::config::Config;
 use crate::ledger::{DAY, HOUR, Issued, Ledger};
-use crate::secret::{Content, Leaf};
-use crate::wanted::Wanted;
+use crate::secret::{Leaf, SecretContent};
+use crate::wanted::WantedCertificate;
 
 /// The lifetime in seconds below which a certificate is short-lived. Let's Encrypt advises renewing
 /// short-lived certificates after half of their lifetime, and others after two thirds.
@@ -43,8 +41,8 @@ pub struct Renewal {
 }
 
 pub fn next(
-    wanted: &Wanted,
-    content: &Content,
+    wanted: &WantedCertificate,
+    content: &SecretContent,
     ledger: &Ledger,
     has_open_order: bool,
     config: &Config,
@@ -52,15 +50,15 @@ pub fn next(
 ) -> Step {
     let mut renewal = Renewal::default();
     match content {
-        Content::Nothing => {}
+        SecretContent::Nothing => {}
         // Somebody else has created or changed the Secret.
-        Content::Foreign(why) => {
+        SecretContent::Unmanaged(why) => {
             let message = format!(
                 "{why}, so it is left alone. To get a certificate, delete it or name another Secret"
             );
             return Step::Idle(None, wanted.events(true, "SecretNotManaged", &message));
         }
-        Content::Certificate(leaf) => {
+        SecretContent::Certificate(leaf) => {
             // The identifier for renewal is taken from the ledger, because the namespace's users
             // can put any certificate into their Secret.
             let issued = ledger
@@ -107,7 +105,10 @@ pub fn next(
         Step::Wait(Some(until), wanted.events(true, DELAYED, &message))
     } else if !has_open_order && wanted.hosts.values().any(|frontends| frontends.is_empty()) {
         // One of the hosts has no proxy (frontend) yet that could serve its challenge.
-        Step::Wait(None, wanted.events(false, PENDING, wanted.unreachable))
+        Step::Wait(
+            None,
+            wanted.events(false, PENDING, wanted.no_frontend_reason),
+        )
     } else {
         Step::Order(renewal)
     }

@@ -5,8 +5,8 @@
 //! (*open*) orders and its *ledger*. The ledger has the history of orders and back-offs, and the
 //! hosts that the namespace has *proved*, which means that the CA has validated them.
 //!
-//! A *requester* is an Ingress or Gateway that asks for a certificate. A [`Wanted`] is one
-//! certificate that the namespace needs, and a [`Step`] is what to do about it next.
+//! A *requester* is an Ingress or Gateway that asks for a certificate. A [`Step`] is what to do
+//! next about one of the certificates.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -28,17 +28,16 @@ use crate::open_orders::OpenOrders;
 use crate::plan::{self, Step};
 use crate::records::{self, Records};
 use crate::renewal_info;
-use crate::secret::{self, Content};
-use crate::wanted::{self, Owner, Ownership, Wanted};
+use crate::secret::{self, SecretContent};
+use crate::wanted::{self, Owner, Ownership, WantedCertificate};
 
 /// The seconds after which an event is sent again, because events expire after an hour. It is also
 /// the longest time between reconciles, in case the clock is corrected.
-const REPEAT_SECONDS: i64 = 30 * MINUTE;
+const EVENT_REPEAT_SECONDS: i64 = 30 * MINUTE;
 /// The seconds between reconciles of a namespace that waits for a host or a port. It has to poll,
 /// because no reconcile is triggered when another namespace releases the host or port.
 const RECHECK_SECONDS: i64 = 15;
-/// The most events that one reconcile sends.
-const MAX_EVENTS: usize = 128;
+const MAX_EVENTS_PER_RECONCILE: usize = 128;
 /// If reading a namespace's objects takes longer than this, the reconcile sleeps for
 /// [`PAUSE_FACTOR`] times as long as the reading took. That limits the CPU time that one namespace
 /// can use.
@@ -53,17 +52,17 @@ const NO_ACCOUNT: &str = "the cluster has no ACME account, so no certificate is 
 /// The time at which each event was last sent, by the event's digest. This keeps a lasting problem
 /// from being reported on every reconcile.
 #[derive(Default)]
-pub struct Reported(HashMap<String, Timestamp>);
+pub struct SentEvents(HashMap<String, Timestamp>);
 
-impl Reported {
+impl SentEvents {
     fn send(&mut self, context: &Context, events: Vec<EventRecord>, now: Timestamp) {
-        let (earlier, mut budget) = (std::mem::take(&mut self.0), MAX_EVENTS);
+        let (earlier, mut budget) = (std::mem::take(&mut self.0), MAX_EVENTS_PER_RECONCILE);
         for event in events {
             let uid = event.about.uid.as_deref().unwrap_or_default();
             let key = digest([uid, &event.reason, &event.message]);
             if let Some(at) = earlier
                 .get(&key)
-                .filter(|at| after(**at, REPEAT_SECONDS) > now)
+                .filter(|at| after(**at, EVENT_REPEAT_SECONDS) > now)
             {
                 self.0.insert(key, *at);
             } else if budget > 0 && context.events.try_send(event).is_ok() {
@@ -76,7 +75,7 @@ impl Reported {
 
 struct Observed {
     records: Records,
-    steps: Vec<(Wanted, Step)>,
+    steps: Vec<(WantedCertificate, Step)>,
     events: Vec<EventRecord>,
 }
 
@@ -108,12 +107,12 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
         secret::content(stored.as_deref(), config.directory.as_str())
     };
     let leaf = |name: &str| match content(name) {
-        Content::Certificate(leaf) => Some(leaf),
+        SecretContent::Certificate(leaf) => Some(leaf),
         _ => None,
     };
     ledger.prune(&wanted, leaf, config, now);
     orders.prune(&wanted, config, now);
-    let step = |wanted: Wanted| {
+    let step = |wanted: WantedCertificate| {
         let is_open = orders.get(&wanted.secret).is_some();
         let mut step = plan::next(
             &wanted,
@@ -164,7 +163,7 @@ fn owner<'a>(namespaces: impl Iterator<Item = &'a String>, own: &str) -> Owner {
 pub async fn reconcile(
     context: &Context,
     namespace: &str,
-    reported: &mut Reported,
+    sent_events: &mut SentEvents,
 ) -> Result<Option<Timestamp>, ApiError> {
     let (cluster, now, started) = (context.cluster(), context.now(), Instant::now());
     // If no CA is configured, drop the open orders and back-offs, and warn each requester.
@@ -180,8 +179,8 @@ pub async fn reconcile(
                 .into_iter()
                 .map(|requester| event(requester.object)),
         );
-        let again = (!events.is_empty()).then(|| after(now, REPEAT_SECONDS));
-        reported.send(context, events, now);
+        let again = (!events.is_empty()).then(|| after(now, EVENT_REPEAT_SECONDS));
+        sent_events.send(context, events, now);
         return Ok(again);
     };
     let Observed {
@@ -193,7 +192,7 @@ pub async fn reconcile(
     if started.elapsed() > SLOW_READ {
         sleep(MAX_PAUSE.min(started.elapsed() * PAUSE_FACTOR)).await;
     }
-    let mut again = after(now, REPEAT_SECONDS);
+    let mut again = after(now, EVENT_REPEAT_SECONDS);
     for (_, step) in &mut steps {
         if let Step::Wait(until, step_events) | Step::Idle(until, step_events) = step {
             again = again.min(until.unwrap_or(again));
@@ -207,7 +206,7 @@ pub async fn reconcile(
         again = again.min(after(now, RECHECK_SECONDS));
     }
     let is_idle = steps.is_empty() && events.is_empty() && records.ledger.is_empty();
-    reported.send(context, events, now);
+    sent_events.send(context, events, now);
     // Renewals come first, ordered by expiry. They must not wait behind orders for new
     // certificates, or behind `CheckRenewal` steps, which ask the CA when to renew.
     steps.sort_by_key(|(_, step)| match step {

@@ -102,18 +102,18 @@ pub fn failing_orders(entry: &Arc<Entry>) -> Vec<FailingOrder> {
 /// Everything that is stored for one namespace.
 pub struct Records {
     /// The ledger's ConfigMap.
-    record: Record,
+    config_map: StoredConfigMap,
     pub ledger: Ledger,
     pub orders: OpenOrders,
 }
 
 impl Records {
     pub fn read(cluster: &Cluster, namespace: &str) -> Self {
-        let record = Record::ledger(cluster, namespace);
+        let config_map = StoredConfigMap::ledger(cluster, namespace);
         Self {
-            ledger: record.read(),
+            ledger: config_map.read(),
             orders: OpenOrders::read(cluster, namespace),
-            record,
+            config_map,
         }
     }
 
@@ -122,19 +122,19 @@ impl Records {
     /// their hosts.
     pub async fn write(&mut self, context: &Context) -> Result<(), ApiError> {
         if self.ledger.is_empty() {
-            self.record.delete(context).await?;
+            self.config_map.delete(context).await?;
         } else {
-            self.record.write(context, &self.ledger).await?;
+            self.config_map.write(context, &self.ledger).await?;
         }
-        let namespace = &self.record.namespace;
+        let namespace = &self.config_map.namespace;
         self.orders.write(context, namespace).await?;
-        let mut record = Record::challenges(&context.cluster(), namespace);
-        let challenges: Vec<Challenge> = record.read();
+        let mut config_map = StoredConfigMap::challenges(&context.cluster(), namespace);
+        let challenges: Vec<Challenge> = config_map.read();
         if !challenges
             .iter()
             .any(|challenge| self.orders.reserves(&challenge.host))
         {
-            record.delete(context).await?;
+            config_map.delete(context).await?;
         }
         Ok(())
     }
@@ -142,13 +142,13 @@ impl Records {
 
 /// One of the ConfigMaps, as it was last read or written. A write fails if the stored ConfigMap
 /// has changed since then.
-pub struct Record {
+pub struct StoredConfigMap {
     label: &'static str,
     namespace: String,
     stored: Option<Arc<Entry>>,
 }
 
-impl Record {
+impl StoredConfigMap {
     fn ledger(cluster: &Cluster, namespace: &str) -> Self {
         Self::new(cluster, LEDGER, namespace)
     }
@@ -158,14 +158,14 @@ impl Record {
     }
 
     fn new(cluster: &Cluster, label: &'static str, namespace: &str) -> Self {
-        let mut record = Self {
+        let mut config_map = Self {
             label,
             namespace: namespace.to_owned(),
             stored: None,
         };
-        record.stored =
-            cluster.entry(&ConfigMap::resource_type().key(NAMESPACE, &record.name().name));
-        record
+        config_map.stored =
+            cluster.entry(&ConfigMap::resource_type().key(NAMESPACE, &config_map.name().name));
+        config_map
     }
 
     /// The ConfigMap's name, such as `acme-ledger.shop`.

@@ -24,7 +24,7 @@ pub async fn check(context: &Context, ca: &Ca, id: &str, issued: &mut Issued) {
     let session = Session::new(ca.transport.clone());
     let request = async {
         let account = Box::pin(account::open(context, ca, &session)).await?;
-        let id = order::identifier(id).ok_or_else(|| Failure::refusal("invalid identifier"))?;
+        let id = order::identifier(id).ok_or_else(|| Failure::permanent("invalid identifier"))?;
         Ok(account.renewal_info(&id).await?)
     };
     let result = timeout(DEADLINE, request).await;

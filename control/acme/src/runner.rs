@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::config::Config;
 use crate::context::{Ca, Context};
-use crate::reconcile::{Reported, reconcile};
+use crate::reconcile::{SentEvents, reconcile};
 use crate::records;
 use crate::transport::Network;
 
@@ -69,7 +69,7 @@ pub(crate) async fn control(context: Arc<Context>) {
     // The namespaces that request certificates or have stored ACME state, each with the Events that
     // were already recorded in it. A change to a Secret triggers a reconcile only in these
     // namespaces.
-    let mut active = HashMap::<String, Reported>::new();
+    let mut active = HashMap::<String, SentEvents>::new();
     let key = |namespace: &str| ObjectName::new(namespace, "");
     loop {
         let snapshot = context.store.snapshot();
@@ -97,11 +97,11 @@ pub(crate) async fn control(context: Arc<Context>) {
             // Queue the delayed namespaces that are due.
             queue.wake(Instant::now());
             while let Some(key) = queue.take(WORKERS) {
-                let reported = std::mem::take(active.entry(key.namespace.clone()).or_default());
+                let sent_events = std::mem::take(active.entry(key.namespace.clone()).or_default());
                 workers.spawn(monitored(reconcile_catching_panics(
                     context.clone(),
                     key,
-                    reported,
+                    sent_events,
                 )));
             }
             let due = queue.next_due();
@@ -110,7 +110,7 @@ pub(crate) async fn control(context: Arc<Context>) {
                 item = gateways.next() => (item, false),
                 item = secrets.next() => (item, true),
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => continue,
-                Some(Ok((key, reported, outcome))) = workers.join_next() => {
+                Some(Ok((key, sent_events, outcome))) = workers.join_next() => {
                     let now = Instant::now();
                     let wait = |at: Timestamp| Duration::try_from(at.duration_since(context.now())).unwrap_or_default();
                     let again = outcome.ok().flatten().map(|at| now + wait(at));
@@ -119,7 +119,7 @@ pub(crate) async fn control(context: Arc<Context>) {
                     if outcome == Ok(None) {
                         active.remove(&key.namespace);
                     } else {
-                        active.insert(key.namespace, reported);
+                        active.insert(key.namespace, sent_events);
                     }
                     continue;
                 }
@@ -162,10 +162,10 @@ async fn watch(store: &Store, snapshot: &Snapshot) -> Option<[Watch; 3]> {
 async fn reconcile_catching_panics(
     context: Arc<Context>,
     key: ObjectName,
-    mut reported: Reported,
-) -> (ObjectName, Reported, Outcome) {
+    mut sent_events: SentEvents,
+) -> (ObjectName, SentEvents, Outcome) {
     let namespace = &key.namespace;
-    let step = Box::pin(reconcile(&context, namespace, &mut reported));
+    let step = Box::pin(reconcile(&context, namespace, &mut sent_events));
     let outcome = match AssertUnwindSafe(step).catch_unwind().await {
         Ok(result) => {
             result.map_err(|error| tracing::warn!(namespace, %error, "cannot write an ACME record"))
@@ -175,5 +175,5 @@ async fn reconcile_catching_panics(
             Err(())
         }
     };
-    (key, reported, outcome)
+    (key, sent_events, outcome)
 }

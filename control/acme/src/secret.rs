@@ -23,12 +23,12 @@ const CHECKSUM: &str = "caravel.io/acme-checksum";
 const DIRECTORY: &str = "caravel.io/acme-directory";
 
 #[derive(Clone, Debug, PartialEq)]
-pub enum Content {
+pub enum SecretContent {
     /// A certificate is needed: there is no Secret, or this controller got the stored certificate
     /// from a different CA.
     Nothing,
     /// Somebody else created or changed the Secret, so it is left alone. The text says why.
-    Foreign(&'static str),
+    Unmanaged(&'static str),
     Certificate(Leaf),
 }
 
@@ -68,23 +68,23 @@ impl Leaf {
 }
 
 /// Classifies the Secret. `directory` is the ACME directory URL of the configured CA.
-pub fn content(secret: Option<&Secret>, directory: &str) -> Content {
+pub fn content(secret: Option<&Secret>, directory: &str) -> SecretContent {
     let Some(secret) = secret else {
-        return Content::Nothing;
+        return SecretContent::Nothing;
     };
     let annotation = |key| annotation(&secret.metadata, key);
     if annotation("cert-manager.io/certificate-name").is_some() {
-        return Content::Foreign("it belongs to cert-manager");
+        return SecretContent::Unmanaged("it belongs to cert-manager");
     }
     let Some(checksum) = annotation(CHECKSUM) else {
-        return Content::Foreign("somebody else created it");
+        return SecretContent::Unmanaged("somebody else created it");
     };
     match certificate::pem(secret) {
         Ok(pem) if digest(pem) == checksum => {
             let leaf = Leaf::parse(pem[0]).filter(|_| annotation(DIRECTORY) == Some(directory));
-            leaf.map_or(Content::Nothing, Content::Certificate)
+            leaf.map_or(SecretContent::Nothing, SecretContent::Certificate)
         }
-        _ => Content::Foreign("somebody else changed its certificate"),
+        _ => SecretContent::Unmanaged("somebody else changed its certificate"),
     }
 }
 

@@ -23,8 +23,8 @@ use crate::config::Config;
 use crate::context::{Ca, Context};
 use crate::failure::Failure;
 use crate::ledger::{DAY, HOUR};
-use crate::reconcile::{Reported, reconcile};
-use crate::secret::{self, Content};
+use crate::reconcile::{SentEvents, reconcile};
+use crate::secret::{self, SecretContent};
 use crate::transport::Session;
 use fake_ca::FakeCa;
 
@@ -79,8 +79,7 @@ impl World {
             events,
             clock: Box::new(move || Timestamp::from_second(now.load(Ordering::Relaxed)).unwrap()),
             ca: config.map(|config| Ca {
-                // Do not wait between publishing a challenge and its validation.
-                settle: Duration::ZERO,
+                validation_delay: Duration::ZERO,
                 ..Ca::new(config, self.ca.clone())
             }),
         };
@@ -110,7 +109,7 @@ impl World {
         let mut event_text = String::new();
         for _ in 0..5 {
             let (context, mut events) = self.context(config.clone());
-            let again = reconcile(&context, namespace, &mut Reported::default())
+            let again = reconcile(&context, namespace, &mut SentEvents::default())
                 .await
                 .unwrap();
             event_text.extend(std::iter::from_fn(|| {
@@ -158,7 +157,8 @@ async fn a_certificate_is_renewed_when_the_ca_suggests_and_replaced_for_another_
         "CertificateIssued: Secret tls: issued for a.test",
     );
     let first = world.secret("shop").unwrap();
-    let Content::Certificate(leaf) = secret::content(Some(&first), config().directory.as_str())
+    let SecretContent::Certificate(leaf) =
+        secret::content(Some(&first), config().directory.as_str())
     else {
         panic!("not recognized");
     };

@@ -20,18 +20,17 @@ use crate::context::{IDENTITY, digest};
 
 pub const MAX_HOSTS_OF_NAMESPACE: usize = 2048;
 /// Limits both the frontends of one host, and the requesters that get one certificate's Events.
-const MAX_SHARERS: usize = 4;
-/// The most events about one object.
-const MAX_EVENTS: usize = 8;
+const MAX_FRONTENDS_OR_REQUESTERS: usize = 4;
+const MAX_EVENTS_PER_OBJECT: usize = 8;
 
 /// A certificate that the namespace needs.
 #[derive(Clone, Debug, Default)]
-pub struct Wanted {
+pub struct WantedCertificate {
     pub secret: String,
     /// The certificate's hosts, each with the frontends that serve its challenge.
     pub hosts: BTreeMap<String, BTreeSet<Frontend>>,
     /// If one of the hosts has no frontend, the reason for that.
-    pub unreachable: &'static str,
+    pub no_frontend_reason: &'static str,
     /// The requesters, which get the events about this certificate.
     pub objects: Vec<ObjectReference>,
     /// A digest of the requesters' retry annotations. A user changes such an annotation to retry a
@@ -58,7 +57,7 @@ pub struct Ownership {
     pub certificate: Owner,
 }
 
-impl Wanted {
+impl WantedCertificate {
     pub fn hosts_digest(&self) -> String {
         digest(self.hosts.keys())
     }
@@ -75,11 +74,15 @@ impl Wanted {
     fn add(&mut self, host: &str, requester: &Requester) {
         let frontends = self.hosts.entry(host.to_owned()).or_default();
         match &requester.frontend {
-            Ok(frontend) if frontends.len() < MAX_SHARERS => _ = frontends.insert(frontend.clone()),
+            Ok(frontend) if frontends.len() < MAX_FRONTENDS_OR_REQUESTERS => {
+                _ = frontends.insert(frontend.clone())
+            }
             Ok(_) => {}
-            Err(why) => self.unreachable = why.0,
+            Err(why) => self.no_frontend_reason = why.0,
         }
-        if !self.objects.contains(&requester.object) && self.objects.len() < MAX_SHARERS {
+        if !self.objects.contains(&requester.object)
+            && self.objects.len() < MAX_FRONTENDS_OR_REQUESTERS
+        {
             self.objects.push(requester.object.clone());
             self.retry = digest([&self.retry, &requester.retry]);
         }
@@ -106,8 +109,8 @@ pub fn collect(
     requesters: &[Requester],
     max_hosts: usize,
     ownership: impl Fn(&str) -> Ownership,
-) -> (Vec<Wanted>, Vec<EventRecord>) {
-    let (mut all, mut events) = (BTreeMap::<&str, Wanted>::new(), Vec::new());
+) -> (Vec<WantedCertificate>, Vec<EventRecord>) {
+    let (mut all, mut events) = (BTreeMap::<&str, WantedCertificate>::new(), Vec::new());
     let mut budget = MAX_HOSTS_OF_NAMESPACE;
     for requester in requesters {
         let object = || requester.object.clone();
@@ -137,7 +140,7 @@ pub fn collect(
                 break;
             }
             budget -= 1;
-            let is_full = |wanted: &Wanted| {
+            let is_full = |wanted: &WantedCertificate| {
                 wanted.hosts.len() >= max_hosts && !wanted.hosts.contains_key(host)
             };
             let too_many = || {
@@ -159,7 +162,7 @@ pub fn collect(
         }
         problems.dedup();
         let event = |(reason, why): Problem| EventRecord::warning(object(), IDENTITY, reason, why);
-        events.extend(problems.into_iter().take(MAX_EVENTS).map(event));
+        events.extend(problems.into_iter().take(MAX_EVENTS_PER_OBJECT).map(event));
     }
     (all.into_values().collect(), events)
 }

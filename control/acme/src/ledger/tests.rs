@@ -2,8 +2,8 @@
 //! may. The *ledger* is the stored history of the namespace's orders.
 //!
 //! `Ledger::limit` returns the limit that forbids an order now, if any, as its expiry and a
-//! description. `Ledger::prune` drops outdated entries. Its closure reads a Secret's certificate
-//! (a `Leaf`), and these tests have none. A *refusal* is a failure that a retry will not fix.
+//! description. `Ledger::prune` drops outdated entries. Its closure reads a Secret's certificate (a
+//! `Leaf`), and these tests have none.
 
 use super::*;
 use crate::tests::config;
@@ -13,21 +13,25 @@ fn at(second: i64) -> Timestamp {
 }
 
 /// A request for a certificate for `hosts`, to be stored in the Secret `secret`.
-fn wanted(secret: &str, hosts: &[&str]) -> Wanted {
-    Wanted {
+fn wanted(secret: &str, hosts: &[&str]) -> WantedCertificate {
+    WantedCertificate {
         secret: secret.to_owned(),
         hosts: hosts
             .iter()
             .map(|host| ((*host).to_owned(), [].into()))
             .collect(),
-        ..Wanted::default()
+        ..WantedCertificate::default()
     }
 }
 
 /// Tries to order once a minute, ignoring back-offs. `request` gives the certificate to order in
 /// each minute. Every order ends with `failure`, or succeeds if that is `None`. Returns how many
 /// orders were placed.
-fn orders(minutes: i64, request: impl Fn(i64) -> Wanted, failure: Option<&Failure>) -> usize {
+fn orders(
+    minutes: i64,
+    request: impl Fn(i64) -> WantedCertificate,
+    failure: Option<&Failure>,
+) -> usize {
     let (mut ledger, mut placed) = (Ledger::default(), 0);
     for minute in 0..minutes {
         let (wanted, now) = (request(minute), at(minute * MINUTE));
@@ -62,7 +66,7 @@ fn renaming_hosts_or_secrets_does_not_bypass_a_namespaces_acme_rate_limit() {
     let new_secret = |minute| wanted(&format!("{minute}"), &["a.test", &format!("{minute}.test")]);
     let invalid = Failure {
         hosts: vec!["a.test".into()],
-        ..Failure::refusal("")
+        ..Failure::permanent("")
     };
     let limited = Failure {
         retry_after: Some(Duration::from_secs(7200)),
@@ -73,7 +77,7 @@ fn renaming_hosts_or_secrets_does_not_bypass_a_namespaces_acme_rate_limit() {
     assert_eq!(orders(181, same, None), 51);
     assert_eq!(orders(180, new_domain, None), 50);
     assert_eq!(orders(600, new_host, None), 20);
-    assert_eq!(orders(180, new_host, Some(&Failure::refusal(""))), 50);
+    assert_eq!(orders(180, new_host, Some(&Failure::permanent(""))), 50);
     // A host may fail validation four times in an hour.
     assert_eq!(orders(60, new_secret, Some(&invalid)), 4);
     // The CA requests a delay of two hours after each order.
@@ -83,7 +87,7 @@ fn renaming_hosts_or_secrets_does_not_bypass_a_namespaces_acme_rate_limit() {
 #[test]
 fn the_back_off_grows_with_failures_but_is_shorter_near_the_expiry() {
     // `expires` is the time until the current certificate expires, and is negative if it has.
-    for (failures, is_refusal, expires, expected) in [
+    for (failures, is_permanent, expires, expected) in [
         (1, true, None, MINUTE),
         (3, true, None, 16 * MINUTE),
         (u32::MAX, true, None, DAY),
@@ -96,7 +100,7 @@ fn the_back_off_grows_with_failures_but_is_shorter_near_the_expiry() {
         (9, true, Some(-30 * DAY), DAY),
     ] {
         assert_eq!(
-            delay(failures, is_refusal, expires.map(at), at(0)),
+            delay(failures, is_permanent, expires.map(at), at(0)),
             expected
         );
     }

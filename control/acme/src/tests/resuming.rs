@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use super::fake_ca::Fault;
 use super::*;
 use crate::ledger::MINUTE;
-use crate::records::{Record, Records, failing_orders, is_ordered_by_other};
+use crate::records::{Records, StoredConfigMap, failing_orders, is_ordered_by_other};
 
 /// The kinds of requests to the CA that follow after the order has been stored.
 const REQUESTS: [&str; 4] = ["challenge", "order", "finalize", "certificate"];
@@ -32,7 +32,7 @@ impl World {
     /// Starts a reconcile, and cancels it once a request hangs, as if the leader had crashed.
     async fn interrupt(&self) {
         let (context, _events) = self.context(Some(config()));
-        let mut reported = Reported::default();
+        let mut sent_events = SentEvents::default();
         let hangs = async {
             // The third field is the number of requests that will still fail.
             while self.ca.state.lock().fault.unwrap().2 > 0 {
@@ -40,7 +40,7 @@ impl World {
             }
         };
         tokio::select! {
-            result = reconcile(&context, "shop", &mut reported) => panic!("{result:?}"),
+            result = reconcile(&context, "shop", &mut sent_events) => panic!("{result:?}"),
             result = tokio::time::timeout(Duration::from_secs(120), hangs) => result.unwrap(),
         }
     }
@@ -283,7 +283,8 @@ async fn an_open_order_keeps_its_challenges_during_another_order_and_waits_for_a
     });
     world.executor.put(&ingress).await.unwrap();
     assert_contains(&world.settle("shop").await, "issued for b.test");
-    let challenges: Value = Record::challenges(&world.store.snapshot().into(), "shop").read();
+    let challenges: Value =
+        StoredConfigMap::challenges(&world.store.snapshot().into(), "shop").read();
     assert_contains(&challenges.to_string(), "a.test");
 
     ingress["status"] = json!({});
