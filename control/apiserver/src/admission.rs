@@ -100,13 +100,13 @@ impl Admission<'_> {
     /// The objects of a cluster-scoped kind, without those that fail to decode. Use this method
     /// only to look up defaults: a plugin that enforces a limit must fail closed, with
     /// [`Self::all`].
-    fn decodable<K: Kind>(&self) -> Vec<Arc<K>> {
+    fn all_decodable<K: Kind>(&self) -> Vec<Arc<K>> {
         self.snapshot.all(None).filter_map(Result::ok).collect()
     }
 
     /// Writes another object in the same transaction, provided that this object has not changed
     /// since the snapshot.
-    fn update_with<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
+    fn add_to_transaction<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
         let key = K::resource_type().key(&self.target.namespace, other.meta().name());
         self.changes
             .push(replacement::replacement(&self.snapshot, key, other)?);

@@ -19,7 +19,10 @@ pub(crate) fn decide(store: &Store, attributes: &Attributes<'_>) -> Decision {
 }
 
 /// Turns a denial into a 403 error with upstream's message.
-pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Result<(), ApiError> {
+pub(crate) fn require_allowed(
+    attributes: &Attributes<'_>,
+    decision: &Decision,
+) -> Result<(), ApiError> {
     if decision.is_allowed() {
         return Ok(());
     }
@@ -43,5 +46,5 @@ pub(crate) fn check_additional_verb(
         verb,
         ..context.info.attributes(&context.user)
     };
-    allowed(&attributes, &decide(store, &attributes))
+    require_allowed(&attributes, &decide(store, &attributes))
 }

@@ -61,7 +61,7 @@ pub(crate) fn rules(resource_type: &ResourceType) -> Option<&Rules> {
 }
 
 /// Whether the kind has a conversion webhook.
-pub(crate) fn applies(resource_type: &ResourceType) -> bool {
+pub(crate) fn has_webhook(resource_type: &ResourceType) -> bool {
     rules(resource_type).is_some()
 }
 
@@ -88,22 +88,22 @@ pub(crate) fn stored_type(
 }
 
 /// Converts a stored object to the version of `resource_type`, and prunes and defaults it.
-pub(crate) async fn read(
+pub(crate) async fn from_storage(
     converter: &Converter,
     resource_type: &ResourceType,
     json: Bytes,
 ) -> Result<Bytes, ApiError> {
-    if !applies(resource_type) {
+    if !has_webhook(resource_type) {
         return Ok(json);
     }
-    Ok(read_all(converter, resource_type, vec![json])
+    Ok(all_from_storage(converter, resource_type, vec![json])
         .await?
         .pop()
         .unwrap_or_default())
 }
 
-/// Like [`read`] for many objects, which are sent to the webhook in batches.
-pub(crate) async fn read_all(
+/// Like [`from_storage`] for many objects, which are sent to the webhook in batches.
+pub(crate) async fn all_from_storage(
     converter: &Converter,
     resource_type: &ResourceType,
     stored: Vec<Bytes>,
@@ -118,12 +118,12 @@ pub(crate) async fn read_all(
     while rest.peek().is_some() {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(mut json) = rest.next_if(|_| bytes < BATCH_BYTES) {
-            // The webhook must see the defaults of the version that it converts from, so
-            // `shape::versioned` first prunes and defaults the object by that version's schema.
+            // The webhook must see the defaults of the version that it converts from, so the object
+            // is first pruned and defaulted by that version's schema.
             if let Some(stored_as) = stored_type(converter, resource_type, &json)
                 .filter(|stored_as| stored_as.version != resource_type.version)
             {
-                json = shape::versioned(&stored_as, json, Revision(0))?;
+                json = shape::to_version(&stored_as, json, Revision(0))?;
             }
             bytes += json.len();
             batch.push(serde_json::from_slice(&json).map_err(ApiError::internal)?);

@@ -39,7 +39,7 @@ pub struct ApiServer {
     /// The cluster's CAs and signing keys.
     pub(crate) authority: Arc<Authority>,
     /// Cancelled at shutdown, which ends the watches.
-    pub(crate) ending: CancellationToken,
+    pub(crate) shutting_down: CancellationToken,
     pub datastore_quota: Arc<DatastoreQuota>,
 }
 
@@ -61,7 +61,7 @@ impl ApiServer {
             outbox: self.housekeeping.outbox.clone(),
             wrong_clocks: self.housekeeping.wrong_clocks.clone(),
             audit: self.stack.audit.clone(),
-            ending: self.ending.clone(),
+            shutting_down: self.shutting_down.clone(),
         };
         listener::serve(Arc::new(server), listener, tls, shutdown).await
     }

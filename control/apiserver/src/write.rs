@@ -59,7 +59,7 @@ pub(crate) struct Pipeline {
     pub write_queue: WriteQueue,
     /// A lock for each namespace. Writers take the lock after a conflict, for example over a
     /// PodDisruptionBudget, so that they retry one at a time.
-    pub turns: Keyed<String, tokio::sync::Mutex<()>>,
+    pub namespace_locks: Keyed<String, tokio::sync::Mutex<()>>,
 }
 
 /// Performs writes as one user, with one set of options.
@@ -177,7 +177,10 @@ impl Writer<'_> {
 
     /// A snapshot that includes the conflicting write at the revision `found`. If `found` is 0, as
     /// after a deletion, the result is a current snapshot.
-    pub(crate) async fn newer(&self, found: Revision) -> Result<Snapshot, ApiError> {
+    pub(crate) async fn snapshot_after_conflict(
+        &self,
+        found: Revision,
+    ) -> Result<Snapshot, ApiError> {
         let store = &self.pipeline.store;
         if found == Revision(0) {
             return freshness::current(store).await;

@@ -34,12 +34,12 @@ use caravel_auth::UserInfo;
 use caravel_registry::Object;
 use caravel_store::Store;
 use configuration::{Configuration, Phase};
-use request::{Identity, Objects, Request};
+use request::{NameAndLabels, Objects, Request};
 use serde_json::Value;
 use std::sync::Arc;
 
 /// The API group of the kinds that configure admission.
-const CONFIGURATION: &str = "admissionregistration.k8s.io";
+const ADMISSION_REGISTRATION_GROUP: &str = "admissionregistration.k8s.io";
 
 /// The dependencies that webhooks and policies share across requests.
 pub(crate) struct Dynamic {
@@ -68,7 +68,7 @@ impl<'a> Review<'a> {
     ) -> Result<Option<Box<Self>>, ApiError> {
         // Policies and bindings are exempt, so that a broken policy can always be removed. Policies
         // do apply to webhook configurations.
-        if target.resource_type.group == CONFIGURATION
+        if target.resource_type.group == ADMISSION_REGISTRATION_GROUP
             && !target.resource_type.kind.ends_with("WebhookConfiguration")
         {
             return Ok(None);
@@ -85,12 +85,11 @@ impl<'a> Review<'a> {
         }
         let request = Request::new(caller, &snapshot, target, operation, options());
         let phases = [&configuration.mutating, &configuration.validating];
-        // A matcher has the rules of one webhook or policy. `version` returns the API version in
-        // which they match the request, if they do.
+        // A matcher has the rules of one webhook or policy.
         let matches = phases
             .iter()
             .flat_map(|phase| phase.matchers())
-            .any(|matcher| matcher.version(&request.subject(None)).is_some());
+            .any(|matcher| matcher.matched_version(&request.subject(None)).is_some());
         Ok(matches.then(|| {
             Box::new(Self {
                 request,
@@ -108,7 +107,7 @@ impl<'a> Review<'a> {
     /// Whether the rules and selectors of any webhook or policy in `phase` match. An error counts
     /// as a match.
     fn selects(&self, phase: &Phase, new: Option<&dyn Object>, old: Option<&dyn Object>) -> bool {
-        let name_and_labels = Identity::of(&self.request, new, old);
+        let name_and_labels = NameAndLabels::of(&self.request, new, old);
         phase
             .matchers()
             .any(|matcher| !matches!(self.request.matched(matcher, &name_and_labels), Ok(None)))
@@ -121,9 +120,7 @@ impl<'a> Review<'a> {
         old: Option<&dyn Object>,
         rounds: &mut Rounds,
     ) -> Result<Option<Box<dyn Object>>, ApiError> {
-        // `present` encodes the objects as the JSON that webhooks and policies see, and `absorb`
-        // decodes the mutated JSON.
-        let objects = self.request.present(new, old).await?;
+        let objects = self.request.encode_objects(new, old).await?;
         let changed = Box::pin(mutating::round(
             &self.request,
             &self.configuration.mutating,
@@ -133,7 +130,7 @@ impl<'a> Review<'a> {
         .await?;
         changed
             .zip(new)
-            .map(|(changed, new)| self.request.absorb(&changed.new, new))
+            .map(|(changed, new)| self.request.decode_mutated(&changed.new, new))
             .transpose()
     }
 
@@ -146,7 +143,7 @@ impl<'a> Review<'a> {
         if !self.selects(phase, new, old) {
             return Ok(());
         }
-        let objects = self.request.present(new, old).await?;
+        let objects = self.request.encode_objects(new, old).await?;
         Box::pin(validating::validate(&self.request, phase, &objects)).await
     }
 

@@ -63,8 +63,7 @@ const MUTATE: &[(&str, Plugin)] = &[
 /// Plugins that fill in values that only the server knows, such as cluster IPs. They run again for
 /// each attempt to commit.
 const ALLOCATE: &[Rule] = &[
-    // Sets a PersistentVolume's `lastPhaseTransitionTime`.
-    storage::phase_time,
+    storage::set_last_phase_transition_time,
     super::identity::certificates::admit,
     super::identity::bootstrap_token::enable,
     legacy_token::create_secret,
@@ -106,8 +105,7 @@ const RESERVE: &[Rule] = &[
     definition::require_unchanged_crd,
     service_account::require_unchanged_account,
     node::not_revoked,
-    // Refuses a Node that has the WireGuard key of another Node.
-    wireguard_keys::refuse_copy,
+    wireguard_keys::refuse_duplicate_key,
     disruption_budget::charge_eviction,
     quota::charge,
 ];

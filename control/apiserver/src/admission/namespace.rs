@@ -8,7 +8,7 @@ use caravel_registry::Object;
 use caravel_store::{Change, Expect};
 use k8s_openapi::api::core::v1::Namespace;
 
-const IMMORTAL: &[&str] = &["default", "kube-system", "kube-public"];
+const UNDELETABLE_NAMESPACES: &[&str] = &["default", "kube-system", "kube-public"];
 
 pub(super) fn lifecycle(
     write: &mut Admission<'_>,
@@ -17,7 +17,7 @@ pub(super) fn lifecycle(
 ) -> Result<(), ApiError> {
     if write.operation == Operation::Delete
         && write.is("", "namespaces")
-        && IMMORTAL.contains(&write.target.name.as_str())
+        && UNDELETABLE_NAMESPACES.contains(&write.target.name.as_str())
     {
         return Err(write.forbidden("this namespace may not be deleted"));
     }

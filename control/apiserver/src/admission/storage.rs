@@ -29,8 +29,7 @@ pub(super) fn class(
     let Some(claim) = claim.filter(|claim| !has_class(claim)) else {
         return Ok(());
     };
-    // List the StorageClasses, skipping any that cannot be decoded.
-    let classes = write.decodable::<StorageClass>();
+    let classes = write.all_decodable::<StorageClass>();
     if let Some(class) = default_class(classes.iter().map(|class| &**class)) {
         let spec = claim.spec.get_or_insert_default();
         spec.storage_class_name.clone_from(&class.metadata.name);
@@ -110,7 +109,7 @@ fn size(claim: &PersistentVolumeClaim) -> i128 {
 
 /// Sets a PersistentVolume's `status.lastPhaseTransitionTime` when its phase changes, unless the
 /// client supplies a new time.
-pub(super) fn phase_time(
+pub(super) fn set_last_phase_transition_time(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
     old: Option<&dyn Object>,

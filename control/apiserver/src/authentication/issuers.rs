@@ -12,14 +12,14 @@ use parking_lot::RwLock;
 use std::sync::Arc;
 
 /// The OIDC providers in use. A reload of the configuration file replaces them.
-pub(crate) struct Authentication {
+pub(crate) struct OidcAuthenticator {
     pub settings: AuthenticationSettings,
     /// The issuers of service account tokens.
     service_account_issuers: Vec<String>,
     providers: RwLock<Vec<Arc<Provider>>>,
 }
 
-impl Authentication {
+impl OidcAuthenticator {
     pub(crate) fn new(
         settings: AuthenticationSettings,
         issuers: &[String],
@@ -141,7 +141,7 @@ mod tests {
     fn a_reload_refuses_the_issuers_of_service_account_tokens() {
         let issuers = ["https://a", "https://b"].map(str::to_owned);
         let authentication =
-            Authentication::new(AuthenticationSettings::default(), &issuers).unwrap();
+            OidcAuthenticator::new(AuthenticationSettings::default(), &issuers).unwrap();
         for url in ["https://b", DEFAULT_ISSUER] {
             let file = format!(
                 "apiVersion: apiserver.config.k8s.io/v1\nkind: AuthenticationConfiguration\njwt: [{{issuer: {{url: '{url}'}}}}]"

@@ -15,7 +15,7 @@ use serde_json::Value;
 /// The maximum size of a token in bytes, which is enough for a thousand groups.
 const MAX_TOKEN: usize = 64 * 1024;
 /// Seconds by which the OIDC provider's clock may be ahead.
-const LEEWAY: f64 = 60.0;
+const CLOCK_SKEW_SECONDS: f64 = 60.0;
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Header {
@@ -100,14 +100,14 @@ impl<'a> Token<'a> {
         if expiry <= now {
             return Err(InvalidToken(format!(
                 "token is expired (Token Expiry: {})",
-                show(expiry)
+                format_time(expiry)
             )));
         }
         match self.time("nbf").map_err(InvalidToken)? {
-            Some(start) if now + LEEWAY < start => Err(InvalidToken(format!(
+            Some(start) if now + CLOCK_SKEW_SECONDS < start => Err(InvalidToken(format!(
                 "current time {} before the nbf (not before) time: {}",
-                show(now),
-                show(start)
+                format_time(now),
+                format_time(start)
             ))),
             _ => Ok(()),
         }
@@ -128,7 +128,7 @@ impl<'a> Token<'a> {
     }
 }
 
-fn show(seconds: f64) -> String {
+fn format_time(seconds: f64) -> String {
     let time = jiff::Timestamp::from_second(seconds as i64);
     time.map_or_else(|_| "out of range".to_owned(), |time| time.to_string())
 }

@@ -18,9 +18,9 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 /// The cost of listing the providers, which allows 20 requests a second.
-pub(super) const LIST: Duration = Duration::from_millis(50);
+pub(super) const LIST_COST: Duration = Duration::from_millis(50);
 /// The cost of relaying a token request, which allows 2 requests a second.
-pub(super) const RELAY: Duration = Duration::from_millis(500);
+pub(super) const RELAY_COST: Duration = Duration::from_millis(500);
 /// How far into the future a bucket's time may move.
 const BURST: Duration = Duration::from_secs(15);
 const BUCKETS: u64 = 256;
@@ -49,7 +49,7 @@ fn too_many() -> ApiError {
 }
 
 impl Limits {
-    /// Applies the rate limit to one request. `cost` is `LIST` or `RELAY`.
+    /// Applies the rate limit to one request. `cost` is `LIST_COST` or `RELAY_COST`.
     pub(super) fn charge(&self, client: Option<IpAddr>, cost: Duration) -> Result<(), ApiError> {
         // IPv6 clients count by their /64, because one host may use that whole range.
         let client = client.map(|address| match address.to_canonical() {
@@ -79,7 +79,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sign_in_requests_are_rate_limited_per_client_after_a_burst() {
         let limits = Limits::default();
-        let admits = |last: u8| limits.charge(Some([192, 0, 2, last].into()), RELAY).is_ok();
+        let admits = |last: u8| {
+            limits
+                .charge(Some([192, 0, 2, last].into()), RELAY_COST)
+                .is_ok()
+        };
         assert_eq!((0..100).filter(|_| admits(0)).count(), 30);
         tokio::time::advance(Duration::from_secs(2)).await;
         assert_eq!((0..100).filter(|_| admits(0)).count(), 4);

@@ -18,7 +18,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
 /// How long a request waits for new keys, and how many requests may wait at once.
-const WAIT: Duration = Duration::from_secs(10);
+const KEY_REFRESH_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_WAITING: usize = 256;
 
 /// The members of `/.well-known/openid-configuration` that are used.
@@ -50,7 +50,7 @@ pub(crate) struct Provider {
     mapping: Mapping,
     pub cache: watch::Sender<Cache>,
     /// Notifies the refresh loop to fetch the keys again.
-    pub stale: Notify,
+    pub refresh_requested: Notify,
     waiting: Semaphore,
 }
 
@@ -60,7 +60,7 @@ impl Provider {
             issuer,
             mapping,
             cache: watch::Sender::new(cache),
-            stale: Notify::new(),
+            refresh_requested: Notify::new(),
             waiting: Semaphore::new(MAX_WAITING),
         }
     }
@@ -89,13 +89,13 @@ impl Provider {
         if cache.error.is_none()
             && let Ok(_waiting) = self.waiting.try_acquire()
         {
-            self.stale.notify_one();
+            self.refresh_requested.notify_one();
             let mut changes = self.cache.subscribe();
             // Wait for an attempt that began after this request arrived: an earlier attempt may
             // have missed a new key.
             let fetched =
                 changes.wait_for(|cache| cache.attempt >= arrived || cache.error.is_some());
-            let _ = tokio::time::timeout(WAIT, fetched).await;
+            let _ = tokio::time::timeout(KEY_REFRESH_TIMEOUT, fetched).await;
             cache = self.cache.borrow().clone();
             if verifies(&cache) {
                 return Ok(());

@@ -8,7 +8,7 @@ use super::https;
 use super::jwks::KeySet;
 use super::provider::{Discovery, Provider};
 use super::settings::{self, ConfigFile};
-use crate::authentication::issuers::Authentication;
+use crate::authentication::issuers::OidcAuthenticator;
 use crate::outbound::Outbound;
 use caravel_api::field::abbreviated;
 use caravel_exporter::warnings::Warning;
@@ -29,7 +29,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(10);
 const FILE_POLL: Duration = Duration::from_secs(2);
 
 /// Refreshes the providers' keys and watches the configuration file, until the future is dropped.
-pub(crate) async fn run(authentication: &Authentication, outbound: &Outbound) {
+pub(crate) async fn run(authentication: &OidcAuthenticator, outbound: &Outbound) {
     let mut file = authentication.settings.file.clone();
     loop {
         let providers = authentication.providers();
@@ -53,7 +53,7 @@ pub(crate) async fn run(authentication: &Authentication, outbound: &Outbound) {
 }
 
 /// Polls the configuration file, and returns once a change has been applied.
-async fn reload(authentication: &Authentication, file: &mut ConfigFile) {
+async fn reload(authentication: &OidcAuthenticator, file: &mut ConfigFile) {
     let mut unreadable = false;
     // The server shows a `Warning` to administrators until the `Warning` is dropped.
     let mut warning = None;
@@ -134,8 +134,11 @@ async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
         }
         backoff.reset();
         sleep(MIN_INTERVAL).await;
-        // `stale` is notified when the keys must be fetched again early.
-        let _ = timeout(MAX_INTERVAL - MIN_INTERVAL, provider.stale.notified()).await;
+        let _ = timeout(
+            MAX_INTERVAL - MIN_INTERVAL,
+            provider.refresh_requested.notified(),
+        )
+        .await;
     }
 }
 

@@ -7,7 +7,7 @@
 
 use super::provider::{Discovery, Provider};
 use super::{https, limit};
-use crate::authentication::issuers::Authentication;
+use crate::authentication::issuers::OidcAuthenticator;
 use crate::connection::body::Body;
 use crate::connection::peer::Peer;
 use crate::encoding::respond;
@@ -36,7 +36,7 @@ const USUAL_SCOPES: [&str; 4] = ["email", "profile", "groups", "offline_access"]
 
 /// The dependencies of the two endpoints.
 pub(crate) struct SignIn {
-    pub authentication: Arc<Authentication>,
+    pub authentication: Arc<OidcAuthenticator>,
     pub outbound: Arc<Outbound>,
     /// The limits on the rate of requests, and on the number of concurrent relays.
     pub limits: limit::Limits,
@@ -57,7 +57,7 @@ pub(crate) async fn serve(
         .map(|address| address.ip());
     let document = match (&context.method, context.info.path.as_str()) {
         (&Method::GET, PROVIDERS) => {
-            sign_in.limits.charge(client, limit::LIST)?;
+            sign_in.limits.charge(client, limit::LIST_COST)?;
             let providers = sign_in.authentication.providers();
             providers
                 .iter()
@@ -65,7 +65,7 @@ pub(crate) async fn serve(
                 .collect()
         }
         (&Method::POST, TOKEN) => {
-            sign_in.limits.charge(client, limit::RELAY)?;
+            sign_in.limits.charge(client, limit::RELAY_COST)?;
             relay(sign_in, &read(context, request.into_body()).await?).await?
         }
         _ => return Err(ApiError::method_not_allowed_here()),

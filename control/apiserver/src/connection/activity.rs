@@ -71,7 +71,7 @@ impl Activity {
 impl Open {
     /// Keeps the request open until its response body has been sent.
     pub(crate) fn until_sent(self, body: Body) -> Body {
-        body::keeping(body, self)
+        body::with_guard(body, self)
     }
 }
 

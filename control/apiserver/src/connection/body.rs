@@ -32,10 +32,10 @@ pub(crate) const MAX_OBJECTS: usize = 100_000;
 /// The time within which a whole request body must arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
 /// The most bytes of a rejected body that are read and discarded.
-const DRAIN: usize = 32 * 1024 * 1024;
+const MAX_DRAINED_BYTES: usize = 32 * 1024 * 1024;
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
 /// The size of the pieces in which a list is sent.
-const PIECE: usize = 64 * 1024;
+const PIECE_BYTES: usize = 64 * 1024;
 
 /// Why a body could not be read.
 #[derive(Debug, thiserror::Error)]
@@ -51,7 +51,7 @@ pub enum ReadError {
     Slow,
     /// The client disconnected or broke the framing.
     #[error("unexpected end of request body: {0}")]
-    Cut(#[source] BoxError),
+    Interrupted(#[source] BoxError),
 }
 
 impl From<ReadError> for ApiError {
@@ -63,7 +63,7 @@ impl From<ReadError> for ApiError {
                 too_many_requests(retry_after_seconds)
             }
             ReadError::Slow => Self::new(408, "Timeout", error.to_string()),
-            ReadError::Cut(_) => Self::bad_request(error.to_string()),
+            ReadError::Interrupted(_) => Self::bad_request(error.to_string()),
         }
     }
 }
@@ -97,15 +97,19 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
         .boxed_unsync()
 }
 
-/// Attaches the guard `kept` to a body. The guard is dropped when the body has been sent or abandoned.
-pub(crate) fn keeping<T: Send + Unpin + 'static>(body: Body, kept: T) -> Body {
-    GuardedBody { body, _kept: kept }.boxed_unsync()
+/// Attaches `guard` to a body. The guard is dropped when the body has been sent or abandoned.
+pub(crate) fn with_guard<T: Send + Unpin + 'static>(body: Body, guard: T) -> Body {
+    GuardedBody {
+        body,
+        _guard: guard,
+    }
+    .boxed_unsync()
 }
 
 /// A body that holds a guard until it is dropped.
 struct GuardedBody<T> {
     body: Body,
-    _kept: T,
+    _guard: T,
 }
 
 impl<T: Unpin> http_body::Body for GuardedBody<T> {
@@ -169,9 +173,10 @@ pub(crate) async fn read_within(
     }
 }
 
-/// Reads and discards up to [`DRAIN`] bytes. Returns whether it reached the end of the body.
+/// Reads and discards up to [`MAX_DRAINED_BYTES`] bytes. Returns whether it reached the end of the
+/// body.
 pub(crate) async fn drain(body: &mut Body) -> bool {
-    let mut left = DRAIN;
+    let mut left = MAX_DRAINED_BYTES;
     while let Some(frame) = body.frame().await {
         let size = frame.map(|frame| frame.data_ref().map_or(0, Bytes::len));
         match size.ok().and_then(|size| left.checked_sub(size)) {
@@ -193,7 +198,7 @@ async fn collect(
     let mut first: Option<Bytes> = None;
     let mut more = BytesMut::new();
     while let Some(frame) = body.frame().await {
-        let Ok(data) = frame.map_err(ReadError::Cut)?.into_data() else {
+        let Ok(data) = frame.map_err(ReadError::Interrupted)?.into_data() else {
             continue;
         };
         let received = first.as_ref().map_or(0, Bytes::len) + more.len() + data.len();
@@ -221,8 +226,8 @@ async fn collect(
 }
 
 /// The body of a list response. Its parts refer to the stored objects without copying them, and are
-/// joined into frames of up to [`PIECE`] bytes as the body is polled.
-pub struct Listing {
+/// joined into frames of up to [`PIECE_BYTES`] bytes as the body is polled.
+pub struct ListBody {
     parts: VecDeque<Bytes>,
     /// The number of bytes that remain to be sent.
     left: u64,
@@ -230,7 +235,7 @@ pub struct Listing {
     offset: usize,
 }
 
-impl Listing {
+impl ListBody {
     #[must_use]
     pub fn new(parts: Vec<Bytes>) -> Self {
         let parts = VecDeque::from(parts);
@@ -243,7 +248,7 @@ impl Listing {
     }
 }
 
-impl http_body::Body for Listing {
+impl http_body::Body for ListBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -255,10 +260,11 @@ impl http_body::Body for Listing {
         if this.left == 0 {
             return Poll::Ready(None);
         }
-        let mut piece =
-            BytesMut::with_capacity(PIECE.min(usize::try_from(this.left).unwrap_or(PIECE)));
+        let mut piece = BytesMut::with_capacity(
+            PIECE_BYTES.min(usize::try_from(this.left).unwrap_or(PIECE_BYTES)),
+        );
         while let Some(part) = this.parts.front() {
-            let room = PIECE - piece.len();
+            let room = PIECE_BYTES - piece.len();
             let rest = &part[this.offset..];
             if rest.len() <= room {
                 piece.put_slice(rest);
@@ -291,7 +297,7 @@ mod tests {
     async fn listing_is_joined_in_pieces() {
         let item = Bytes::from(vec![b'x'; 50_000]);
         let [open, comma, close] = ["[", ",", "]"].map(Bytes::from);
-        let list = Listing::new(vec![
+        let list = ListBody::new(vec![
             open,
             item.clone(),
             comma.clone(),

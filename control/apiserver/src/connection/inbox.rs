@@ -6,8 +6,8 @@
 //! new requests refused, or its existing charges revoked.
 //!
 //! A body is charged as its bytes arrive, so a client that only announces a large body takes
-//! nothing from others. A body that grows beyond [`SMALL`] also needs a *turn*: it reserves its
-//! announced size in its holder's semaphore, and waits if the semaphore is exhausted.
+//! nothing from others. A body that grows beyond [`SMALL_BODY_BYTES`] also needs a *turn*: it
+//! reserves its announced size in its holder's semaphore, and waits if the semaphore is exhausted.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -19,16 +19,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// The maximum size of the pool in bytes. A server with little memory has a smaller pool.
-const TOTAL: usize = 192 << 20;
+const MAX_POOL_BYTES: usize = 192 << 20;
 /// A body of up to this many bytes never waits for a turn.
-const SMALL: usize = 64 << 10;
+const SMALL_BODY_BYTES: usize = 64 << 10;
 /// The memory of a request's task and context, without its headers.
-const REQUEST: usize = 8 << 10;
+const REQUEST_OVERHEAD_BYTES: usize = 8 << 10;
 /// The bytes that HTTP/2 buffers for a body that waits for its turn.
-const WINDOW: usize = 256 << 10;
+const HTTP2_WINDOW_BYTES: usize = 256 << 10;
 
 fn total() -> usize {
-    TOTAL.min(memory::REQUEST_BODIES.bytes())
+    MAX_POOL_BYTES.min(memory::REQUEST_BODIES.bytes())
 }
 
 /// The total announced size of the large bodies that one holder may send at once; further ones wait. Otherwise a burst would fill
@@ -93,7 +93,7 @@ fn head_size(headers: &HeaderMap) -> usize {
     let sizes = headers
         .iter()
         .map(|(name, value)| name.as_str().len() + value.len());
-    REQUEST + sizes.sum::<usize>()
+    REQUEST_OVERHEAD_BYTES + sizes.sum::<usize>()
 }
 
 impl Charge<'_> {
@@ -106,7 +106,7 @@ impl Charge<'_> {
         announced: usize,
     ) -> Result<(), OverShare> {
         self.permit.grow(added)?;
-        if received <= SMALL || self.turn.is_some() {
+        if received <= SMALL_BODY_BYTES || self.turn.is_some() {
             return Ok(());
         }
         let turns = self
@@ -118,7 +118,7 @@ impl Charge<'_> {
             self.turn = Some(turn);
             return Ok(());
         }
-        let buffered = announced.saturating_sub(received).min(WINDOW);
+        let buffered = announced.saturating_sub(received).min(HTTP2_WINDOW_BYTES);
         self.permit.grow(buffered)?;
         self.turn = turns.acquire_many_owned(size).await.ok();
         self.permit.shrink(buffered);
@@ -152,11 +152,13 @@ mod tests {
 
     #[test]
     fn unfinished_bodies_block_only_their_own_sender() {
-        for received in [0, SMALL, SMALL + 1, BODY - 1] {
+        for received in [0, SMALL_BODY_BYTES, SMALL_BODY_BYTES + 1, BODY - 1] {
             let inbox = Inbox::default();
             let greedy = ["greedy", "accomplice"]
                 .map(|name| Vec::from_iter(std::iter::from_fn(|| receive(&inbox, name, received))));
-            assert!(greedy[0].len() >= max_announced() / BODY && inbox.pool.used() <= TOTAL);
+            assert!(
+                greedy[0].len() >= max_announced() / BODY && inbox.pool.used() <= MAX_POOL_BYTES
+            );
             let others = [(); 8].map(|()| receive(&inbox, "other", BODY));
             assert!(others.iter().all(Option::is_some), "{received}");
             drop((greedy, others));
@@ -169,7 +171,7 @@ mod tests {
         let inbox = Inbox::default();
         let first = Vec::from_iter(std::iter::from_fn(|| receive(&inbox, "lone", BODY)));
         let mut charge = open(&inbox, "lone").unwrap();
-        let mut waiting = Box::pin(charge.add(2 * SMALL, 2 * SMALL, BODY));
+        let mut waiting = Box::pin(charge.add(2 * SMALL_BODY_BYTES, 2 * SMALL_BODY_BYTES, BODY));
         assert_eq!(waiting.as_mut().now_or_never(), None);
         drop(first);
         assert_eq!(waiting.now_or_never(), Some(Ok(())));

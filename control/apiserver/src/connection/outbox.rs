@@ -51,11 +51,11 @@ const STALL_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
 /// The stall timeout for such a holder while the outbox has over 150% of its limit.
 const STALL_TIMEOUT_WHEN_OVERFULL: Duration = Duration::from_secs(1);
 /// The time in which a holder that is over its share must read a whole response. It does not apply
-/// to watches and proxied responses, which are marked with a [`Pace`].
+/// to watches and proxied responses, which are marked as [`LongRunning`].
 const RESPONSE_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(60);
 /// The most bytes that are handed to hyper at once. With small pieces, hyper buffers less for a
 /// stalled client, and a slow client's progress is noticed sooner.
-const PIECE: usize = 64 * 1024;
+const PIECE_BYTES: usize = 64 * 1024;
 /// After this long, a list that waits for its client gives up its seat of API Priority and
 /// Fairness, so that slow readers cannot occupy a priority level.
 const SEAT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -69,7 +69,7 @@ fn total_limit() -> u64 {
 
 /// A response extension that marks a response of unlimited duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Pace {
+pub(crate) enum LongRunning {
     /// A watch or similar stream, which stays open as long as its client keeps reading.
     Watch,
     /// A proxied response, such as a pod's log. A slow client only slows down the backend, so the
@@ -87,15 +87,15 @@ pub(crate) struct Seat(pub Arc<dyn Send + Sync>);
 #[derive(Clone)]
 pub(crate) struct Client {
     bytes: Arc<AtomicU64>,
-    /// Closes the connection.
-    pub end: CancellationToken,
+    /// Cancelling this token closes the connection.
+    pub close: CancellationToken,
 }
 
 impl Client {
-    pub(crate) fn new(end: CancellationToken) -> Self {
+    pub(crate) fn new(close: CancellationToken) -> Self {
         Self {
             bytes: Arc::default(),
-            end,
+            close,
         }
     }
 }
@@ -119,7 +119,7 @@ struct ResponseState {
     /// Aborts only this response's HTTP/2 stream.
     stream: CancellationToken,
     begun: Instant,
-    pace: Option<Pace>,
+    long_running: Option<LongRunning>,
     holder: Holder,
     footprint: Footprint,
     bytes: AtomicU64,
@@ -180,7 +180,7 @@ impl Outbox {
         stream: CancellationToken,
     ) -> Result<Response<Body>, ApiError> {
         let seat = response.extensions_mut().remove::<Seat>();
-        let pace = response.extensions().get().copied();
+        let long_running = response.extensions().get().copied();
         if response.body().is_end_stream() {
             return Ok(response);
         }
@@ -188,13 +188,13 @@ impl Outbox {
             return Err(too_many_requests(1));
         }
         let mut footprint: Footprint = response.extensions_mut().remove().unwrap_or_default();
-        footprint.owns_frames |= pace == Some(Pace::Proxied);
+        footprint.owns_frames |= long_running == Some(LongRunning::Proxied);
         let state = Arc::new(ResponseState {
             outbox: self.clone(),
             client: client.clone(),
             stream,
             begun: Instant::now(),
-            pace,
+            long_running,
             holder: response.extensions_mut().remove().unwrap_or_default(),
             footprint,
             bytes: AtomicU64::new(0),
@@ -288,7 +288,7 @@ impl ResponseState {
     /// Whether the response must be aborted. `short_timeout` is set if its holder is over its
     /// share, and then replaces the normal stall timeout.
     fn is_stuck(&self, short_timeout: Option<Duration>) -> bool {
-        if short_timeout.is_none() && self.pace == Some(Pace::Proxied) {
+        if short_timeout.is_none() && self.long_running == Some(LongRunning::Proxied) {
             return false;
         }
         let stalled_for = match self.pending.load(Acquire) {
@@ -300,14 +300,14 @@ impl ResponseState {
         };
         Duration::from_millis(stalled_for) >= short_timeout.unwrap_or(STALL_TIMEOUT)
             || (short_timeout.is_some()
-                && self.pace.is_none()
+                && self.long_running.is_none()
                 && self.begun.elapsed() > RESPONSE_TIMEOUT_WHEN_FULL)
     }
 
     /// Resets the stream. If that was done before and the response still holds memory, closes the connection.
     fn abort(&self) {
         if self.stream.is_cancelled() {
-            self.client.end.cancel();
+            self.client.close.cancel();
         } else {
             self.stream.cancel();
         }
@@ -416,7 +416,7 @@ impl http_body::Body for TrackedBody {
             let bytes = if is_unshared { self.rest.len() } else { 0 };
             self.memory = Some(FrameMemory::new(&self.state, bytes));
         }
-        let size = self.rest.len().min(PIECE);
+        let size = self.rest.len().min(PIECE_BYTES);
         let piece = self.rest.split_to(size);
         self.pending = Some(PendingData::new(&self.state));
         let piece = match &self.memory {

@@ -33,14 +33,14 @@ use crate::connection::body::{Body, BoxError};
 use crate::connection::holder::Holder;
 
 /// The budget of one round in bytes, for each core. Sending this much takes a few milliseconds.
-const BUDGET: usize = 512 << 10;
+const ROUND_BYTES_PER_CORE: usize = 512 << 10;
 /// The fixed cost of a write, which is added to the write's size. A write of any size costs about
 /// as much as encrypting this many bytes.
 const WRITE_COST: usize = 8 << 10;
 
 /// The next round is postponed while the runtime's global queue has this many tasks. Tasks are
 /// moved to that queue when a worker's own queue overflows.
-const BACKLOG: usize = 64;
+const BUSY_QUEUE_DEPTH: usize = 64;
 /// The longest postponement, so that streams advance however many short requests there are.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 /// The interval at which the global queue is checked during a postponement.
@@ -113,7 +113,7 @@ pub(crate) enum Class {
 impl Pacer {
     pub(crate) fn new(cores: usize) -> Self {
         Self {
-            budget: BUDGET * cores,
+            budget: ROUND_BYTES_PER_CORE * cores,
             state: Mutex::default(),
             spent: Notify::new(),
         }
@@ -158,7 +158,7 @@ impl Pacer {
                 // Lets the resumed streams run, and the runtime poll its sockets.
                 tokio::task::yield_now().await;
                 // A yield may return while the global queue still has tasks, so wait for those too.
-                pause_while(|| runtime.global_queue_depth() >= BACKLOG).await;
+                pause_while(|| runtime.global_queue_depth() >= BUSY_QUEUE_DEPTH).await;
             }
         }
     }
@@ -251,7 +251,7 @@ mod tests {
 
     use super::*;
 
-    const PIECE: usize = 64 << 10;
+    const PIECE_BYTES: usize = 64 << 10;
 
     /// Starts `streams` endless responses, and returns how many frames they write while another
     /// task yields ten times. That task stands for a short request.
@@ -262,7 +262,7 @@ mod tests {
         let running = pacer.clone();
         tasks.spawn(async move { running.run().await });
         for _ in 0..streams {
-            let pieces = futures::stream::repeat(Bytes::from_static(&[0; PIECE]));
+            let pieces = futures::stream::repeat(Bytes::from_static(&[0; PIECE_BYTES]));
             let frames = pieces.map(|piece| Ok(Frame::data(piece)));
             let mut body = pacer.clone().pace(
                 StreamBody::new(frames).boxed_unsync(),
@@ -294,7 +294,7 @@ mod tests {
         for streams in [1, 100, 10_000] {
             let written = written_during_a_request(streams).await;
             assert!(
-                (1..=20 * BUDGET / PIECE).contains(&written),
+                (1..=20 * ROUND_BYTES_PER_CORE / PIECE_BYTES).contains(&written),
                 "{streams}: {written}"
             );
         }
@@ -304,9 +304,11 @@ mod tests {
     async fn a_bookmark_does_not_delay_the_next_event() {
         // Each case has the idle time, the size of each frame, and how many frames are sent before
         // the stream has to wait.
-        for (silence, size, expected) in [(IDLE, 100, 2), (IDLE, PIECE, 1), (IDLE / 2, 100, 1)] {
+        for (silence, size, expected) in
+            [(IDLE, 100, 2), (IDLE, PIECE_BYTES, 1), (IDLE / 2, 100, 1)]
+        {
             let pacer = Arc::new(Pacer::new(1));
-            pacer.state.lock().used = BUDGET;
+            pacer.state.lock().used = ROUND_BYTES_PER_CORE;
             let (sender, pieces) = futures::channel::mpsc::unbounded::<Bytes>();
             let frames = StreamBody::new(pieces.map(|piece| Ok(Frame::data(piece))));
             let mut body = pacer.pace(frames.boxed_unsync(), Class::Watch, Holder::Server);
@@ -333,7 +335,7 @@ mod tests {
         let pacer = Arc::new(Pacer::new(1));
         assert!(
             pacer
-                .charge(BUDGET, Class::Watch, &Holder::Server)
+                .charge(ROUND_BYTES_PER_CORE, Class::Watch, &Holder::Server)
                 .is_none()
         );
         let body = Full::new(Bytes::from_static(b"{}")).map_err(BoxError::from);
@@ -345,9 +347,11 @@ mod tests {
     fn a_list_does_not_wait_for_every_watch_or_node() {
         let pacer = Pacer::new(1);
         let _others = [Class::Watch, Class::Node].map(|class| {
-            Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, class, &Holder::Server)))
+            Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE_BYTES, class, &Holder::Server)))
         });
-        let mut list = pacer.charge(PIECE, Class::Other, &Holder::Server).unwrap();
+        let mut list = pacer
+            .charge(PIECE_BYTES, Class::Other, &Holder::Server)
+            .unwrap();
         assert!(pacer.next_round());
         assert!(list.try_recv().is_ok());
     }
@@ -355,8 +359,11 @@ mod tests {
     #[test]
     fn a_user_with_many_watches_does_not_starve_other_watchers() {
         let (pacer, greedy) = (Pacer::new(1), Holder::User("greedy".into()));
-        let _flood = Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE, Class::Watch, &greedy)));
-        let mut other = pacer.charge(PIECE, Class::Watch, &Holder::Server).unwrap();
+        let _flood =
+            Vec::from_iter((0..1000).map(|_| pacer.charge(PIECE_BYTES, Class::Watch, &greedy)));
+        let mut other = pacer
+            .charge(PIECE_BYTES, Class::Watch, &Holder::Server)
+            .unwrap();
         assert!(pacer.next_round());
         assert!(other.try_recv().is_ok());
     }
@@ -366,11 +373,14 @@ mod tests {
         let pacer = Pacer::new(1);
         assert!(
             pacer
-                .charge(BUDGET, Class::Watch, &Holder::Server)
+                .charge(ROUND_BYTES_PER_CORE, Class::Watch, &Holder::Server)
                 .is_none()
         );
-        let [_stuck, disconnected, mut last] =
-            [(); 3].map(|()| pacer.charge(BUDGET, Class::Watch, &Holder::Server).unwrap());
+        let [_stuck, disconnected, mut last] = [(); 3].map(|()| {
+            pacer
+                .charge(ROUND_BYTES_PER_CORE, Class::Watch, &Holder::Server)
+                .unwrap()
+        });
         drop(disconnected);
         for _ in 0..3 {
             assert!(last.try_recv().is_err());
@@ -380,7 +390,7 @@ mod tests {
         assert!(!pacer.next_round());
         assert!(
             pacer
-                .charge(BUDGET, Class::Watch, &Holder::Server)
+                .charge(ROUND_BYTES_PER_CORE, Class::Watch, &Holder::Server)
                 .is_none()
         );
     }

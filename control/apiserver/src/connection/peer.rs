@@ -23,13 +23,13 @@ pub struct Peer {
     pub pake: Option<Arc<Session>>,
     /// The time of the chain's last verification, and the user that the certificate names. This is
     /// cached because verification costs more than most requests.
-    known: Arc<Mutex<Option<(Instant, UserInfo)>>>,
+    cached_user: Arc<Mutex<Option<(Instant, UserInfo)>>>,
     /// The client certificate's expiry, which is parsed on first use.
     not_after: Arc<OnceLock<Option<SystemTime>>>,
 }
 
 /// The time after which a connection's certificate is verified again, since it may have expired.
-const VERIFIED_FOR: Duration = Duration::from_secs(60);
+const VERIFICATION_TTL: Duration = Duration::from_secs(60);
 
 impl Peer {
     /// `certificates` is the chain that the client presented, leaf first.
@@ -39,24 +39,24 @@ impl Peer {
             address,
             certificates: certificates.into(),
             pake: None,
-            known: Arc::default(),
+            cached_user: Arc::default(),
             not_after: Arc::default(),
         }
     }
 
     /// The cached user of the client certificate, unless it is time to verify the chain again.
-    pub(crate) fn known(&self) -> Option<UserInfo> {
-        self.known
+    pub(crate) fn cached_user(&self) -> Option<UserInfo> {
+        self.cached_user
             .lock()
             .as_ref()
-            .filter(|(at, _)| at.elapsed() < VERIFIED_FOR)
+            .filter(|(at, _)| at.elapsed() < VERIFICATION_TTL)
             .map(|(_, user)| user.clone())
     }
 
     /// Whether a request has authenticated with the certificate as a node.
     pub(crate) fn is_node(&self) -> bool {
-        let known = self.known.lock();
-        known
+        let cached_user = self.cached_user.lock();
+        cached_user
             .as_ref()
             .is_some_and(|(_, user)| user.as_node().is_some())
     }
@@ -64,9 +64,9 @@ impl Peer {
     /// Whether a request has authenticated with the certificate as a node's DNS server or Ingress proxy.
     pub(crate) fn is_node_service(&self) -> bool {
         use caravel_auth::user::{DNS_SERVER, INGRESS_PROXY};
-        let known = self.known.lock();
+        let cached_user = self.cached_user.lock();
         let is_service = |service| {
-            known
+            cached_user
                 .as_ref()
                 .is_some_and(|(_, user)| user.as_node_service(service).is_some())
         };
@@ -85,7 +85,7 @@ impl Peer {
     }
 
     /// Caches the user of a certificate that has just been verified.
-    pub(crate) fn remember(&self, user: &UserInfo) {
-        *self.known.lock() = Some((Instant::now(), user.clone()));
+    pub(crate) fn cache_user(&self, user: &UserInfo) {
+        *self.cached_user.lock() = Some((Instant::now(), user.clone()));
     }
 }

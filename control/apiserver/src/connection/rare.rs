@@ -8,7 +8,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 /// Awaits `event`. The `FuturesUnordered` polls it again only after its own waker was called.
-pub(crate) async fn rare<F: Future>(event: F) -> F::Output {
+pub(crate) async fn poll_only_when_woken<F: Future>(event: F) -> F::Output {
     FuturesUnordered::from_iter([event])
         .select_next_some()
         .await

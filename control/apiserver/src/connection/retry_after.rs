@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 const MAX_SECONDS: u32 = 32;
 /// The delay doubles at this many rejections per second. It halves at fewer than one per second.
-const OVERLOADED: u64 = 3;
+const OVERLOAD_REJECTIONS_PER_SECOND: u64 = 3;
 
 pub(crate) struct RetryAfter {
     /// The current delay.
@@ -39,7 +39,7 @@ impl RetryAfter {
         if elapsed >= u64::from(self.seconds) {
             if elapsed > 2 * u64::from(self.seconds) {
                 self.seconds = 1;
-            } else if self.rejected >= OVERLOADED * elapsed {
+            } else if self.rejected >= OVERLOAD_REJECTIONS_PER_SECOND * elapsed {
                 self.seconds = MAX_SECONDS.min(2 * self.seconds);
             } else if self.rejected < elapsed {
                 self.seconds = self.seconds.div_ceil(2);

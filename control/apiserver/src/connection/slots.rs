@@ -23,9 +23,9 @@ const CONNECTIONS_PER_CORE: usize = 8_192;
 /// The most bytes of unfinished handshakes and headers, on all connections together.
 const MAX_HEAD_BYTES: usize = 32 << 20;
 /// The limit of HTTP/1's read buffer.
-pub(crate) const READ_BUFFER: usize = 256 << 10;
+pub(crate) const MAX_READ_BUFFER_BYTES: usize = 256 << 10;
 /// A head of up to this size is not charged, which covers an ordinary handshake and request.
-const FREE_HEAD: usize = 8 << 10;
+const UNCHARGED_HEAD_BYTES: usize = 8 << 10;
 
 #[derive(Clone)]
 pub(crate) struct Connections {
@@ -38,7 +38,7 @@ pub(crate) struct Connections {
 pub(crate) struct Slot {
     pools: Connections,
     /// Closes the connection.
-    end: CancellationToken,
+    close: CancellationToken,
     state: Mutex<State>,
 }
 
@@ -66,14 +66,18 @@ impl Connections {
         }
     }
 
-    /// Admits a new connection, which `end` closes. If the address is over its share of a full
+    /// Admits a new connection, which `close` closes. If the address is over its share of a full
     /// pool, `take_replacing` closes the oldest connections from that address.
-    pub(crate) fn admit(&self, address: IpAddr, end: CancellationToken) -> Result<Slot, OverShare> {
+    pub(crate) fn admit(
+        &self,
+        address: IpAddr,
+        close: CancellationToken,
+    ) -> Result<Slot, OverShare> {
         let holder = Holder::address(address);
-        let permit = self.open.take_replacing(holder.clone(), 1, end.clone())?;
+        let permit = self.open.take_replacing(holder.clone(), 1, close.clone())?;
         Ok(Slot {
             pools: self.clone(),
-            end,
+            close,
             state: Mutex::new(State {
                 holder,
                 permit: Some(permit),
@@ -94,13 +98,13 @@ impl Slot {
             return Ok(());
         }
         state.head_bytes += bytes;
-        if state.head_bytes > FREE_HEAD {
+        if state.head_bytes > UNCHARGED_HEAD_BYTES {
             state.head = None;
-            let (holder, end) = (state.holder.clone(), self.end.clone());
+            let (holder, close) = (state.holder.clone(), self.close.clone());
             state.head = Some(
                 self.pools
                     .heads
-                    .take_replacing(holder, state.head_bytes, end)?,
+                    .take_replacing(holder, state.head_bytes, close)?,
             );
         }
         Ok(())
@@ -114,7 +118,7 @@ impl Slot {
         let mut state = self.state.lock();
         let buffer = std::mem::take(&mut state.head_bytes).max(body);
         state.head = None;
-        let weight = 1 + buffer.min(READ_BUFFER).next_power_of_two() / CONNECTION_BYTES;
+        let weight = 1 + buffer.min(MAX_READ_BUFFER_BYTES).next_power_of_two() / CONNECTION_BYTES;
         if weight > state.weight {
             state.weight = weight;
             self.charge(&mut state);
@@ -139,17 +143,17 @@ impl Slot {
     /// Replaces the permit, after the holder or the weight has changed.
     fn charge(&self, state: &mut State) {
         state.permit = None;
-        let (open, holder, end) = (&self.pools.open, state.holder.clone(), self.end.clone());
+        let (open, holder, close) = (&self.pools.open, state.holder.clone(), self.close.clone());
         // An address may stand for many clients, so its oldest connection is closed to make room
         // for a new one. For a user, the new connection is closed instead.
         let permit = if matches!(holder, Holder::Address(_)) {
-            open.take_replacing(holder, state.weight, end)
+            open.take_replacing(holder, state.weight, close)
         } else {
-            open.take_cancelling(holder, state.weight, end)
+            open.take_cancelling(holder, state.weight, close)
         };
         match permit {
             Ok(permit) => state.permit = Some(permit),
-            Err(OverShare) => self.end.cancel(),
+            Err(OverShare) => self.close.cancel(),
         }
     }
 }
@@ -168,7 +172,10 @@ mod tests {
     }
 
     fn still_open(slots: &[Slot]) -> usize {
-        slots.iter().filter(|slot| !slot.end.is_cancelled()).count()
+        slots
+            .iter()
+            .filter(|slot| !slot.close.is_cancelled())
+            .count()
     }
 
     #[test]
@@ -194,7 +201,7 @@ mod tests {
             slot.read_head(bytes).unwrap();
             slot
         };
-        let ordinary = send(FREE_HEAD);
+        let ordinary = send(UNCHARGED_HEAD_BYTES);
         let flood = Vec::from_iter((0..1000).map(|_| send(256 << 10)));
         assert_eq!(still_open(&flood), MAX_HEAD_BYTES / (256 << 10));
         assert_eq!(still_open(&[ordinary, send(64 << 10)]), 2);

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The time for a TLS handshake or a protocol upgrade.
-pub(crate) const HANDSHAKE: Duration = Duration::from_secs(10);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 tokio::task_local! {
     /// The cluster's CAs, and the client of the HTTP/1 connection that the current task serves. A
@@ -29,11 +29,14 @@ pub(crate) fn tunnel(
     let revoked = CLIENT.try_with(|(authority, peer)| authority.revoked(peer.certificates.clone()));
     let revoked = OptionFuture::from(revoked.ok());
     caravel_host::spawn(async move {
-        let both = tokio::time::timeout(HANDSHAKE, futures::future::try_join(client, node)).await;
+        let both =
+            tokio::time::timeout(HANDSHAKE_TIMEOUT, futures::future::try_join(client, node)).await;
         let (client, node) = match both {
             Ok(Ok(both)) => both,
             Ok(Err(error)) => return tracing::debug!(%error, "upgrade connection"),
-            Err(_) => return tracing::debug!("upgrade connection: not within {HANDSHAKE:?}"),
+            Err(_) => {
+                return tracing::debug!("upgrade connection: not within {HANDSHAKE_TIMEOUT:?}");
+            }
         };
         let aborted = OptionFuture::from(slot.as_ref().map(|slot| slot.abort.cancelled()));
         let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));

@@ -58,7 +58,7 @@ impl UnreadBody {
             body: Some(body),
             begun: false,
         }));
-        let body = Reading(shared.clone()).boxed_unsync();
+        let body = SharedBody(shared.clone()).boxed_unsync();
         unread.rest = Some(shared);
         (Request::from_parts(head, body), unread)
     }
@@ -66,7 +66,7 @@ impl UnreadBody {
     /// Reads and discards the rest, within limits. A body that is still being read, for example by
     /// a proxy to a node, is left alone. If an HTTP/1.1 body is not drained, `response` gets
     /// `Connection: close`.
-    pub(crate) async fn take(self, response: &mut Response<body::Body>) {
+    pub(crate) async fn drain(self, response: &mut Response<body::Body>) {
         let rest = self.rest.and_then(Arc::into_inner);
         let Some(Rest {
             body: Some(mut body),
@@ -87,9 +87,9 @@ impl UnreadBody {
     }
 }
 
-struct Reading(Shared);
+struct SharedBody(Shared);
 
-impl http_body::Body for Reading {
+impl http_body::Body for SharedBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -150,7 +150,7 @@ mod tests {
             let (request, unread) = UnreadBody::of(request);
             drop(request);
             let mut response = Response::new(body::full(""));
-            unread.take(&mut response).await;
+            unread.drain(&mut response).await;
             assert_eq!(
                 response.headers().contains_key(header::CONNECTION),
                 closes,
@@ -164,7 +164,7 @@ mod tests {
         let mut request = Request::new(body::full("abc"));
         *request.version_mut() = Version::HTTP_2;
         let (request, unread) = UnreadBody::of(request);
-        unread.take(&mut Response::new(body::full(""))).await;
+        unread.drain(&mut Response::new(body::full(""))).await;
         assert_eq!(body::read(request.into_body()).await.unwrap(), "abc");
     }
 }

@@ -21,7 +21,7 @@ pub(crate) struct WrongClocks(Mutex<BTreeMap<IpAddr, (Instant, Warning)>>);
 
 impl WrongClocks {
     /// Records `client` if its handshake failed with the alert `certificate_expired`, and ignores other errors.
-    pub fn note(&self, client: IpAddr, error: &std::io::Error) {
+    pub fn record(&self, client: IpAddr, error: &std::io::Error) {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
         if cause
             != Some(&rustls::Error::AlertReceived(
@@ -56,11 +56,11 @@ mod tests {
     fn only_expiry_alerts_cause_warnings_which_are_capped_and_expire() {
         let clocks = WrongClocks::default();
         let alert = |alert| std::io::Error::other(rustls::Error::AlertReceived(alert));
-        clocks.note([192, 0, 2, 1].into(), &alert(AlertDescription::UnknownCA));
+        clocks.record([192, 0, 2, 1].into(), &alert(AlertDescription::UnknownCA));
         assert!(clocks.0.lock().is_empty());
         for host in 1..100 {
             let expired = alert(AlertDescription::CertificateExpired);
-            clocks.note([192, 0, 2, host].into(), &expired);
+            clocks.record([192, 0, 2, host].into(), &expired);
         }
         assert_eq!(clocks.0.lock().len(), MAX_CLIENTS);
         clocks.expire(Instant::now() + LISTED_FOR);

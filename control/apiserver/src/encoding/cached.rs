@@ -22,7 +22,7 @@ impl Cacheable {
     /// Returns the serialization if no work is needed for it, because it is cached or equals the
     /// stored bytes. Stored JSON can be used as it is if it is *complete*, which means that it has
     /// all the keys that [`Self::json`] describes.
-    pub(crate) fn ready(&self, serialization: Serialization) -> Option<Bytes> {
+    pub(crate) fn without_encoding(&self, serialization: Serialization) -> Option<Bytes> {
         if serialization == Serialization::Json && caravel_protobuf::is_complete(&self.0.json) {
             return Some(self.0.json.clone());
         }
@@ -32,18 +32,19 @@ impl Cacheable {
     /// The object's JSON, including the keys that Kubernetes' Go types write even when they are
     /// unset, such as `"creationTimestamp":null`.
     pub(crate) fn json(&self) -> Bytes {
-        self.ready(Serialization::Json).unwrap_or_else(|| {
-            let json = shape::completed(self.0.json.clone());
-            self.0.set_serialized(Serialization::Json, &json);
-            json
-        })
+        self.without_encoding(Serialization::Json)
+            .unwrap_or_else(|| {
+                let json = shape::with_unset_keys(self.0.json.clone());
+                self.0.set_serialized(Serialization::Json, &json);
+                json
+            })
     }
 
     /// The object in protobuf, with Kubernetes' envelope, or `None` if it has no protobuf form.
     pub(crate) fn protobuf(&self) -> Option<Bytes> {
-        self.ready(Serialization::Protobuf).or_else(|| {
-            let json = self.ready(Serialization::Json);
-            let json = json.unwrap_or_else(|| shape::completed(self.0.json.clone()));
+        self.without_encoding(Serialization::Protobuf).or_else(|| {
+            let json = self.without_encoding(Serialization::Json);
+            let json = json.unwrap_or_else(|| shape::with_unset_keys(self.0.json.clone()));
             let document = caravel_protobuf::from_json(&json).ok()?;
             self.0.set_serialized(Serialization::Protobuf, &document);
             Some(document.into())

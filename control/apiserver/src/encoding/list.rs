@@ -16,7 +16,7 @@ use http::{Response, StatusCode};
 use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
-use crate::connection::body::{Body, Footprint, Listing};
+use crate::connection::body::{Body, Footprint, ListBody};
 use crate::connection::holder::Holder;
 use crate::encoding::respond;
 use crate::encoding::shape::Include;
@@ -29,7 +29,7 @@ use item::{ItemShape, push_without_type_meta};
 
 /// A list whose objects have at least this many bytes is streamed. A smaller one is encoded into a
 /// single buffer.
-const STREAM_FROM: usize = 256 * 1024;
+const MIN_STREAMED_BYTES: usize = 256 * 1024;
 
 pub(crate) struct List {
     api_version: String,
@@ -92,7 +92,7 @@ impl List {
         // built as JSON, which the gRPC layer converts later. A large list is encoded for gRPC even
         // if it is audited, because it could not be streamed otherwise.
         let is_grpc = context.wants_list_message
-            && (!context.is_response_audited || self.size() >= STREAM_FROM);
+            && (!context.is_response_audited || self.size() >= MIN_STREAMED_BYTES);
         self.encode(context.accepted, is_grpc, context.holder())
     }
 
@@ -123,7 +123,7 @@ impl List {
             pinned: size,
             owns_frames: false,
         };
-        let is_large = size >= STREAM_FROM;
+        let is_large = size >= MIN_STREAMED_BYTES;
         let format = match accepted.encoding {
             _ if is_grpc => Format::Grpc,
             Encoding::Yaml => Format::Yaml,
@@ -177,7 +177,7 @@ impl List {
     }
 
     /// Builds the list's JSON from slices of the stored bytes, without copying them.
-    fn joined(self, head: &str) -> Listing {
+    fn joined(self, head: &str) -> ListBody {
         let mut parts = Vec::with_capacity(self.items.len() * 2 + 2);
         parts.push(Bytes::from(format!(r#"{head},"items":["#)));
         for (index, Item { mut json, .. }) in self.items.into_iter().enumerate() {
@@ -197,6 +197,6 @@ impl List {
             }
         }
         parts.push(Bytes::from_static(b"]}\n"));
-        Listing::new(parts)
+        ListBody::new(parts)
     }
 }

@@ -17,14 +17,14 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// Responses larger than this are compressed if the client accepts gzip. The threshold is upstream's.
-const GZIP_FROM: u64 = 128 * 1024;
+const GZIP_THRESHOLD_BYTES: u64 = 128 * 1024;
 /// The number of bytes that are compressed before the task yields to other tasks.
 const GZIP_SLICE: usize = 64 * 1024;
 /// The memory of one compressor.
-const GZIP_STATE: usize = 320 * 1024;
+const GZIP_STATE_BYTES: usize = 320 * 1024;
 
 /// The supported media types, which the errors 406 and 415 list.
-pub(crate) const OFFERED: &[&str] = &[
+pub(crate) const MEDIA_TYPES: &[&str] = &[
     "application/json",
     "application/yaml",
     "application/vnd.kubernetes.protobuf",
@@ -152,12 +152,12 @@ pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
     let mut footprint: Footprint = response.extensions().get().copied().unwrap_or_default();
     let size = response.body().size_hint().exact();
     // A streamed list has no known length, so the size of the stored objects in it is used.
-    let large = size.unwrap_or(footprint.pinned as u64) > GZIP_FROM;
+    let large = size.unwrap_or(footprint.pinned as u64) > GZIP_THRESHOLD_BYTES;
     if !large || response.headers().contains_key(header::CONTENT_ENCODING) {
         return response;
     }
     let (mut parts, body) = response.into_parts();
-    footprint.retained += GZIP_STATE;
+    footprint.retained += GZIP_STATE_BYTES;
     parts.extensions.insert(footprint);
     parts.headers.remove(header::CONTENT_LENGTH);
     parts

@@ -119,7 +119,7 @@ pub(crate) fn table(
 }
 
 /// Converts one object to `shape`. A request for a list shape was already rejected with 406.
-pub(crate) fn one(
+pub(crate) fn convert_object(
     resource_type: &ResourceType,
     object: Bytes,
     shape: Shape,
@@ -146,7 +146,7 @@ pub(crate) fn one(
 ///
 /// `can_serve_as_stored` checks that the requested version is the storage version, and that the kind's
 /// CRD, if any, has not changed since `written`. A built-in object must also have all keys that
-/// [`completed`] would add.
+/// [`with_unset_keys`] would add.
 pub(crate) fn is_served_as_stored(
     resource_type: &ResourceType,
     json: &[u8],
@@ -158,12 +158,12 @@ pub(crate) fn is_served_as_stored(
 
 /// Adds to a built-in object the keys that Kubernetes' Go types write even when they are unset,
 /// such as `"creationTimestamp":null`. Any other document is returned unchanged.
-pub(crate) fn completed(json: Bytes) -> Bytes {
+pub(crate) fn with_unset_keys(json: Bytes) -> Bytes {
     caravel_protobuf::complete(&json).map_or(json, Bytes::from)
 }
 
 /// Converts an object that was stored at the revision `written` to the version of `resource_type`.
-pub(crate) fn versioned(
+pub(crate) fn to_version(
     resource_type: &ResourceType,
     json: Bytes,
     written: Revision,
@@ -172,7 +172,7 @@ pub(crate) fn versioned(
         return Ok(json);
     }
     if resource_type.can_serve_as_stored(written) {
-        return Ok(completed(json));
+        return Ok(with_unset_keys(json));
     }
     if let Some(rules) = caravel_registry::extension::custom::rules(resource_type) {
         // A custom resource is pruned and defaulted by the requested version's schema.
@@ -187,7 +187,7 @@ pub(crate) fn versioned(
     remove_nulls(&mut value);
     caravel_api::versions::from_storage(resource_type, &mut value);
     let json = serde_json::to_vec(&value).map_err(ApiError::internal)?;
-    Ok(completed(json.into()))
+    Ok(with_unset_keys(json.into()))
 }
 
 fn remove_nulls(value: &mut Value) {

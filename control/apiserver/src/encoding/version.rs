@@ -72,7 +72,7 @@ pub(crate) fn typed(version: &ResourceType, mut value: Value) -> Result<Value, D
 }
 
 /// Converts an object to JSON in the client's version.
-pub(crate) fn shown(version: &ResourceType, object: &dyn Object) -> Value {
+pub(crate) fn to_value(version: &ResourceType, object: &dyn Object) -> Value {
     let mut value = object.to_value();
     if version.conversion.is_some() {
         versions::from_storage(version, &mut value);
@@ -83,14 +83,14 @@ pub(crate) fn shown(version: &ResourceType, object: &dyn Object) -> Value {
 /// Returns a built-in object as clients see it, or `None` for any other object. The result has the
 /// keys that Kubernetes' Go types write even when they are unset, such as
 /// `"creationTimestamp":null`.
-pub(crate) fn completed(object: &Value) -> Option<Value> {
+pub(crate) fn with_unset_keys(object: &Value) -> Option<Value> {
     serde_json::from_slice(&caravel_protobuf::complete(object.to_string().as_bytes())?).ok()
 }
 
-/// Applies a JSON Patch. The client may refer to keys that only [`completed`] adds, so a patch that
-/// fails on the stored object is tried again on the completed one.
-pub(crate) fn json_patched(object: &Value, patch: &[u8]) -> Result<Value, PatchError> {
-    json::apply(object, patch).or_else(|error| match completed(object) {
+/// Applies a JSON Patch. The client may refer to keys that only [`with_unset_keys`] adds, so a
+/// patch that fails on the stored object is tried again on the completed one.
+pub(crate) fn apply_json_patch(object: &Value, patch: &[u8]) -> Result<Value, PatchError> {
+    json::apply(object, patch).or_else(|error| match with_unset_keys(object) {
         Some(completed) => json::apply(&completed, patch),
         None => Err(error),
     })

@@ -53,7 +53,7 @@ pub(crate) fn serve(
             let item = items
                 .first()
                 .ok_or_else(|| ApiError::not_found(resource_type, &info.name))?;
-            shape::one(resource_type, encoded(item), shape, include)?
+            shape::convert_object(resource_type, encoded(item), shape, include)?
         }
         (_, Shape::Table) => shape::table(
             resource_type,

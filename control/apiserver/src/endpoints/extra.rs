@@ -6,10 +6,10 @@
 
 use crate::authorization;
 use crate::connection::body::{Body, BoxError};
-use crate::connection::outbox::{Outbox, Pace};
+use crate::connection::outbox::{LongRunning, Outbox};
 use crate::connection::streams::Abort;
 use crate::encoding::respond;
-use crate::endpoints::verbs::watch::ended;
+use crate::endpoints::verbs::watch::wait_for_watch_end;
 use crate::request::context::{RequestContext, Resources};
 use crate::request::freshness;
 use bytes::Bytes;
@@ -56,8 +56,7 @@ pub(crate) struct Routes {
     store: Store,
     /// Accounts for the memory of responses that clients have not read yet.
     outbox: Arc<Outbox>,
-    /// Cancelled when the server shuts down.
-    ending: CancellationToken,
+    shutting_down: CancellationToken,
 }
 
 impl Routes {
@@ -65,7 +64,7 @@ impl Routes {
         handlers: Vec<Arc<dyn Handler>>,
         store: Store,
         outbox: Arc<Outbox>,
-        ending: CancellationToken,
+        shutting_down: CancellationToken,
     ) -> Self {
         let mounted = handlers
             .into_iter()
@@ -74,7 +73,7 @@ impl Routes {
             handlers: mounted.collect(),
             store,
             outbox,
-            ending,
+            shutting_down,
         }
     }
 
@@ -164,7 +163,7 @@ impl Request<'_> {
             name: "",
             ..self.context.info.attributes(self.user())
         };
-        authorization::allowed(
+        authorization::require_allowed(
             &attributes,
             &authorization::decide(&self.routes.store, &attributes),
         )
@@ -188,7 +187,7 @@ impl Request<'_> {
 
     /// Completes after `lifetime`, or when the server shuts down or loses its quorum.
     pub fn expiry(&self, lifetime: Duration) -> BoxFuture<'static, ()> {
-        ended(&self.routes.store, &self.routes.ending, lifetime)
+        wait_for_watch_end(&self.routes.store, &self.routes.shutting_down, lifetime)
     }
 }
 
@@ -205,6 +204,6 @@ pub fn stream_response(
     let frames = chunks.map(|bytes| Ok::<_, BoxError>(Frame::data(bytes)));
     let body = StreamBody::new(frames).boxed_unsync();
     let mut response = respond::stream(StatusCode::OK, content_type, body);
-    response.extensions_mut().insert(Pace::Watch);
+    response.extensions_mut().insert(LongRunning::Watch);
     response
 }

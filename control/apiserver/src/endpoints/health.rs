@@ -20,14 +20,17 @@ pub(crate) struct HealthChecks {
     store: Store,
     /// The status of the daemon's *components*: its supervised loops, such as the scheduler.
     components: Statuses,
-    /// This token is cancelled when the server shuts down.
-    pub ending: CancellationToken,
+    pub shutting_down: CancellationToken,
     /// Counts the successes and errors of each check.
     result_counts: IntCounterVec,
 }
 
 impl HealthChecks {
-    pub(crate) fn new(store: Store, components: Statuses, ending: CancellationToken) -> Self {
+    pub(crate) fn new(
+        store: Store,
+        components: Statuses,
+        shutting_down: CancellationToken,
+    ) -> Self {
         // This counter belongs to `/metrics/slis`, so it is not in the registry of `/metrics`.
         let result_counts = Families::default().counter(
             "kubernetes_healthchecks_total",
@@ -37,7 +40,7 @@ impl HealthChecks {
         Self {
             store,
             components,
-            ending,
+            shutting_down,
             result_counts,
         }
     }
@@ -100,7 +103,7 @@ const READY: &[Check] = &[
         }
     }),
     ("shutdown", |health| {
-        if health.ending.is_cancelled() {
+        if health.shutting_down.is_cancelled() {
             Err("process is shutting down")
         } else {
             Ok(())

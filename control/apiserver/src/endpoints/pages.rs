@@ -19,7 +19,7 @@ const MAX_SNAPSHOTS: usize = 128;
 
 /// The snapshots of recent paginated lists, oldest first.
 #[derive(Default)]
-pub(crate) struct Pages(Mutex<VecDeque<KeptSnapshot>>);
+pub(crate) struct PaginationSnapshots(Mutex<VecDeque<KeptSnapshot>>);
 
 struct KeptSnapshot {
     last_used: Instant,
@@ -36,7 +36,7 @@ impl KeptSnapshot {
     }
 }
 
-impl Pages {
+impl PaginationSnapshots {
     /// Keeps a snapshot that a continue token will refer to.
     pub(crate) fn keep(
         &self,
@@ -109,7 +109,10 @@ mod tests {
 
     #[tokio::test]
     async fn many_paged_lists_do_not_evict_another_users_snapshot() {
-        let (store, pages) = (Store::memory().await.unwrap(), Pages::default());
+        let (store, pages) = (
+            Store::memory().await.unwrap(),
+            PaginationSnapshots::default(),
+        );
         let maps: ResourceTypeRef = ConfigMap::resource_type().into();
         let first = store.snapshot();
         pages.keep(Holder::User("other".into()), &maps, &first);
@@ -129,7 +132,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pagination_snapshot_expires_even_without_further_list_requests() {
-        let (store, pages) = (Store::memory().await.unwrap(), Pages::default());
+        let (store, pages) = (
+            Store::memory().await.unwrap(),
+            PaginationSnapshots::default(),
+        );
         pages.keep(
             Holder::Server,
             &ConfigMap::resource_type().into(),

@@ -94,7 +94,7 @@ pub(crate) async fn of_resource(
         // them. The user must therefore be allowed to list both across the cluster.
         for resource in ["nodes", "pods"] {
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
-            authorization::allowed(
+            authorization::require_allowed(
                 &attributes,
                 &authorization::decide(&reporter.store, &attributes),
             )?;

@@ -1,11 +1,11 @@
 //! Serves the review kinds, which are evaluated and never stored: TokenReview, SelfSubjectReview,
 //! and the access and rules reviews. Upstream: pkg/registry/{authentication,authorization}.
 
-use crate::authentication::issuers::Authentication;
+use crate::authentication::issuers::OidcAuthenticator;
 use crate::authentication::revocation;
 use crate::authorization::views::View;
 use crate::connection::body::Body;
-use crate::endpoints::subresource::{decoded, shown};
+use crate::endpoints::subresource::{decode_body, respond_with_object};
 use crate::request::context::RequestContext;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, time};
 use caravel_auth::{Authenticator, Authority};
@@ -30,7 +30,7 @@ pub(crate) struct Reviews {
     /// Verifies the tokens that the cluster issued.
     pub authenticator: Arc<Authenticator>,
     /// Verifies the tokens of OIDC providers.
-    pub authentication: Arc<Authentication>,
+    pub authentication: Arc<OidcAuthenticator>,
 }
 
 fn to_wire_user(user: &UserInfo) -> WireUser {
@@ -87,8 +87,7 @@ fn require_subject(resource_type: &ResourceType, user: &UserInfo) -> Result<(), 
     Err(ApiError::invalid(resource_type, "", &errors))
 }
 
-/// Serves the POST of a review. Each arm decodes the body (`decoded`), fills in the review's
-/// status, and responds with the review (`shown`).
+/// Serves the POST of a review. The response is the same review, with its status filled in.
 pub(crate) async fn answer(
     reviews: &Reviews,
     context: &RequestContext,
@@ -100,15 +99,15 @@ pub(crate) async fn answer(
     let view = View(&snapshot);
     match resource_type.kind.as_str() {
         "SelfSubjectReview" => {
-            let mut review: SelfSubjectReview = decoded(context, body).await?;
+            let mut review: SelfSubjectReview = decode_body(context, body).await?;
             review.metadata.creation_timestamp = Some(time::time(time::now()));
             review.status = Some(SelfSubjectReviewStatus {
                 user_info: Some(to_wire_user(&context.user)),
             });
-            shown(context, StatusCode::CREATED, &review)
+            respond_with_object(context, StatusCode::CREATED, &review)
         }
         "TokenReview" => {
-            let mut review: TokenReview = decoded(context, body).await?;
+            let mut review: TokenReview = decode_body(context, body).await?;
             let token = review.spec.token.clone();
             if token.is_empty() {
                 return Err(ApiError::bad_request(
@@ -117,10 +116,10 @@ pub(crate) async fn answer(
             }
             let audiences = review.spec.audiences.clone().unwrap_or_default();
             review.status = Some(review_token(reviews, &token, &audiences, &view).await);
-            shown(context, StatusCode::CREATED, &review)
+            respond_with_object(context, StatusCode::CREATED, &review)
         }
         "SubjectAccessReview" => {
-            let mut review: SubjectAccessReview = decoded(context, body).await?;
+            let mut review: SubjectAccessReview = decode_body(context, body).await?;
             let user = subject(&review.spec);
             require_one_attribute_set(
                 resource_type,
@@ -134,10 +133,10 @@ pub(crate) async fn answer(
                 review.spec.non_resource_attributes.as_ref(),
                 &view,
             ));
-            shown(context, StatusCode::CREATED, &review)
+            respond_with_object(context, StatusCode::CREATED, &review)
         }
         "LocalSubjectAccessReview" => {
-            let mut review: LocalSubjectAccessReview = decoded(context, body).await?;
+            let mut review: LocalSubjectAccessReview = decode_body(context, body).await?;
             let user = subject(&review.spec);
             require_subject(resource_type, &user)?;
             let namespace = review
@@ -159,10 +158,10 @@ pub(crate) async fn answer(
                 None,
                 &view,
             ));
-            shown(context, StatusCode::CREATED, &review)
+            respond_with_object(context, StatusCode::CREATED, &review)
         }
         "SelfSubjectAccessReview" => {
-            let mut review: SelfSubjectAccessReview = decoded(context, body).await?;
+            let mut review: SelfSubjectAccessReview = decode_body(context, body).await?;
             require_one_attribute_set(
                 resource_type,
                 review.spec.resource_attributes.is_some(),
@@ -174,16 +173,16 @@ pub(crate) async fn answer(
                 review.spec.non_resource_attributes.as_ref(),
                 &view,
             ));
-            shown(context, StatusCode::CREATED, &review)
+            respond_with_object(context, StatusCode::CREATED, &review)
         }
         "SelfSubjectRulesReview" => {
-            let mut review: SelfSubjectRulesReview = decoded(context, body).await?;
+            let mut review: SelfSubjectRulesReview = decode_body(context, body).await?;
             let namespace = review.spec.namespace.clone().unwrap_or_default();
             if namespace.is_empty() {
                 return Err(ApiError::bad_request("no namespace on request"));
             }
             review.status = Some(review::rules(&context.user, &namespace, &view));
-            shown(context, StatusCode::CREATED, &review)
+            respond_with_object(context, StatusCode::CREATED, &review)
         }
         _ => Err(ApiError::no_such_resource()),
     }

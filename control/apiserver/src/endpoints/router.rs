@@ -84,7 +84,7 @@ pub(crate) async fn route(
     // If the path is not that of a built-in or custom resource, an aggregated API server may serve
     // its group and version.
     if !matches!(context.info.route, Route::Kind(..))
-        && let Some((group, version)) = context.info.extension()
+        && let Some((group, version)) = context.info.group_version_to_proxy()
         && let Some(remote) = aggregation::remote(&router.store.snapshot(), group, version)
     {
         let response = Box::pin(aggregation::proxy::pass(

@@ -26,7 +26,7 @@ use serde_json::{Value, json};
 
 /// Decodes a request body, without defaulting or validating it. `T` must be in the core group or in
 /// a group under `k8s.io`.
-pub(crate) async fn decoded<T: Codec + k8s_openapi::Resource>(
+pub(crate) async fn decode_body<T: Codec + k8s_openapi::Resource>(
     context: &RequestContext,
     body: Body,
 ) -> Result<T, ApiError> {
@@ -62,7 +62,7 @@ fn unrecognized(kind: &str, error: &serde_json::Error) -> ApiError {
 
 /// Responds with an object that is not stored. Such an object has no Table columns, so a client
 /// that accepts only a Table gets 406.
-pub(crate) fn shown(
+pub(crate) fn respond_with_object(
     context: &RequestContext,
     status: StatusCode,
     object: &impl serde::Serialize,
@@ -74,10 +74,10 @@ pub(crate) fn shown(
         _ => shape != Shape::Table,
     };
     let accepted = negotiate::accept_if(&context.headers, context.accepted.pretty, is_offered)
-        .ok_or_else(|| ApiError::not_acceptable(respond::OFFERED))?;
+        .ok_or_else(|| ApiError::not_acceptable(respond::MEDIA_TYPES))?;
     let json = serde_json::to_vec(object).map_err(ApiError::internal)?;
     // Add the keys that Go writes even when they are unset, such as `"creationTimestamp":null`.
-    let json = crate::encoding::shape::completed(json.into());
+    let json = crate::encoding::shape::with_unset_keys(json.into());
     Ok(respond::document(status, json, accepted))
 }
 
@@ -87,7 +87,7 @@ fn success(context: &RequestContext, status: StatusCode) -> Response<Body> {
 }
 
 /// Rejects a body whose name or namespace differs from the path's, since the path is what was authorized.
-fn same(
+fn check_matches_path(
     target: &Target,
     kind: &str,
     name: Option<&str>,
@@ -111,7 +111,7 @@ fn same(
 
 fn check_value_matches_path(target: &Target, kind: &str, body: &Value) -> Result<(), ApiError> {
     let meta = |field: &str| body.get("metadata")?.get(field)?.as_str();
-    same(target, kind, meta("name"), meta("namespace"))
+    check_matches_path(target, kind, meta("name"), meta("namespace"))
 }
 
 /// Serves `pods/binding`, and the older resource `bindings`, whose body names the pod.
@@ -122,7 +122,7 @@ pub(crate) async fn binding(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(pipeline, context, "CreateOptions")?;
-    let binding: Binding = decoded(context, body).await?;
+    let binding: Binding = decode_body(context, body).await?;
     let mut target = Target {
         subresource: "binding",
         ..pod
@@ -131,7 +131,7 @@ pub(crate) async fn binding(
     if target.name.is_empty() {
         target.name = meta.name().to_owned();
     }
-    same(
+    check_matches_path(
         &target,
         "Binding",
         meta.name.as_deref(),
@@ -306,10 +306,10 @@ pub(crate) async fn finalize(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let writer = writer(pipeline, context, "UpdateOptions")?;
-    let wanted: Namespace = decoded(context, body).await?;
-    same(target, "Namespace", wanted.metadata.name.as_deref(), None)?;
+    let wanted: Namespace = decode_body(context, body).await?;
+    check_matches_path(target, "Namespace", wanted.metadata.name.as_deref(), None)?;
     let done = finalize_to(&writer, target, &wanted).await?;
-    crate::endpoints::verbs::written(context, target, done, Vec::new())
+    crate::endpoints::verbs::respond_to_write(context, target, done, Vec::new())
 }
 
 /// Sets the namespace's `spec.finalizers` to those of `wanted`.

@@ -37,8 +37,7 @@ pub(crate) struct Tunnels {
     pub store: Store,
     pub nodes: Nodes,
     pub authority: Arc<Authority>,
-    /// It is cancelled when the server shuts down.
-    pub ending: CancellationToken,
+    pub shutting_down: CancellationToken,
 }
 
 pub(crate) async fn serve(
@@ -76,13 +75,13 @@ pub(crate) async fn serve(
     let upgrade = hyper::upgrade::on(&mut request);
     // This future completes when a CA rotation stops trusting the node's certificate.
     let distrusted = tunnels.authority.revoked(peer.certificates);
-    let (store, ending) = (tunnels.store.clone(), tunnels.ending.clone());
+    let (store, shutting_down) = (tunnels.store.clone(), tunnels.shutting_down.clone());
     spawn::drive(async move {
         let must_close = async {
             tokio::select! {
                 () = deleted(&store, &node.name, &uid) => {}
                 () = distrusted => {}
-                () = ending.cancelled() => {}
+                () = shutting_down.cancelled() => {}
             }
         };
         if let Ok(Ok(io)) = tokio::time::timeout(UPGRADE_TIMEOUT, upgrade).await {
@@ -102,7 +101,7 @@ fn caller<'a>(
 ) -> Option<(&'a str, IpAddr, Peer)> {
     let (name, peer) = (context.user.as_node()?, request.extensions().get::<Peer>()?);
     let source = peer.address?.ip().to_canonical();
-    let certificate_user = peer.known()?;
+    let certificate_user = peer.cached_user()?;
     (certificate_user.as_node() == Some(name)).then(|| (name, source, peer.clone()))
 }
 

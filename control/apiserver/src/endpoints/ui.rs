@@ -114,7 +114,7 @@ fn gunzip(gzip: &[u8]) -> Bytes {
 
 /// Sandboxes a response that a browser may show in the UI's origin. Its content may come from a
 /// pod, a Service, a node or an extension server, whose scripts must not get the UI's credentials.
-pub(crate) fn isolate(context: &RequestContext, response: &mut Response<Body>) {
+pub(crate) fn sandbox_proxied_page(context: &RequestContext, response: &mut Response<Body>) {
     let is_browser = context.headers.contains_key("sec-fetch-dest")
         || context
             .user_agent()

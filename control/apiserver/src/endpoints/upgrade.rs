@@ -36,7 +36,7 @@ pub(crate) async fn serve(
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let everything = Attributes::resource(&context.user, "*", "*", "*", "");
-    authorization::allowed(
+    authorization::require_allowed(
         &everything,
         &authorization::decide(&upgrades.store, &everything),
     )?;

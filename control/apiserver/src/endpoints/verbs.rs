@@ -52,7 +52,7 @@ pub(crate) async fn json_body(
     ty: TypeRef<'_>,
 ) -> Result<Bytes, ApiError> {
     let encoding = negotiate::body_encoding(&context.headers)
-        .map_err(|_| ApiError::unsupported_media_type(respond::OFFERED))?;
+        .map_err(|_| ApiError::unsupported_media_type(respond::MEDIA_TYPES))?;
     let bytes = read(body).await?;
     match encoding {
         Encoding::Json => Ok(bytes),
@@ -190,7 +190,7 @@ fn decode_general(
 }
 
 /// Builds the response to a write: the object and its warnings, with 201 if it was created.
-pub(crate) fn written(
+pub(crate) fn respond_to_write(
     context: &RequestContext,
     target: &Target,
     done: Written,
@@ -204,10 +204,8 @@ pub(crate) fn written(
     let mut warnings = earlier_warnings;
     warnings.extend(done.warnings);
     let include = Include::parse(context.query.get("includeObject"))?;
-    // Convert the object to the requested API version, and then to the requested form, such as a
-    // Table.
-    let json = shape::versioned(&target.version, done.json, done.revision)?;
-    let json = shape::one(&target.version, json, context.accepted.shape, include)?;
+    let json = shape::to_version(&target.version, done.json, done.revision)?;
+    let json = shape::convert_object(&target.version, json, context.accepted.shape, include)?;
     let mut response = respond::document(status, json, context.accepted);
     respond::warn(&mut response, &warnings);
     Ok(response)

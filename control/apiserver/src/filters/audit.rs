@@ -34,9 +34,9 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 /// The most records that wait to be written.
-pub(crate) const QUEUE: usize = 4_096;
+pub(crate) const MAX_QUEUED_RECORDS: usize = 4_096;
 /// The most bytes of request and response bodies in all queued records.
-const QUEUED_BODIES: usize = 32 << 20;
+const MAX_QUEUED_BODY_BYTES: usize = 32 << 20;
 /// How long a request waits for space in the queue before its record is dropped.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long shutdown waits for the last records to be written.
@@ -116,11 +116,11 @@ impl Log {
         registry.register(events.clone())?;
         registry.register(errors.clone())?;
         let errors = errors.with_label_values(&["log"]);
-        let (jobs, queue) = mpsc::channel(QUEUE);
+        let (jobs, queue) = mpsc::channel(MAX_QUEUED_RECORDS);
         let log = Self {
             jobs,
             policy,
-            permits: Pool::new(QUEUED_BODIES),
+            permits: Pool::new(MAX_QUEUED_BODY_BYTES),
             events,
             errors: errors.clone(),
         };
@@ -240,10 +240,9 @@ impl AuditContext {
         Self(log.map(|log| {
             let peer = request.extensions().get::<Peer>();
             let address = peer.and_then(|peer| peer.address);
-            let audit_id = context.audit.to_str().unwrap_or_default();
+            let audit_id = context.audit_id.to_str().unwrap_or_default();
             let mut event = Event::begin(audit_id, request.uri(), request.headers(), address);
-            // Record the request's verb and the object that it refers to.
-            event.about(&context.info);
+            event.set_verb_and_object(&context.info);
             let mut pending = Box::new(PendingEvent {
                 log: log.clone(),
                 event,
@@ -313,9 +312,9 @@ impl AuditContext {
     }
 
     /// Records the authorizer's decision and its reason.
-    pub(crate) fn decided(&mut self, allowed: bool, reason: &str) {
+    pub(crate) fn record_decision(&mut self, allowed: bool, reason: &str) {
         if let Some(pending) = &mut self.0 {
-            pending.event.decided(allowed, reason);
+            pending.event.record_decision(allowed, reason);
         }
     }
 
@@ -327,7 +326,7 @@ impl AuditContext {
 
     /// Records the response. A long-running request, such as a watch, gets a second record when the
     /// response's body ends.
-    pub(crate) async fn answered(
+    pub(crate) async fn record_response(
         mut self,
         response: Response<Body>,
         outcome: Outcome,
@@ -354,16 +353,16 @@ impl AuditContext {
         pending.write(Stage::ResponseStarted).await;
         let audit = AuditContext(Some(pending));
         // Dropping the body drops the context, which writes the final record.
-        response.map(|sent| body::keeping(sent, audit))
+        response.map(|sent| body::with_guard(sent, audit))
     }
 }
 
 impl AuditContext {
     /// Records that the server accepted a gRPC call, or a node's request to open a tunnel. There is
     /// no later record, because the end of the call cannot be observed here.
-    pub(crate) async fn began(mut self) {
+    pub(crate) async fn record_call_start(mut self) {
         if let Some(mut pending) = self.0.take() {
-            pending.event.outcome(200, &Outcome::Answered);
+            pending.event.outcome(200, &Outcome::Responded);
             pending.write_started().await;
         }
     }
@@ -487,7 +486,7 @@ mod tests {
             queued.push(record);
         }
         // Each body has 250,011 bytes, including the JSON around the text.
-        assert_eq!(queued.len(), QUEUED_BODIES / 250_011);
+        assert_eq!(queued.len(), MAX_QUEUED_BODY_BYTES / 250_011);
         assert!(record("other").await.is_some());
     }
 }

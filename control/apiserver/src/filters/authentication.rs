@@ -1,7 +1,7 @@
 //! Identifies a request's user by a client certificate or a bearer token. It also refuses the
 //! credentials of a machine that an administrator has revoked.
 
-use crate::authentication::issuers::Authentication;
+use crate::authentication::issuers::OidcAuthenticator;
 use crate::authentication::revocation::{self, OpenRequests};
 use crate::authorization::views::View;
 use crate::connection::peer::Peer;
@@ -24,7 +24,7 @@ pub(crate) struct Authenticators {
     pub store: Store,
     /// Verifies client certificates and the tokens that the cluster itself issues.
     pub authenticator: Arc<Authenticator>,
-    pub oidc: Arc<Authentication>,
+    pub oidc: Arc<OidcAuthenticator>,
     /// The open requests of each node's machine. They are aborted if the machine is revoked.
     pub machine_requests: Arc<OpenRequests>,
     pub certificate_expiration: Histogram,
@@ -90,7 +90,7 @@ async fn identify(
     // The connection caches the user of its client certificate. The cache does not apply to a front
     // proxy, which names a different user in the headers of each request.
     let proxied = context.headers.contains_key("x-remote-user");
-    if let Some(user) = peer.filter(|_| !proxied).and_then(Peer::known) {
+    if let Some(user) = peer.filter(|_| !proxied).and_then(Peer::cached_user) {
         observe_expiry();
         context.user = user;
         context.headers.remove(header::AUTHORIZATION);
@@ -109,7 +109,7 @@ async fn identify(
     match found {
         Ok(Some(found)) => {
             if let Some(peer) = peer.filter(|_| found.method == Method::Certificate) {
-                peer.remember(&found.user);
+                peer.cache_user(&found.user);
                 observe_expiry();
             }
             context.user = found.user;

@@ -43,9 +43,9 @@ const SEATS: usize = 600;
 /// The longest wait in a queue: a quarter of a request's deadline, as upstream.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The flow control of a whole server (not a single flow): its configuration, seats, queues and
+/// The server's flow control: its configuration, seats, queues and
 /// metrics.
-pub(crate) struct Flow {
+pub(crate) struct FlowControl {
     capacity: Arc<Capacity>,
     /// The store revision at which the configuration was read, a [`Version`] that changes whenever
     /// a FlowSchema or a priority level changes, and the configuration itself.
@@ -91,7 +91,7 @@ pub(crate) struct Permit {
     _running: metrics::GaugeGuard,
 }
 
-impl Flow {
+impl FlowControl {
     pub(crate) fn new(registry: &Registry) -> Result<Self, MetricsError> {
         Self::with(registry, SEATS)
     }
@@ -364,12 +364,16 @@ mod tests {
 
     /// Builds APF with 24 seats. The level `global-default` then has two nominal seats, and
     /// lends at most one of them. It may also borrow the seats that other levels lend.
-    fn flow() -> (Flow, Registry) {
+    fn flow() -> (FlowControl, Registry) {
         let registry = Registry::new();
-        (Flow::with(&registry, 24).unwrap(), registry)
+        (FlowControl::with(&registry, 24).unwrap(), registry)
     }
 
-    async fn enter(flow: &Flow, user: &UserInfo, info: &RequestInfo) -> Result<Permit, ApiError> {
+    async fn enter(
+        flow: &FlowControl,
+        user: &UserInfo,
+        info: &RequestInfo,
+    ) -> Result<Permit, ApiError> {
         let schema = flow.config.read().2.classify(user, info).clone();
         flow.enter(&schema, user, info, false).await
     }

@@ -22,7 +22,7 @@ use crate::connection::body::{self, Body};
 use crate::connection::inbox::Inbox;
 use crate::connection::outbox::{Outbox, Seat};
 use crate::connection::streams::Streams;
-use crate::filters::flow::Flow;
+use crate::filters::flow::FlowControl;
 use crate::filters::flow::schema::Schema;
 use crate::metrics::{self, Metrics};
 use crate::request::context::RequestContext;
@@ -43,17 +43,16 @@ pub(crate) struct Limits {
     /// Limits the memory of request bodies.
     pub inbox: Arc<Inbox>,
     pub decoding: Arc<DecodingBudgets>,
-    /// API Priority and Fairness.
-    pub flow: Flow,
+    pub flow_control: FlowControl,
     pub metrics: Arc<Metrics>,
 }
 
-/// Acquires what the request needs, and runs `handler`. Sets `flow` to the request's FlowSchema,
-/// even if the request is then refused.
+/// Acquires what the request needs, and runs `handler`. It sets `flow_schema` even if the request
+/// is then refused.
 pub(super) async fn enforce<F>(
     limits: &Limits,
     context: &RequestContext,
-    flow: &mut Option<Arc<Schema>>,
+    flow_schema: &mut Option<Arc<Schema>>,
     mut request: Request<Body>,
     handler: impl FnOnce(Request<Body>) -> F,
 ) -> Result<Response<Body>, ApiError>
@@ -71,10 +70,10 @@ where
     if context.is_long_running() {
         let response = handler(request).await?;
         // The body keeps the slot until it has been sent.
-        return Ok(response.map(|stream| body::keeping(stream, slot)));
+        return Ok(response.map(|stream| body::with_guard(stream, slot)));
     }
     let deadline = timeout::deadline(context)?;
-    let schema = flow.insert(limits.flow.classify(
+    let schema = flow_schema.insert(limits.flow_control.classify(
         &limits.store.snapshot(),
         &context.user,
         &context.info,
@@ -95,7 +94,7 @@ where
         .await
         .inspect_err(count_termination)?;
     let seat = limits
-        .flow
+        .flow_control
         .enter(schema, &context.user, &context.info, continues);
     let permit = pools::unless_revoked(charge.as_ref(), seat)
         .await

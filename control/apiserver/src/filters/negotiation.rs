@@ -41,7 +41,7 @@ pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
                 .and_then(|accept| accept.to_str().ok());
             // A client that asked for protobuf is refused only if the resource has no protobuf
             // form. The error must then not list protobuf as an option.
-            let mut offered = respond::OFFERED.to_vec();
+            let mut offered = respond::MEDIA_TYPES.to_vec();
             offered.retain(|media| {
                 *media != protobuf || !accept_header.is_some_and(|accept| accept.contains(protobuf))
             });

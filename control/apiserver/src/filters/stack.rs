@@ -46,13 +46,13 @@ impl Stack {
     }
 }
 
-/// Runs the filters in order, and then the router. Each filter may refuse the request. `flow`
-/// receives the request's FlowSchema (API Priority and Fairness).
+/// Runs the filters in order, and then the router. Each filter may refuse the request.
+/// `flow_schema` receives the request's FlowSchema.
 async fn run(
     stack: &Stack,
     context: &mut RequestContext,
     audit_context: &mut AuditContext,
-    flow: &mut Option<Arc<Schema>>,
+    flow_schema: &mut Option<Arc<Schema>>,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     // The sign-in endpoints are for users who have no credentials yet, so they skip the filters.
@@ -67,7 +67,7 @@ async fn run(
     quorum::require(&stack.store, context)?;
     negotiation::negotiate(context)?;
     let route = |request| router::route(&stack.router, context, request);
-    limits::enforce(&stack.limits, context, flow, request, route).await
+    limits::enforce(&stack.limits, context, flow_schema, request, route).await
 }
 
 /// The filters for authentication, impersonation and authorization. gRPC calls pass through them too.
@@ -93,18 +93,18 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
     let mut context = context(stack, &request);
     let mut audit_context = AuditContext::begin(stack.audit.as_ref(), &context, &request);
     let (request, unread) = UnreadBody::of(request);
-    let mut flow = None;
+    let mut flow_schema = None;
     let outcome = AssertUnwindSafe(run(
         stack,
         &mut context,
         &mut audit_context,
-        &mut flow,
+        &mut flow_schema,
         request,
     ))
     .catch_unwind()
     .await;
     let (mut response, outcome) = match outcome {
-        Ok(Ok(response)) => (response, Outcome::Answered),
+        Ok(Ok(response)) => (response, Outcome::Responded),
         Ok(Err(error)) => (
             respond::error(&error, context.accepted),
             Outcome::Failed(Box::new(error)),
@@ -124,13 +124,12 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
         response = respond::gzip(response);
     }
     // Keeps proxied content, such as a pod's page, from running scripts in the web UI's origin.
-    ui::isolate(&context, &mut response);
+    ui::sandbox_proxied_page(&context, &mut response);
     response
         .headers_mut()
-        .insert("audit-id", context.audit.clone());
-    if let Some(schema) = flow {
-        // Adds the headers that name the FlowSchema and its priority level.
-        schema.identify(response.headers_mut());
+        .insert("audit-id", context.audit_id.clone());
+    if let Some(schema) = flow_schema {
+        schema.add_classification_headers(response.headers_mut());
     }
     // The holder is the user, namespace or address that the response's memory is charged to.
     response.extensions_mut().insert(context.holder());
@@ -143,10 +142,9 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
         audit_context.annotate(key, value);
     }
     let mut response = audit_context
-        .answered(response, outcome, context.is_long_running())
+        .record_response(response, outcome, context.is_long_running())
         .await;
-    // Drains the part of the request's body that the handler did not read.
-    unread.take(&mut response).await;
+    unread.drain(&mut response).await;
     // If a node's credentials are revoked while its response is sent, the response is aborted.
     context.keep_revocable(response)
 }
@@ -156,7 +154,7 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
 pub(crate) fn context(stack: &Stack, request: &Request<Body>) -> RequestContext {
     let mut context = RequestContext::new(&stack.store, request);
     let combined_watch = stack.router.extra_routes.watch(&context.info.path);
-    context.replaced_watches = combined_watch.map(|(resources, _)| resources);
+    context.multiplexed_watches = combined_watch.map(|(resources, _)| resources);
     context
 }
 

@@ -34,9 +34,9 @@ const MAX_CHANGES: usize = 256;
 const MAX_BYTES: usize = 256 << 10;
 /// A batch can still conflict with the quota controller or another server. After this many
 /// attempts, the batch's writes are deferred.
-const ATTEMPTS: usize = 4;
+const MAX_ATTEMPTS: usize = 4;
 /// How long a server that is a Raft follower waits for its store to apply the previous batch.
-const CATCH_UP: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 type Outcome = Result<Committed, CommitError>;
 
@@ -149,8 +149,10 @@ impl Batch {
         let done = async move {
             let mut latest = turn.lock().await;
             let writes = joined.lock().take().unwrap_or_default().writes;
-            for _ in 0..ATTEMPTS {
-                let snapshot = store.at_least(*latest, Instant::now() + CATCH_UP).await;
+            for _ in 0..MAX_ATTEMPTS {
+                let snapshot = store
+                    .at_least(*latest, Instant::now() + CATCH_UP_TIMEOUT)
+                    .await;
                 let snapshot =
                     snapshot.map_err(|error| ApiError::too_new(error.asked, error.current))?;
                 *latest = snapshot.revision();

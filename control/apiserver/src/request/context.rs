@@ -80,19 +80,18 @@ pub(crate) struct RequestContext {
     pub is_response_audited: bool,
     /// Set if the endpoint replaces separate watches of several resources with one stream. The
     /// user must be allowed to list and watch each of these resources.
-    pub replaced_watches: Option<Resources>,
+    pub multiplexed_watches: Option<Resources>,
     /// The leader's term, if the request comes from one of its controllers or its scheduler. The
     /// request's writes are refused once another server has become the leader.
     pub epoch: Option<Epoch>,
     /// The response format that was chosen from the `Accept` header.
     pub accepted: Accepted,
-    /// The value of the `Audit-Id` header.
-    pub audit: HeaderValue,
+    pub audit_id: HeaderValue,
     /// The name of the object that this request created. The server may have generated the name.
     pub created: OnceLock<String>,
     /// Set if this request is the dry run of creating an APIService, and a real create would
     /// replace the built-in APIService of that name.
-    pub would_replace: OnceLock<()>,
+    pub would_replace_built_in: OnceLock<()>,
     pub annotations: Annotations,
 }
 
@@ -117,13 +116,13 @@ impl RequestContext {
             headers: request.headers().clone(),
             user: UserInfo::anonymous(),
             revocable: None,
-            replaced_watches: None,
+            multiplexed_watches: None,
             epoch: None,
-            audit: HeaderValue::from_str(&id).unwrap_or(HeaderValue::from_static("")),
+            audit_id: HeaderValue::from_str(&id).unwrap_or(HeaderValue::from_static("")),
             info,
             query,
             created: OnceLock::new(),
-            would_replace: OnceLock::new(),
+            would_replace_built_in: OnceLock::new(),
             annotations: Annotations::default(),
         }
     }
@@ -132,7 +131,7 @@ impl RequestContext {
     /// aborted while the body is sent.
     pub(crate) fn keep_revocable(&mut self, response: Response<Body>) -> Response<Body> {
         match self.revocable.take() {
-            Some(revocable) => response.map(|sent| body::keeping(sent, revocable)),
+            Some(revocable) => response.map(|sent| body::with_guard(sent, revocable)),
             None => response,
         }
     }
@@ -151,7 +150,7 @@ impl RequestContext {
             )
             || self.info.subresource == "log"
             || self.info.path == caravel_tunnel::protocol::PATH
-            || self.replaced_watches.is_some()
+            || self.multiplexed_watches.is_some()
     }
 
     /// Whether the body is a server-side apply.

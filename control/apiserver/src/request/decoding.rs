@@ -2,9 +2,9 @@
 //!
 //! A write keeps several decoded copies of its object while it waits for webhooks and for Raft.
 //! Even a patch of a few bytes makes the server decode the stored object, which may be of any size.
-//! So a write first reserves the *price* of its JSON, which is the most memory that the JSON can
-//! take when decoded. The price is taken from the budget of an [`Account`], and the write waits
-//! while earlier writes use up that budget.
+//! So a write first reserves the most memory that its JSON can take when decoded. The memory is
+//! taken from the budget of an [`Account`], and the write waits while earlier writes use up that
+//! budget.
 //!
 //! A *holder* is a user, or all service accounts of one namespace.
 
@@ -17,14 +17,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The most bytes of memory that one byte of JSON takes once decoded. The worst case is a pod's
 /// volume, which takes 15 bytes as JSON and 4 KiB decoded.
-pub(crate) const EXPANSION: usize = 256;
-const MAX_PRICE: usize = memory::LARGEST_WRITE;
-/// The size of JSON at which the price reaches its maximum.
-pub(crate) const MAX_PRICED: usize = MAX_PRICE / EXPANSION;
+pub(crate) const MAX_DECODING_EXPANSION: usize = 256;
+const MAX_RESERVED_BYTES: usize = memory::LARGEST_WRITE;
+/// The size of JSON that gets the largest reservation. Bytes beyond it are not counted.
+pub(crate) const MAX_COUNTED_JSON_BYTES: usize = MAX_RESERVED_BYTES / MAX_DECODING_EXPANSION;
 /// JSON below this size needs no reservation.
-pub(crate) const SMALL: usize = 2 << 10;
+pub(crate) const MIN_RESERVED_JSON_BYTES: usize = 2 << 10;
 /// Objects from this size on have budgets of their own, so that ordinary ones never wait for them.
-const LARGE: usize = 32 << 10;
+const LARGE_JSON_BYTES: usize = 32 << 10;
 
 /// The owner of a budget. An account has separate budgets in each namespace, since a node or an operator works for many tenants.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -78,7 +78,7 @@ impl DecodingBudgets {
     ) -> Option<[Reservation; 2]> {
         // The node controller is exempt. It updates a failed node's pods one by one, so a wait in
         // one namespace would delay the pods of all others.
-        if bytes < LARGE
+        if bytes < LARGE_JSON_BYTES
             || namespace.is_empty()
             || user.as_service_account() == Some(("kube-system", "node-controller"))
         {
@@ -97,20 +97,21 @@ impl DecodingBudgets {
         namespace: &str,
         bytes: usize,
     ) -> Option<Reservation> {
-        if bytes < SMALL {
+        if bytes < MIN_RESERVED_JSON_BYTES {
             return None;
         }
         let total = total.min(Semaphore::MAX_PERMITS);
-        let key = (account, namespace.to_owned(), bytes >= LARGE);
+        let key = (account, namespace.to_owned(), bytes >= LARGE_JSON_BYTES);
         let budget = self.0.get(&key, || Budget {
             total,
             free: Arc::new(Semaphore::new(total)),
         });
-        let price = bytes
-            .saturating_mul(EXPANSION)
-            .min(MAX_PRICE)
+        let reserved_bytes = bytes
+            .saturating_mul(MAX_DECODING_EXPANSION)
+            .min(MAX_RESERVED_BYTES)
             .min(budget.total);
-        let permit = Arc::clone(&budget.free).acquire_many_owned(u32::try_from(price).ok()?);
+        let permit =
+            Arc::clone(&budget.free).acquire_many_owned(u32::try_from(reserved_bytes).ok()?);
         Some(Reservation {
             _permit: permit.await.ok()?,
             _budget: budget,
@@ -130,7 +131,7 @@ mod tests {
         // Each case has the budget, the JSON size of a write, and how many such writes run at once.
         for (total, bytes, at_once) in [
             (50 << 20, 1 << 20, 1),
-            (100 << 20, LARGE, 12),
+            (100 << 20, LARGE_JSON_BYTES, 12),
             (1 << 30, 1 << 20, 6),
         ] {
             let budgets = DecodingBudgets::default();
@@ -145,7 +146,7 @@ mod tests {
             // A smaller object, another namespace, a read and another user each have another
             // budget.
             for (account, namespace, bytes) in [
-                (own.clone(), "a", LARGE - 1),
+                (own.clone(), "a", LARGE_JSON_BYTES - 1),
                 (own.clone(), "b", bytes),
                 (Account::Reads(greedy.clone()), "a", bytes),
                 (Account::Writes(other.clone()), "a", bytes),

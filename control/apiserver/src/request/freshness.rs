@@ -8,7 +8,7 @@ use caravel_store::{NoQuorum, Snapshot, Store};
 use std::time::Duration;
 use tokio::time::Instant;
 
-const CATCH_UP: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// # Errors
 /// 503 while no leader can be found.
@@ -20,7 +20,7 @@ pub(crate) async fn current(store: &Store) -> Result<Snapshot, ApiError> {
 /// 504 with a retry hint, if this server does not reach `revision` in time.
 pub(crate) async fn at_least(store: &Store, revision: Revision) -> Result<Snapshot, ApiError> {
     store
-        .at_least(revision, Instant::now() + CATCH_UP)
+        .at_least(revision, Instant::now() + CATCH_UP_TIMEOUT)
         .await
         .map_err(|error| ApiError::too_new(error.asked, error.current))
 }

@@ -226,7 +226,7 @@ impl RequestInfo {
 
     /// The group and version by which to find an aggregated API server. Returns `None` if such a
     /// server might interpret the path differently from how it was authorized here.
-    pub(crate) fn extension(&self) -> Option<(&str, &str)> {
+    pub(crate) fn group_version_to_proxy(&self) -> Option<(&str, &str)> {
         let mut segments = self.path.strip_prefix("/apis/")?.split('/');
         let is_plain = !self.form.is_ambiguous
             && segments.clone().all(is_segment)

@@ -66,7 +66,7 @@ impl WriteOptions {
                 ));
             }
         }
-        refuse(kind, errors)?;
+        refuse_invalid_options(kind, errors)?;
         Ok(Self {
             dry_run,
             validation,
@@ -98,12 +98,12 @@ fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Vec<FieldErro
 pub(crate) fn dry_run_list(values: &[String], kind: &str) -> Result<bool, ApiError> {
     let mut errors = Vec::new();
     let dry = dry_run(values.iter().map(String::as_str), &mut errors);
-    refuse(kind, errors)?;
+    refuse_invalid_options(kind, errors)?;
     Ok(dry)
 }
 
 /// Returns 422 for the options object `kind` unless `errors` is empty.
-pub(crate) fn refuse(kind: &str, errors: Vec<FieldError>) -> Result<(), ApiError> {
+pub(crate) fn refuse_invalid_options(kind: &str, errors: Vec<FieldError>) -> Result<(), ApiError> {
     if errors.is_empty() {
         Ok(())
     } else {

@@ -4,7 +4,7 @@
 use crate::admission::dynamic::{self, Dynamic};
 use crate::admission::network::service_range::ServiceRange;
 use crate::admission::{self, PluginInputs};
-use crate::authentication::issuers::Authentication;
+use crate::authentication::issuers::OidcAuthenticator;
 use crate::authentication::settings::AuthenticationError;
 use crate::authentication::sign_in::SignIn;
 use crate::connection::inbox::Inbox;
@@ -23,7 +23,7 @@ use crate::endpoints::verbs::watch::Watches;
 use crate::endpoints::{self, extra};
 use crate::filters::audit;
 use crate::filters::authentication::{Authenticators, register_certificate_expiration};
-use crate::filters::flow::Flow;
+use crate::filters::flow::FlowControl;
 use crate::filters::limits::Limits;
 use crate::filters::stack::Stack;
 use crate::forwarding::aggregation::availability::Checker;
@@ -52,7 +52,7 @@ struct Shared {
     pipeline: Arc<Pipeline>,
     aggregator: Arc<Aggregator>,
     authenticator: Arc<Authenticator>,
-    oidc: Arc<Authentication>,
+    oidc: Arc<OidcAuthenticator>,
     metrics: Arc<Metrics>,
     /// Limits the memory of request bodies.
     inbox: Arc<Inbox>,
@@ -60,8 +60,7 @@ struct Shared {
     outbox: Arc<Outbox>,
     /// Limits the number of long-running requests, such as watches.
     streams: Arc<Streams>,
-    /// Cancelled when the server shuts down.
-    ending: CancellationToken,
+    shutting_down: CancellationToken,
 }
 
 impl ApiServer {
@@ -90,8 +89,7 @@ impl ApiServer {
             }),
             housekeeping: Housekeeping {
                 store: config.store,
-                // The snapshots of paginated lists.
-                pages: stack.router.reader.pages.clone(),
+                pagination_snapshots: stack.router.reader.pagination_snapshots.clone(),
                 dialer: config.dialer,
                 machine_requests: stack.authenticators.machine_requests.clone(),
                 outbox: shared.outbox,
@@ -100,7 +98,7 @@ impl ApiServer {
             },
             availability: stack.router.availability.clone(),
             authority: config.authority,
-            ending: shared.ending,
+            shutting_down: shared.shutting_down,
             stack,
         }))
     }
@@ -108,7 +106,7 @@ impl ApiServer {
 
 /// Builds the shared state. It moves the authentication settings out of `config`.
 fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
-    let oidc = Authentication::new(
+    let oidc = OidcAuthenticator::new(
         std::mem::take(&mut config.authentication),
         config.authority.tokens().default_audiences(),
     )
@@ -141,7 +139,7 @@ fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
         inbox: Arc::default(),
         outbox: Outbox::new(),
         streams: Arc::new(Streams::new(caravel_host::cores())),
-        ending: CancellationToken::new(),
+        shutting_down: CancellationToken::new(),
     })
 }
 
@@ -181,8 +179,7 @@ fn pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline, Confi
         datastore_quota: Arc::default(),
         quota_batches: Default::default(),
         write_queue: Default::default(),
-        // Locks with which the writers of a namespace retry one at a time after a conflict.
-        turns: Default::default(),
+        namespace_locks: Default::default(),
     })
 }
 
@@ -198,7 +195,7 @@ fn router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
         pipeline,
         aggregator,
         outbox,
-        ending,
+        shutting_down,
         ..
     } = shared;
     Ok(Router {
@@ -206,14 +203,14 @@ fn router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
         reader: Reader {
             store: store.clone(),
             converter: pipeline.converter.clone(),
-            pages: Arc::default(),
+            pagination_snapshots: Arc::default(),
         },
         watches: Watches {
             store: store.clone(),
             converter: pipeline.converter.clone(),
             coalescer: Default::default(),
             metrics: shared.metrics.requests.clone(),
-            ending: ending.clone(),
+            shutting_down: shutting_down.clone(),
         },
         pipeline: pipeline.clone(),
         dynamic: pipeline.dynamic.clone(),
@@ -235,7 +232,7 @@ fn router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
         health: Arc::new(HealthChecks::new(
             store.clone(),
             config.components.clone(),
-            ending.clone(),
+            shutting_down.clone(),
         )),
         metric_sources: endpoints::metrics::Sources {
             registry: config.metrics.clone(),
@@ -258,7 +255,7 @@ fn router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
             store: store.clone(),
             nodes: nodes.clone(),
             authority: authority.clone(),
-            ending: ending.clone(),
+            shutting_down: shutting_down.clone(),
         },
         upgrades: Upgrades {
             store: store.clone(),
@@ -269,7 +266,7 @@ fn router(config: &Config, shared: &Shared) -> Result<Router, ConfigError> {
             config.extra_routes.clone(),
             store.clone(),
             outbox.clone(),
-            ending.clone(),
+            shutting_down.clone(),
         ),
         authority: authority.clone(),
         leader: leader.clone(),
@@ -315,8 +312,7 @@ fn stack(config: &Config, shared: &Shared) -> Result<Stack, ConfigError> {
             streams: shared.streams.clone(),
             inbox: shared.inbox.clone(),
             decoding: shared.pipeline.decoding.clone(),
-            // API Priority and Fairness.
-            flow: Flow::new(&config.metrics)?,
+            flow_control: FlowControl::new(&config.metrics)?,
             metrics: shared.metrics.clone(),
         },
         metrics: shared.metrics.clone(),

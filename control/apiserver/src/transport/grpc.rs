@@ -20,7 +20,7 @@ mod url;
 
 use crate::connection::body::{self, Body, Footprint, ReadError};
 use crate::connection::inbox::Inbox;
-use crate::connection::outbox::Pace;
+use crate::connection::outbox::LongRunning;
 use crate::connection::streams::{Kind, Streams};
 use crate::endpoints::health::HealthChecks;
 use crate::filters::audit::{AuditContext, Outcome};
@@ -86,12 +86,12 @@ pub(crate) fn with_standard_services(
         .add_service(
             reflection()
                 .build_v1()?
-                .max_decoding_message_size(message::SMALL),
+                .max_decoding_message_size(message::MAX_SMALL_BYTES),
         )
         .add_service(
             reflection()
                 .build_v1alpha()?
-                .max_decoding_message_size(message::SMALL),
+                .max_decoding_message_size(message::MAX_SMALL_BYTES),
         )
         .prepare())
 }
@@ -142,7 +142,7 @@ async fn admit(
 ) -> Result<usize, Box<Response<Body>>> {
     let path = request.uri().path();
     if path.starts_with(HEALTH) {
-        return Ok(message::SMALL);
+        return Ok(message::MAX_SMALL_BYTES);
     }
     if path.starts_with(OBJECTS) {
         // An authentication failure is reported and audited by the HTTP request that the call
@@ -155,9 +155,9 @@ async fn admit(
         let call = Call::new(grpc.stack.clone(), user, request);
         request.extensions_mut().insert(call);
         return Ok(if is_identified {
-            message::LARGE
+            message::MAX_LARGE_BYTES
         } else {
-            message::SMALL
+            message::MAX_SMALL_BYTES
         });
     }
     let mut audit_context = AuditContext::begin(grpc.stack.audit.as_ref(), context, request);
@@ -168,22 +168,24 @@ async fn admit(
             authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
                 .await;
         audit_context.authenticated(context).await;
-        audit_context.began().await;
+        audit_context.record_call_start().await;
         if authenticated.is_ok() {
             request.extensions_mut().insert(context.user.clone());
         }
-        return Ok(message::JOIN);
+        return Ok(message::MAX_JOIN_BYTES);
     }
     if let Err(error) = stack::admit(&grpc.stack, context, &mut audit_context, request).await {
         let response = refused(status::of(&error));
         let outcome = Outcome::Failed(Box::new(error));
         return Err(Box::new(
-            audit_context.answered(response, outcome, false).await,
+            audit_context
+                .record_response(response, outcome, false)
+                .await,
         ));
     }
-    audit_context.began().await;
+    audit_context.record_call_start().await;
     request.extensions_mut().insert(context.user.clone());
-    Ok(message::LARGE)
+    Ok(message::MAX_LARGE_BYTES)
 }
 
 async fn serve(
@@ -210,7 +212,8 @@ async fn serve(
     };
     let path = request.uri().path();
     let read = if path.starts_with(REFLECTION) {
-        message::read_stream(&grpc.inbox, holder, message::SMALL, &mut request).map(|()| None)
+        message::read_stream(&grpc.inbox, holder, message::MAX_SMALL_BYTES, &mut request)
+            .map(|()| None)
     } else if path == EXEC {
         message::read_stream(&grpc.inbox, holder, limit, &mut request).map(|()| None)
     } else {
@@ -229,11 +232,11 @@ async fn serve(
     let reply = call.map(|call| call.take_reply()).unwrap_or_default();
     let mut response = reply.response.unwrap_or_else(|| {
         let mut response =
-            response.map(|messages| body::keeping(with_limited_trailers(messages), slot));
+            response.map(|messages| body::with_guard(with_limited_trailers(messages), slot));
         let extensions = response.extensions_mut();
         // The response may last as long as the client keeps reading, and the memory of its frames
         // is charged to the caller.
-        extensions.insert(reply.pace.unwrap_or(Pace::Watch));
+        extensions.insert(reply.long_running.unwrap_or(LongRunning::Watch));
         extensions.insert(Footprint {
             owns_frames: true,
             ..Footprint::default()

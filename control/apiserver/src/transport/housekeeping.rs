@@ -5,7 +5,7 @@
 use crate::authentication::revocation::OpenRequests;
 use crate::connection::outbox::Outbox;
 use crate::connection::wrong_clocks::WrongClocks;
-use crate::endpoints::pages::Pages;
+use crate::endpoints::pages::PaginationSnapshots;
 use caravel_store::Store;
 use caravel_tunnel::Dialer;
 use std::sync::Arc;
@@ -16,8 +16,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 pub(crate) struct Housekeeping {
     pub store: Store,
-    /// The snapshots of paginated lists.
-    pub pages: Arc<Pages>,
+    pub pagination_snapshots: Arc<PaginationSnapshots>,
     /// Connects to nodes, and caches the results of its probes.
     pub dialer: Dialer,
     /// The open requests of each machine.
@@ -48,13 +47,15 @@ impl Housekeeping {
 
     /// Runs the cleanup once, and returns the number of aborted responses.
     fn sweep(&self) -> usize {
-        self.pages.expire();
+        self.pagination_snapshots.expire();
         self.dialer.sweep();
         self.machine_requests.sweep(&self.store.snapshot());
         // Unread responses share a memory limit with the old revisions of objects that readers
         // still hold (`superseded`). While that limit is exceeded, drop the snapshots of paginated
         // lists, before any response is aborted.
-        while self.outbox.is_over(self.store.superseded()) && self.pages.forget_oldest() {}
+        while self.outbox.is_over(self.store.superseded())
+            && self.pagination_snapshots.forget_oldest()
+        {}
         self.outbox.sweep(self.store.superseded())
     }
 }

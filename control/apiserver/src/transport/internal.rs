@@ -5,8 +5,8 @@
 //! [`Internal`] is trusted. The methods that take a URL path, such as `read`, are different: their
 //! requests pass through the HTTP filter chain, and are authorized.
 //!
-//! `reserve` waits until there is memory to decode the stored object. `offload::scope` lets costly
-//! work move off the async worker threads. A `Writing` is the future of a write.
+//! Before a write starts, it waits for the memory to decode the stored object. It runs in an
+//! `offload::scope`, so that costly work can move off the async worker threads.
 
 mod garbage;
 mod namespace_deletion;
@@ -19,7 +19,7 @@ mod resources;
 use crate::connection::body::{Body, empty, full};
 
 use crate::endpoints::subresource;
-use crate::endpoints::verbs::patch::{Form, Patch};
+use crate::endpoints::verbs::patch::{Patch, PatchType};
 use crate::filters::stack::Stack;
 use crate::forwarding::aggregation::Aggregator;
 use crate::outbound::nodes::Nodes;
@@ -252,7 +252,7 @@ impl Internal {
         } else {
             ""
         };
-        let patch = Patch::parse(Form::Merge, patch.to_string().into())?;
+        let patch = Patch::parse(PatchType::Merge, patch.to_string().into())?;
         self.patch(
             target(resource_type.into(), namespace, name, subresource),
             patch,

@@ -12,13 +12,13 @@
 
 use crate::connection::activity::Activity;
 use crate::connection::body::{Body, BoxError};
-use crate::connection::outbox::{Client, Outbox, Pace};
+use crate::connection::outbox::{Client, LongRunning, Outbox};
 use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
 use crate::connection::placement::{Placement, Socket};
-use crate::connection::rare::rare;
-use crate::connection::slots::{Connections, READ_BUFFER, Slot};
-use crate::connection::spawn::{CLIENT, HANDSHAKE};
+use crate::connection::rare::poll_only_when_woken;
+use crate::connection::slots::{Connections, MAX_READ_BUFFER_BYTES, Slot};
+use crate::connection::spawn::{CLIENT, HANDSHAKE_TIMEOUT};
 use crate::connection::streams::Abort;
 use crate::connection::wrong_clocks::WrongClocks;
 use crate::encoding::respond;
@@ -41,20 +41,20 @@ use tokio_util::task::TaskTracker;
 const MAX_STREAMS: u32 = 250;
 const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// A connection without a request for this long is closed, as upstream.
-const IDLE: Duration = Duration::from_secs(90);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// The most header lines of a request. A proxy that impersonates a user sends one for each group.
 const MAX_HEADERS: usize = 1_000;
 /// The time that open requests get to finish after shutdown has begun.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// The HTTP/2 flow control window of a stream. It is the same as in Kubernetes, and 99 % of objects
 /// fit into it.
 const STREAM_WINDOW: u32 = 256 * 1024;
 /// The HTTP/2 flow control window of a connection.
-const WINDOW: u32 = 4 * STREAM_WINDOW;
+const CONNECTION_WINDOW: u32 = 4 * STREAM_WINDOW;
 /// The most bytes that are buffered for one HTTP/2 stream whose client is not reading.
 const SEND_BUFFER: usize = 128 * 1024;
 /// `TCP_NOTSENT_LOWAT`: the most bytes that the kernel buffers for a client without having sent them.
-const UNSENT: u32 = 128 * 1024;
+const MAX_UNSENT_BYTES: u32 = 128 * 1024;
 
 tokio::task_local! {
     /// Aborts the HTTP/2 stream that the current task serves.
@@ -63,12 +63,12 @@ tokio::task_local! {
 
 /// Runs each HTTP/2 stream as a task that can be aborted on its own. hyper then resets the stream and drops its buffered data.
 #[derive(Clone)]
-struct Streams {
+struct StreamExecutor {
     placement: Arc<Placement>,
     workers: Handle,
 }
 
-impl<F> hyper::rt::Executor<F> for Streams
+impl<F> hyper::rt::Executor<F> for StreamExecutor
 where
     F: Future + Send + 'static,
 {
@@ -109,10 +109,10 @@ pub(crate) struct Server {
     pub wrong_clocks: Arc<WrongClocks>,
     pub audit: Option<audit::Log>,
     /// Cancelled when the accept loop stops. All watches then end.
-    pub ending: CancellationToken,
+    pub shutting_down: CancellationToken,
 }
 
-/// Accepts connections until `shutdown`, and then gives open requests [`GRACE`] to finish.
+/// Accepts connections until `shutdown`, and then gives open requests [`GRACE_PERIOD`] to finish.
 pub(crate) async fn serve(
     server: Arc<Server>,
     listener: TcpListener,
@@ -149,8 +149,7 @@ pub(crate) async fn serve(
             }
         };
         let client = Client::new(CancellationToken::new());
-        // Cancelling `client.end` closes the connection.
-        let Ok(slot) = connections.admit(address.ip(), client.end.clone()) else {
+        let Ok(slot) = connections.admit(address.ip(), client.close.clone()) else {
             tracing::debug!(%address, "too many connections");
             continue;
         };
@@ -179,9 +178,9 @@ pub(crate) async fn serve(
     }
     // Close the port, so that a client is refused and tries another server instead of waiting for a handshake.
     drop(listener);
-    server.ending.cancel();
+    server.shutting_down.cancel();
     tracker.close();
-    if tokio::time::timeout(GRACE + Duration::from_secs(1), tracker.wait())
+    if tokio::time::timeout(GRACE_PERIOD + Duration::from_secs(1), tracker.wait())
         .await
         .is_err()
     {
@@ -216,21 +215,21 @@ async fn connection(
         slot,
     } = accepted;
     stream.set_nodelay(true)?;
-    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT)?;
+    socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
     let activity = Arc::new(Activity::new());
     let stream = Socket::new(stream, placement.clone(), slot.clone(), activity.clone());
-    let handshake = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream));
-    let Some(stream) = client.end.run_until_cancelled(handshake).await else {
+    let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream));
+    let Some(stream) = client.close.run_until_cancelled(handshake).await else {
         return Ok(());
     };
-    let stream = stream?.inspect_err(|error| server.wrong_clocks.note(address.ip(), error))?;
+    let stream = stream?.inspect_err(|error| server.wrong_clocks.record(address.ip(), error))?;
     let peer = peer_of(address, stream.get_ref().1);
     // This future completes if a CA rotation stops trusting the client's certificate.
     let revoked = server.authority.revoked(peer.certificates.clone());
     let identity = (server.authority.clone(), peer.clone());
     let requests = activity.clone();
-    let closed = client.end.clone();
-    let streams = Streams {
+    let closed = client.close.clone();
+    let streams = StreamExecutor {
         placement: placement.clone(),
         workers: Handle::current(),
     };
@@ -254,7 +253,7 @@ async fn connection(
                 }
                 // This token aborts the request's HTTP/2 stream, or else its whole connection.
                 let abort = STREAM.try_with(Clone::clone);
-                let abort = abort.unwrap_or_else(|_| client.end.clone());
+                let abort = abort.unwrap_or_else(|_| client.close.clone());
                 request.extensions_mut().insert(Abort(abort.clone()));
                 let response = server.handler.handle(request).await;
                 // The handler puts the request's user, the *holder*, into the response's
@@ -273,7 +272,7 @@ async fn connection(
                     placement.renewed(renewal);
                 }
                 let class = match response.extensions().get() {
-                    Some(Pace::Watch) => Class::Watch,
+                    Some(LongRunning::Watch) => Class::Watch,
                     _ if is_node || peer.is_node_service() => Class::Node,
                     _ => Class::Other,
                 };
@@ -289,14 +288,13 @@ async fn connection(
     let builder = http_builder(streams);
     let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
     tokio::pin!(serving);
-    // `rare` avoids polling these rare events each time that the connection wakes up.
-    let ends_gracefully = rare(async {
+    let ends_gracefully = poll_only_when_woken(async {
         tokio::select! {
             () = revoked => false,
             () = closed.cancelled() => false,
             () = shutdown.cancelled() => true,
             // A client that has sent no request has nothing to finish.
-            () = activity.idle(FIRST_REQUEST_TIMEOUT, IDLE) => activity.had_request(),
+            () = activity.idle(FIRST_REQUEST_TIMEOUT, IDLE_TIMEOUT) => activity.had_request(),
         }
     });
     tokio::select! {
@@ -307,7 +305,7 @@ async fn connection(
         },
     }
     serving.as_mut().graceful_shutdown();
-    tokio::time::timeout(GRACE, serving).await?
+    tokio::time::timeout(GRACE_PERIOD, serving).await?
 }
 
 /// Describes the client of a connection whose TLS handshake has completed.
@@ -324,15 +322,15 @@ fn peer_of(address: SocketAddr, tls: &rustls::ServerConnection) -> Peer {
 }
 
 /// Sets the limits and timeouts of HTTP/1 and HTTP/2.
-fn http_builder(streams: Streams) -> auto::Builder<Streams> {
+fn http_builder(streams: StreamExecutor) -> auto::Builder<StreamExecutor> {
     let mut builder = auto::Builder::new(streams);
     builder
         .http1()
         .timer(TokioTimer::new())
         // hyper starts this timeout at the previous response, so it acts as the idle timeout.
         // `Activity` enforces the shorter `FIRST_REQUEST_TIMEOUT`.
-        .header_read_timeout(IDLE)
-        .max_buf_size(READ_BUFFER)
+        .header_read_timeout(IDLE_TIMEOUT)
+        .max_buf_size(MAX_READ_BUFFER_BYTES)
         .max_headers(MAX_HEADERS)
         // `pipeline_flush` stays off: with it, hyper reads a whole response into memory, however
         // slowly its client reads. Turning `writev` on makes hyper queue the body's pieces.
@@ -344,7 +342,7 @@ fn http_builder(streams: Streams) -> auto::Builder<Streams> {
         .max_concurrent_streams(MAX_STREAMS)
         .max_header_list_size(64 * 1024)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buf_size(SEND_BUFFER)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));

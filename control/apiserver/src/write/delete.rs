@@ -15,7 +15,7 @@ use crate::admission::network::allocate;
 use crate::admission::{Operation, lists};
 use crate::conversion;
 use crate::request::offload;
-use crate::request::options::{dry_run_list, refuse};
+use crate::request::options::{dry_run_list, refuse_invalid_options};
 use crate::request::query::Query;
 use caravel_api::{ApiError, FieldError, Path, Revision, time};
 use caravel_registry::{Grace, Object};
@@ -132,7 +132,7 @@ impl DeleteOptions {
                 None
             }
         };
-        refuse("DeleteOptions", errors)?;
+        refuse_invalid_options("DeleteOptions", errors)?;
         let mut dry = wire.dry_run.unwrap_or_default();
         dry.extend(query.all("dryRun").map(str::to_owned));
         let preconditions = wire.preconditions.unwrap_or_default();
@@ -161,8 +161,7 @@ impl Writer<'_> {
             let attempt = self
                 .delete_on(&retry.snapshot, target, options, review.as_deref())
                 .await;
-            // `after` returns `None` if the attempt must be repeated on a newer snapshot.
-            if let Some(written) = retry.after(attempt, review.is_some()).await? {
+            if let Some(written) = retry.finish_or_retry(attempt, review.is_some()).await? {
                 return Ok(written);
             }
         }
@@ -251,10 +250,9 @@ impl Writer<'_> {
             };
             match transaction.commit(change, cached.take()).await? {
                 Commit::At(revision) => break revision,
-                // Another write changed the object, so the whole attempt is repeated.
-                Commit::Overtaken(revision) => return Ok(Outcome::Overtaken(revision)),
+                Commit::ObjectChanged(revision) => return Ok(Outcome::ObjectChanged(revision)),
                 // Only another key changed, such as a quota, so only the commit is repeated.
-                Commit::Again => {}
+                Commit::DependencyChanged => {}
             }
         };
         let json = match encoded {

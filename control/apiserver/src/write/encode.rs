@@ -14,7 +14,7 @@ use caravel_api::{ApiError, Encoded};
 use caravel_registry::{Object, members};
 
 use super::Target;
-use super::stored::{NO_OWNERS, Stored};
+use super::stored::{EMPTY_MANAGED_FIELDS, Stored};
 use crate::conversion;
 
 /// Encodes `new` with the JSON list `managed_fields`. A custom resource with a conversion webhook
@@ -27,8 +27,9 @@ pub(super) fn for_storage(
     old: Option<&Stored>,
 ) -> Result<Encoded, ApiError> {
     let fast_path = || {
-        // `NO_OWNERS` is the empty list, which is not stored.
-        let list = (NO_OWNERS != managed_fields).then_some(str::from_utf8(managed_fields).ok()?);
+        // An empty list is not stored.
+        let list = (EMPTY_MANAGED_FIELDS != managed_fields)
+            .then_some(str::from_utf8(managed_fields).ok()?);
         // For an update, copy the unchanged top-level fields ("members") from the stored bytes. If
         // that is not possible, encode the whole object.
         let spliced =
@@ -42,8 +43,7 @@ fn plain(target: &Target, new: &dyn Object, managed_fields: &[u8]) -> Result<Enc
     let mut new = new.clone_object();
     set_managed_fields(&mut *new, managed_fields)?;
     let json = match &target.resource_type.custom {
-        // The custom resource has a conversion webhook.
-        Some(_) if conversion::applies(&target.resource_type) => new.to_vec(),
+        Some(_) if conversion::has_webhook(&target.resource_type) => new.to_vec(),
         Some(_) => target.resource().encode_stored(&*new),
         None => caravel_protobuf::complete_for_storage(target.resource().encode_stored(&*new)),
     };

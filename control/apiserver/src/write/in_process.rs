@@ -85,8 +85,7 @@ impl<'a> InProcess<'a> {
             let _reservation = self.reserve(&target, input.cost()).await;
             offload::reserve(input.cost()).await;
             let object = input.object(&target.resource_type)?;
-            // `applies` is true if the kind has a conversion webhook.
-            if target.subresource.is_empty() && conversion::applies(&target.resource_type) {
+            if target.subresource.is_empty() && conversion::has_webhook(&target.resource_type) {
                 return Box::pin(self.replace_metadata(target, &*object)).await;
             }
             // The first attempt uses the object that is already decoded. A retry decodes it again.

@@ -6,16 +6,16 @@ use caravel_api::{ApiError, Revision};
 use caravel_store::Snapshot;
 
 /// After this many attempts, the client gets the conflict.
-const ATTEMPTS: usize = 8;
+const MAX_ATTEMPTS: usize = 8;
 /// The limit on attempts for a write that passes through webhooks or policies. Such a write is
 /// slower, and so conflicts more often. The request's deadline still applies.
-const REVIEWED_ATTEMPTS: usize = 64;
+const MAX_ATTEMPTS_WITH_WEBHOOKS: usize = 64;
 
 /// The result of one attempt.
 pub(super) enum Outcome {
     Written(Written),
     /// A concurrent write changed the object to this revision. 0 means that it was deleted.
-    Overtaken(Revision),
+    ObjectChanged(Revision),
 }
 
 pub(super) struct Retry<'a> {
@@ -41,7 +41,7 @@ impl<'a> Retry<'a> {
     /// Takes the outcome of an attempt. `is_reviewed` says whether webhooks or policies apply to
     /// the write. Returns the result of the write, or `None` if it should be retried on
     /// `self.snapshot`.
-    pub(super) async fn after(
+    pub(super) async fn finish_or_retry(
         &mut self,
         outcome: Result<Outcome, ApiError>,
         is_reviewed: bool,
@@ -50,16 +50,17 @@ impl<'a> Retry<'a> {
             Some(fresh) => fresh,
             None => match outcome? {
                 Outcome::Written(written) => return Ok(Some(written)),
-                // Wait for a snapshot that includes the concurrent write.
-                Outcome::Overtaken(revision) => self.writer.newer(revision).await?,
+                Outcome::ObjectChanged(revision) => {
+                    self.writer.snapshot_after_conflict(revision).await?
+                }
             },
         };
         self.attempts += 1;
         if self.attempts
             >= if is_reviewed {
-                REVIEWED_ATTEMPTS
+                MAX_ATTEMPTS_WITH_WEBHOOKS
             } else {
-                ATTEMPTS
+                MAX_ATTEMPTS
             }
         {
             return Err(ApiError::stale(
@@ -86,7 +87,7 @@ impl<'a> Retry<'a> {
         let is_unconfirmed = match outcome {
             // A write that produced no new revision was a no-op.
             Ok(Outcome::Written(written)) => !written.created && written.revision <= revision,
-            Ok(Outcome::Overtaken(_)) => false,
+            Ok(Outcome::ObjectChanged(_)) => false,
             Err(error) => matches!(error.code, 403 | 404 | 409 | 422),
         };
         if !is_unconfirmed || std::mem::replace(&mut self.has_refreshed, true) {

@@ -52,9 +52,8 @@ struct Write<'a> {
     origin: Origin,
     /// The new object's managedFields. They are kept as JSON, because only webhooks need them decoded.
     managed_fields: Bytes,
-    /// Whether this is a create whose object has a resourceVersion. As in Kubernetes, that is
-    /// refused only after admission.
-    has_stray_version: bool,
+    /// As in Kubernetes, a create with a resourceVersion is refused only after admission.
+    is_create_with_version: bool,
     warnings: Vec<String>,
     now: Timestamp,
 }
@@ -87,13 +86,13 @@ impl<'w> Writer<'w> {
                     if error.is_already_exists() && shared.retry_after_collision(request) =>
                 {
                     // Retry as if a concurrent write had come first.
-                    Ok(Outcome::Overtaken(Revision(0)))
+                    Ok(Outcome::ObjectChanged(Revision(0)))
                 }
                 Err(error) if error.is_already_exists() => return Err(error),
                 outcome => outcome,
             };
             let is_reviewed = matches!(shared.review, Some((_, Some(_))));
-            if let Some(written) = retry.after(outcome, is_reviewed).await? {
+            if let Some(written) = retry.finish_or_retry(outcome, is_reviewed).await? {
                 return Ok(written);
             }
         }
@@ -109,7 +108,7 @@ impl<'w> Writer<'w> {
         let mut write = Write::load(self, request, &mut shared.review, snapshot).await?;
         // In a create or a PUT, the edit returns the request's object. Upstream: `UpdatedObject`.
         let mut new = write.patch(request.verb, edit)?;
-        write.default(&mut *new);
+        write.apply_defaults(&mut *new);
         // This stage updates managedFields. It also rewrites equal quantities, such as `1Gi` and
         // `1073741824`, to the same text in both objects, so that the later stages can compare with
         // `==`.
@@ -136,7 +135,7 @@ impl<'w> Writer<'w> {
                 .await?
             {
                 commit::Step::Done(outcome) => return Ok(outcome),
-                commit::Step::Again(new) => unallocated.unwrap_or(new),
+                commit::Step::DependencyChanged(new) => unallocated.unwrap_or(new),
             };
         }
     }

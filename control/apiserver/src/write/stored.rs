@@ -21,7 +21,7 @@ pub(super) fn is_cacheable(target: &Target) -> bool {
 }
 
 /// The managedFields of an object that has none.
-pub(super) const NO_OWNERS: Bytes = Bytes::from_static(b"[]");
+pub(super) const EMPTY_MANAGED_FIELDS: Bytes = Bytes::from_static(b"[]");
 
 pub(super) struct Stored {
     pub entry: Arc<Entry>,
@@ -78,7 +78,7 @@ impl Stored {
     pub(super) fn managed_fields(&self) -> Bytes {
         let list = splice::find(&self.json, &["metadata", "managedFields"]);
         let list = list.filter(|list| list.starts_with(b"["));
-        list.map_or(NO_OWNERS, |list| self.json.slice_ref(list))
+        list.map_or(EMPTY_MANAGED_FIELDS, |list| self.json.slice_ref(list))
     }
 
     pub(super) fn current(&mut self) -> Current<'_> {

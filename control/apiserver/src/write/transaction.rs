@@ -12,7 +12,7 @@ use tokio::sync::OwnedMutexGuard;
 
 /// The most attempts to commit one change. Each conflict means that another writer succeeded, so
 /// the limit can be high.
-const ATTEMPTS: usize = 64;
+const MAX_ATTEMPTS: usize = 64;
 
 pub(super) struct Transaction<'a> {
     writer: &'a Writer<'a>,
@@ -29,10 +29,10 @@ pub(super) enum Commit {
     At(Revision),
     /// A concurrent write changed the object to this revision. The revision is 0 if the object no
     /// longer exists.
-    Overtaken(Revision),
+    ObjectChanged(Revision),
     /// Another object that the write depends on has changed, such as a namespace, an IP allocation
     /// or a quota. The caller must collect admission's changes again, from the newer snapshot.
-    Again,
+    DependencyChanged,
 }
 
 impl<'a> Transaction<'a> {
@@ -73,28 +73,26 @@ impl<'a> Transaction<'a> {
                 ));
             }
             Proposed::Conflict(key, revision) if key == target.key() => {
-                return Ok(Commit::Overtaken(revision));
+                return Ok(Commit::ObjectChanged(revision));
             }
             Proposed::Conflict(_, revision) => revision,
         };
         self.attempts += 1;
-        if self.attempts == ATTEMPTS {
+        if self.attempts == MAX_ATTEMPTS {
             return Err(ApiError::stale(&target.resource_type, &target.name));
         }
         if self.namespace_lock.is_none() {
-            // `turns` holds one lock for each namespace.
             let lock = writer
                 .pipeline
-                .turns
+                .namespace_locks
                 .get(&target.namespace, Default::default);
             self.namespace_lock = Some(lock.lock_owned().await);
         }
-        // Take a snapshot that includes the conflicting write.
-        self.admission.snapshot = writer.newer(revision).await?;
+        self.admission.snapshot = writer.snapshot_after_conflict(revision).await?;
         // The retry repeats the work, so a large write must again wait for a permit to do CPU-heavy
         // work.
         offload::reserve_again().await;
-        Ok(Commit::Again)
+        Ok(Commit::DependencyChanged)
     }
 }
 

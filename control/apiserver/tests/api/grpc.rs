@@ -2,7 +2,7 @@
 //! gRPC client.
 
 use crate::server as test_server;
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 use caravel_api::kinds::KINDS;
 use caravel_apiserver::{ApiServer, Body, BoxError};
 use caravel_auth::{UserInfo, tls};
@@ -35,7 +35,7 @@ async fn server() -> Arc<ApiServer> {
         None,
     );
     config.grpc = Some(tonic::service::Routes::default());
-    prepared(ApiServer::new(config).unwrap()).await
+    with_default_namespace(ApiServer::new(config).unwrap()).await
 }
 
 /// Shuts the server down, by serving with a shutdown token that is already cancelled.
@@ -319,7 +319,7 @@ async fn a_collection_is_paged_and_deleted() {
             .unwrap()
             .into_inner();
         assert_eq!((deleted.count, deleted.objects.len()), (2, 2));
-        let (_, maps) = ask(&api, "GET", "/api/v1/configmaps", "").await;
+        let (_, maps) = as_admin(&api, "GET", "/api/v1/configmaps", "").await;
         assert_eq!(maps["items"].as_array().unwrap().len(), left);
     }
 }

@@ -1,10 +1,9 @@
 //! Tests that requests appear in the server's metrics, with the names and labels of Kubernetes.
 //!
-//! `ask` sends a request as an administrator, and returns the status code and the body. The path
-//! prefix `yaml:` selects the content type.
+//! The path prefix `yaml:` selects the content type.
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 use caravel_apiserver::{Peer, empty_body};
 use http_body_util::BodyExt as _;
 
@@ -31,7 +30,7 @@ kube_pod_resource_limit{namespace="default",pod="p",node="",scheduler="default-s
 #[tokio::test]
 async fn requests_are_counted_under_the_metric_names_of_kubernetes() {
     let authority = authority();
-    let api = prepared(server(authority.clone(), None).await).await;
+    let api = with_default_namespace(server(authority.clone(), None).await).await;
     #[rustfmt::skip] // a table
     let requests = [
         ("POST", "yaml:/api/v1/namespaces/default/pods", POD, 201),
@@ -43,7 +42,7 @@ async fn requests_are_counted_under_the_metric_names_of_kubernetes() {
         ("GET", "/livez", "", 200),
     ];
     for (method, path, body, code) in requests {
-        assert_eq!(ask(&api, method, path, body).await.0, code, "{path}");
+        assert_eq!(as_admin(&api, method, path, body).await.0, code, "{path}");
     }
     // List the pods twice with a client certificate, for the metrics of certificate expiry and
     // response size.
@@ -57,7 +56,7 @@ async fn requests_are_counted_under_the_metric_names_of_kubernetes() {
     }
     let mut text = String::new();
     for path in ["/metrics", "/metrics/slis", "/metrics/resources"] {
-        text += ask(&api, "GET", path, "").await.1.as_str().unwrap();
+        text += as_admin(&api, "GET", path, "").await.1.as_str().unwrap();
     }
     let expected = EXPECTED.replace("BYTES", &bytes.to_string());
     let missing = expected

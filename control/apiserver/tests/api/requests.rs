@@ -1,9 +1,5 @@
 //! Tests of the basic verbs, mostly as tables of requests and their expected responses. The API
 //! server runs without a socket.
-//!
-//! `ask` sends a request as an administrator, and returns the status code and the body. `prepared`
-//! creates the namespace `default` and its ServiceAccount. `test_server::over` creates an API
-//! server on a given store.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -21,14 +17,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::server as test_server;
 
-use crate::support::ask::{ask, prepared, read};
+use crate::support::ask::{as_admin, parse_body, with_default_namespace};
 
 async fn server() -> Arc<ApiServer> {
-    prepared(test_server::server(test_server::authority(), None).await).await
+    with_default_namespace(test_server::server(test_server::authority(), None).await).await
 }
 
-/// The path of the ConfigMaps in the namespace `default`.
-const CM: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
 
 fn config_map(name: &str) -> String {
@@ -45,12 +40,20 @@ fn pod(name: &str) -> String {
 async fn the_body_of_a_refused_request_is_drained() {
     let api = server().await;
     let (merge, text) = ("application/merge-patch+json", "text/plain");
-    let one = format!("{CM}/one");
+    let one = format!("{CONFIG_MAPS}/one");
     for (version, user, method, path, content_type, status, chunks_read) in [
         (Version::HTTP_2, "nobody", "PATCH", &*one, merge, 403, 3),
         (Version::HTTP_11, "nobody", "PATCH", &*one, merge, 403, 3),
         (Version::HTTP_2, "admin", "PATCH", &*one, text, 415, 3),
-        (Version::HTTP_2, "admin", "PATCH", CM, merge, 405, 3),
+        (
+            Version::HTTP_2,
+            "admin",
+            "PATCH",
+            CONFIG_MAPS,
+            merge,
+            405,
+            3,
+        ),
         (
             Version::HTTP_2,
             "admin",
@@ -91,26 +94,26 @@ async fn the_body_of_a_refused_request_is_drained() {
 async fn each_request_gets_the_expected_status_and_body() {
     let api = server().await;
     let deep = format!("{}1{}", "{\"a\":".repeat(10_000), "}".repeat(10_000));
-    let one = format!("{CM}/one");
+    let one = format!("{CONFIG_MAPS}/one");
     // The rows run in order, so later ones see the effects of earlier ones. The columns are the
     // method, path and body, the expected status, and a JSON pointer into the response with its
     // expected value. A prefix of the path, such as `merge:`, selects the content type.
     let rows: Vec<(&str, String, String, u16, &str, &str)> = vec![
-        ("POST", CM.into(), config_map("one"), 201, "/metadata/name", "one"),
-        ("POST", CM.into(), config_map("one"), 409, "/message", "configmaps \"one\" already exists"),
-        ("POST", CM.into(), "{bad".into(), 400, "/reason", "BadRequest"),
-        ("POST", format!("yaml:{CM}"), "a: [b".into(), 400, "/reason", "BadRequest"),
-        ("POST", CM.into(), deep, 400, "/message", "the object provided is unrecognized: exceeded max depth"),
-        ("POST", format!("text:{CM}"), config_map("x"), 415, "/reason", "UnsupportedMediaType"),
-        ("POST", CM.into(), "x".repeat(4 << 20), 413, "/reason", "RequestEntityTooLarge"),
-        ("POST", CM.into(), config_map("Bad_Name"), 422, "/reason", "Invalid"),
-        ("POST", format!("{CM}?dryRun=All"), config_map("dry"), 201, "/metadata/name", "dry"),
-        ("GET", format!("{CM}/dry"), String::new(), 404, "/message", "configmaps \"dry\" not found"),
-        ("POST", format!("{CM}?dryRun=x"), config_map("dry"), 422, "/reason", "Invalid"),
-        ("POST", format!("{CM}?fieldValidation=Strict"), r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"s"},"foo":1}"#.into(), 400, "/message",
+        ("POST", CONFIG_MAPS.into(), config_map("one"), 201, "/metadata/name", "one"),
+        ("POST", CONFIG_MAPS.into(), config_map("one"), 409, "/message", "configmaps \"one\" already exists"),
+        ("POST", CONFIG_MAPS.into(), "{bad".into(), 400, "/reason", "BadRequest"),
+        ("POST", format!("yaml:{CONFIG_MAPS}"), "a: [b".into(), 400, "/reason", "BadRequest"),
+        ("POST", CONFIG_MAPS.into(), deep, 400, "/message", "the object provided is unrecognized: exceeded max depth"),
+        ("POST", format!("text:{CONFIG_MAPS}"), config_map("x"), 415, "/reason", "UnsupportedMediaType"),
+        ("POST", CONFIG_MAPS.into(), "x".repeat(4 << 20), 413, "/reason", "RequestEntityTooLarge"),
+        ("POST", CONFIG_MAPS.into(), config_map("Bad_Name"), 422, "/reason", "Invalid"),
+        ("POST", format!("{CONFIG_MAPS}?dryRun=All"), config_map("dry"), 201, "/metadata/name", "dry"),
+        ("GET", format!("{CONFIG_MAPS}/dry"), String::new(), 404, "/message", "configmaps \"dry\" not found"),
+        ("POST", format!("{CONFIG_MAPS}?dryRun=x"), config_map("dry"), 422, "/reason", "Invalid"),
+        ("POST", format!("{CONFIG_MAPS}?fieldValidation=Strict"), r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"s"},"foo":1}"#.into(), 400, "/message",
             "ConfigMap in version \"v1\" cannot be handled as a ConfigMap: strict decoding error: unknown field \"foo\""),
         ("POST", "/api/v1/namespaces/nowhere/configmaps".into(), config_map("one"), 404, "/message", "namespaces \"nowhere\" not found"),
-        ("POST", CM.into(), r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a","namespace":"b"}}"#.into(), 400, "/message",
+        ("POST", CONFIG_MAPS.into(), r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"a","namespace":"b"}}"#.into(), 400, "/message",
             "the namespace of the provided object does not match the namespace sent on the request"),
         ("GET", one.clone(), String::new(), 200, "/data/a", "1"),
         ("PATCH", format!("merge:{one}"), r#"{"data":{"b":"2"}}"#.into(), 200, "/data/b", "2"),
@@ -123,24 +126,24 @@ async fn each_request_gets_the_expected_status_and_body() {
         ("PATCH", format!("{PODS}/none/unknown"), "{}".into(), 404, "", "404 page not found\n"),
         ("POST", PODS.into(), pod("q").replace("\"image\"", "\"resources\":{\"limits\":{\"cpu\":\"x\"}},\"image\""), 400, "/message",
             "Pod in version \"v1\" cannot be handled as a Pod: quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"),
-        ("GET", format!("{CM}?labelSelector=,"), String::new(), 400, "/message", "found ',', expected: !, identifier, or 'end of string'"),
+        ("GET", format!("{CONFIG_MAPS}?labelSelector=,"), String::new(), 400, "/message", "found ',', expected: !, identifier, or 'end of string'"),
         ("PATCH", format!("apply:{one}"), config_map("one"), 422, "/reason", "Invalid"),
-        ("PATCH", format!("apply:{CM}/made?fieldManager=me"), "{apiVersion: v1, kind: ConfigMap, data: {k: v}}".into(), 201, "/data/k", "v"),
-        ("PATCH", format!("apply:{CM}/made?fieldManager=me"), "{apiVersion: v1, kind: ConfigMap, data: {k: w}}".into(), 200, "/data/k", "w"),
-        ("PATCH", format!("apply:{CM}/made?fieldManager=you"), "{apiVersion: v1, kind: ConfigMap, data: {k: x}}".into(), 409, "/reason", "Conflict"),
-        ("PATCH", format!("apply:{CM}/made?fieldManager=you&force=true"), "{apiVersion: v1, kind: ConfigMap, data: {k: x}}".into(), 200, "/data/k", "x"),
+        ("PATCH", format!("apply:{CONFIG_MAPS}/made?fieldManager=me"), "{apiVersion: v1, kind: ConfigMap, data: {k: v}}".into(), 201, "/data/k", "v"),
+        ("PATCH", format!("apply:{CONFIG_MAPS}/made?fieldManager=me"), "{apiVersion: v1, kind: ConfigMap, data: {k: w}}".into(), 200, "/data/k", "w"),
+        ("PATCH", format!("apply:{CONFIG_MAPS}/made?fieldManager=you"), "{apiVersion: v1, kind: ConfigMap, data: {k: x}}".into(), 409, "/reason", "Conflict"),
+        ("PATCH", format!("apply:{CONFIG_MAPS}/made?fieldManager=you&force=true"), "{apiVersion: v1, kind: ConfigMap, data: {k: x}}".into(), 200, "/data/k", "x"),
         ("PUT", one.clone(), r#"{"apiVersion":"v1","kind":"ConfigMap","metadata":{"name":"one","resourceVersion":"1"}}"#.into(), 409, "/reason", "Conflict"),
         ("PUT", one.clone(), config_map("two"), 400, "/reason", "BadRequest"),
-        ("PUT", format!("{CM}/none"), config_map("none"), 404, "/reason", "NotFound"),
+        ("PUT", format!("{CONFIG_MAPS}/none"), config_map("none"), 404, "/reason", "NotFound"),
         ("DELETE", one.clone(), r#"{"preconditions":{"uid":"other"}}"#.into(), 409, "/reason", "Conflict"),
         ("DELETE", one.clone(), "{}".into(), 200, "/status", "Success"),
         ("DELETE", one, "{}".into(), 404, "/reason", "NotFound"),
         ("GET", "/api/v1/namespaces/default/widgets".into(), String::new(), 404, "", "404 page not found
 "),
-        ("GET", format!("{CM}?labelSelector=a+in"), String::new(), 400, "/reason", "BadRequest"),
-        ("GET", format!("{CM}?fieldSelector=x=y"), String::new(), 400, "/message", "field label not supported: x"),
-        ("GET", format!("{CM}?resourceVersionMatch=Exact"), String::new(), 422, "/reason", "Invalid"),
-        ("GET", format!("{CM}?continue=zzz"), String::new(), 400, "/reason", "BadRequest"),
+        ("GET", format!("{CONFIG_MAPS}?labelSelector=a+in"), String::new(), 400, "/reason", "BadRequest"),
+        ("GET", format!("{CONFIG_MAPS}?fieldSelector=x=y"), String::new(), 400, "/message", "field label not supported: x"),
+        ("GET", format!("{CONFIG_MAPS}?resourceVersionMatch=Exact"), String::new(), 422, "/reason", "Invalid"),
+        ("GET", format!("{CONFIG_MAPS}?continue=zzz"), String::new(), 400, "/reason", "BadRequest"),
         ("DELETE", "/api/v1/namespaces".into(), String::new(), 405, "/reason", "MethodNotAllowed"),
         ("POST", PODS.into(), pod("p"), 201, "/spec/serviceAccountName", "default"),
         ("GET", format!("{PODS}/p/log"), String::new(), 200, "", ""),
@@ -160,7 +163,7 @@ async fn each_request_gets_the_expected_status_and_body() {
         ("GET", "/apis/apps/v1".into(), String::new(), 200, "/groupVersion", "apps/v1"),
     ];
     for (method, path, body, status, pointer, want) in rows {
-        let (got, response) = ask(&api, method, &path, &body).await;
+        let (got, response) = as_admin(&api, method, &path, &body).await;
         let shown = match response.pointer(pointer) {
             Some(Value::String(text)) => text.clone(),
             Some(other) => other.to_string(),
@@ -189,7 +192,7 @@ async fn forbidden_and_unauthenticated_requests_are_refused() {
         .handle(request("/api/v1/namespaces/default/pods", Some(jane)))
         .await;
     assert_eq!(response.status(), StatusCode::FORBIDDEN);
-    let body = read(&response.into_body().collect().await.unwrap().to_bytes());
+    let body = parse_body(&response.into_body().collect().await.unwrap().to_bytes());
     assert_eq!(
         body["message"],
         "pods is forbidden: User \"jane\" cannot list resource \"pods\" in API group \"\" in the namespace \"default\""
@@ -205,24 +208,42 @@ async fn forbidden_and_unauthenticated_requests_are_refused() {
 async fn all_pages_of_a_list_show_the_same_revision() {
     let api = server().await;
     for name in ["a", "b", "c", "d", "e"] {
-        ask(&api, "POST", CM, &config_map(name)).await;
+        as_admin(&api, "POST", CONFIG_MAPS, &config_map(name)).await;
     }
-    let (_, first) = ask(&api, "GET", &format!("{CM}?limit=2"), "").await;
+    let (_, first) = as_admin(&api, "GET", &format!("{CONFIG_MAPS}?limit=2"), "").await;
     assert_eq!(names(&first), ["a", "b"]);
     assert_eq!(first["metadata"]["remainingItemCount"], 3);
-    ask(&api, "DELETE", &format!("{CM}/c"), "").await;
+    as_admin(&api, "DELETE", &format!("{CONFIG_MAPS}/c"), "").await;
     let token = first["metadata"]["continue"].as_str().unwrap();
-    let (_, second) = ask(&api, "GET", &format!("{CM}?limit=2&continue={token}"), "").await;
+    let (_, second) = as_admin(
+        &api,
+        "GET",
+        &format!("{CONFIG_MAPS}?limit=2&continue={token}"),
+        "",
+    )
+    .await;
     assert_eq!(names(&second), ["c", "d"]);
     assert_eq!(
         second["metadata"]["resourceVersion"],
         first["metadata"]["resourceVersion"]
     );
-    let (_, selected) = ask(&api, "GET", &format!("{CM}?labelSelector=l+in+(a,e)"), "").await;
+    let (_, selected) = as_admin(
+        &api,
+        "GET",
+        &format!("{CONFIG_MAPS}?labelSelector=l+in+(a,e)"),
+        "",
+    )
+    .await;
     assert_eq!(names(&selected), ["a", "e"]);
-    let (_, gone) = ask(&api, "DELETE", &format!("{CM}?labelSelector=l!=a"), "").await;
+    let (_, gone) = as_admin(
+        &api,
+        "DELETE",
+        &format!("{CONFIG_MAPS}?labelSelector=l!=a"),
+        "",
+    )
+    .await;
     assert_eq!(names(&gone), ["b", "d", "e"]);
-    let (_, left) = ask(&api, "GET", CM, "").await;
+    let (_, left) = as_admin(&api, "GET", CONFIG_MAPS, "").await;
     assert_eq!(names(&left), ["a"]);
 }
 
@@ -237,31 +258,32 @@ fn names(list: &Value) -> Vec<&str> {
 async fn a_paginated_list_continues_on_another_server() {
     let api = server().await;
     for name in ["a", "b", "c", "d", "e"] {
-        ask(&api, "POST", CM, &config_map(name)).await;
+        as_admin(&api, "POST", CONFIG_MAPS, &config_map(name)).await;
     }
-    let other = test_server::over(api.store().clone(), test_server::authority(), None);
-    let (_, first) = ask(&api, "GET", &format!("{CM}?limit=2"), "").await;
+    let other = test_server::server_on_store(api.store().clone(), test_server::authority(), None);
+    let (_, first) = as_admin(&api, "GET", &format!("{CONFIG_MAPS}?limit=2"), "").await;
     assert_eq!(names(&first), ["a", "b"]);
     let first_version = first["metadata"]["resourceVersion"].as_str().unwrap();
-    ask(&api, "DELETE", &format!("{CM}/c"), "").await;
-    ask(&api, "POST", CM, &config_map("aa")).await;
-    ask(&api, "POST", CM, &config_map("cc")).await;
+    as_admin(&api, "DELETE", &format!("{CONFIG_MAPS}/c"), "").await;
+    as_admin(&api, "POST", CONFIG_MAPS, &config_map("aa")).await;
+    as_admin(&api, "POST", CONFIG_MAPS, &config_map("cc")).await;
     let mut token = first["metadata"]["continue"].clone();
     for (server, expected) in [(&other, ["c", "d"].as_slice()), (&api, &["e"])] {
-        let path = format!("{CM}?limit=2&continue={}", token.as_str().unwrap());
-        let (_, page) = ask(server, "GET", &path, "").await;
+        let path = format!("{CONFIG_MAPS}?limit=2&continue={}", token.as_str().unwrap());
+        let (_, page) = as_admin(server, "GET", &path, "").await;
         assert_eq!(names(&page), expected);
         assert_eq!(page["metadata"]["resourceVersion"], first_version);
         token = page["metadata"]["continue"].clone();
     }
     assert!(token.is_null());
-    let exactly = format!("{CM}?resourceVersionMatch=Exact&resourceVersion=");
-    let (_, exact) = ask(&other, "GET", &format!("{exactly}{first_version}"), "").await;
+    let exactly = format!("{CONFIG_MAPS}?resourceVersionMatch=Exact&resourceVersion=");
+    let (_, exact) = as_admin(&other, "GET", &format!("{exactly}{first_version}"), "").await;
     assert_eq!(names(&exact), ["a", "b", "c", "d", "e"]);
 
     // If a list asks for a revision that the server has not reached, the server waits, times out,
     // and says when to retry.
-    let (status, ahead) = ask(&other, "GET", &format!("{exactly}{first_version}000"), "").await;
+    let (status, ahead) =
+        as_admin(&other, "GET", &format!("{exactly}{first_version}000"), "").await;
     assert_eq!(status, 504, "{ahead}");
     assert_eq!(ahead["details"]["retryAfterSeconds"], 1);
     assert_eq!(
@@ -283,19 +305,30 @@ async fn an_expired_continue_token_is_replaced_by_one_for_the_remaining_objects(
         ..StoreConfig::memory()
     };
     let store = Store::open(without_history).await.unwrap();
-    let api = prepared(test_server::over(store, test_server::authority(), None)).await;
+    let api = with_default_namespace(test_server::server_on_store(
+        store,
+        test_server::authority(),
+        None,
+    ))
+    .await;
     for name in ["a", "b", "c"] {
-        ask(&api, "POST", CM, &config_map(name)).await;
+        as_admin(&api, "POST", CONFIG_MAPS, &config_map(name)).await;
     }
     let old = URL_SAFE_NO_PAD.encode(r#"{"v":"meta.k8s.io/v1","rv":1,"start":"default/b"}"#);
-    let (status, gone) = ask(&api, "GET", &format!("{CM}?limit=1&continue={old}"), "").await;
+    let (status, gone) = as_admin(
+        &api,
+        "GET",
+        &format!("{CONFIG_MAPS}?limit=1&continue={old}"),
+        "",
+    )
+    .await;
     assert_eq!(
         (status, &gone["reason"]),
         (410, &json!("Expired")),
         "{gone}"
     );
     let rest = gone["metadata"]["continue"].as_str().unwrap();
-    let (_, rest) = ask(&api, "GET", &format!("{CM}?continue={rest}"), "").await;
+    let (_, rest) = as_admin(&api, "GET", &format!("{CONFIG_MAPS}?continue={rest}"), "").await;
     assert_eq!(names(&rest), ["b", "c"]);
 }
 
@@ -308,12 +341,12 @@ async fn a_cluster_ip_is_allocated_and_released_with_its_service() {
                "spec": {"type": "NodePort", "clusterIP": ip, "ports": [{"port": 80}]}})
         .to_string()
     };
-    let (status, created) = ask(&api, "POST", path, &service("a", "10.43.0.77")).await;
+    let (status, created) = as_admin(&api, "POST", path, &service("a", "10.43.0.77")).await;
     assert_eq!(status, 201, "{created}");
     assert!(created["spec"]["ports"][0]["nodePort"].as_i64().unwrap() >= 30000);
-    let (status, refused) = ask(&api, "POST", path, &service("b", "10.43.0.77")).await;
+    let (status, refused) = as_admin(&api, "POST", path, &service("b", "10.43.0.77")).await;
     assert_eq!(status, 422, "{refused}");
-    let (_, address) = ask(
+    let (_, address) = as_admin(
         &api,
         "GET",
         "/apis/networking.k8s.io/v1/ipaddresses/10.43.0.77",
@@ -321,8 +354,8 @@ async fn a_cluster_ip_is_allocated_and_released_with_its_service() {
     )
     .await;
     assert_eq!(address["spec"]["parentRef"]["name"], "a");
-    ask(&api, "DELETE", &format!("{path}/a"), "").await;
-    let (status, _) = ask(&api, "POST", path, &service("b", "10.43.0.77")).await;
+    as_admin(&api, "DELETE", &format!("{path}/a"), "").await;
+    let (status, _) = as_admin(&api, "POST", path, &service("b", "10.43.0.77")).await;
     assert_eq!(status, 201);
 }
 
@@ -330,7 +363,7 @@ async fn a_cluster_ip_is_allocated_and_released_with_its_service() {
 async fn a_watch_reports_objects_that_enter_and_leave_its_selector() {
     let api = server().await;
     let request = Request::builder()
-        .uri(format!("{CM}?watch=1&allowWatchBookmarks=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&labelSelector=l%3Da&timeoutSeconds=5"))
+        .uri(format!("{CONFIG_MAPS}?watch=1&allowWatchBookmarks=true&sendInitialEvents=true&resourceVersionMatch=NotOlderThan&labelSelector=l%3Da&timeoutSeconds=5"))
         .extension(UserInfo::new("admin", &["system:masters"]))
         .body(full_body(""))
         .unwrap();
@@ -349,26 +382,26 @@ async fn a_watch_reports_objects_that_enter_and_leave_its_selector() {
     next(&mut seen).await;
     assert_eq!(seen, ["BOOKMARK"]);
     for (method, path, body) in [
-        ("POST", CM.to_owned(), config_map("b")),
-        ("POST", CM.to_owned(), config_map("a")),
+        ("POST", CONFIG_MAPS.to_owned(), config_map("b")),
+        ("POST", CONFIG_MAPS.to_owned(), config_map("a")),
         (
             "PATCH",
-            format!("merge:{CM}/a"),
+            format!("merge:{CONFIG_MAPS}/a"),
             r#"{"data":{"a":"2"}}"#.to_owned(),
         ),
         (
             "PATCH",
-            format!("merge:{CM}/a"),
+            format!("merge:{CONFIG_MAPS}/a"),
             r#"{"metadata":{"labels":{"l":"z"}}}"#.to_owned(),
         ),
         (
             "PATCH",
-            format!("merge:{CM}/a"),
+            format!("merge:{CONFIG_MAPS}/a"),
             r#"{"metadata":{"labels":{"l":"a"}}}"#.to_owned(),
         ),
-        ("DELETE", format!("{CM}/a"), String::new()),
+        ("DELETE", format!("{CONFIG_MAPS}/a"), String::new()),
     ] {
-        let (status, response) = ask(&api, method, &path, &body).await;
+        let (status, response) = as_admin(&api, method, &path, &body).await;
         assert!(status < 300, "{response}");
     }
     while seen.len() < 6 {
@@ -422,7 +455,7 @@ async fn one_object_is_served_in_every_version() {
         ("DELETE", format!("{beta}/c"), String::new(), 200, "/status", "Success"),
         ("GET", format!("{v2}/c"), String::new(), 404, "/message", "horizontalpodautoscalers.autoscaling \"c\" not found"),
     ] {
-        let (got, response) = ask(&api, method, &path, &body).await;
+        let (got, response) = as_admin(&api, method, &path, &body).await;
         let shown = match response.pointer(pointer) {
             Some(Value::String(text)) => text.clone(),
             Some(other) => other.to_string(),
@@ -445,7 +478,7 @@ async fn one_object_is_served_in_every_version() {
         warning.contains("v2beta1 HorizontalPodAutoscaler is deprecated in v1.22+"),
         "{warning}"
     );
-    let table = read(&response.into_body().collect().await.unwrap().to_bytes());
+    let table = parse_body(&response.into_body().collect().await.unwrap().to_bytes());
     assert_eq!(table["rows"][0]["cells"][2], "cpu: <unknown>/80%");
     let mut watch = api
         .handle(get(format!("{v1}?watch=1"), "application/json"))

@@ -13,12 +13,16 @@ pub async fn server(authority: Arc<Authority>, audit: Option<AuditLog>) -> Arc<A
     // size limit. With no such period, tests can measure how many old objects stay in memory only
     // because of slow clients.
     config.rings.burst = std::time::Duration::ZERO;
-    over(Store::open(config).await.unwrap(), authority, audit)
+    server_on_store(Store::open(config).await.unwrap(), authority, audit)
 }
 
 /// An API server on the given store. Several servers on one store behave like replicas that have
 /// all applied the same writes.
-pub fn over(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) -> Arc<ApiServer> {
+pub fn server_on_store(
+    store: Store,
+    authority: Arc<Authority>,
+    audit: Option<AuditLog>,
+) -> Arc<ApiServer> {
     ApiServer::new(config(store, authority, audit)).unwrap()
 }
 

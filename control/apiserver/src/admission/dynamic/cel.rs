@@ -93,7 +93,7 @@ impl<'a> Scope<'a> {
 
     /// Whether all match conditions are true. If any condition is false, errors in the other
     /// conditions are ignored.
-    pub(super) fn holds(&self, conditions: &[Expression]) -> Result<bool, String> {
+    pub(super) fn all_conditions_hold(&self, conditions: &[Expression]) -> Result<bool, String> {
         let (mut budget, mut result) = (Budget::of(CONDITIONS_COST), Ok(true));
         for condition in conditions {
             match self.test(condition, &mut budget) {

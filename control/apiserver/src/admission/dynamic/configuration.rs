@@ -40,8 +40,7 @@ pub(crate) struct Webhook {
 pub(super) struct Policy {
     pub name: String,
     pub ignores_failures: bool,
-    /// Whether the policy has `reinvocationPolicy: IfNeeded`.
-    pub reinvoked: bool,
+    pub reinvokes_if_needed: bool,
     pub param_kind: Option<ParamKind>,
     pub matcher: Matcher,
     pub conditions: Vec<Expression>,
@@ -268,7 +267,7 @@ fn validating_policy(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
     Ok(Compiled::Policy(Arc::new(Policy {
         name: entry.meta.name.clone(),
         ignores_failures: spec.failure_policy.as_deref() == Some("Ignore"),
-        reinvoked: false,
+        reinvokes_if_needed: false,
         matcher: Matcher::new(spec.match_constraints.as_ref()),
         conditions: conditions(spec.match_conditions.as_deref(), spec.param_kind.is_some()),
         param_kind: spec.param_kind,
@@ -305,7 +304,7 @@ fn mutating_policy(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
     Ok(Compiled::Policy(Arc::new(Policy {
         name: entry.meta.name.clone(),
         ignores_failures: spec.failure_policy.as_deref() == Some("Ignore"),
-        reinvoked: spec.reinvocation_policy.as_deref() == Some("IfNeeded"),
+        reinvokes_if_needed: spec.reinvocation_policy.as_deref() == Some("IfNeeded"),
         matcher: Matcher::new(spec.match_constraints.as_ref()),
         conditions: conditions(spec.match_conditions.as_deref(), spec.param_kind.is_some()),
         param_kind: spec.param_kind,

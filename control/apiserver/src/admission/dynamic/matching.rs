@@ -57,7 +57,10 @@ impl Matcher {
     }
 
     /// The API version in which the rules match the request, or `None` if they do not match it.
-    pub(super) fn version<'a>(&self, subject: &Subject<'a, '_>) -> Option<&'a ResourceTypeRef> {
+    pub(super) fn matched_version<'a>(
+        &self,
+        subject: &Subject<'a, '_>,
+    ) -> Option<&'a ResourceTypeRef> {
         // An unknown name might match any rule, so it is assumed to be included and not excluded.
         if self.first_match(&self.excluded, subject, false).is_some() {
             return None;
@@ -172,7 +175,7 @@ mod tests {
                     name,
                 };
                 Matcher::new(Some(resources))
-                    .version(&subject)
+                    .matched_version(&subject)
                     .map(|resource_type| resource_type.group.as_str())
             };
             assert_eq!(

@@ -74,7 +74,7 @@ pub(super) async fn round(
             if changed {
                 objects = with_mutation(request, &objects, &mutated).await?;
             }
-            let may_reinvoke = policy.reinvoked;
+            let may_reinvoke = policy.reinvokes_if_needed;
             rounds.record_call(position, changed, may_reinvoke);
         }
     }
@@ -84,7 +84,7 @@ pub(super) async fn round(
             continue;
         }
         // If the webhook applies, `versioned` has the objects in the API version that it expects.
-        let Some(versioned) = webhook::selected(request, hook, &objects).await? else {
+        let Some(versioned) = webhook::objects_if_matched(request, hook, &objects).await? else {
             continue;
         };
         let call = format!("round_{}_index_{index}", rounds.finished);

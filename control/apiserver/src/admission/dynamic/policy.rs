@@ -5,7 +5,7 @@ pub(super) mod mutation;
 pub(super) mod validation;
 
 use super::configuration::{Binding, Policy};
-use super::request::{Identity, Objects, Request};
+use super::request::{NameAndLabels, Objects, Request};
 use crate::conversion;
 use crate::encoding::shape;
 use caravel_api::selector::Selector;
@@ -15,16 +15,19 @@ use std::sync::Arc;
 
 /// If both the policy and the binding match the request, returns the request's new and old object,
 /// converted to the API version that the policy matches.
-async fn selected(
+async fn objects_if_matched(
     request: &Request<'_>,
     policy: &Policy,
     binding: &Binding,
     objects: &Arc<Objects>,
 ) -> Result<Option<Arc<Objects>>, ApiError> {
-    // The object's name and labels, which the selectors are matched against.
-    let identity = Identity::of_json(request, objects);
-    match request.matched(&policy.matcher, &identity)? {
-        Some(resource_type) if request.matched(&binding.matcher, &identity)?.is_some() => {
+    let name_and_labels = NameAndLabels::of_json(request, objects);
+    match request.matched(&policy.matcher, &name_and_labels)? {
+        Some(resource_type)
+            if request
+                .matched(&binding.matcher, &name_and_labels)?
+                .is_some() =>
+        {
             request.in_version(objects, resource_type).await.map(Some)
         }
         _ => Ok(None),
@@ -41,7 +44,6 @@ async fn params(
     let (Some(kind), Some(param_ref)) = (&policy.param_kind, &binding.param) else {
         return Ok(vec![Value::Null]);
     };
-    // The shared state of dynamic admission.
     let dynamic = request.caller.dynamic;
     let failed = |why: &str| format!("failed to configure binding: {why}");
     let (version, kind) = (
@@ -93,13 +95,13 @@ async fn params(
             "no params found for policy binding with `Deny` parameterNotFoundAction",
         ));
     }
-    // Convert the stored objects to the API version in `paramKind`. `read_all` calls a CRD's
-    // conversion webhook, and `versioned` does the other conversions.
-    let found = conversion::read_all(&dynamic.converter, &resource_type, found)
+    // Convert the stored objects to the API version in `paramKind`. The first step calls the CRD's
+    // conversion webhook, if it has one, and the second does the other conversions.
+    let found = conversion::all_from_storage(&dynamic.converter, &resource_type, found)
         .await
         .map_err(|error| failed(&error.message))?;
     let values = found.into_iter().map(|json| {
-        let json = shape::versioned(&resource_type, json, Revision(0))
+        let json = shape::to_version(&resource_type, json, Revision(0))
             .map_err(|error| failed(&error.message))?;
         let json = serde_json::from_slice(&json).map_err(|error| failed(&error.to_string()))?;
         Ok(Value::from_json(&json))

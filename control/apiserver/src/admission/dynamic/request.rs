@@ -3,7 +3,7 @@
 //!
 //! A request's `target` names its object. `target.version` is the resource in the API version that
 //! the client uses, and `target.resource_type` is the same resource in the server's internal
-//! version. `version::shown` encodes an object as JSON in a given API version.
+//! version.
 
 use super::Dynamic;
 use super::matching::{Matcher, Subject};
@@ -73,12 +73,12 @@ impl Objects {
 }
 
 /// The name of a request's object, and the labels of the new and the old object.
-pub(super) struct Identity {
+pub(super) struct NameAndLabels {
     name: String,
     labels: Vec<BTreeMap<String, String>>,
 }
 
-impl Identity {
+impl NameAndLabels {
     pub(super) fn of(
         request: &Request<'_>,
         new: Option<&dyn Object>,
@@ -210,13 +210,15 @@ impl<'a> Request<'a> {
     pub(super) fn matched(
         &self,
         matcher: &Matcher,
-        identity: &Identity,
+        name_and_labels: &NameAndLabels,
     ) -> Result<Option<&ResourceTypeRef>, ApiError> {
-        let Some(resource_type) = matcher.version(&self.subject(Some(&identity.name))) else {
+        let Some(resource_type) =
+            matcher.matched_version(&self.subject(Some(&name_and_labels.name)))
+        else {
             return Ok(None);
         };
         if !matcher.objects.is_empty()
-            && !identity
+            && !name_and_labels
                 .labels
                 .iter()
                 .any(|labels| matcher.objects.matches(labels))
@@ -226,11 +228,11 @@ impl<'a> Request<'a> {
         let selected = if matcher.namespaces.is_empty() {
             true
         } else if self.is_namespace() {
-            // `identity.labels` has the new labels first and the stored ones last. A write to a
-            // subresource is matched by the stored labels.
+            // `name_and_labels.labels` has the new labels first and the stored ones last. A write
+            // to a subresource is matched by the stored labels.
             let labels = match self.target.subresource {
-                "" => identity.labels.first(),
-                _ => identity.labels.last(),
+                "" => name_and_labels.labels.first(),
+                _ => name_and_labels.labels.last(),
             };
             labels.is_some_and(|labels| matcher.namespaces.matches(labels))
         } else {
@@ -315,7 +317,7 @@ impl<'a> Request<'a> {
 
     /// Encodes the objects as JSON in the request's API version, or as Scales for the `scale`
     /// subresource.
-    pub(super) async fn present(
+    pub(super) async fn encode_objects(
         &self,
         new: Option<&dyn Object>,
         old: Option<&dyn Object>,
@@ -327,20 +329,20 @@ impl<'a> Request<'a> {
                 scale::of(&self.target.resource_type, &object.to_value())
                     .map_err(ApiError::internal)
             }
-            Some(object) => Ok(version::shown(resource_type, object)),
+            Some(object) => Ok(version::to_value(resource_type, object)),
         };
         let (new, mut old) = (shown(new)?, shown(old)?);
         // In a deletion, a custom resource is still in the version that it was stored in, so its
         // conversion webhook, if it has one, must convert it to the request's version.
-        if self.operation == "DELETE" && conversion::applies(resource_type) {
+        if self.operation == "DELETE" && conversion::has_webhook(resource_type) {
             old = self.convert(old, resource_type, resource_type).await?;
         }
         Ok(Objects::new(resource_type.clone(), new, Arc::new(old)))
     }
 
-    /// The inverse of `present`: decodes the mutated JSON. For a Scale, copies its replica count
+    /// Decodes the mutated JSON. For a Scale, copies its replica count
     /// into `object`.
-    pub(super) fn absorb(
+    pub(super) fn decode_mutated(
         &self,
         mutated: &Value,
         object: &dyn Object,
@@ -387,7 +389,7 @@ impl<'a> Request<'a> {
         let mut object =
             version::from_value(resource_type, mutated).map_err(|error| error.to_string())?;
         caravel_registry::resource(resource_type).apply_defaults(&mut *object);
-        Ok(version::shown(resource_type, &*object))
+        Ok(version::to_value(resource_type, &*object))
     }
 
     /// Converts both objects to another API version of their resource.
@@ -423,7 +425,7 @@ impl<'a> Request<'a> {
         }
         // A custom resource is converted by its webhook. Without a webhook, only its `apiVersion`
         // changes. A built-in object is converted through its stored form.
-        if conversion::applies(to) {
+        if conversion::has_webhook(to) {
             let mut converted = Box::pin(conversion::convert(
                 &self.caller.dynamic.converter,
                 to,
@@ -442,7 +444,7 @@ impl<'a> Request<'a> {
         let object = caravel_registry::resource(to)
             .decode_stored(&stored)
             .map_err(ApiError::internal)?;
-        Ok(version::shown(to, &*object))
+        Ok(version::to_value(to, &*object))
     }
 
     pub(super) fn warn(&self, text: &str) {

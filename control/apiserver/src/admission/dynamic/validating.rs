@@ -9,7 +9,7 @@ use futures::StreamExt;
 use std::sync::Arc;
 
 /// The maximum number of concurrent webhook calls for one write.
-const PARALLEL: usize = 32;
+const MAX_CONCURRENT_CALLS: usize = 32;
 
 pub(super) async fn validate(
     request: &Request<'_>,
@@ -19,13 +19,12 @@ pub(super) async fn validate(
     policy::validation::validate(request, &phase.policies, objects).await?;
     let mut calls = Vec::new();
     for hook in &phase.webhooks {
-        // If the webhook applies, `selected` returns the new and old object in its API version.
-        if let Some(objects) = webhook::selected(request, hook, objects).await? {
+        if let Some(objects) = webhook::objects_if_matched(request, hook, objects).await? {
             calls.push(call(request, hook, objects, calls.len()));
         }
     }
     let results: Vec<_> = futures::stream::iter(calls)
-        .buffered(PARALLEL)
+        .buffered(MAX_CONCURRENT_CALLS)
         .collect()
         .await;
     results.into_iter().collect()

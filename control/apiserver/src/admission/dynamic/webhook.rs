@@ -9,7 +9,7 @@ mod response;
 
 use super::cel::{self, Scope};
 use super::configuration::Webhook;
-use super::request::{Identity, Objects, Request};
+use super::request::{NameAndLabels, Objects, Request};
 use crate::encoding::version;
 use crate::outbound::webhook::{Client, review_version};
 use bytes::Bytes;
@@ -42,18 +42,20 @@ fn is_heartbeat(request: &Request<'_>) -> bool {
 }
 
 /// Returns the objects in the webhook's API version, or `None` if the webhook does not apply.
-pub(super) async fn selected(
+pub(super) async fn objects_if_matched(
     request: &Request<'_>,
     hook: &Webhook,
     objects: &Arc<Objects>,
 ) -> Result<Option<Arc<Objects>>, ApiError> {
     // Webhooks are also skipped for the API group that configures them, so that a broken webhook
     // can always be removed.
-    if is_heartbeat(request) || request.target.resource_type.group == super::CONFIGURATION {
+    if is_heartbeat(request)
+        || request.target.resource_type.group == super::ADMISSION_REGISTRATION_GROUP
+    {
         return Ok(None);
     }
     let Some(resource_type) =
-        request.matched(&hook.matcher, &Identity::of_json(request, objects))?
+        request.matched(&hook.matcher, &NameAndLabels::of_json(request, objects))?
     else {
         return Ok(None);
     };
@@ -61,8 +63,10 @@ pub(super) async fn selected(
     if hook.conditions.is_empty() {
         return Ok(Some(objects));
     }
-    let holds =
-        || Scope::new(request, &objects, &caravel_cel::Value::Null, None).holds(&hook.conditions);
+    let holds = || {
+        Scope::new(request, &objects, &caravel_cel::Value::Null, None)
+            .all_conditions_hold(&hook.conditions)
+    };
     match cel::run(holds).await {
         Ok(holds) => Ok(holds.then_some(objects)),
         Err(_) if ignores_failures(hook) => Ok(None),
@@ -155,11 +159,11 @@ fn decide(
             "attempted to modify the object, which is not supported for this operation",
         )));
     }
-    let patched = match version::json_patched(&objects.new, &patch) {
+    let patched = match version::apply_json_patch(&objects.new, &patch) {
         Err(PatchError::Malformed(why)) => {
             return Err(format!(
                 "received undecodable patch in webhook response: {}",
-                response::cut(&why)
+                response::truncate(&why)
             ));
         }
         Err(error) => Err(error.to_string()),
@@ -168,7 +172,7 @@ fn decide(
     Ok(patched.map(Some).map_err(|why| {
         failed(&format!(
             "returned a patch that cannot be applied: {}",
-            response::cut(&why)
+            response::truncate(&why)
         ))
     }))
 }
@@ -189,8 +193,8 @@ async fn response(
         old_object: &'a Value,
     }
     // Adds the empty fields that Go's JSON encoder always writes, because webhooks may expect them.
-    let object = version::completed(&objects.new);
-    let old_object = version::completed(&objects.old);
+    let object = version::with_unset_keys(&objects.new);
+    let old_object = version::with_unset_keys(&objects.old);
     let review = AdmissionRequest {
         attributes: request.attributes(objects),
         object: object.as_ref().unwrap_or(&objects.new),

@@ -47,8 +47,7 @@ pub(crate) fn create_secret(
         ),
         ..ObjectMeta::default()
     };
-    // Add the Secret to the transaction.
-    write.update_with(&Secret {
+    write.add_to_transaction(&Secret {
         metadata,
         type_: Some("kubernetes.io/service-account-token".into()),
         ..Secret::default()

@@ -21,9 +21,9 @@ const TOKEN_MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 /// The token's lifetime in seconds. Upstream adds 7 seconds to the hour, to distinguish these
 /// tokens from those that users request.
 const TOKEN_EXPIRY_SECONDS: i64 = 3607;
-const MODE: i32 = 0o644;
-const MIRROR: &str = "kubernetes.io/config.mirror";
-const DEFAULT: &str = "default";
+const FILE_MODE: i32 = 0o644;
+const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+const DEFAULT_ACCOUNT: &str = "default";
 
 /// How long a pod waits for its namespace's default account. Upstream polls about ten times.
 const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(2);
@@ -40,10 +40,10 @@ pub(crate) async fn await_default(
     else {
         return Ok(());
     };
-    let account = ServiceAccount::resource_type().key(&write.target.namespace, DEFAULT);
+    let account = ServiceAccount::resource_type().key(&write.target.namespace, DEFAULT_ACCOUNT);
     if !matches!(
         spec.service_account_name.as_deref(),
-        None | Some("" | DEFAULT)
+        None | Some("" | DEFAULT_ACCOUNT)
     ) || write.snapshot.entry(&account).is_some()
     {
         return Ok(());
@@ -108,7 +108,7 @@ pub(crate) fn admit(
         .metadata
         .annotations
         .as_ref()
-        .is_some_and(|annotations| annotations.contains_key(MIRROR));
+        .is_some_and(|annotations| annotations.contains_key(MIRROR_ANNOTATION));
     let spec = pod.spec.get_or_insert_default();
     if mirror {
         return if spec
@@ -127,7 +127,7 @@ pub(crate) fn admit(
         .filter(|name| !name.is_empty())
     {
         Some(name) => name.to_owned(),
-        None => DEFAULT.to_owned(),
+        None => DEFAULT_ACCOUNT.to_owned(),
     };
     spec.service_account_name = Some(name.clone());
     spec.service_account = Some(name.clone());
@@ -238,7 +238,7 @@ fn volume(name: String) -> Volume {
     Volume {
         name,
         projected: Some(ProjectedVolumeSource {
-            default_mode: Some(MODE),
+            default_mode: Some(FILE_MODE),
             sources: Some(vec![token, ca, namespace]),
             ..ProjectedVolumeSource::default()
         }),

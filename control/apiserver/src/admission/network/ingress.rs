@@ -30,8 +30,7 @@ pub(crate) fn class(
     let Some(ingress) = write.created::<Ingress>(object) else {
         return Ok(());
     };
-    // Classes that cannot be decoded are skipped.
-    let classes = write.decodable::<IngressClass>();
+    let classes = write.all_decodable::<IngressClass>();
     if classes.is_empty() {
         let text = "the cluster has no IngressClass: nothing serves this Ingress until an Ingress controller is installed";
         write.warnings.push(text.to_owned());

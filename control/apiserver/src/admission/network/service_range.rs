@@ -72,7 +72,7 @@ pub(crate) struct Range {
 impl Range {
     /// The precondition for an allocation from this range: the range's ServiceCIDR must be
     /// unchanged at the commit. That ensures that the deletion of the ServiceCIDR has not begun.
-    pub fn check(&self) -> Option<Change> {
+    pub fn precondition(&self) -> Option<Change> {
         self.service_cidr.as_ref().map(|entry| Change::Check {
             key: entry.key.clone(),
             expect: Expect::At(entry.revision),

@@ -19,7 +19,7 @@ fn key(node: &Node) -> Option<&String> {
 
 /// Refuses a write that sets a Node's key to the key of another Node. This plugin also runs for
 /// status writes, because they can change the annotation that holds the key.
-pub(crate) fn refuse_copy(
+pub(crate) fn refuse_duplicate_key(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
     old: Old<'_>,

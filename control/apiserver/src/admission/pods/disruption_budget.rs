@@ -100,8 +100,8 @@ pub(crate) fn charge_eviction(
     }
     status.disruptions_allowed = Some(allowed - 1);
     status.current_healthy = Some(healthy.saturating_sub(is_ready(pod).into()));
-    // Adds the budget's update to the transaction, which fails if the budget has changed meanwhile.
-    write.update_with(&budget)
+    // The transaction fails if the budget has changed meanwhile.
+    write.add_to_transaction(&budget)
 }
 
 fn refusal(why: String) -> ApiError {

@@ -12,7 +12,7 @@ const MAX_BYTES: usize = 3 << 20;
 
 /// Refuses the pod if the JSON size of `applied`, times the number of containers, exceeds the
 /// limit. `applied` holds the LimitRanges or PodPresets, and `kind` names them in the error.
-pub(crate) fn check(
+pub(crate) fn check_size(
     write: &Admission<'_>,
     pod: &Pod,
     kind: &str,

@@ -35,7 +35,7 @@ pub(crate) fn defaults(
     write.needs_defaults |= !items.is_empty();
     // Refuse the pod if the defaults could make it too large. That limit also bounds the work of
     // `enforce`, which runs later.
-    growth::check(write, pod, "LimitRange", &items)?;
+    growth::check_size(write, pod, "LimitRange", &items)?;
     let (spec, mut defaulted) = (pod.spec.get_or_insert_default(), Vec::new());
     for item in items.iter().filter(|item| item.type_ == "Container") {
         let mains = spec.containers.iter_mut().map(|main| ("", main));

@@ -35,8 +35,7 @@ pub(crate) fn apply(
             .is_ok_and(|selector| selector.matches(&labels))
     });
     let specs: Vec<_> = presets.iter().map(|preset| &preset.spec).collect();
-    // Refuse the pod if the presets would add too many bytes to it.
-    growth::check(write, pod, "PodPreset", &specs)?;
+    growth::check_size(write, pod, "PodPreset", &specs)?;
     // Run defaulting again for the fields that the presets add.
     write.needs_defaults = true;
     let mut changed = pod.clone();

@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// The class with `globalDefault`. If concurrent writes have created two, the class with the lower
 /// value wins.
 fn default_class(write: &Admission<'_>) -> Option<Arc<PriorityClass>> {
-    let classes = write.decodable::<PriorityClass>().into_iter();
+    let classes = write.all_decodable::<PriorityClass>().into_iter();
     classes
         .filter(|class| class.global_default == Some(true))
         .min_by_key(|class| class.value)

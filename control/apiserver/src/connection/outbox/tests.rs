@@ -12,16 +12,20 @@ const MB: usize = 1 << 20;
 
 struct Sent {
     body: Body,
-    /// The connection. The outbox closes it by cancelling `client.end`.
     client: Client,
     /// The outbox cancels this token to abort the response.
     stream: CancellationToken,
 }
 
-fn send(outbox: &Arc<Outbox>, client: &Client, size: usize, pace: Option<Pace>) -> Sent {
+fn send(
+    outbox: &Arc<Outbox>,
+    client: &Client,
+    size: usize,
+    long_running: Option<LongRunning>,
+) -> Sent {
     let mut response = respond::plain(StatusCode::OK, "text/plain", vec![b'x'; size].into());
-    if let Some(pace) = pace {
-        response.extensions_mut().insert(pace);
+    if let Some(long_running) = long_running {
+        response.extensions_mut().insert(long_running);
     }
     let stream = CancellationToken::new();
     let response = outbox.send(response, client, stream.clone());
@@ -49,14 +53,14 @@ async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
     let client = Client::new(CancellationToken::new());
     let mut stuck = send(&outbox, &client, MB, None);
     let mut slow = send(&outbox, &client, MB, None);
-    let mut proxied = send(&outbox, &client, MB, Some(Pace::Proxied));
-    let idle = send(&outbox, &client, MB, Some(Pace::Watch));
+    let mut proxied = send(&outbox, &client, MB, Some(LongRunning::Proxied));
+    let idle = send(&outbox, &client, MB, Some(LongRunning::Watch));
     let (stuck_frame, mut slow_frame) = (read_frame(&mut stuck).await, read_frame(&mut slow).await);
-    // A frame has `PIECE` bytes, and counts as unread by the client for as long as the test holds
-    // it.
+    // A frame has `PIECE_BYTES` bytes, and counts as unread by the client for as long as the test
+    // holds it.
     assert_eq!(
         (stuck_frame.len(), outbox.bytes.load(Relaxed)),
-        (PIECE, 2 * MB as u64)
+        (PIECE_BYTES, 2 * MB as u64)
     );
     let proxied_frame = read_frame(&mut proxied).await;
     // The second sweep aborts the stuck response's stream, and the third closes its connection.
@@ -66,7 +70,7 @@ async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
         assert_eq!(outbox.sweep(0), aborted);
         assert_eq!(stuck.stream.is_cancelled(), aborted > 0);
     }
-    assert!(stuck.client.end.is_cancelled());
+    assert!(stuck.client.close.is_cancelled());
     assert!(!slow.stream.is_cancelled() && !idle.stream.is_cancelled());
     drop((
         stuck_frame,
@@ -158,11 +162,11 @@ async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_mos
     };
     // The greedy holder fills the outbox in four ways: with the frames of watches, with those of
     // proxied responses, with memory that its bodies retain, and with superseded objects.
-    for (size, footprint, superseded, pace) in [
-        (20 * MB, Footprint::default(), 0, Pace::Watch),
-        (20 * MB, Footprint::default(), 0, Pace::Proxied),
-        (MB, retained, 0, Pace::Watch),
-        (1, pinned, 2 * MAX_TOTAL_BYTES, Pace::Watch),
+    for (size, footprint, superseded, long_running) in [
+        (20 * MB, Footprint::default(), 0, LongRunning::Watch),
+        (20 * MB, Footprint::default(), 0, LongRunning::Proxied),
+        (MB, retained, 0, LongRunning::Watch),
+        (1, pinned, 2 * MAX_TOTAL_BYTES, LongRunning::Watch),
     ] {
         let outbox = Outbox::new();
         let [greedy, other] = ["greedy", "other"].map(|name| Holder::Namespace(name.into()));
@@ -170,7 +174,7 @@ async fn a_full_response_buffer_rejects_and_aborts_only_the_client_using_the_mos
             let mut response = respond::plain(StatusCode::OK, "text/plain", vec![0; size].into());
             response.extensions_mut().insert(holder.clone());
             response.extensions_mut().insert(footprint);
-            response.extensions_mut().insert(pace);
+            response.extensions_mut().insert(long_running);
             let client = Client::new(CancellationToken::new());
             let stream = CancellationToken::new();
             let mut body = outbox

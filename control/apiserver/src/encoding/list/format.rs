@@ -173,7 +173,9 @@ impl Encoder {
     /// The length of the encoded `items`, if all of them are cached.
     pub(super) fn cached_length(&self, items: &[Item]) -> Option<usize> {
         let length = |item| {
-            let document = self.cacheable(item)?.ready(Serialization::Protobuf)?;
+            let document = self
+                .cacheable(item)?
+                .without_encoding(Serialization::Protobuf)?;
             Some(caravel_protobuf::List::item_of(&document).ok()?.len())
         };
         items.iter().map(length).sum()

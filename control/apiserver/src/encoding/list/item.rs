@@ -44,10 +44,9 @@ impl From<Bytes> for Item {
 impl Item {
     pub(crate) fn stored(resource_type: &ResourceTypeRef, entry: &Arc<Entry>) -> Self {
         let cacheable = Cacheable::new(resource_type, entry);
-        // `ready` returns the JSON only if that takes no work.
         let cached_json = cacheable
             .as_ref()
-            .and_then(|cacheable| cacheable.ready(Serialization::Json));
+            .and_then(|cacheable| cacheable.without_encoding(Serialization::Json));
         let needs_no_conversion = cached_json.is_some()
             || shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
         Self {
@@ -67,7 +66,7 @@ impl Item {
             (None, _) => self.json.clone(),
             (Some(_), Some(cacheable)) => cacheable.json(),
             (Some((resource_type, written)), None) => {
-                shape::versioned(resource_type, self.json.clone(), *written)?
+                shape::to_version(resource_type, self.json.clone(), *written)?
             }
         };
         match shape {

@@ -20,17 +20,18 @@ use crate::connection::holder::Holder;
 use crate::request::offload;
 
 /// The approximate bytes of objects in one piece.
-const PIECE: usize = 64 << 10;
+const PIECE_BYTES: usize = 64 << 10;
 /// The limit on encoded pieces that all lists together keep in memory, in bytes.
 ///
 /// A protobuf or gRPC response begins with the length of the list, so the items are encoded in
 /// advance to measure them. A list keeps as much of that output as this limit allows, and encodes
 /// the remaining items again when they are sent. No list waits for this memory or fails without it,
 /// so the memory need not be shared fairly among users.
-pub(super) const MEASURED_BYTES: usize = 32 << 20;
-/// One permit for each byte of `MEASURED_BYTES`. `PerHost` gives each server in a simulation its
-/// own semaphore.
-static MEASURED: PerHost<Semaphore> = PerHost::new(|| Semaphore::new(MEASURED_BYTES));
+pub(super) const MAX_PRE_ENCODED_BYTES: usize = 32 << 20;
+/// One permit for each byte of `MAX_PRE_ENCODED_BYTES`. `PerHost` gives each server in a simulation
+/// its own semaphore.
+static PRE_ENCODED_MEMORY: PerHost<Semaphore> =
+    PerHost::new(|| Semaphore::new(MAX_PRE_ENCODED_BYTES));
 
 enum Piece {
     /// Items that were encoded in advance, with the permits for their memory.
@@ -69,7 +70,7 @@ pub(super) fn stream(encoder: Encoder, items: Vec<Item>, holder: Holder) -> Resu
         let mut bytes = encoder.items(&batch, pieces.is_empty())?;
         length += bytes.len();
         let size = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-        pieces.push(match MEASURED.try_acquire_many(size) {
+        pieces.push(match PRE_ENCODED_MEMORY.try_acquire_many(size) {
             Ok(kept) => {
                 bytes.shrink_to_fit();
                 Piece::Encoded { bytes, _kept: kept }
@@ -100,7 +101,7 @@ fn batches(items: Vec<Item>) -> impl Iterator<Item = Vec<Item>> {
     std::iter::from_fn(move || {
         let mut batch = Vec::new();
         let mut size = 0;
-        while size < PIECE
+        while size < PIECE_BYTES
             && let Some(item) = items.next()
         {
             size += item.json.len();

@@ -93,13 +93,13 @@ async fn list_responses_are_streamed_in_small_frames_in_every_format() {
 }
 
 /// A protobuf list is encoded in advance to measure its length. The encoded items that do not fit
-/// into the buffer limit `MEASURED_BYTES` are discarded, and must be encoded again when they are
-/// sent.
+/// into the buffer limit `MAX_PRE_ENCODED_BYTES` are discarded, and must be encoded again when they
+/// are sent.
 #[tokio::test]
 async fn a_protobuf_list_that_exceeds_the_buffer_limit_is_sent_in_full() {
     let object = config_maps(1, 500_000).remove(0).json;
     // One encoded ConfigMap takes more than 700,000 bytes.
-    let count = pieces::MEASURED_BYTES / 700_000 + 2;
+    let count = pieces::MAX_PRE_ENCODED_BYTES / 700_000 + 2;
     let items = (0..count).map(|_| object.clone().into()).collect();
     let list = List::objects("v1", "ConfigMapList", json!({}), items, Some("ConfigMap"));
     let accepted = Accepted {
@@ -107,7 +107,7 @@ async fn a_protobuf_list_that_exceeds_the_buffer_limit_is_sent_in_full() {
         ..Accepted::default()
     };
     let sent = frames(list, accepted).await;
-    assert!(sent.concat().len() > pieces::MEASURED_BYTES);
+    assert!(sent.concat().len() > pieces::MAX_PRE_ENCODED_BYTES);
     assert!(sent.len() == count + 1 && sent[1..].iter().all(|frame| *frame == sent[1]));
 }
 
@@ -169,8 +169,9 @@ async fn cached_serializations_give_the_same_list_and_are_reused() {
                 )
             }));
             let entries = || snapshot.list(&KeyRange::all());
-            // `completed` adds the unset keys that Go's types always write, as cached items have.
-            let uncached = entries().map(|entry| Item::from(shape::completed(entry.json.clone())));
+            // Cached items have the keys that Go's types write even when they are unset.
+            let uncached =
+                entries().map(|entry| Item::from(shape::with_unset_keys(entry.json.clone())));
             let expected = frames(list(uncached.collect()), accepted).await.concat();
             let mut cached = Vec::new();
             for _ in 0..2 {

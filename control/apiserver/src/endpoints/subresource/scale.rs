@@ -8,12 +8,12 @@ use caravel_schema::{Schema, TypeRef};
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
-use super::{check_value_matches_path, decode_body_as_value, shown as respond_with_object};
+use super::{check_value_matches_path, decode_body_as_value, respond_with_object};
 use crate::connection::body::Body;
 use crate::conversion;
 use crate::encoding::respond;
 use crate::encoding::scale::{of as scale_of, set_replicas};
-use crate::endpoints::verbs::patch::{self, Form, Patch};
+use crate::endpoints::verbs::patch::{self, Patch, PatchType};
 use crate::endpoints::verbs::{read, writer};
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
@@ -42,8 +42,8 @@ pub(crate) async fn scale(
         "patch" => {
             let writer = writer(pipeline, context, "PatchOptions")?;
             let patch = Patch::read(context, resource_type, body).await?;
-            patch::check_options(&writer.options, patch.form)?;
-            if patch.form == Form::Apply {
+            patch::check_options(&writer.options, patch.patch_type)?;
+            if patch.patch_type == PatchType::Apply {
                 check_applied(target, &patch.value)?;
                 check_fields(context, &writer, target, &patch.value, true)?;
             }
@@ -85,7 +85,8 @@ async fn get(
         let scale = format!("{}/scale", resource_type.plural);
         ApiError::not_found_in(&resource_type.group, &scale, &target.name)
     })?;
-    let json = conversion::read(&pipeline.converter, resource_type, entry.json.clone()).await?;
+    let json =
+        conversion::from_storage(&pipeline.converter, resource_type, entry.json.clone()).await?;
     let object: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
     let mut scale = scale_of(resource_type, &object).map_err(ApiError::internal)?;
     // This copies the annotation that marks a workload as scaled to zero by its autoscaler.
@@ -115,7 +116,7 @@ impl Change {
         let manager = writer.manager(target, API_VERSION, time::now());
         let (new, has_updated_managed_fields) = match self {
             Self::Replace(scale) => (scale.clone(), false),
-            Self::Patch(patch) if patch.form == Form::Apply => {
+            Self::Patch(patch) if patch.patch_type == PatchType::Apply => {
                 (apply(writer, &manager, &old, &patch.value)?, true)
             }
             Self::Patch(patch) => (patch.apply(old.clone(), scale_type())?, false),

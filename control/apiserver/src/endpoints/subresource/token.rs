@@ -1,6 +1,6 @@
 //! Serves `serviceaccounts/token`, the TokenRequest API. Upstream: pkg/registry/core/serviceaccount/storage/token.go.
 
-use super::{decoded, same, shown};
+use super::{check_matches_path, decode_body, respond_with_object};
 use crate::authentication::revocation;
 use crate::authorization::views::View;
 use crate::connection::body::Body;
@@ -25,10 +25,9 @@ pub(crate) async fn token(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let options = WriteOptions::parse(&context.query, context.user_agent(), "CreateOptions")?;
-    let mut request: TokenRequest = decoded(context, body).await?;
+    let mut request: TokenRequest = decode_body(context, body).await?;
     let meta = &request.metadata;
-    // The body's name and namespace must match the path's.
-    same(
+    check_matches_path(
         target,
         "TokenRequest",
         meta.name.as_deref(),
@@ -94,8 +93,7 @@ pub(crate) async fn token(
     request.metadata.name = Some(name.to_owned());
     request.metadata.namespace = Some(namespace.to_owned());
     request.metadata.creation_timestamp = Some(time::time(now));
-    // Respond with the TokenRequest, which is not stored.
-    shown(context, StatusCode::CREATED, &request)
+    respond_with_object(context, StatusCode::CREATED, &request)
 }
 
 fn check_expiration(name: &str, seconds: i64) -> Result<(), ApiError> {

@@ -1,11 +1,11 @@
 //! The handlers of create, replace, delete and deletecollection. Each reads its body, calls a
-//! `Writer` to make the change, and builds the response with `written`.
+//! `Writer` to make the change, and builds the response.
 //!
 //! A `Target` names the object. Its `version` is the resource type in the API version of the
 //! request.
 
 use super::object::RequestObject;
-use super::{protobuf_to_json, read, writer, written, yaml_to_json};
+use super::{protobuf_to_json, read, respond_to_write, writer, yaml_to_json};
 use crate::authorization;
 use crate::connection::body::Body;
 use crate::conversion;
@@ -13,7 +13,7 @@ use crate::encoding::respond;
 use crate::encoding::shape;
 use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
-use crate::request::decoding::MAX_PRICED;
+use crate::request::decoding::MAX_COUNTED_JSON_BYTES;
 use crate::request::freshness;
 use crate::request::negotiate::{self, Encoding};
 use crate::request::offload;
@@ -27,7 +27,7 @@ use http::{Response, StatusCode};
 use serde_json::json;
 
 /// The most objects of one collection that are deleted concurrently.
-const PARALLEL: usize = 64;
+const MAX_CONCURRENT_DELETES: usize = 64;
 
 /// Serves a POST to a collection.
 pub(crate) async fn create(
@@ -37,16 +37,16 @@ pub(crate) async fn create(
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let mut writer = writer(pipeline, context, "CreateOptions")?;
-    // `would_replace` is set if a real create would replace a built-in APIService of the same name.
-    // In that case, a dry run must not fail with AlreadyExists.
+    // A real create would delete the built-in APIService first, so its dry run must not fail with
+    // AlreadyExists.
     writer.options.ignores_existing =
-        writer.options.dry_run && context.would_replace.get().is_some();
+        writer.options.dry_run && context.would_replace_built_in.get().is_some();
     let mut sent =
         RequestObject::read(context, &target.version, body, writer.options.validation).await?;
     // `take` yields the object from the body, once for each attempt to write it.
     let done = writer.create(&target, || sent.take()).await?;
     let _ = context.created.set(done.name.clone());
-    written(context, &target, done, sent.warnings)
+    respond_to_write(context, &target, done, sent.warnings)
 }
 
 /// Serves a PUT of an object or of its status.
@@ -81,7 +81,7 @@ pub(crate) async fn replace(
         Ok((object, Origin::Client))
     };
     let done = writer.write(request, &mut edit).await?;
-    written(context, target, done, sent.warnings)
+    respond_to_write(context, target, done, sent.warnings)
 }
 
 /// Whether the object has a resourceVersion, which is then a precondition of the update.
@@ -120,7 +120,7 @@ async fn delete_options(context: &RequestContext, body: Body) -> Result<DeleteOp
             Ok(Encoding::Json) => bytes,
             Ok(Encoding::Yaml) => yaml_to_json(&bytes, caravel_schema::Schema::untyped())?,
             Ok(Encoding::Protobuf) => protobuf_to_json(&bytes)?,
-            Err(_) => return Err(ApiError::unsupported_media_type(respond::OFFERED)),
+            Err(_) => return Err(ApiError::unsupported_media_type(respond::MEDIA_TYPES)),
         }
     };
     DeleteOptions::parse(&json, &context.query)
@@ -152,7 +152,7 @@ async fn convert_deleted(
     resource_type: &ResourceTypeRef,
     json: Bytes,
 ) -> Result<Bytes, ApiError> {
-    conversion::read(&pipeline.converter, resource_type, json.clone()).await.or_else(|error| {
+    conversion::from_storage(&pipeline.converter, resource_type, json.clone()).await.or_else(|error| {
         context.annotations.warn(&error.message);
         let stored: serde_json::Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
         let shown = json!({"apiVersion": resource_type.api_version(), "kind": resource_type.kind.as_str(), "metadata": stored["metadata"]});
@@ -168,7 +168,7 @@ pub(crate) fn respond_to_deletion(
     done: Written,
 ) -> Result<Response<Body>, ApiError> {
     if !done.deleted || target.resource().returns_deleted_object() {
-        return written(context, target, done, Vec::new());
+        return respond_to_write(context, target, done, Vec::new());
     }
     let uid = uid_of(&done.json);
     let status = json!({
@@ -209,22 +209,23 @@ pub(crate) async fn delete_collection(
     offload::reserve(entries.iter().map(|entry| entry.json.len()).sum()).await;
     if selection.needs_conversion() {
         let stored = entries.iter().map(|entry| entry.json.clone()).collect();
-        let mut converted = conversion::read_all(&pipeline.converter, resource_type, stored)
-            .await?
-            .into_iter();
+        let mut converted =
+            conversion::all_from_storage(&pipeline.converter, resource_type, stored)
+                .await?
+                .into_iter();
         entries.retain(|_| {
             converted
                 .next()
                 .is_some_and(|json| selection.matches_converted(&json))
         });
     }
-    // The request has reserved memory for decoding at most `MAX_PRICED` bytes of JSON, so the
-    // objects that are deleted concurrently must together stay below that size.
+    // The request has reserved memory for decoding at most `MAX_COUNTED_JSON_BYTES` bytes of JSON,
+    // so the objects that are deleted concurrently must together stay below that size.
     let largest = entries
         .iter()
         .map(|entry| entry.json.len())
         .fold(1, usize::max);
-    let parallel = (MAX_PRICED / largest).clamp(1, PARALLEL);
+    let parallel = (MAX_COUNTED_JSON_BYTES / largest).clamp(1, MAX_CONCURRENT_DELETES);
     let targets: Vec<Target> = entries
         .into_iter()
         .map(|entry| {
@@ -242,7 +243,7 @@ pub(crate) async fn delete_collection(
             match writer.delete(&target, options).await {
                 Ok(done) => {
                     let json = convert_deleted(pipeline, context, resource_type, done.json).await?;
-                    shape::versioned(resource_type, json, done.revision).map(Some)
+                    shape::to_version(resource_type, json, done.revision).map(Some)
                 }
                 Err(error) if error.is_not_found() => Ok(None),
                 Err(error) => Err(error),

@@ -14,7 +14,7 @@ use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::Shape;
 use crate::request::offload;
-use crate::request::options::refuse;
+use crate::request::options::refuse_invalid_options;
 use crate::request::query::Query;
 use crate::request::selection::Selection;
 use base64::Engine;
@@ -154,7 +154,7 @@ pub(crate) async fn list(
     if let Some(next) = next {
         // Keep the snapshot for the next page. Its memory is charged to the client (the *holder*).
         reader
-            .pages
+            .pagination_snapshots
             .keep(context.holder(), resource_type, &snapshot);
         let start = next
             .key
@@ -179,9 +179,10 @@ pub(crate) async fn list(
     // Move the request off the async workers if the response is costly to encode.
     offload::reserve(costs.sum()).await;
     // The objects of a kind with a conversion webhook are converted, and then filtered again.
-    if conversion::applies(resource_type) {
+    if conversion::has_webhook(resource_type) {
         let stored = found.into_iter().map(|entry| entry.json.clone()).collect();
-        let mut objects = conversion::read_all(&reader.converter, resource_type, stored).await?;
+        let mut objects =
+            conversion::all_from_storage(&reader.converter, resource_type, stored).await?;
         objects.retain(|object| selection.matches_converted(object));
         let items = objects.into_iter().map(Item::from).collect();
         return respond_with_list(context, resource_type, items, Value::Object(meta));
@@ -350,7 +351,7 @@ fn validate(
             "resourceVersionMatch \"Exact\" is forbidden for resourceVersion \"0\"",
         ));
     }
-    refuse("ListOptions", errors)
+    refuse_invalid_options("ListOptions", errors)
 }
 
 /// The 410 for an expired token. It has a new token, with which the client can get the rest at the current revision.
@@ -400,7 +401,7 @@ async fn snapshot_at(
     revision: Revision,
     gone: impl FnOnce() -> ApiError,
 ) -> Result<Snapshot, ApiError> {
-    if let Some(page) = reader.pages.at(resource_type, revision) {
+    if let Some(page) = reader.pagination_snapshots.at(resource_type, revision) {
         return Ok(page);
     }
     freshness::at_least(&reader.store, revision).await?;

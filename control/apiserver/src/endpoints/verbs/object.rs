@@ -44,7 +44,7 @@ impl<'a> RequestObject<'a> {
         validation: Validation,
     ) -> Result<Self, ApiError> {
         let encoding = negotiate::body_encoding(&context.headers)
-            .map_err(|_| ApiError::unsupported_media_type(respond::OFFERED))?;
+            .map_err(|_| ApiError::unsupported_media_type(respond::MEDIA_TYPES))?;
         let mut bytes = read(body).await?;
         let mut warnings = Vec::new();
         if encoding == Encoding::Yaml {

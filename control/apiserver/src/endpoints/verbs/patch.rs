@@ -6,13 +6,13 @@ mod status;
 
 pub(crate) use apply::apply_error;
 
-use super::{check_depth, read, writer, written, yaml_to_json};
+use super::{check_depth, read, respond_to_write, writer, yaml_to_json};
 use crate::authorization;
 use crate::connection::body::Body;
 use crate::encoding::version;
 use crate::request::context::RequestContext;
 use crate::request::offload;
-use crate::request::options::{Validation, WriteOptions, refuse};
+use crate::request::options::{Validation, WriteOptions, refuse_invalid_options};
 use crate::write::{Current, Origin, Pipeline, Request, Target};
 use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType};
@@ -23,51 +23,58 @@ use serde_json::Value;
 
 /// The patch type, which the content type selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Form {
+pub(crate) enum PatchType {
     Json,
     Merge,
     Strategic,
     Apply,
 }
 
-const FORMS: &[(&str, Form)] = &[
-    ("application/json-patch+json", Form::Json),
-    ("application/merge-patch+json", Form::Merge),
-    ("application/strategic-merge-patch+json", Form::Strategic),
-    ("application/apply-patch+yaml", Form::Apply),
+const PATCH_TYPES: &[(&str, PatchType)] = &[
+    ("application/json-patch+json", PatchType::Json),
+    ("application/merge-patch+json", PatchType::Merge),
+    (
+        "application/strategic-merge-patch+json",
+        PatchType::Strategic,
+    ),
+    ("application/apply-patch+yaml", PatchType::Apply),
 ];
 
 /// The patch types that a kind accepts. A custom resource accepts no strategic merge patch, because
 /// its schema has no merge keys.
-fn forms(resource_type: &ResourceType) -> impl Iterator<Item = &'static (&'static str, Form)> {
+fn accepted_patch_types(
+    resource_type: &ResourceType,
+) -> impl Iterator<Item = &'static (&'static str, PatchType)> {
     let is_custom = resource_type.custom.is_some();
-    FORMS
+    PATCH_TYPES
         .iter()
-        .filter(move |(_, form)| !is_custom || *form != Form::Strategic)
+        .filter(move |(_, patch_type)| !is_custom || *patch_type != PatchType::Strategic)
 }
 
-pub(crate) fn form(
+pub(crate) fn patch_type(
     context: &RequestContext,
     resource_type: &ResourceType,
-) -> Result<Form, ApiError> {
+) -> Result<PatchType, ApiError> {
     let content_type = context
         .headers
         .get(header::CONTENT_TYPE)
         .and_then(|value| value.to_str().ok())
         .unwrap_or_default();
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
-    forms(resource_type)
+    accepted_patch_types(resource_type)
         .find(|(name, _)| name.eq_ignore_ascii_case(media_type))
-        .map(|(_, form)| *form)
+        .map(|(_, patch_type)| *patch_type)
         .ok_or_else(|| {
-            let accepted: Vec<&str> = forms(resource_type).map(|(name, _)| *name).collect();
+            let accepted: Vec<&str> = accepted_patch_types(resource_type)
+                .map(|(name, _)| *name)
+                .collect();
             ApiError::unsupported_media_type(&accepted)
         })
 }
 
 /// A patch as it was sent.
 pub(crate) struct Patch {
-    pub form: Form,
+    pub patch_type: PatchType,
     bytes: Bytes,
     pub value: Value,
 }
@@ -78,9 +85,9 @@ impl Patch {
         resource_type: &ResourceType,
         body: Body,
     ) -> Result<Self, ApiError> {
-        let form = form(context, resource_type)?;
+        let patch_type = patch_type(context, resource_type)?;
         let mut bytes = read(body).await?;
-        if form == Form::Apply {
+        if patch_type == PatchType::Apply {
             // YAML aliases can expand a short document, so such a patch is moved off the async
             // workers.
             super::reserve_for_aliases(&bytes).await;
@@ -90,7 +97,7 @@ impl Patch {
                 .for_each(|text| context.annotations.warn(text));
             bytes = yaml_to_json(&bytes, caravel_registry::types(resource_type))?;
         }
-        let patch = Self::parse(form, bytes)?;
+        let patch = Self::parse(patch_type, bytes)?;
         // Each `copy` operation of a JSON Patch can double the object's size, so a patch that has
         // one is moved off the async workers, however short it is.
         let mut operations = patch.value.as_array().into_iter().flatten();
@@ -100,17 +107,22 @@ impl Patch {
         Ok(patch)
     }
 
-    pub(crate) fn parse(form: Form, bytes: Bytes) -> Result<Self, ApiError> {
+    pub(crate) fn parse(patch_type: PatchType, bytes: Bytes) -> Result<Self, ApiError> {
         check_depth(&bytes)?;
         let value = serde_json::from_slice(&bytes)
             .map_err(|error| ApiError::bad_request(format!("error decoding patch: {error}")))?;
-        Ok(Self { form, bytes, value })
+        Ok(Self {
+            patch_type,
+            bytes,
+            value,
+        })
     }
 
     /// Whether the result can depend on the object's managedFields.
     fn may_use_managed_fields(&self) -> bool {
         let mut metadata = self.value["metadata"].as_object().into_iter().flatten();
-        self.form == Form::Json || metadata.any(|(key, _)| key.ends_with("managedFields"))
+        self.patch_type == PatchType::Json
+            || metadata.any(|(key, _)| key.ends_with("managedFields"))
     }
 
     /// Applies a JSON, merge or strategic merge patch to a value of the type `ty`.
@@ -119,11 +131,13 @@ impl Patch {
         old: Value,
         ty: caravel_schema::TypeRef<'_>,
     ) -> Result<Value, ApiError> {
-        match self.form {
-            Form::Json => version::json_patched(&old, &self.bytes).map_err(refused),
-            Form::Merge => Ok(merge::apply_owned(old, &self.value)),
-            Form::Strategic => strategic::apply_owned(old, self.value.clone(), ty).map_err(refused),
-            Form::Apply => Err(ApiError::internal("server-side apply is not a plain patch")),
+        match self.patch_type {
+            PatchType::Json => version::apply_json_patch(&old, &self.bytes).map_err(refused),
+            PatchType::Merge => Ok(merge::apply_owned(old, &self.value)),
+            PatchType::Strategic => {
+                strategic::apply_owned(old, self.value.clone(), ty).map_err(refused)
+            }
+            PatchType::Apply => Err(ApiError::internal("server-side apply is not a plain patch")),
         }
     }
 }
@@ -166,8 +180,8 @@ pub(crate) async fn patch(
 ) -> Result<Response<Body>, ApiError> {
     let mut writer = writer(pipeline, context, "PatchOptions")?;
     let patch = Patch::read(context, &target.resource_type, body).await?;
-    check_options(&writer.options, patch.form)?;
-    if patch.form == Form::Apply {
+    check_options(&writer.options, patch.patch_type)?;
+    if patch.patch_type == PatchType::Apply {
         return apply::apply(&writer, context, target, &patch).await;
     }
     let mut warnings = Vec::new();
@@ -199,7 +213,7 @@ pub(crate) async fn patch(
         ..Request::update(target)
     };
     let done = writer.update(request, Origin::Patch, edit).await;
-    written(context, target, done?, warnings)
+    respond_to_write(context, target, done?, warnings)
 }
 
 /// Returns the patched object, and the warnings about its fields. `quote` renders the result for an error message.
@@ -214,7 +228,7 @@ fn patched(
     // The patch is applied to the object's JSON in the API version of the request.
     let apply = || {
         patch.apply(
-            version::shown(version, old),
+            version::to_value(version, old),
             caravel_registry::types(version),
         )
     };
@@ -231,7 +245,7 @@ fn patched(
     match version::from_value(version, value) {
         Ok(object) => Ok((object, unknown)),
         // For a strategic merge patch, Kubernetes' message quotes the patch instead of the result.
-        Err(error) if patch.form == Form::Strategic => Err(invalid_patch(
+        Err(error) if patch.patch_type == PatchType::Strategic => Err(invalid_patch(
             format_like_go(&patch.value),
             error.to_string(),
         )),
@@ -277,9 +291,9 @@ fn format_like_go(value: &Value) -> String {
     }
 }
 
-pub(crate) fn check_options(options: &WriteOptions, form: Form) -> Result<(), ApiError> {
+pub(crate) fn check_options(options: &WriteOptions, patch_type: PatchType) -> Result<(), ApiError> {
     let mut errors = Vec::new();
-    if form == Form::Apply {
+    if patch_type == PatchType::Apply {
         if !options.manager_given {
             errors.push(FieldError::required(
                 &Path::new("fieldManager"),
@@ -292,5 +306,5 @@ pub(crate) fn check_options(options: &WriteOptions, form: Form) -> Result<(), Ap
             "may not be specified for non-apply patch",
         ));
     }
-    refuse("PatchOptions", errors)
+    refuse_invalid_options("PatchOptions", errors)
 }

@@ -11,7 +11,7 @@ use crate::encoding::cached::Cacheable;
 use crate::encoding::cost::encoding_cost;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
-use crate::endpoints::pages::Pages;
+use crate::endpoints::pages::PaginationSnapshots;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::{Encoding, Shape};
@@ -27,7 +27,7 @@ pub(crate) struct Reader {
     pub store: Store,
     pub converter: Arc<Converter>,
     /// The snapshots from which paginated lists continue.
-    pub pages: Arc<Pages>,
+    pub pagination_snapshots: Arc<PaginationSnapshots>,
 }
 
 /// Serves a get. `target.version` is the kind in the requested API version. `context.accepted` has
@@ -58,10 +58,11 @@ pub(crate) async fn get(
     let json = if let Some(cacheable) = cacheable {
         cacheable.json()
     } else {
-        let json = conversion::read(&reader.converter, &target.version, entry.json.clone()).await?;
-        shape::versioned(&target.version, json, entry.revision)?
+        let json = conversion::from_storage(&reader.converter, &target.version, entry.json.clone())
+            .await?;
+        shape::to_version(&target.version, json, entry.revision)?
     };
-    let json = shape::one(&target.version, json, context.accepted.shape, include)?;
+    let json = shape::convert_object(&target.version, json, context.accepted.shape, include)?;
     Ok(respond::document(StatusCode::OK, json, context.accepted))
 }
 

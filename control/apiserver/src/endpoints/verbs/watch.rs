@@ -8,14 +8,14 @@
 use crate::connection::body::{Body, BoxError, Footprint};
 use crate::connection::coalescer::Coalescer;
 use crate::connection::holder::Holder;
-use crate::connection::outbox::Pace;
-use crate::connection::rare::rare;
+use crate::connection::outbox::LongRunning;
+use crate::connection::rare::poll_only_when_woken;
 use crate::conversion::Converter;
 use crate::encoding::{frame, respond};
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::offload;
-use crate::request::options::refuse;
+use crate::request::options::refuse_invalid_options;
 use crate::request::query::Query;
 use crate::request::selection::Selection;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -39,12 +39,12 @@ mod definition;
 mod form;
 
 use definition::CrdWatch;
-use form::Form;
+use form::EventEncoder;
 
 /// Upstream's `--min-request-timeout`: a watch without a timeout lasts 1 to 2 times as long.
-const MIN_TIMEOUT: u64 = 1800;
+const MIN_TIMEOUT_SECONDS: u64 = 1800;
 /// The most bytes of frames that are prepared ahead and sent in one write.
-const BATCH: usize = 64 * 1024;
+const MAX_BATCH_BYTES: usize = 64 * 1024;
 
 /// Where a watch begins.
 struct Start {
@@ -63,8 +63,7 @@ pub(crate) struct Watches {
     /// Under load, briefly delays busy watches, so that each write carries several events.
     pub coalescer: Coalescer,
     pub metrics: RequestMetrics,
-    /// This token is cancelled when the server shuts down.
-    pub ending: CancellationToken,
+    pub shutting_down: CancellationToken,
 }
 
 /// Serves a watch.
@@ -78,23 +77,27 @@ pub(crate) async fn watch(
     let start = start(watches, &context.query, bookmarks).await?;
     let range = selection.range(&context.info.namespace);
     let filter = selection.watch_filter();
-    let form = Form::new(resource_type, context)?;
+    let encoder = EventEncoder::new(resource_type, context)?;
     let mut stream = Stream {
         holder: context.holder(),
-        form,
+        encoder,
         selection,
         bookmarks,
-        ended: ended(&watches.store, &watches.ending, timeout(&context.query)?),
+        ended: wait_for_watch_end(
+            &watches.store,
+            &watches.shutting_down,
+            timeout(&context.query)?,
+        ),
         initial: VecDeque::new(),
         end_mark: None,
         ready: VecDeque::new(),
         ready_bytes: 0,
-        spent: 0,
+        cost_since_yield: 0,
         coalescer: watches.coalescer.clone(),
         held_until: None,
         source: None,
-        converter: crate::conversion::applies(resource_type).then(|| watches.converter.clone()),
-        definition: CrdWatch::start(resource_type, &watches.store).await,
+        converter: crate::conversion::has_webhook(resource_type).then(|| watches.converter.clone()),
+        crd_watch: CrdWatch::start(resource_type, &watches.store).await,
         sent: watches.metrics.watch_events(
             &resource_type.group,
             &resource_type.version,
@@ -133,18 +136,17 @@ pub(crate) async fn watch(
 
 /// Completes at the timeout, at shutdown, or when the server loses its quorum. A watch creates this
 /// future once, so that it sets no timer for each event.
-pub(crate) fn ended(
+pub(crate) fn wait_for_watch_end(
     store: &Store,
-    ending: &CancellationToken,
+    shutting_down: &CancellationToken,
     timeout: Duration,
 ) -> BoxFuture<'static, ()> {
-    let (ending, mut contact) = (ending.clone(), store.contact());
+    let (shutting_down, mut contact) = (shutting_down.clone(), store.contact());
     let deadline = tokio::time::sleep(timeout);
-    // `rare` polls these branches only when one of them was woken, and not for every event.
-    rare(async move {
+    poll_only_when_woken(async move {
         tokio::select! {
             () = deadline => {}
-            () = ending.cancelled() => {}
+            () = shutting_down.cancelled() => {}
             // The client resumes from the same revision on a server that has a quorum.
             _ = contact.wait_for(|in_touch| !in_touch) => {}
         }
@@ -184,7 +186,7 @@ fn timeout(query: &Query) -> Result<Duration, ApiError> {
         .and_then(|seconds| u64::try_from(seconds).ok())
         .filter(|seconds| *seconds > 0);
     Ok(Duration::from_secs(seconds.unwrap_or_else(|| {
-        MIN_TIMEOUT + caravel_host::random::range(0..MIN_TIMEOUT)
+        MIN_TIMEOUT_SECONDS + caravel_host::random::range(0..MIN_TIMEOUT_SECONDS)
     })))
 }
 
@@ -214,7 +216,7 @@ async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Star
         }
         _ => {}
     }
-    refuse("ListOptions", errors)?;
+    refuse_invalid_options("ListOptions", errors)?;
     let revision = version
         .map(super::read::parse_version)
         .transpose()?
@@ -277,8 +279,7 @@ fn event_kind_for(selection: &Selection, event: &Event) -> Option<EventKind> {
 struct Stream {
     /// The user, namespace or client address that the encoding work is charged to.
     holder: Holder,
-    /// Encodes events in the format that the client has requested.
-    form: Form,
+    encoder: EventEncoder,
     /// The request's label and field selectors.
     selection: Selection,
     bookmarks: bool,
@@ -292,7 +293,7 @@ struct Stream {
     /// The bytes in `ready`. Further events stay in the store's ring buffer, which all watches share.
     ready_bytes: usize,
     /// The work done since this task last yielded. Work is measured in bytes of JSON to decode.
-    spent: usize,
+    cost_since_yield: usize,
     coalescer: Coalescer,
     /// The time until which the coalescer delays the next write. Until then, events accumulate in
     /// the store's ring buffer.
@@ -300,7 +301,7 @@ struct Stream {
     /// `None` once the watch has ended. The frames in `ready` are still sent.
     source: Option<Watch>,
     /// For a custom resource, the watch on its CRD. A change of the CRD ends this watch.
-    definition: Option<CrdWatch>,
+    crd_watch: Option<CrdWatch>,
     /// Set if a conversion webhook converts the objects.
     converter: Option<Arc<Converter>>,
     /// The metric of sent events.
@@ -311,7 +312,7 @@ struct Stream {
 
 impl Stream {
     fn response(self) -> Response<Body> {
-        let media_type = frame::media_type(self.form.encoding);
+        let media_type = frame::media_type(self.encoder.encoding);
         // The response keeps the initial objects in memory, even if the store replaces them.
         let footprint = Footprint {
             pinned: self.initial.iter().map(|entry| entry.json.len()).sum(),
@@ -326,8 +327,7 @@ impl Stream {
             media_type,
             StreamBody::new(frames).boxed_unsync(),
         );
-        // The response may stay open for as long as the client keeps reading.
-        response.extensions_mut().insert(Pace::Watch);
+        response.extensions_mut().insert(LongRunning::Watch);
         response.extensions_mut().insert(footprint);
         response
     }
@@ -343,18 +343,18 @@ impl Stream {
             self.source = None;
             self.initial.clear();
             self.end_mark = None;
-            frame::error(self.form.encoding, &error)
+            frame::error(self.encoder.encoding, &error)
         });
         self.push(frame);
     }
 
     /// Queues the next batch of initial events. Returns false if nothing is left to send.
     async fn queue_initial(&mut self) -> bool {
-        while self.ready_bytes < BATCH
+        while self.ready_bytes < MAX_BATCH_BYTES
             && let Some(entry) = self.initial.pop_front()
         {
-            let cost = self.form.cost(&entry);
-            let encode = || self.form.initial(&entry);
+            let cost = self.encoder.cost(&entry);
+            let encode = || self.encoder.initial(&entry);
             let frame = offload::run_for(self.holder.clone(), cost, encode).await;
             self.push_or_fail(frame);
             self.spend(cost).await;
@@ -362,10 +362,10 @@ impl Stream {
         if self.initial.is_empty() {
             self.initial.shrink_to_fit();
         }
-        if self.ready_bytes < BATCH
+        if self.ready_bytes < MAX_BATCH_BYTES
             && let Some(revision) = self.end_mark.take()
         {
-            let mark = self.form.bookmark(revision, true);
+            let mark = self.encoder.bookmark(revision, true);
             self.push_or_fail(mark);
         }
         !self.ready.is_empty()
@@ -387,16 +387,16 @@ impl Stream {
             }
             let item = {
                 let source = self.source.as_mut()?;
-                let definition = self.definition.as_mut();
-                let redefined = async {
-                    match definition {
-                        Some(definition) => definition.changed().await,
+                let crd_watch = self.crd_watch.as_mut();
+                let crd_changed = async {
+                    match crd_watch {
+                        Some(crd_watch) => crd_watch.changed().await,
                         None => std::future::pending().await,
                     }
                 };
                 tokio::select! {
                     biased;
-                    () = redefined => return None,
+                    () = crd_changed => return None,
                     () = &mut self.ended => return None,
                     item = source.next() => item,
                 }
@@ -406,8 +406,8 @@ impl Stream {
                 continue;
             }
             self.queue_item(item).await;
-            while self.ready_bytes < BATCH
-                && !self.definition.as_mut().is_some_and(CrdWatch::has_changed)
+            while self.ready_bytes < MAX_BATCH_BYTES
+                && !self.crd_watch.as_mut().is_some_and(CrdWatch::has_changed)
                 && let Some(event) = self
                     .source
                     .as_mut()
@@ -416,16 +416,17 @@ impl Stream {
                 self.queue_item(event.map(WatchItem::Event)).await;
             }
             // A full batch means that the watch is behind, so it is not delayed.
-            if (1..BATCH).contains(&self.ready_bytes) {
+            if (1..MAX_BATCH_BYTES).contains(&self.ready_bytes) {
                 self.held_until = self.coalescer.wrote(Instant::now());
             }
         }
     }
 
-    /// Joins the ready frames into one piece of up to [`BATCH`] bytes. A single frame is not copied.
+    /// Joins the ready frames into one piece of up to [`MAX_BATCH_BYTES`] bytes. A single frame is
+    /// not copied.
     fn next_batch(&mut self) -> Option<Bytes> {
         let first = self.pop()?;
-        let fits = |next: &Bytes, size: usize| size + next.len() <= BATCH;
+        let fits = |next: &Bytes, size: usize| size + next.len() <= MAX_BATCH_BYTES;
         if self
             .ready
             .front()
@@ -433,7 +434,8 @@ impl Stream {
         {
             return Some(first);
         }
-        let mut piece = BytesMut::with_capacity(BATCH.min(first.len() + self.ready_bytes));
+        let mut piece =
+            BytesMut::with_capacity(MAX_BATCH_BYTES.min(first.len() + self.ready_bytes));
         piece.put(first);
         while let Some(next) = self.ready.front() {
             if !fits(next, piece.len()) {
@@ -452,11 +454,12 @@ impl Stream {
         Some(frame)
     }
 
-    /// Adds `cost` to `spent`, and yields to other tasks after a few milliseconds' worth of work.
+    /// Adds `cost` to `cost_since_yield`, and yields to other tasks after a few milliseconds' worth
+    /// of work.
     async fn spend(&mut self, cost: usize) {
-        self.spent += cost;
-        if self.spent >= offload::MEDIUM {
-            self.spent = 0;
+        self.cost_since_yield += cost;
+        if self.cost_since_yield >= offload::MEDIUM {
+            self.cost_since_yield = 0;
             tokio::task::yield_now().await;
         }
     }
@@ -471,7 +474,7 @@ impl Stream {
                     .previous
                     .iter()
                     .map(|entry| self.selection.cost(entry));
-                self.form.shared_cost(event)
+                self.encoder.shared_cost(event)
                     + self.selection.cost(&event.entry)
                     + previous.sum::<usize>()
             }
@@ -490,7 +493,7 @@ impl Stream {
             Ok(WatchItem::Event(event)) => match event_kind_for(&self.selection, &event) {
                 None => return,
                 // The type is unchanged, so the frame may be shared with other watches.
-                Some(kind) if kind == event.kind => self.form.shared(&event),
+                Some(kind) if kind == event.kind => self.encoder.shared(&event),
                 // The object left the selection, so send its previous state with the revision of this change.
                 Some(EventKind::Deleted) => {
                     let last = event
@@ -499,15 +502,16 @@ impl Stream {
                         .unwrap_or(&event.entry)
                         .encoded()
                         .at(event.revision);
-                    self.form.frame(EventKind::Deleted, &last, event.revision)
+                    self.encoder
+                        .frame(EventKind::Deleted, &last, event.revision)
                 }
                 Some(kind) => {
                     let entry = &event.entry;
-                    self.form.frame(kind, &entry.json, entry.revision)
+                    self.encoder.frame(kind, &entry.json, entry.revision)
                 }
             },
             Ok(WatchItem::Progress(revision)) if self.bookmarks => {
-                self.form.bookmark(revision, false)
+                self.encoder.bookmark(revision, false)
             }
             Ok(WatchItem::Progress(_)) => return,
             Err(gone) => Err(ApiError::gone(format!("too old resource version: {gone}"))),

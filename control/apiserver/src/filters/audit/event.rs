@@ -18,7 +18,7 @@ const MAX_FORWARDED_ADDRESSES: usize = 16;
 /// How a request's handler finished.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    Answered,
+    Responded,
     Failed(Box<ApiError>),
     Panicked,
 }
@@ -130,7 +130,7 @@ impl Event {
     }
 
     /// Sets the verb and the object of the request.
-    pub(super) fn about(&mut self, info: &RequestInfo) {
+    pub(super) fn set_verb_and_object(&mut self, info: &RequestInfo) {
         self.verb = truncate(&info.verb);
         self.object_ref = info.is_resource.then(|| ObjectRef {
             resource: truncate(&info.resource),
@@ -160,7 +160,7 @@ impl Event {
     }
 
     /// Records the authorizer's decision.
-    pub(super) fn decided(&mut self, allowed: bool, reason: &str) {
+    pub(super) fn record_decision(&mut self, allowed: bool, reason: &str) {
         let decision = if allowed { "allow" } else { "forbid" };
         self.annotations
             .insert("authorization.k8s.io/decision".into(), decision.to_owned());
@@ -244,7 +244,7 @@ mod tests {
         let peer = Some("192.0.2.7:5".parse().unwrap());
         let mut event = Event::begin("id", &uri, &map, peer);
         let query = Query::parse(uri.query());
-        event.about(&RequestInfo::parse(
+        event.set_verb_and_object(&RequestInfo::parse(
             &method.parse().unwrap(),
             uri.path(),
             &query,
@@ -277,7 +277,7 @@ mod tests {
         );
         audit_event.user(&UserInfo::new("joe", &["dev"]));
         audit_event.impersonates(&UserInfo::new("ann", &[]));
-        audit_event.decided(false, "no rule");
+        audit_event.record_decision(false, "no rule");
         audit_event.outcome(
             403,
             &Outcome::Failed(Box::new(ApiError::new(403, "Forbidden", "no"))),

@@ -10,7 +10,7 @@ use crate::connection::keyed::Keyed;
 
 /// In each namespace, at most this many service accounts have a flow of their own at one time. The
 /// namespace's other accounts share a single flow.
-const OWN_FLOWS: usize = 4;
+const MAX_OWN_FLOWS: usize = 4;
 
 /// A namespace's accounts that have a flow of their own. Each request holds a strong reference to
 /// its account's entry, so the entry expires when the account has no request left.
@@ -36,7 +36,7 @@ impl AccountFlows {
         active.retain(|_, requests| requests.strong_count() > 0);
         let requests = match active.get(account).and_then(Weak::upgrade) {
             Some(requests) => requests,
-            None if active.len() >= OWN_FLOWS => return None,
+            None if active.len() >= MAX_OWN_FLOWS => return None,
             None => {
                 let requests = Arc::new(());
                 active.insert(account.to_owned(), Arc::downgrade(&requests));

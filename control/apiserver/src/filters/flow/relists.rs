@@ -19,10 +19,10 @@ use crate::request::info::RequestInfo;
 
 /// How many lists may be in the priority level's queues at once. The limit applies separately to
 /// lists of pods and to all other lists.
-const ADMITTED: usize = 128;
+const MAX_ADMITTED_LISTS: usize = 128;
 /// How many lists of one user may wait in this module. The user's further lists go straight to the
 /// priority level, whose queues limit them.
-const PER_USER: usize = 16;
+const MAX_WAITING_PER_USER: usize = 16;
 /// The longest wait in this module. A request may then wait another 15 s in its priority level. The
 /// sum equals the default request timeout.
 const MAX_WAIT: Duration = Duration::from_secs(45);
@@ -45,8 +45,8 @@ impl Default for Relists {
     fn default() -> Self {
         Self {
             users: Keyed::default(),
-            pods: Semaphore::new(ADMITTED),
-            others: Semaphore::new(ADMITTED),
+            pods: Semaphore::new(MAX_ADMITTED_LISTS),
+            others: Semaphore::new(MAX_ADMITTED_LISTS),
         }
     }
 }
@@ -67,7 +67,9 @@ impl Relists {
         {
             return Ok(None);
         }
-        let user_permits: Arc<Semaphore> = self.users.get(&user.name, || Semaphore::new(PER_USER));
+        let user_permits: Arc<Semaphore> = self
+            .users
+            .get(&user.name, || Semaphore::new(MAX_WAITING_PER_USER));
         let Ok(user_permit) = user_permits.try_acquire_owned() else {
             return Ok(None);
         };

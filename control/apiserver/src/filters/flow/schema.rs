@@ -63,7 +63,7 @@ impl Schema {
 
     /// Adds the response headers that say how the request was classified. They hold UIDs, since the client may not be allowed to
     /// see the names.
-    pub(crate) fn identify(&self, headers: &mut HeaderMap) {
+    pub(crate) fn add_classification_headers(&self, headers: &mut HeaderMap) {
         let names = [
             "x-kubernetes-pf-flowschema-uid",
             "x-kubernetes-pf-prioritylevel-uid",

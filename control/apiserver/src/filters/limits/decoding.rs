@@ -9,7 +9,9 @@ use crate::connection::holder::Holder;
 use crate::connection::retry_after::too_many_requests;
 use crate::encoding::cost::encoding_cost;
 use crate::request::context::RequestContext;
-use crate::request::decoding::{Account, EXPANSION, MAX_PRICED, Reservation, SMALL};
+use crate::request::decoding::{
+    Account, MAX_COUNTED_JSON_BYTES, MAX_DECODING_EXPANSION, MIN_RESERVED_JSON_BYTES, Reservation,
+};
 use crate::request::info::Route;
 use crate::request::offload;
 use caravel_api::ApiError;
@@ -22,7 +24,7 @@ use std::time::Duration;
 
 /// An object that takes this many bytes once decoded is *huge*. A write of a huge object must wait
 /// for a *turn*, which is one of a few permits that all users share.
-const HUGE: usize = 4 << 20;
+const HUGE_DECODED_BYTES: usize = 4 << 20;
 /// The longest protobuf or YAML body that is converted to JSON to estimate its decoded size. A
 /// longer one counts as huge.
 const MAX_CONVERTED: usize = 256 << 10;
@@ -73,8 +75,8 @@ pub(crate) async fn reserve(
     let (account, bytes) = match info.verb.as_str() {
         // A list needs no reservation, because it is encoded one object at a time.
         "list" => return Ok(Reserved::default()),
-        // `MAX_PRICED` is the size of JSON that gets the largest possible reservation.
-        "deletecollection" => (Account::Writes(holder.clone()), MAX_PRICED),
+        // The deleted objects are not known yet, so the largest reservation is made.
+        "deletecollection" => (Account::Writes(holder.clone()), MAX_COUNTED_JSON_BYTES),
         "get" => {
             let cost = stored().map_or(0, |entry| match subresource {
                 None => encoding_cost(resource_type, context.accepted, &entry),
@@ -94,7 +96,7 @@ pub(crate) async fn reserve(
             {
                 let is_stored_huge = |entry: Arc<Entry>| {
                     offload::run_now(entry.json.len(), || {
-                        entry.is_large() && entry.decoded_size() >= HUGE
+                        entry.is_large() && entry.decoded_size() >= HUGE_DECODED_BYTES
                     })
                 };
                 is_huge =
@@ -108,7 +110,7 @@ pub(crate) async fn reserve(
         }
     };
     // Small amounts of JSON need no reservation.
-    if bytes < SMALL {
+    if bytes < MIN_RESERVED_JSON_BYTES {
         return Ok(Reserved::default());
     }
     // While the request waits, it is charged to `inbox`, the memory pool for request bodies, even
@@ -131,7 +133,7 @@ pub(crate) async fn reserve(
 /// Whether a body may decode to a huge object. `size` is its [`json_size`]. The estimate needs JSON, so other formats are
 /// converted.
 fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
-    let is_huge = |json: &[u8]| caravel_store::decoded_size(json) >= HUGE;
+    let is_huge = |json: &[u8]| caravel_store::decoded_size(json) >= HUGE_DECODED_BYTES;
     let estimate = || {
         if media_type.to_ascii_lowercase().contains("protobuf") {
             body.len() > MAX_CONVERTED
@@ -148,13 +150,13 @@ fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
                 || caravel_yaml::to_json(body, &|_| false).is_ok_and(|json| is_huge(&json))
         }
     };
-    // Decoding multiplies the size of JSON by at most `EXPANSION`, so a smaller body cannot be
-    // huge.
-    size >= HUGE / EXPANSION && offload::run_now(size, estimate)
+    // Decoding multiplies the size of JSON by at most `MAX_DECODING_EXPANSION`, so a smaller body
+    // cannot be huge.
+    size >= HUGE_DECODED_BYTES / MAX_DECODING_EXPANSION && offload::run_now(size, estimate)
 }
 
 /// Estimates the size of a body as JSON. With YAML aliases or a JSON Patch `copy`, a short body can
-/// expand to any size, so such a body counts as `MAX_PRICED`.
+/// expand to any size, so such a body counts as `MAX_COUNTED_JSON_BYTES`.
 fn json_size(media_type: &str, body: &[u8]) -> usize {
     let media_type = media_type.to_ascii_lowercase();
     let has = |text: &str| memchr::memmem::find(body, text.as_bytes()).is_some();
@@ -166,11 +168,11 @@ fn json_size(media_type: &str, body: &[u8]) -> usize {
     // The letters of "copy" can also be written as Unicode escapes.
     let may_copy = || [r#""copy""#, r"\u006", r"\u007"].into_iter().any(has);
     let has_aliases = || has("&") && has("*") && !is_json();
-    if body.len() >= MAX_PRICED
+    if body.len() >= MAX_COUNTED_JSON_BYTES
         || (media_type.contains("json-patch") && may_copy())
         || (media_type.contains("yaml") && has_aliases())
     {
-        MAX_PRICED
+        MAX_COUNTED_JSON_BYTES
     } else if media_type.contains("protobuf") {
         2 * body.len()
     } else {

@@ -8,8 +8,7 @@
 //! address of an anonymous client. When a pool is full, the holder that uses the most of it is
 //! refused, or one of its requests is aborted to make room.
 //!
-//! A request with `replaced_watches` is one stream that replaces the watches of several resources,
-//! and counts as a watch.
+//! A stream that multiplexes the watches of several resources counts as one watch.
 
 use super::Limits;
 use crate::connection::body::{self, Body, ReadError};
@@ -34,7 +33,7 @@ pub(crate) fn admit_response(
 ) -> Result<(), ApiError> {
     let is_trusted = context.user.is_master() || context.user.as_node().is_some();
     let is_collection = matches!(context.info.verb.as_str(), "list" | "watch")
-        || context.replaced_watches.is_some();
+        || context.multiplexed_watches.is_some();
     if is_trusted && !is_collection {
         return Ok(());
     }
@@ -48,7 +47,7 @@ pub(crate) fn open_stream(
     holder: &Holder,
     request: &mut Request<Body>,
 ) -> Result<Option<StreamSlot>, ApiError> {
-    let kind = if context.info.verb == "watch" || context.replaced_watches.is_some() {
+    let kind = if context.info.verb == "watch" || context.multiplexed_watches.is_some() {
         // The length of the query counts, because a watch keeps its parsed selectors in memory.
         Kind::Watch(request.uri().query().map_or(0, str::len))
     } else if context.is_long_running() || wants_upgrade(request.headers()) {
@@ -87,7 +86,7 @@ pub(crate) async fn read_body<'a>(
     }
     // A path that is not served by a known kind may belong to an aggregated API.
     if !matches!(info.route, Route::Kind(..))
-        && let Some((group, version)) = info.extension()
+        && let Some((group, version)) = info.group_version_to_proxy()
         && aggregation::remote(&limits.store.snapshot(), group, version).is_some()
     {
         return Ok(None);

@@ -4,7 +4,7 @@
 
 use super::{name, remotes};
 use crate::forwarding::aggregation::Aggregator;
-use crate::forwarding::aggregation::computed::discovery::nested;
+use crate::forwarding::aggregation::computed::discovery::to_aggregated_format;
 use caravel_api::{KINDS, definition};
 use caravel_registry::aggregation::group_version;
 use caravel_schema::openapi::{Document, Extension};
@@ -34,9 +34,8 @@ pub(crate) fn items(aggregator: &Aggregator, items: &mut Value) {
         let (group, version) = group_version(api);
         let served = aggregator.backends.lock().get(name(api)).cloned();
         let freshness = if served.is_some() { "Current" } else { "Stale" };
-        // `nested` converts the resources to the aggregated format.
         let resources = served
-            .map(|served| nested(group, version, &served.resources))
+            .map(|served| to_aggregated_format(group, version, &served.resources))
             .unwrap_or_default();
         (
             json!({"metadata": {"name": group}, "versions": []}),

@@ -3,7 +3,7 @@
 
 use super::backend;
 use crate::connection::body::Body;
-use crate::connection::outbox::Pace;
+use crate::connection::outbox::LongRunning;
 use crate::forwarding::aggregation::computed::forward::of_user;
 use crate::outbound::Outbound;
 use crate::outbound::backend::{NO_RESPONSE, Unavailable};
@@ -48,7 +48,7 @@ pub(crate) async fn pass(
     }
     // This marks the response as proxied. A slow client then only slows down the backend, and is
     // not disconnected as stalled.
-    response.extensions_mut().insert(Pace::Proxied);
+    response.extensions_mut().insert(LongRunning::Proxied);
     Ok(response)
 }
 

@@ -21,10 +21,10 @@ use std::io::Write as _;
 use std::net::SocketAddr;
 
 /// How many bytes are rewritten at a time.
-const PIECE: usize = 16 * 1024;
+const PIECE_BYTES: usize = 16 * 1024;
 /// How many compressed bytes are decoded at a time. It is small, because gzip can expand them a
 /// thousandfold.
-const GZIP_PIECE: usize = 512;
+const GZIP_PIECE_BYTES: usize = 512;
 
 pub(super) struct Links {
     pub pod: SocketAddr,
@@ -134,11 +134,15 @@ impl Page {
         }
         let piece = match &mut page.gzip {
             Some(gzip) => {
-                gzip.write_all(&page.unread.split_to(GZIP_PIECE.min(page.unread.len())))?;
+                gzip.write_all(
+                    &page
+                        .unread
+                        .split_to(GZIP_PIECE_BYTES.min(page.unread.len())),
+                )?;
                 gzip.flush()?;
                 std::mem::take(gzip.get_mut()).into()
             }
-            None => page.unread.split_to(PIECE.min(page.unread.len())),
+            None => page.unread.split_to(PIECE_BYTES.min(page.unread.len())),
         };
         let rewritten = page
             .scanner

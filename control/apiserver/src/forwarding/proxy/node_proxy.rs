@@ -4,10 +4,10 @@
 
 use crate::authorization;
 use crate::connection::body::{Body, empty};
-use crate::connection::outbox::Pace;
+use crate::connection::outbox::LongRunning;
 use crate::encoding::respond;
 use crate::encoding::respond::text;
-use crate::forwarding::proxy::path::{add_slash, wanted};
+use crate::forwarding::proxy::path::{parse_target, redirect_to_trailing_slash};
 use crate::outbound::kubelet;
 use crate::outbound::nodes::Nodes;
 use crate::request::context::RequestContext;
@@ -41,7 +41,7 @@ fn node_name(pod: &Pod) -> &str {
 /// Marks a response as proxied from a node. A client that reads such a response slowly is not
 /// disconnected as stalled, because it only slows down the node's sending.
 fn mark_proxied(mut response: Response<Body>) -> Response<Body> {
-    response.extensions_mut().insert(Pace::Proxied);
+    response.extensions_mut().insert(LongRunning::Proxied);
     response
 }
 
@@ -317,7 +317,7 @@ pub(crate) async fn proxy(
     }
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
     // The name in the URL has the form `[scheme:]name[:port]`.
-    let wanted = wanted(&target.name).ok_or_else(invalid)?;
+    let wanted = parse_target(&target.name).ok_or_else(invalid)?;
     let endpoint = nodes.address(wanted.name)?;
     // A node reports its own address, and could name any host. Only the kubelet's port is allowed,
     // because the server verifies the node's certificate there. With other ports, a node could
@@ -328,7 +328,7 @@ pub(crate) async fn proxy(
             endpoint.port, wanted.name
         )));
     }
-    if let Some(redirect) = add_slash(context, &request) {
+    if let Some(redirect) = redirect_to_trailing_slash(context, &request) {
         return Ok(redirect);
     }
     let query = request

@@ -17,7 +17,7 @@ pub(super) struct ProxyTarget<'a> {
 /// Redirects a GET or HEAD of `.../proxy` to `.../proxy/`, and returns `None` for any other
 /// request. Without the slash, a browser would resolve the page's relative links outside the
 /// proxy's path.
-pub(super) fn add_slash(
+pub(super) fn redirect_to_trailing_slash(
     context: &RequestContext,
     request: &Request<Body>,
 ) -> Option<Response<Body>> {
@@ -41,7 +41,7 @@ pub(super) fn add_slash(
 }
 
 /// Parses `[scheme:]name[:port]`. Returns `None` if it is malformed.
-pub(super) fn wanted(text: &str) -> Option<ProxyTarget<'_>> {
+pub(super) fn parse_target(text: &str) -> Option<ProxyTarget<'_>> {
     let (secure, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
         [name] => (false, name, ""),
         [name, port] | ["" | "http", name, port] => (false, name, port),
@@ -66,7 +66,7 @@ mod tests {
             ("a:b:c:d", None),
         ] {
             let expected = expected.map(|(secure, name, port)| ProxyTarget { secure, name, port });
-            assert_eq!(wanted(text), expected, "{text}");
+            assert_eq!(parse_target(text), expected, "{text}");
         }
     }
 }

@@ -6,9 +6,9 @@
 //! pkg/registry/core/{pod,service}.
 
 use crate::connection::body::{Body, BoxError};
-use crate::connection::outbox::Pace;
+use crate::connection::outbox::LongRunning;
 use crate::forwarding::proxy::links::Links;
-use crate::forwarding::proxy::path::{add_slash, wanted};
+use crate::forwarding::proxy::path::{parse_target, redirect_to_trailing_slash};
 use crate::outbound::kubelet::{self, ClientHost, Endpoint};
 use crate::outbound::nodes::Nodes;
 use crate::outbound::pod_network;
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A pod's IP and port, and the name of its node.
 type PodEndpoint = (SocketAddr, String);
@@ -35,8 +35,7 @@ pub(crate) async fn proxy(
     target: &Target,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    // Parse `[scheme:]name[:port]`.
-    let wanted = wanted(&target.name).ok_or_else(|| {
+    let wanted = parse_target(&target.name).ok_or_else(|| {
         let (kind, name) = (&target.resource_type.singular, &target.name);
         ApiError::bad_request(format!("invalid {kind} request {name:?}"))
     })?;
@@ -46,7 +45,7 @@ pub(crate) async fn proxy(
         _ => of_service(&nodes.store.snapshot(), &name, wanted.port)?,
     };
     // Redirect `.../proxy` to `.../proxy/`, so that a page's relative links work.
-    if let Some(redirect) = add_slash(context, &request) {
+    if let Some(redirect) = redirect_to_trailing_slash(context, &request) {
         return Ok(redirect);
     }
     let query = request.uri().query().map(|query| format!("?{query}"));
@@ -81,7 +80,7 @@ pub(crate) async fn proxy(
     }
     .rewrite(response);
     // Pass a slow client's back-pressure on to the pod, instead of disconnecting that client.
-    response.extensions_mut().insert(Pace::Proxied);
+    response.extensions_mut().insert(LongRunning::Proxied);
     Ok(response)
 }
 
@@ -194,6 +193,10 @@ async fn send(
     }
     .config()?;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
-    let stream = timeout(HANDSHAKE, connector.connect(address.ip().into(), stream)).await??;
+    let stream = timeout(
+        HANDSHAKE_TIMEOUT,
+        connector.connect(address.ip().into(), stream),
+    )
+    .await??;
     Ok(kubelet::forward_over(stream, &to, path, request).await?)
 }

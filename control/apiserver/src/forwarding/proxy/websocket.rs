@@ -27,7 +27,7 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
 /// The time limit of the opening and of the closing handshake.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum size of a client's message. It is small, because the client sends no data.
 const INCOMING_MAX: usize = 4096;
 
@@ -128,21 +128,21 @@ pub(crate) fn offer(
     };
     let client = hyper::upgrade::on(&mut request);
     // The stream still passes through the `outbox`, which limits the unread bytes of slow clients.
-    // The `slot` counts the stream towards the limit on open streams, and `reader.end` aborts the
+    // The `slot` counts the stream towards the limit on open streams, and `reader.close` aborts the
     // stream.
     let slot = request.extensions_mut().remove::<StreamSlot>();
     let mut reader = Client::new(Default::default());
     if let Some(slot) = &slot {
-        reader.end = slot.abort.clone();
+        reader.close = slot.abort.clone();
         stream.extensions_mut().insert(slot.holder.clone());
     }
     let stream = outbox
-        .send(stream, &reader, reader.end.clone())?
+        .send(stream, &reader, reader.close.clone())?
         .into_body();
     spawn::drive(async move {
         let _slot = slot;
         let sent = reader
-            .end
+            .close
             .run_until_cancelled(send(stream, client, framing));
         if let Some(Err(error)) = sent.await {
             tracing::debug!(%error, "a WebSocket failed");
@@ -153,7 +153,7 @@ pub(crate) fn offer(
 
 /// Sends messages until the stream ends or the client disconnects.
 async fn send(mut stream: Body, client: OnUpgrade, framing: Framing) -> Result<(), BoxError> {
-    let client = TokioIo::new(timeout(HANDSHAKE, client).await??);
+    let client = TokioIo::new(timeout(HANDSHAKE_TIMEOUT, client).await??);
     let config = WebSocketConfig::default()
         .read_buffer_size(INCOMING_MAX)
         .max_frame_size(Some(INCOMING_MAX))
@@ -170,7 +170,7 @@ async fn send(mut stream: Body, client: OnUpgrade, framing: Framing) -> Result<(
         tokio::select! {
             frame = stream.frame() => match frame.transpose()? {
                 Some(frame) => data.extend_from_slice(&frame.into_data().unwrap_or_default()),
-                None => return Ok(timeout(HANDSHAKE, socket.close(None)).await??),
+                None => return Ok(timeout(HANDSHAKE_TIMEOUT, socket.close(None)).await??),
             },
             received = socket.next() => if received.transpose()?.is_none() {
                 return Ok(());

@@ -16,7 +16,7 @@ use caravel_store::{Change, Snapshot, Txn};
 
 /// The most bytes that a client's write may add and still get a priority above `Ordinary`. A new
 /// Lease, a join token, a certificate request, or an edit such as scaling adds less than this.
-const SMALL: u64 = 8 << 10;
+const MAX_SMALL_WRITE_BYTES: u64 = 8 << 10;
 const EVENTS: &str = "/registry/core/events/";
 const RESOURCE_QUOTAS: &str = "/registry/core/resourcequotas/";
 
@@ -101,7 +101,7 @@ fn priority(author: Author, key: &Key, meta: &Meta, is_update: bool, bytes: u64)
         }
         (Author::Controller, _) if meta.is_terminating() => Priority::Status,
         (Author::Controller, _) => Priority::Healing,
-        _ if bytes > SMALL => Priority::Ordinary,
+        _ if bytes > MAX_SMALL_WRITE_BYTES => Priority::Ordinary,
         _ if is_system => Priority::System,
         (_, RESOURCE_QUOTAS) => Priority::Status,
         (_, LEASES) => Priority::Small,

@@ -5,7 +5,7 @@ use super::status::{self, Failure};
 use super::unrouted;
 use super::url::Url;
 use crate::connection::body::{self, Body};
-use crate::connection::outbox::Pace;
+use crate::connection::outbox::LongRunning;
 use crate::connection::peer::Peer;
 use crate::connection::streams::Abort;
 use crate::filters::stack::Stack;
@@ -33,7 +33,7 @@ pub(super) const JSON: &str = "application/json";
 pub(super) struct Reply {
     pub metadata: HeaderMap,
     /// A marker that is set if the HTTP response is a long-lived stream, such as a watch.
-    pub pace: Option<Pace>,
+    pub long_running: Option<LongRunning>,
     /// A response that replaces the handler's own. This lets a list be sent piece by piece, in its
     /// already encoded form.
     pub response: Option<http::Response<Body>>,
@@ -132,7 +132,7 @@ impl Call {
         if code.is_success() || code == StatusCode::SWITCHING_PROTOCOLS {
             let mut reply = self.reply.lock();
             reply.metadata = status::success_metadata(response.headers());
-            reply.pace = response.extensions().get().copied();
+            reply.long_running = response.extensions().get().copied();
             return Ok(response);
         }
         let (head, error_body) = response.into_parts();

@@ -44,14 +44,13 @@ struct HealthWatch {
 
 impl HealthWatch {
     async fn next(mut self) -> Option<(Result<HealthCheckResponse, Status>, Self)> {
-        // This token is cancelled when the server shuts down.
-        let ending = self.checks.ending.clone();
+        let shutting_down = self.checks.shutting_down.clone();
         loop {
-            if self.last.is_some() && ending.is_cancelled() {
+            if self.last.is_some() && shutting_down.is_cancelled() {
                 return None;
             }
             // Shutdown interrupts the wait, so that the client's last message is NOT_SERVING.
-            ending.run_until_cancelled(self.tick.tick()).await;
+            shutting_down.run_until_cancelled(self.tick.tick()).await;
             let now = status(&self.checks, &self.service);
             if self.last.replace(now) != Some(now) {
                 let response = HealthCheckResponse { status: now.into() };

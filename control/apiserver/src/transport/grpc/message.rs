@@ -3,7 +3,6 @@
 //!
 //! The `Inbox` enforces that limit. It charges the bytes to a *holder*, which is the calling user,
 //! namespace or client address. It fails with `OverShare` if the holder uses more than its share.
-//! `ReadError::Cut` means that the body was cut off or malformed.
 
 use super::status;
 use crate::connection::body::{self, Body, BoxError, ReadError};
@@ -22,16 +21,16 @@ use tonic::Status;
 
 /// The size limit for Health, reflection, and anonymous calls to the Objects service. Anonymous
 /// calls cannot be rejected unread, because RBAC may allow them, and a refusal must be audited.
-pub(super) const SMALL: usize = 8 << 10;
+pub(super) const MAX_SMALL_BYTES: usize = 8 << 10;
 /// The size limit for the Join service, through which nodes join the cluster. It fits two
 /// certificate requests and a node's addresses.
-pub(super) const JOIN: usize = 32 << 10;
+pub(super) const MAX_JOIN_BYTES: usize = 32 << 10;
 /// The size limit for other calls, which is gRPC's default.
-pub(super) const LARGE: usize = 4 << 20;
+pub(super) const MAX_LARGE_BYTES: usize = 4 << 20;
 /// The value of `grpc-accept-encoding`.
 pub(super) const ENCODINGS: &str = "identity,deflate,gzip";
 /// The size of a message's prefix: the compression flag and the length.
-const PREFIX: usize = 5;
+const PREFIX_BYTES: usize = 5;
 /// The number of copies of a streamed message in memory: one in this module's buffer, one in
 /// tonic's buffer, and the decoded message.
 const COPIES: usize = 3;
@@ -58,9 +57,9 @@ impl Compression {
     /// Decompresses a message. Both the input and the result begin with gRPC's prefix. It fails as
     /// soon as the result exceeds `limit`.
     fn inflate(self, message: &[u8], limit: usize) -> Result<Bytes, ReadError> {
-        let compressed = message.get(PREFIX..).unwrap_or_default();
+        let compressed = message.get(PREFIX_BYTES..).unwrap_or_default();
         let most = limit as u64 + 1;
-        let mut plain = vec![0; PREFIX];
+        let mut plain = vec![0; PREFIX_BYTES];
         let read = match self {
             Self::Gzip => GzDecoder::new(compressed)
                 .take(most)
@@ -69,10 +68,10 @@ impl Compression {
                 .take(most)
                 .read_to_end(&mut plain),
         };
-        let length = read.map_err(|error| ReadError::Cut(Box::new(Corrupt(error))))?;
+        let length = read.map_err(|error| ReadError::Interrupted(Box::new(Corrupt(error))))?;
         match u32::try_from(length) {
             Ok(prefix) if length <= limit => {
-                plain[1..PREFIX].copy_from_slice(&prefix.to_be_bytes());
+                plain[1..PREFIX_BYTES].copy_from_slice(&prefix.to_be_bytes());
                 Ok(plain.into())
             }
             _ => Err(ReadError::TooLarge(limit)),
@@ -117,7 +116,7 @@ pub(super) async fn read<'a>(
     let mut charge = charge.map_err(|_| ReadError::OverShare)?;
     let message = body::read_within(
         request.body_mut(),
-        PREFIX + limit,
+        PREFIX_BYTES + limit,
         announced_length,
         Some(&mut charge),
     )
@@ -179,7 +178,7 @@ impl Messages {
     async fn next(&mut self) -> Result<Option<Bytes>, ReadError> {
         loop {
             match announced_length(&self.buffer) {
-                Some(length) if length > PREFIX + self.limit => {
+                Some(length) if length > PREFIX_BYTES + self.limit => {
                     return Err(ReadError::TooLarge(self.limit));
                 }
                 Some(length) if length <= self.buffer.len() => {
@@ -195,9 +194,9 @@ impl Messages {
                 if self.buffer.is_empty() {
                     return Ok(None);
                 }
-                return Err(ReadError::Cut(Box::new(Incomplete)));
+                return Err(ReadError::Interrupted(Box::new(Incomplete)));
             };
-            if let Some(data) = frame.map_err(ReadError::Cut)?.data_ref() {
+            if let Some(data) = frame.map_err(ReadError::Interrupted)?.data_ref() {
                 self.charge(self.buffer.len() + data.len())?;
                 self.buffer.extend_from_slice(data);
             }
@@ -218,7 +217,7 @@ impl Messages {
 /// whole prefix has arrived.
 fn announced_length(start: &[u8]) -> Option<usize> {
     let length = u32::from_be_bytes(*start.get(1..)?.first_chunk()?);
-    Some(PREFIX.saturating_add(length as usize))
+    Some(PREFIX_BYTES.saturating_add(length as usize))
 }
 
 pub(super) fn refusal(error: &ReadError) -> Status {
@@ -226,12 +225,14 @@ pub(super) fn refusal(error: &ReadError) -> Status {
         ReadError::TooLarge(limit) => status::of(&ReadError::TooLarge(*limit).into()),
         ReadError::OverShare => status::of(&ReadError::OverShare.into()),
         ReadError::Slow => status::of(&ReadError::Slow.into()),
-        ReadError::Cut(cause) if cause.is::<Corrupt>() => {
+        ReadError::Interrupted(cause) if cause.is::<Corrupt>() => {
             Status::invalid_argument(cause.to_string())
         }
         // tonic would take `CANCELLED` for the regular end of a stream.
-        ReadError::Cut(cause) if cause.is::<Incomplete>() => Status::internal(cause.to_string()),
-        ReadError::Cut(_) => Status::cancelled(error.to_string()),
+        ReadError::Interrupted(cause) if cause.is::<Incomplete>() => {
+            Status::internal(cause.to_string())
+        }
+        ReadError::Interrupted(_) => Status::cancelled(error.to_string()),
     }
 }
 
@@ -264,7 +265,13 @@ mod tests {
     #[tokio::test]
     async fn a_stream_that_ends_inside_a_message_fails() {
         let mut streamed = request(&framed(0, b"standard input")[..9]);
-        read_stream(&Inbox::default(), Holder::Server, SMALL, &mut streamed).unwrap();
+        read_stream(
+            &Inbox::default(),
+            Holder::Server,
+            MAX_SMALL_BYTES,
+            &mut streamed,
+        )
+        .unwrap();
         let error = streamed.into_body().collect().await.err().unwrap();
         assert_eq!(Status::from_error(error).code(), Code::Internal);
     }
@@ -273,14 +280,23 @@ mod tests {
     async fn the_grpc_message_size_limit_applies_after_decompression() {
         let inbox = Inbox::default();
         for (sent, expected) in [
-            (gzipped(&[7; SMALL]), Ok(framed(0, &[7; SMALL]))),
+            (
+                gzipped(&[7; MAX_SMALL_BYTES]),
+                Ok(framed(0, &[7; MAX_SMALL_BYTES])),
+            ),
             (framed(0, b"plain"), Ok(framed(0, b"plain"))),
-            (gzipped(&[7; SMALL + 1]), Err(Code::ResourceExhausted)),
-            (framed(0, &[7; SMALL + 1]), Err(Code::ResourceExhausted)),
+            (
+                gzipped(&[7; MAX_SMALL_BYTES + 1]),
+                Err(Code::ResourceExhausted),
+            ),
+            (
+                framed(0, &[7; MAX_SMALL_BYTES + 1]),
+                Err(Code::ResourceExhausted),
+            ),
             (framed(1, b"this is not gzip"), Err(Code::InvalidArgument)),
         ] {
             let mut unary = request(&sent);
-            let outcome = read(&inbox, Holder::Server, SMALL, &mut unary)
+            let outcome = read(&inbox, Holder::Server, MAX_SMALL_BYTES, &mut unary)
                 .await
                 .map(drop);
             let outcome = match outcome {
@@ -290,7 +306,7 @@ mod tests {
             assert_eq!(outcome, expected);
 
             let mut streamed = request(&sent.repeat(2));
-            read_stream(&inbox, Holder::Server, SMALL, &mut streamed).unwrap();
+            read_stream(&inbox, Holder::Server, MAX_SMALL_BYTES, &mut streamed).unwrap();
             let outcome = match streamed.into_body().collect().await {
                 Ok(all) => Ok(all.to_bytes().to_vec()),
                 Err(error) => Err(Status::from_error(error).code()),

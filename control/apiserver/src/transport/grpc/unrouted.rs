@@ -16,7 +16,6 @@ pub(super) fn explain(
     catalog: &Catalog,
 ) -> Option<String> {
     let info = RequestInfo::parse(method, path, &Query::default(), catalog);
-    // The path is a known resource, or a non-resource URL (`Page`).
     if matches!(info.route, Route::Kind(..) | Route::NonResource) {
         return None;
     }

@@ -17,7 +17,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The rounds of one sweep. Each round handles one more level of dependents, and the next sweep handles deeper levels.
-const ROUNDS: usize = 4;
+const MAX_ROUNDS: usize = 4;
 
 impl Internal {
     /// Runs one sweep. An unavailable server is skipped without an error, since its APIService already reports that.
@@ -25,7 +25,7 @@ impl Internal {
     /// # Errors
     /// The first write that failed. The round's other writes were still attempted.
     pub async fn collect_extensions(&self) -> Result<(), ApiError> {
-        for _ in 0..ROUNDS {
+        for _ in 0..MAX_ROUNDS {
             let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
             if kinds.is_empty() {
                 break;

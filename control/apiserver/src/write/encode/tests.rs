@@ -15,7 +15,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
-use super::{NO_OWNERS, Stored, Target, for_comparison, for_storage, plain, text};
+use super::{EMPTY_MANAGED_FIELDS, Stored, Target, for_comparison, for_storage, plain, text};
 use crate::write::stored::is_cacheable;
 
 /// The managedFields after `manager` has updated `old` to `new`.
@@ -33,7 +33,7 @@ fn managed_fields_after(
         now: Default::default(),
     };
     let lists = Lists {
-        stored: &old.map_or(NO_OWNERS, Stored::managed_fields),
+        stored: &old.map_or(EMPTY_MANAGED_FIELDS, Stored::managed_fields),
         sent: None,
     };
     let (old, new) = for_comparison(new, old);

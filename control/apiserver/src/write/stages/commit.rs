@@ -2,7 +2,7 @@
 //! the write's allocated addresses, quota usage, and preconditions on other objects.
 //!
 //! A `Write` is one attempt to create or update an object. Its `stored` is the existing object, or
-//! `None` for a create. An attempt is *overtaken* if a concurrent write changes that object first.
+//! `None` for a create.
 
 use bytes::Bytes;
 use caravel_api::{ApiError, Encoded, Revision};
@@ -30,7 +30,7 @@ pub(super) enum Step {
     Done(Outcome),
     /// Another object that the write relies on has changed. The variant returns the new object to
     /// the caller, for another attempt.
-    Again(Box<dyn Object>),
+    DependencyChanged(Box<dyn Object>),
 }
 
 impl Write<'_> {
@@ -56,10 +56,9 @@ impl Write<'_> {
                 warnings,
             })))
         };
-        // `has_stray_version` means that the object of a create has a resourceVersion.
         let encoded = match (encoded, &self.stored) {
             (None, Some(old)) => return done(old.json.clone(), old.entry.revision, false),
-            (Some(encoded), _) if !self.has_stray_version => encoded,
+            (Some(encoded), _) if !self.is_create_with_version => encoded,
             _ => {
                 let why = "resourceVersion should not be set on objects to be created";
                 return Err(ApiError::new(500, "", why));
@@ -76,16 +75,16 @@ impl Write<'_> {
         };
         match transaction.commit(change, cached).await? {
             Commit::At(revision) => done(self.as_returned(encoded, revision), revision, is_deleted),
-            Commit::Overtaken(revision) if self.stored.is_some() => {
-                Ok(Step::Done(Outcome::Overtaken(revision)))
+            Commit::ObjectChanged(revision) if self.stored.is_some() => {
+                Ok(Step::Done(Outcome::ObjectChanged(revision)))
             }
-            Commit::Overtaken(_) => Err(ApiError::already_exists(
+            Commit::ObjectChanged(_) => Err(ApiError::already_exists(
                 &target.resource_type,
                 &target.name,
             )),
-            Commit::Again => kept
+            Commit::DependencyChanged => kept
                 .map_or_else(|| self.decode(&encoded), Ok)
-                .map(Step::Again),
+                .map(Step::DependencyChanged),
         }
     }
 
@@ -116,7 +115,7 @@ impl Write<'_> {
         }
         let resource_type = &self.target.resource_type;
         let object = match &results.converted {
-            _ if !conversion::applies(resource_type) || self.keeps_stored_version() => {
+            _ if !conversion::has_webhook(resource_type) || self.keeps_stored_version() => {
                 encoded.clone()
             }
             Some((json, converted)) if *json == encoded.json => converted.clone(),

@@ -57,9 +57,12 @@ impl<'a> Write<'a> {
             let needs_managed_fields = request.reads_managed_fields || review.is_some();
             stored = Some(if needs_managed_fields || !stored::is_cacheable(target) {
                 let json = entry.json.clone();
-                let json =
-                    conversion::read(&writer.pipeline.converter, &target.resource_type, json)
-                        .await?;
+                let json = conversion::from_storage(
+                    &writer.pipeline.converter,
+                    &target.resource_type,
+                    json,
+                )
+                .await?;
                 let object = target.resource().decode_stored(&json);
                 Stored::whole(entry, json, object.map_err(ApiError::internal)?)
             } else {
@@ -75,7 +78,7 @@ impl<'a> Write<'a> {
             respelled: None,
             origin: Origin::Client,
             managed_fields: Bytes::new(),
-            has_stray_version: false,
+            is_create_with_version: false,
             warnings: Vec::new(),
             now: caravel_api::time::now(),
         })

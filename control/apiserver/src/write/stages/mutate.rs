@@ -17,7 +17,7 @@ use crate::admission::dynamic::{Review, Rounds};
 use crate::admission::{Admission, lists};
 use crate::write::encode::set_managed_fields;
 use crate::write::request::Origin;
-use crate::write::stored::NO_OWNERS;
+use crate::write::stored::EMPTY_MANAGED_FIELDS;
 
 impl Write<'_> {
     /// Mutates `new`. `identity` keeps a generated name the same in every attempt.
@@ -53,9 +53,8 @@ impl Write<'_> {
         // The plugins may run several times, and each warning must appear only once.
         self.warnings.retain(|known| !warnings.contains(known));
         self.warnings.extend(warnings);
-        // `default` applies the kind's defaults.
         if needs_defaults {
-            self.default(new);
+            self.apply_defaults(new);
         }
         Ok(())
     }
@@ -94,11 +93,10 @@ impl Write<'_> {
             }
             *new = mutated;
         }
-        // Decoding turns an empty managedFields list into `[{}]`, so `[{}]` means no entries, like
-        // `NO_OWNERS`.
+        // Decoding turns an empty managedFields list into `[{}]`, so `[{}]` means no entries.
         let list = take_managed_fields(&mut **new)?.filter(|list| **list != *b"[{}]");
-        self.managed_fields = list.unwrap_or(NO_OWNERS);
-        self.default(&mut **new);
+        self.managed_fields = list.unwrap_or(EMPTY_MANAGED_FIELDS);
+        self.apply_defaults(&mut **new);
         // Check an update's preconditions again. For a create, this instead clears the metadata
         // that only the server may set.
         self.check_identity(new.meta_mut())

@@ -28,7 +28,7 @@ impl Write<'_> {
         let meta = new.meta_mut();
         if matches!(verb, Verb::Create) {
             // A create with a resourceVersion is refused, but only after admission.
-            self.has_stray_version = non_empty(&meta.resource_version).is_some();
+            self.is_create_with_version = non_empty(&meta.resource_version).is_some();
         } else if self.stored.is_none() {
             ensure_name(meta, &self.target)?;
             // A PUT of a stale copy, which still has its UID, must not recreate a deleted object
@@ -75,7 +75,7 @@ impl Write<'_> {
             .collect()
     }
 
-    pub(super) fn default(&self, new: &mut dyn Object) {
+    pub(super) fn apply_defaults(&self, new: &mut dyn Object) {
         if self.origin != Origin::Server {
             self.target.resource().apply_defaults(new);
         }

@@ -82,7 +82,7 @@ impl Write<'_> {
             // This is a create, and the strategy may have added fields that lack their defaults.
             // Kubernetes applies those defaults when it reads the object back. Caravel applies them
             // here.
-            self.default(new);
+            self.apply_defaults(new);
         }
         Ok(unallocated)
     }

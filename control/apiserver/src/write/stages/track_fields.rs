@@ -18,7 +18,7 @@ use caravel_schema::managed::{self, Lists};
 
 use super::Write;
 use crate::write::request::Origin;
-use crate::write::stored::{NO_OWNERS, Stored};
+use crate::write::stored::{EMPTY_MANAGED_FIELDS, Stored};
 use crate::write::{Target, Writer, encode};
 
 impl Writer<'_> {
@@ -42,7 +42,7 @@ impl Writer<'_> {
 impl Write<'_> {
     pub(super) fn track_fields(&mut self, new: &mut Box<dyn Object>) -> Result<(), ApiError> {
         let stored = self.stored.as_ref();
-        let stored_managed_fields = stored.map_or(NO_OWNERS, Stored::managed_fields);
+        let stored_managed_fields = stored.map_or(EMPTY_MANAGED_FIELDS, Stored::managed_fields);
         let sent_managed_fields = take_managed_fields(&mut **new)?;
         if self.origin == Origin::Server {
             self.managed_fields = sent_managed_fields.unwrap_or(stored_managed_fields);
@@ -58,7 +58,7 @@ impl Write<'_> {
             sent: sent_managed_fields.as_deref(),
         };
         let track = |old: Option<Node<'_>>, new: Node<'_>| match self.origin {
-            Origin::Tracked => sent_managed_fields.clone().unwrap_or(NO_OWNERS),
+            Origin::Tracked => sent_managed_fields.clone().unwrap_or(EMPTY_MANAGED_FIELDS),
             _ => managed::track_update(old, new, lists, ty, &manager).into(),
         };
         let (mut managed_fields, mut respellings) = compare(stored, &**new, |old, new| {

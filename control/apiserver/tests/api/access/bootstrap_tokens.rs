@@ -3,7 +3,7 @@
 //! earlier release stored into a credential, even if that Secret is updated later.
 
 use crate::server::{authority, server};
-use crate::support::ask::ask;
+use crate::support::ask::as_admin;
 use caravel_api::{Encoded, Kind as _};
 use caravel_auth::bootstrap_token::{self, KUBEADM_GROUP};
 use caravel_store::Txn;
@@ -16,23 +16,23 @@ const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 async fn a_token_authenticates_unless_an_earlier_release_stored_it() {
     let api = server(authority(), None).await;
     let namespace = json!({"metadata": {"name": "kube-system"}}).to_string();
-    ask(&api, "POST", "/api/v1/namespaces", &namespace).await;
+    as_admin(&api, "POST", "/api/v1/namespaces", &namespace).await;
     // Returns the groups of the token's user, or null if the token does not authenticate.
     let groups = async |token: &str, audiences: &[&str]| -> Value {
         let review = json!({"spec": {"token": token, "audiences": audiences}}).to_string();
         let path = "/apis/authentication.k8s.io/v1/tokenreviews";
-        ask(&api, "POST", path, &review).await.1["status"]["user"]["groups"].clone()
+        as_admin(&api, "POST", path, &review).await.1["status"]["user"]["groups"].clone()
     };
     let update = async |secret: &Secret| {
         let path = format!("{SECRETS}/{}", secret.metadata.name.as_deref().unwrap());
-        let (code, body) = ask(&api, "PUT", &path, &json!(secret).to_string()).await;
+        let (code, body) = as_admin(&api, "PUT", &path, &json!(secret).to_string()).await;
         assert_eq!(code, 200, "{body}");
     };
 
     // `create` only generates a token and its Secret, and stores nothing.
     let (token, secret) = bootstrap_token::create(None, "");
     assert_eq!(groups(&token, &[]).await, Value::Null);
-    ask(&api, "POST", SECRETS, &json!(secret).to_string()).await;
+    as_admin(&api, "POST", SECRETS, &json!(secret).to_string()).await;
     update(&secret).await;
     let expected = json!([
         "system:bootstrappers",

@@ -1,10 +1,10 @@
 //! Tests of kinds with special rules: the extra permissions that certificate signers and
 //! ResourceClaims need, quotas on devices, flow control objects, and ComponentStatuses.
 //!
-//! `ask` sends a request as an administrator. The path prefix `merge:` makes it a JSON merge patch.
+//! The path prefix `merge:` makes a request a JSON merge patch.
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared, read};
+use crate::support::ask::{as_admin, parse_body, with_default_namespace};
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::UserInfo;
 use caravel_auth::certificate::signing_request;
@@ -17,7 +17,7 @@ use std::sync::Arc;
 const FLOW: &str = "/apis/flowcontrol.apiserver.k8s.io/v1";
 
 async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
-    let (code, created) = ask(api, "POST", path, &object.to_string()).await;
+    let (code, created) = as_admin(api, "POST", path, &object.to_string()).await;
     assert_eq!(code, 201, "{created}");
     created
 }
@@ -57,7 +57,7 @@ async fn assert_as_jane(
         .handle(request.body(full_body(body.to_string())).unwrap())
         .await
         .into_parts();
-    let body = read(&body.collect().await.unwrap().to_bytes()).to_string();
+    let body = parse_body(&body.collect().await.unwrap().to_bytes()).to_string();
     assert!(
         parts.status == code && body.contains(text),
         "{method} {path}: {} {body}",
@@ -102,11 +102,11 @@ async fn approving_and_signing_are_separate_rights_on_the_signer() {
 #[tokio::test]
 #[rustfmt::skip]
 async fn admin_access_allocation_and_device_state_need_their_own_rights() {
-    let (api, claims) = (&prepared(server(authority(), None).await).await, "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims");
+    let (api, claims) = (&with_default_namespace(server(authority(), None).await).await, "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims");
     grant(api, "*", "resourceclaims resourceclaims/status", "").await;
     let claim = json!({"metadata": {"name": "c"}, "spec": {"devices": {"requests": [{"name": "r", "exactly": {"deviceClassName": "gpu", "adminAccess": true}}]}}});
     assert_as_jane(api, "POST", claims, &claim, 422, "admin access to devices requires").await;
-    ask(api, "PATCH", "merge:/api/v1/namespaces/default", r#"{"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}}"#).await;
+    as_admin(api, "PATCH", "merge:/api/v1/namespaces/default", r#"{"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}}"#).await;
     assert_as_jane(api, "POST", claims, &claim, 201, "ExactCount").await;
 
     let (status, device) = (&format!("{claims}/c/status"), json!({"request": "r", "driver": "d", "pool": "p", "device": "x"}));
@@ -125,10 +125,10 @@ async fn admin_access_allocation_and_device_state_need_their_own_rights() {
 #[tokio::test]
 #[rustfmt::skip]
 async fn a_quota_counts_the_devices_that_claims_request() {
-    let (api, quotas) = (&prepared(server(authority(), None).await).await, "/api/v1/namespaces/default/resourcequotas");
+    let (api, quotas) = (&with_default_namespace(server(authority(), None).await).await, "/api/v1/namespaces/default/resourcequotas");
     let name = "gpu.deviceclass.resource.k8s.io/devices";
     post(api, quotas, json!({"metadata": {"name": "q"}, "spec": {"hard": {name: "4"}}})).await;
-    ask(api, "PATCH", &format!("merge:{quotas}/q/status"), &json!({"status": {"used": {name: "0"}}}).to_string()).await;
+    as_admin(api, "PATCH", &format!("merge:{quotas}/q/status"), &json!({"status": {"used": {name: "0"}}}).to_string()).await;
     // The quota allows 4 devices. `All` exceeds that, and `firstAvailable` counts as its largest
     // choice, 3.
     let choice = |name: &str, count: i32| json!({"name": name, "deviceClassName": "gpu", "count": count});
@@ -139,7 +139,7 @@ async fn a_quota_counts_the_devices_that_claims_request() {
         (json!({"name": "r", "exactly": {"deviceClassName": "gpu"}}), 403),
     ] {
         let claim = json!({"metadata": {"generateName": "c"}, "spec": {"devices": {"requests": [request]}}});
-        let (status, body) = ask(api, "POST", "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims", &claim.to_string()).await;
+        let (status, body) = as_admin(api, "POST", "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims", &claim.to_string()).await;
         assert_eq!(status, code, "{body}");
     }
 }
@@ -158,9 +158,9 @@ async fn flow_control_objects_apply_to_the_next_request() {
     let headers = assert_as_jane(api, "GET", "/api/v1/pods", none, 429, "TooManyRequests").await;
     assert_eq!(schema["metadata"]["uid"], headers["x-kubernetes-pf-flowschema-uid"].to_str().unwrap());
     assert_as_jane(api, "GET", "/api/v1/nodes", none, 200, "").await;
-    ask(api, "PATCH", &format!("merge:{FLOW}/prioritylevelconfigurations/l"), r#"{"spec": {"limited": {"nominalConcurrencyShares": 1}}}"#).await;
+    as_admin(api, "PATCH", &format!("merge:{FLOW}/prioritylevelconfigurations/l"), r#"{"spec": {"limited": {"nominalConcurrencyShares": 1}}}"#).await;
     assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await;
-    ask(api, "DELETE", &format!("{FLOW}/flowschemas/s"), "").await;
+    as_admin(api, "DELETE", &format!("{FLOW}/flowschemas/s"), "").await;
     assert!(!assert_as_jane(api, "GET", "/api/v1/pods", none, 200, "").await.contains_key("x-kubernetes-pf-flowschema-uid"));
 }
 
@@ -179,7 +179,7 @@ async fn component_statuses_and_the_timeout_parameter() {
         ("GET", "pods?timeout=soon", 400, "/reason", "BadRequest"),
     ];
     for (method, path, code, pointer, expected) in cases {
-        let (status, body) = ask(&api, method, &format!("/api/v1/{path}"), "").await;
+        let (status, body) = as_admin(&api, method, &format!("/api/v1/{path}"), "").await;
         assert_eq!(
             (status, body.pointer(pointer)),
             (code, Some(&json!(expected))),

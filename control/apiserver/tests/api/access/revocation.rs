@@ -5,8 +5,8 @@
 //! machine that joins under the node's name gets that UID.
 
 use crate::reading::node_feed::server_with_feeds;
-use crate::support::ask::{ask, prepared};
-use crate::support::served::{Served, listen};
+use crate::support::ask::{as_admin, with_default_namespace};
+use crate::support::served::{ListeningServer, listen};
 use caravel_api::{Encoded, Key, Kind as _};
 use caravel_apiserver::empty_body;
 use caravel_auth::certificate::{NotBefore, signing_request};
@@ -28,7 +28,7 @@ enum Credential {
     Token(String),
 }
 
-async fn put(server: &Served, key: Key, object: Value) {
+async fn put(server: &ListeningServer, key: Key, object: Value) {
     let change = Change::Put {
         key,
         expect: Expect::Any,
@@ -43,18 +43,18 @@ async fn put(server: &Served, key: Key, object: Value) {
 }
 
 /// Revokes the node `a`. `uid` is the UID of its next machine.
-async fn revoke(server: &Served, uid: &str) {
+async fn revoke(server: &ListeningServer, uid: &str) {
     let record = json!({"metadata": {"name": "a", "uid": uid}});
     put(server, revocation::key("a"), record).await;
 }
 
 /// Starts a server on which every user may do everything. The node `a` has a pod named `a`, and the
 /// node `b` a pod named `b`.
-async fn start() -> Served {
+async fn start() -> ListeningServer {
     let authority = crate::server::authority();
     let api = server_with_feeds(authority.clone(), Default::default()).await;
     let server = listen(api, authority, &Handle::current()).await;
-    prepared(server.api.clone()).await;
+    with_default_namespace(server.api.clone()).await;
     let rules = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}, {"verbs": ["*"], "nonResourceURLs": ["*"]}]);
     let binding = json!({
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": "all"},
@@ -83,18 +83,18 @@ async fn start() -> Served {
     server
 }
 
-async fn token(server: &Served, pod: &str) -> String {
+async fn token(server: &ListeningServer, pod: &str) -> String {
     let request =
         json!({"spec": {"boundObjectRef": {"apiVersion": "v1", "kind": "Pod", "name": pod}}});
     let path = "/api/v1/namespaces/default/serviceaccounts/app/token";
-    let (code, response) = ask(&server.api, "POST", path, &request.to_string()).await;
+    let (code, response) = as_admin(&server.api, "POST", path, &request.to_string()).await;
     assert_eq!(code, 201, "{response}");
     response["status"]["token"].as_str().unwrap().to_owned()
 }
 
 /// Every kind of credential that a machine has: a pod's token, the node's client certificate, and
 /// the certificates of its DNS server and its Ingress proxy.
-async fn credentials(server: &Served, node: &str, uid: &str) -> Vec<Credential> {
+async fn credentials(server: &ListeningServer, node: &str, uid: &str) -> Vec<Credential> {
     let machine = Machine {
         node: node.into(),
         uid: uid.into(),
@@ -118,7 +118,7 @@ async fn credentials(server: &Served, node: &str, uid: &str) -> Vec<Credential> 
 /// Sends a GET over a new connection. Returns the status code, and the stream with the rest of the
 /// response.
 async fn get(
-    server: &Served,
+    server: &ListeningServer,
     credential: &Credential,
     path: &str,
     headers: &str,
@@ -155,7 +155,7 @@ async fn only_credentials_issued_since_the_last_revocation_are_valid() {
             if let Credential::Token(token) = credential {
                 let path = "/apis/authentication.k8s.io/v1/tokenreviews";
                 let review = json!({"spec": {"token": token}}).to_string();
-                let (_, review) = ask(&server.api, "POST", path, &review).await;
+                let (_, review) = as_admin(&server.api, "POST", path, &review).await;
                 assert_eq!(review["status"]["authenticated"] == true, expected == "200");
             }
         }

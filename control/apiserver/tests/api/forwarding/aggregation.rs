@@ -1,10 +1,10 @@
 //! Tests the proxy to aggregated API servers. The test's backend listens on loopback. Like
 //! `k8s.io/apiserver`, it verifies the client's certificate again for every request.
 //!
-//! [`Authority`] holds the cluster's CAs. `ask` sends a request as an administrator.
+//! [`Authority`] holds the cluster's CAs.
 
 use crate::server::{authority, config};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 use caravel_apiserver::{ApiServer, BoxError, full_body};
 use caravel_auth::{Authority, certificate, tls};
 use caravel_store::Store;
@@ -74,7 +74,7 @@ async fn a_connection_is_not_reused_after_its_ca_is_rotated() {
         .with_root_certificates(RootCertStore::empty())
         .with_client_cert_resolver(Arc::new(FrontProxy(authority.clone())))
         .into();
-    let api = prepared(ApiServer::new(config).unwrap()).await;
+    let api = with_default_namespace(ApiServer::new(config).unwrap()).await;
     let port = backend(authority.clone()).await;
     for (path, name, spec) in [
         (
@@ -90,10 +90,10 @@ async fn a_connection_is_not_reused_after_its_ca_is_rotated() {
         ),
     ] {
         let object = json!({"metadata": {"name": name}, "spec": spec});
-        let (code, body) = ask(&api, "POST", path, &object.to_string()).await;
+        let (code, body) = as_admin(&api, "POST", path, &object.to_string()).await;
         assert_eq!(code, 201, "{body}");
     }
-    let get = || ask(&api, "GET", "/apis/toys.example/v1/toys", "");
+    let get = || as_admin(&api, "GET", "/apis/toys.example/v1/toys", "");
     assert_eq!(get().await, (200, json!(1)));
     assert_eq!(get().await, (200, json!(1)), "the connection is pooled");
 

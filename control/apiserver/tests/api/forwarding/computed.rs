@@ -132,7 +132,13 @@ fn proxy_tls(authority: &Authority) -> Arc<rustls::ClientConfig> {
 
 /// Sends a request as `user`, or anonymously if that is empty. Returns the body of a successful
 /// response, and `[status code, message]` for an error.
-async fn ask(api: &Arc<ApiServer>, user: &str, method: &str, path: &str, accept: &str) -> Value {
+async fn send_as(
+    api: &Arc<ApiServer>,
+    user: &str,
+    method: &str,
+    path: &str,
+    accept: &str,
+) -> Value {
     let user = match user {
         "admin" => UserInfo::new(user, &["system:masters", "system:authenticated"]),
         "" => UserInfo::anonymous(),
@@ -162,7 +168,7 @@ async fn a_follower_gives_the_same_responses_as_the_leader() {
     let _end = stop.clone().drop_guard();
     for api in leader_and_follower(&stop).await {
         let get = async |user, path: &str, accept| {
-            ask(&api, user, "GET", &format!("{ROOT}{path}"), accept).await
+            send_as(&api, user, "GET", &format!("{ROOT}{path}"), accept).await
         };
         let list = get("admin", "/namespaces/n/toys", JSON).await;
         assert_eq!(list["kind"], "ToyList");
@@ -230,12 +236,12 @@ async fn a_follower_gives_the_same_responses_as_the_leader() {
                 ]),
             ),
         ] {
-            let got = ask(&api, user, method, &format!("{ROOT}{path}"), JSON).await;
+            let got = send_as(&api, user, method, &format!("{ROOT}{path}"), JSON).await;
             assert_eq!(got, expected, "{user} {method} {path}");
         }
         let found = get("admin", "", JSON).await;
         assert_eq!(found["resources"][0]["name"], "toys/leader");
-        let groups = ask(&api, "admin", "GET", "/apis", JSON).await;
+        let groups = send_as(&api, "admin", "GET", "/apis", JSON).await;
         let named = |group: &&Value| group["name"] == "toys.example";
         assert!(
             groups["groups"]
@@ -244,7 +250,7 @@ async fn a_follower_gives_the_same_responses_as_the_leader() {
                 .iter()
                 .any(|g| named(&g))
         );
-        let groups = ask(&api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
+        let groups = send_as(&api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
         let last = groups["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["versions"][0]["freshness"], "Current");
         let toys = &last["versions"][0]["resources"][0];
@@ -261,9 +267,9 @@ async fn requests_get_503_without_a_reachable_leader() {
     caravel_host::spawn(async move { while listener.accept().await.is_ok() {} });
     for leader_location in [LeaderLocation::Nobody, LeaderLocation::At(dead_leader)] {
         let api = server(&store, &authority, "other", leader_location);
-        let got = ask(&api, "admin", "GET", &format!("{ROOT}/toys"), JSON).await;
+        let got = send_as(&api, "admin", "GET", &format!("{ROOT}/toys"), JSON).await;
         assert_eq!(got[0], 503, "{leader_location:?} {got}");
-        let groups = ask(&api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
+        let groups = send_as(&api, "admin", "GET", "/apis", AGGREGATED_DISCOVERY).await;
         let last = groups["items"].as_array().unwrap().last().unwrap();
         assert_eq!(last["versions"][0]["freshness"], "Stale");
     }
@@ -305,7 +311,7 @@ async fn an_add_on_inherits_nothing_from_the_built_in_api_service() {
         let built_in = object(caravel_registry::aggregation::MANAGED, 100, Value::Null);
         let path = format!("{ALL}?fieldManager=kube-apiserver");
         assert_eq!(
-            crate::support::ask::ask(&api, "POST", &path, &built_in)
+            crate::support::ask::as_admin(&api, "POST", &path, &built_in)
                 .await
                 .0,
             201
@@ -313,7 +319,7 @@ async fn an_add_on_inherits_nothing_from_the_built_in_api_service() {
         for (patch_type, priority) in patches {
             let add_on = object("app", *priority, json!({"namespace": "a", "name": "b"}));
             let path = format!("{patch_type}:{ALL}/v1.toys.example?fieldManager=add-on");
-            let (_, stored) = crate::support::ask::ask(&api, "PATCH", &path, &add_on).await;
+            let (_, stored) = crate::support::ask::as_admin(&api, "PATCH", &path, &add_on).await;
             assert_eq!(
                 stored["metadata"]["labels"],
                 json!({"app": "true"}),

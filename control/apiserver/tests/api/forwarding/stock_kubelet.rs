@@ -3,7 +3,7 @@
 //! running pod of another node has it too.
 
 use crate::server::{authority, config};
-use crate::support::ask::ask;
+use crate::support::ask::as_admin;
 use caravel_api::{Encoded, Key};
 use caravel_apiserver::ApiServer;
 use caravel_store::{Store, Txn};
@@ -56,7 +56,7 @@ async fn a_pod_is_dialled_directly_but_only_in_the_pod_network() {
         config.admission.cluster_cidr = Some(range.parse().unwrap());
         let api = ApiServer::new(config).unwrap();
         let path = format!("/api/v1/namespaces/default/pods/p:{port}/proxy/a");
-        let (code, body) = ask(&api, "GET", &path, "").await;
+        let (code, body) = as_admin(&api, "GET", &path, "").await;
         assert_eq!(code, refusal.map_or(200, |_| 503), "{body}");
         assert!(body.to_string().contains(refusal.unwrap_or("")), "{body}");
     }

@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::server::{authority, server};
 use crate::support::allocations;
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 
 const COLUMNS: [&str; 7] = [
     "parses",
@@ -173,7 +173,7 @@ async fn writes(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
     costs.measure("create, JSON", send(api, create)).await;
 
     let path = format!("{PODS}/{name}");
-    let (_, created) = ask(api, "GET", &path, "").await;
+    let (_, created) = as_admin(api, "GET", &path, "").await;
     let uid = created["metadata"]["uid"].as_str().unwrap();
     let bind = internal.bind("default", &name, Some(uid), "node");
     costs.measure("bind", bind).await.unwrap();
@@ -192,7 +192,7 @@ async fn writes(api: &Arc<ApiServer>, costs: &mut Costs, round: usize) {
     }
 
     let mut typed: Box<Pod> =
-        Box::new(caravel_codec::from_value(&ask(api, "GET", &path, "").await.1).unwrap());
+        Box::new(caravel_codec::from_value(&as_admin(api, "GET", &path, "").await.1).unwrap());
     typed.metadata.managed_fields = None;
     typed.status.as_mut().unwrap().reason = Some("NodeLost".into());
     let update = async {
@@ -237,7 +237,7 @@ async fn deliveries(api: &Arc<ApiServer>, costs: &mut Costs) {
         ("create, 10 JSON watches", "a", JSON),
         ("create, 10 protobuf watches", "b", PROTOBUF),
     ] {
-        let (_, list) = ask(api, "GET", &format!("{PODS}?limit=1"), "").await;
+        let (_, list) = as_admin(api, "GET", &format!("{PODS}?limit=1"), "").await;
         let version = list["metadata"]["resourceVersion"].as_str().unwrap();
         let path = format!("{PODS}?watch=true&resourceVersion={version}");
         let mut watches = Vec::new();
@@ -264,8 +264,7 @@ async fn deliveries(api: &Arc<ApiServer>, costs: &mut Costs) {
 #[tokio::test(start_paused = true)]
 async fn each_operation_has_its_expected_cost() {
     let _host = Host::new(1).enter();
-    // Start an API server that has the namespace `default`.
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let mut costs = Costs::default();
     for round in 0..ROUNDS {
         Box::pin(writes(&api, &mut costs, round)).await;

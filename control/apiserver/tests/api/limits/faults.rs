@@ -18,13 +18,12 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::server as test_server;
-use crate::support::served::{Served, served};
+use crate::support::served::{ListeningServer, served};
 
 /// The test's own timeout, which is longer than any of the server's.
 const TEST_TIMEOUT: Duration = Duration::from_secs(3600);
 
-// `Served` is an API server that listens on a loopback port with TLS.
-impl Served {
+impl ListeningServer {
     /// Sends `bytes`, and reads until the server closes the connection. Returns the first line of
     /// the response, which is empty if there was none.
     async fn status_line(&self, bytes: &[u8]) -> String {
@@ -338,7 +337,7 @@ async fn the_size_of_labels_and_annotations_is_limited() {
     }
 }
 
-const MAPS: &str = "/api/v1/namespaces/half/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/half/configmaps";
 /// The timeout for reading data that is still in the kernel's socket buffers. That takes real time,
 /// so the tests resume the clock first.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
@@ -351,8 +350,8 @@ async fn write_large_map(api: &Arc<ApiServer>, name: &str, round: usize) {
         r#"{{"apiVersion":"v1","kind":"ConfigMap","metadata":{{"name":"{name}"}},"data":{{"k":"{text}"}}}}"#
     );
     let (method, path) = match round {
-        0 => ("POST", MAPS.to_owned()),
-        _ => ("PUT", format!("{MAPS}/{name}")),
+        0 => ("POST", CONFIG_MAPS.to_owned()),
+        _ => ("PUT", format!("{CONFIG_MAPS}/{name}")),
     };
     let request = Request::builder()
         .method(method)
@@ -380,7 +379,7 @@ async fn clients_that_stop_reading_hold_little_memory_and_are_disconnected() {
             let query = ["?watch=1", "", "?watch=1&resourceVersion=0"][round / 8 % 3];
             let admin = served.authority.issue_admin().unwrap();
             let mut stream = served.connect_as(Some(admin), b"http/1.1").await;
-            let request = format!("GET {MAPS}{query} HTTP/1.1\r\nHost: x\r\n\r\n");
+            let request = format!("GET {CONFIG_MAPS}{query} HTTP/1.1\r\nHost: x\r\n\r\n");
             stream.write_all(request.as_bytes()).await.unwrap();
             stream.flush().await.unwrap();
             stuck.push(stream);
@@ -419,15 +418,15 @@ async fn an_unread_http2_stream_is_reset_without_closing_its_connection() {
         .await
         .unwrap();
     caravel_host::spawn(connection);
-    let mut ask = async |path: &str| {
+    let mut get = async |path: &str| {
         let uri = format!("https://localhost{path}");
         let request = Request::get(uri).body(http_body_util::Empty::<Bytes>::new());
         sender.send_request(request.unwrap()).await.unwrap()
     };
-    let stuck = ask(&format!("{MAPS}?watch=1")).await;
+    let stuck = get(&format!("{CONFIG_MAPS}?watch=1")).await;
     for _ in 0..90 {
         tokio::time::sleep(Duration::from_secs(1)).await;
-        let response = ask("/version").await;
+        let response = get("/version").await;
         assert_eq!(response.status(), 200);
         response.into_body().collect().await.unwrap();
     }
@@ -435,5 +434,5 @@ async fn an_unread_http2_stream_is_reset_without_closing_its_connection() {
     let rest = tokio::time::timeout(SOCKET_TIMEOUT, stuck.into_body().collect());
     let rest = rest.await.expect("the stream was reset");
     assert!(rest.is_err(), "the stream must end with an error");
-    assert_eq!(ask("/version").await.status(), 200);
+    assert_eq!(get("/version").await.status(), 200);
 }

@@ -13,8 +13,8 @@ use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::json;
 
-use crate::support::ask::ask;
-use crate::support::served::{Served, served_on};
+use crate::support::ask::as_admin;
+use crate::support::served::{ListeningServer, served_on};
 
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases";
 
@@ -24,7 +24,7 @@ enum Node {
 }
 
 impl Node {
-    async fn connect(served: &Served, protocol: &str) -> Self {
+    async fn connect(served: &ListeningServer, protocol: &str) -> Self {
         let identity = served
             .authority
             .issue_client("system:node:a", Some("system:nodes"));
@@ -79,7 +79,7 @@ async fn a_lease_is_renewed_while_all_workers_are_blocked() {
         (LEASES, "coordination.k8s.io/v1", "Lease", "a"),
     ] {
         let object = json!({"apiVersion": api_version, "kind": kind, "metadata": {"name": name}});
-        let (status, body) = ask(&served.api, "POST", path, &object.to_string()).await;
+        let (status, body) = as_admin(&served.api, "POST", path, &object.to_string()).await;
         assert_eq!(status, 201, "{body}");
     }
     for protocol in ["http/1.1", "h2"] {

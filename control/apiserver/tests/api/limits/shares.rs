@@ -15,9 +15,9 @@ use serde_json::json;
 use std::sync::Arc;
 
 use crate::server as test_server;
-use crate::support::ask::{ask, prepared, read};
+use crate::support::ask::{as_admin, parse_body, with_default_namespace};
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 /// A server with gRPC, and an administrator's connection to it.
 async fn server() -> (Arc<ApiServer>, Peer) {
@@ -26,7 +26,7 @@ async fn server() -> (Arc<ApiServer>, Peer) {
     let mut config = test_server::config(Store::memory().await.unwrap(), authority, None);
     config.grpc = Some(tonic::service::Routes::default());
     (
-        prepared(ApiServer::new(config).unwrap()).await,
+        with_default_namespace(ApiServer::new(config).unwrap()).await,
         Peer::new(None, admin),
     )
 }
@@ -81,7 +81,12 @@ async fn a_large_grpc_list_is_sent_in_several_frames() {
     let (api, admin) = server().await;
     for number in 0..11 {
         let map = json!({"metadata": {"name": format!("m{number:02}")}, "data": {"text": "x".repeat(70_000)}});
-        assert_eq!(ask(&api, "POST", MAPS, &map.to_string()).await.0, 201);
+        assert_eq!(
+            as_admin(&api, "POST", CONFIG_MAPS, &map.to_string())
+                .await
+                .0,
+            201
+        );
     }
     let resource = Resource {
         version: "v1".into(),
@@ -120,8 +125,8 @@ async fn a_large_grpc_list_is_sent_in_several_frames() {
         ("v1", "ConfigMapList", 10)
     );
     assert!(!list.resource_version.is_empty() && !list.r#continue.is_empty());
-    let (_, last) = ask(&api, "GET", &format!("{MAPS}/m09"), "").await;
-    assert_eq!(read(&list.objects[9].clone().into()), last);
+    let (_, last) = as_admin(&api, "GET", &format!("{CONFIG_MAPS}/m09"), "").await;
+    assert_eq!(parse_body(&list.objects[9].clone().into()), last);
 }
 
 /// A request takes a seat in API Priority and Fairness only after its body has arrived. So a
@@ -137,7 +142,7 @@ async fn slow_request_bodies_do_not_occupy_priority_and_fairness_seats() {
         "subjects": [{"kind": "Group", "name": "system:authenticated"}]});
     for (resource, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
         assert_eq!(
-            ask(
+            as_admin(
                 &api,
                 "POST",
                 &format!("{rbac}/{resource}"),
@@ -183,14 +188,16 @@ async fn deny_service_external_ips_refuses_only_new_addresses() {
         json!({"metadata": {"name": name}, "spec": spec}).to_string()
     };
     assert_eq!(
-        ask(&permissive, "POST", services, &service("old")).await.0,
+        as_admin(&permissive, "POST", services, &service("old"))
+            .await
+            .0,
         201
     );
     let mut config =
         test_server::config(permissive.store().clone(), test_server::authority(), None);
     config.admission.deny_service_external_ips = true;
     let denying = ApiServer::new(config).unwrap();
-    let (status, refusal) = ask(&denying, "POST", services, &service("new")).await;
+    let (status, refusal) = as_admin(&denying, "POST", services, &service("new")).await;
     let message =
         r#"services "new" is forbidden: Use of external IPs is denied by admission control"#;
     assert_eq!((status, refusal["message"].as_str()), (403, Some(message)));
@@ -203,7 +210,7 @@ async fn deny_service_external_ips_refuses_only_new_addresses() {
     ] {
         let patch = json!({"spec": {"externalIPs": addresses}}).to_string();
         assert_eq!(
-            ask(&denying, "PATCH", &format!("merge:{services}/old"), &patch)
+            as_admin(&denying, "PATCH", &format!("merge:{services}/old"), &patch)
                 .await
                 .0,
             status,

@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const ROUNDS: usize = 40;
@@ -40,7 +40,7 @@ async fn events_that_are_committed_one_at_a_time_wait_for_no_batch() {
 /// Runs `ROUNDS` rounds, one each millisecond, in which each of `clients` creates an object.
 /// Returns the time of each round, and for each of 50 watchers the times at which it received data.
 async fn fan_out(clients: usize) -> (Vec<Instant>, Vec<Vec<Instant>>) {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let mut watchers = JoinSet::new();
     for _ in 0..50 {
         let request = Request::get(format!("{CONFIG_MAPS}?watch=1"))
@@ -66,7 +66,9 @@ async fn fan_out(clients: usize) -> (Vec<Instant>, Vec<Vec<Instant>>) {
             let name = format!("m{round}-{client}");
             let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
             assert_eq!(
-                ask(&api, "POST", CONFIG_MAPS, &map.to_string()).await.0,
+                as_admin(&api, "POST", CONFIG_MAPS, &map.to_string())
+                    .await
+                    .0,
                 201
             );
         };

@@ -2,8 +2,7 @@
 //! and clients rely on that. This tests that a create, a get, a list and a watch all return those
 //! keys, and that sending the keys back changes nothing.
 //!
-//! `ask` sends a request, and returns the status code and the body. A prefix of the path, such as
-//! `merge:`, selects the patch type.
+//! A prefix of a request's path, such as `merge:`, selects the patch type.
 
 use caravel_apiserver::full_body;
 use caravel_auth::UserInfo;
@@ -12,13 +11,12 @@ use http_body_util::BodyExt as _;
 use serde_json::json;
 
 use crate::server;
-use crate::support::ask::{ask, prepared, read};
+use crate::support::ask::{as_admin, parse_body, with_default_namespace};
 
 #[tokio::test]
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 async fn responses_have_unset_keys_and_sending_them_back_changes_nothing() {
-    // `prepared` creates the namespace `default`.
-    let api = prepared(server::server(server::authority(), None).await).await;
+    let api = with_default_namespace(server::server(server::authority(), None).await).await;
     let env = json!([{"name": "A", "valueFrom": {"resourceFieldRef": {"resource": "limits.cpu"}}}]);
     let template = json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i", "env": env}]}});
     let deployment =
@@ -66,8 +64,8 @@ async fn responses_have_unset_keys_and_sending_them_back_changes_nothing() {
         let collection = format!("/{group}/namespaces/default/{plural}");
         object["metadata"] = json!({"name": "a"});
         let revision =
-            ask(&api, "GET", &collection, "").await.1["metadata"]["resourceVersion"].take();
-        let (_, created) = ask(&api, "POST", &collection, &object.to_string()).await;
+            as_admin(&api, "GET", &collection, "").await.1["metadata"]["resourceVersion"].take();
+        let (_, created) = as_admin(&api, "POST", &collection, &object.to_string()).await;
         let watch = Request::get(format!(
             "{collection}?watch=1&resourceVersion={}",
             revision.as_str().unwrap()
@@ -86,13 +84,15 @@ async fn responses_have_unset_keys_and_sending_them_back_changes_nothing() {
             .unwrap();
         for shown in [
             &created,
-            &ask(&api, "GET", &format!("{collection}/a"), "").await.1,
-            &ask(&api, "GET", &collection, "").await.1["items"][0],
-            &read(frame.data_ref().unwrap())["object"],
+            &as_admin(&api, "GET", &format!("{collection}/a"), "")
+                .await
+                .1,
+            &as_admin(&api, "GET", &collection, "").await.1["items"][0],
+            &parse_body(frame.data_ref().unwrap())["object"],
         ] {
             assert_eq!(shown.pointer(pointer), Some(&expected), "{shown}");
         }
-        let (_, replaced) = ask(
+        let (_, replaced) = as_admin(
             &api,
             "PUT",
             &format!("{collection}/a"),
@@ -104,8 +104,8 @@ async fn responses_have_unset_keys_and_sending_them_back_changes_nothing() {
 
     // An empty selector differs from an absent one, so it must be kept.
     let budgets = "/apis/policy/v1/namespaces/default/poddisruptionbudgets";
-    ask(&api, "POST", budgets, r#"{"metadata": {"name": "a"}}"#).await;
-    let (_, budget) = ask(
+    as_admin(&api, "POST", budgets, r#"{"metadata": {"name": "a"}}"#).await;
+    let (_, budget) = as_admin(
         &api,
         "PATCH",
         &format!("merge:{budgets}/a"),
@@ -116,7 +116,7 @@ async fn responses_have_unset_keys_and_sending_them_back_changes_nothing() {
 
     // A JSON Patch may refer to a key that exists only in responses, here the Lease's `spec`.
     let patch = json!([{"op": "add", "path": "/spec/holderIdentity", "value": "me"}]).to_string();
-    let (_, lease) = ask(
+    let (_, lease) = as_admin(
         &api,
         "PATCH",
         "json:/apis/coordination.k8s.io/v1/namespaces/default/leases/a",
@@ -124,7 +124,7 @@ async fn responses_have_unset_keys_and_sending_them_back_changes_nothing() {
     )
     .await;
     assert_eq!(lease["spec"], json!({"holderIdentity": "me"}));
-    let (_, event) = ask(
+    let (_, event) = as_admin(
         &api,
         "GET",
         "/apis/events.k8s.io/v1/namespaces/default/events/a",

@@ -7,7 +7,7 @@
 
 use crate::reading::node_feed::server_with_feeds;
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 use caravel_api::selector::{Selector, parse_fields};
 use caravel_api::{Encoded, Key};
 use caravel_apiserver::{ApiServer, Body, empty_body};
@@ -25,7 +25,7 @@ use std::time::Duration;
 const PODS: &str = "core/pods";
 
 async fn start() -> Arc<ApiServer> {
-    prepared(server(authority(), None).await).await
+    with_default_namespace(server(authority(), None).await).await
 }
 
 fn name_of(object: &Value) -> String {
@@ -186,7 +186,7 @@ async fn paged(
     let mut token = String::new();
     loop {
         let path = format!("{}&limit={limit}&continue={token}", query.path());
-        let (code, page) = ask(api, "GET", &path, "").await;
+        let (code, page) = as_admin(api, "GET", &path, "").await;
         assert_eq!(code, 200, "{path}: {page}");
         let items = page["items"].as_array().unwrap();
         assert!(items.len() <= limit);
@@ -387,7 +387,8 @@ async fn requests_do_not_visit_unrelated_objects() {
 
 #[tokio::test(start_paused = true)]
 async fn the_policy_feed_sends_only_changes_that_can_affect_network_policies() {
-    let api = prepared(server_with_feeds(authority(), Selector::default()).await).await;
+    let api =
+        with_default_namespace(server_with_feeds(authority(), Selector::default()).await).await;
     // A running pod on the node of the same name. The feed is that of the node `mine`.
     let running = |name: &str, app: &str, note: &str| {
         let mut pod = pod("default", name, name, app, "Running");
@@ -444,7 +445,7 @@ async fn only_ingress_nodes_get_tls_keys_and_relabelling_ends_their_stream() {
     // that the leader has published on the IngressClass.
     for (flag, published) in [("edge", ""), ("", "edge")] {
         let ingress_nodes = Selector::parse(flag).unwrap();
-        let api = prepared(server_with_feeds(authority(), ingress_nodes).await).await;
+        let api = with_default_namespace(server_with_feeds(authority(), ingress_nodes).await).await;
         let annotations = json!({caravel_ingress_rules::NODE_SELECTOR: published});
         let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
         let spec = json!({"ingressClassName": "caravel", "tls": [{"secretName": "tls"}]});

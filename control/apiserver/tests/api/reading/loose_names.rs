@@ -3,7 +3,7 @@
 
 use crate::samples::all_samples;
 use crate::server::{authority, server};
-use crate::support::ask::{ask, read};
+use crate::support::ask::{as_admin, parse_body};
 use bytes::Bytes;
 use caravel_api::ResourceType;
 use caravel_apiserver::{ApiServer, full_body};
@@ -73,7 +73,7 @@ fn named(kind: &str, mut object: Value, namespace: &str, name: &str) -> Value {
 
 /// Sends a request, asserts that it succeeds, and returns the response's JSON.
 async fn succeed(api: &Arc<ApiServer>, method: &str, path: &str, body: &str) -> Value {
-    let (code, response) = ask(api, method, path, body).await;
+    let (code, response) = as_admin(api, method, path, body).await;
     let message = response["message"].as_str().unwrap_or_default();
     assert!(code < 300, "{method} {path:.200}: {code} {message:.1000}");
     response
@@ -152,7 +152,8 @@ async fn exercise(
         text.extend_from_slice(frame.unwrap().data_ref().unwrap());
     }
     let mut lines = text.split(|byte| *byte == b'\n');
-    let [added, deleted] = [(); 2].map(|()| read(&Bytes::copy_from_slice(lines.next().unwrap())));
+    let [added, deleted] =
+        [(); 2].map(|()| parse_body(&Bytes::copy_from_slice(lines.next().unwrap())));
     let metadata = &deleted["object"]["metadata"];
     assert!(
         added["type"] == "ADDED" && added["object"]["metadata"]["name"] == names[1],

@@ -4,7 +4,7 @@
 
 use crate::reading::indexes::{commit, get, put};
 use crate::server::{authority, config};
-use crate::support::ask::prepared;
+use crate::support::ask::with_default_namespace;
 use caravel_api::Selector;
 use caravel_apiserver::ApiServer;
 use caravel_auth::{Authority, UserInfo};
@@ -17,7 +17,7 @@ use serde_json::json;
 use std::sync::Arc;
 
 async fn start() -> Arc<ApiServer> {
-    prepared(server_with_feeds(authority(), Selector::default()).await).await
+    with_default_namespace(server_with_feeds(authority(), Selector::default()).await).await
 }
 
 /// A server with the extra routes that nodes read. Only the nodes that `ingress_nodes` selects get

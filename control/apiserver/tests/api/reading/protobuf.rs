@@ -1,10 +1,9 @@
 //! Tests which responses are encoded as protobuf, and that they have the same content as in JSON.
 //!
-//! `send` makes a request with a protobuf body, and `ask` makes a JSON request. `MEDIA_TYPE` is
-//! protobuf's media type.
+//! `MEDIA_TYPE` is protobuf's media type.
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 use caravel_apiserver::{ApiServer, Body, full_body};
 use caravel_auth::UserInfo;
 use caravel_protobuf::{MEDIA_TYPE, WATCH_MEDIA_TYPE, from_json, to_json, watch_frame};
@@ -54,13 +53,13 @@ async fn create(api: &Arc<ApiServer>, name: &str) -> Value {
 
 #[tokio::test]
 async fn objects_lists_and_errors_equal_their_json() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let created = create(&api, "a").await;
     create(&api, "b").await;
     for suffix in ["/a", "", "?labelSelector=none", "/absent", "?limit=x"] {
         let path = format!("{CONFIG_MAPS}{suffix}");
         let protobuf = decoded(send(&api, "GET", &path, MEDIA_TYPE, None).await).await;
-        let (status, mut expected) = ask(&api, "GET", &path, "").await;
+        let (status, mut expected) = as_admin(&api, "GET", &path, "").await;
         // Protobuf cannot represent an empty list, so remove empty lists from the JSON.
         expected
             .as_object_mut()
@@ -68,7 +67,7 @@ async fn objects_lists_and_errors_equal_their_json() {
             .retain(|_, value| *value != json!([]));
         assert_eq!(protobuf, (status, expected), "{path}");
     }
-    let (_, list) = ask(&api, "GET", CONFIG_MAPS, "").await;
+    let (_, list) = as_admin(&api, "GET", CONFIG_MAPS, "").await;
     assert_eq!(
         list["items"][0],
         json!({"metadata": created["metadata"], "data": {"k": "v"}})
@@ -82,7 +81,7 @@ async fn objects_lists_and_errors_equal_their_json() {
 
 #[tokio::test]
 async fn a_watch_sends_length_prefixed_frames() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     create(&api, "before").await;
     let response = send(
         &api,
@@ -114,7 +113,7 @@ async fn a_watch_sends_length_prefixed_frames() {
 
 #[tokio::test]
 async fn crds_are_served_as_protobuf_but_tables_and_custom_resources_are_not() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "additionalProperties": {"type": "array", "items": {"type": "integer", "default": 1}}}}});
     let crd = json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "boats.example.com"},
         "spec": {"group": "example.com", "scope": "Cluster", "names": {"plural": "boats", "kind": "Boat"},

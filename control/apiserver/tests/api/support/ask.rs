@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 /// Creates the namespace `default` and its service account, because no controllers run in these
 /// tests. Returns the same server.
-pub async fn prepared(api: Arc<ApiServer>) -> Arc<ApiServer> {
+pub async fn with_default_namespace(api: Arc<ApiServer>) -> Arc<ApiServer> {
     for (path, object) in [
         (
             "/api/v1/namespaces",
@@ -21,7 +21,7 @@ pub async fn prepared(api: Arc<ApiServer>) -> Arc<ApiServer> {
             json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default"}}),
         ),
     ] {
-        let (status, body) = ask(&api, "POST", path, &object.to_string()).await;
+        let (status, body) = as_admin(&api, "POST", path, &object.to_string()).await;
         assert_eq!(status, 201, "{path} {body}");
     }
     api
@@ -29,7 +29,7 @@ pub async fn prepared(api: Arc<ApiServer>) -> Arc<ApiServer> {
 
 /// Sends a request as an administrator, and returns the status code and the body. The content type
 /// is JSON, unless a prefix of the path selects another, as in `merge:/api/...`.
-pub async fn ask(api: &Arc<ApiServer>, method: &str, path: &str, body: &str) -> (u16, Value) {
+pub async fn as_admin(api: &Arc<ApiServer>, method: &str, path: &str, body: &str) -> (u16, Value) {
     let (content_type, path) = match path.split_once(":/") {
         Some(("merge", path)) => ("application/merge-patch+json", format!("/{path}")),
         Some(("json", path)) => ("application/json-patch+json", format!("/{path}")),
@@ -52,11 +52,11 @@ pub async fn ask(api: &Arc<ApiServer>, method: &str, path: &str, body: &str) -> 
     let response = api.handle(request).await;
     let status = response.status().as_u16();
     let bytes = response.into_body().collect().await.unwrap().to_bytes();
-    (status, read(&bytes))
+    (status, parse_body(&bytes))
 }
 
 /// Parses a response body as JSON. Any other body becomes a JSON string.
-pub fn read(bytes: &Bytes) -> Value {
+pub fn parse_body(bytes: &Bytes) -> Value {
     serde_json::from_slice(bytes)
         .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(bytes).into_owned()))
 }

@@ -15,31 +15,35 @@ use tokio_util::sync::CancellationToken;
 use crate::server as test_server;
 
 /// A listening API server. Dropping it shuts the server down.
-pub struct Served {
+pub struct ListeningServer {
     pub api: Arc<ApiServer>,
     pub authority: Arc<Authority>,
     pub address: SocketAddr,
     pub stop: CancellationToken,
 }
 
-impl Drop for Served {
+impl Drop for ListeningServer {
     fn drop(&mut self) {
         self.stop.cancel();
     }
 }
 
-pub async fn served() -> Served {
+pub async fn served() -> ListeningServer {
     served_on(&Handle::current()).await
 }
 
 /// Starts a server whose tasks run on `workers`. The store's tasks stay on the caller's runtime.
-pub async fn served_on(workers: &Handle) -> Served {
+pub async fn served_on(workers: &Handle) -> ListeningServer {
     let authority = test_server::authority();
     let api = test_server::server(authority.clone(), None).await;
     listen(api, authority, workers).await
 }
 
-pub async fn listen(api: Arc<ApiServer>, authority: Arc<Authority>, workers: &Handle) -> Served {
+pub async fn listen(
+    api: Arc<ApiServer>,
+    authority: Arc<Authority>,
+    workers: &Handle,
+) -> ListeningServer {
     let issued = authority
         .issue_server(&["localhost".to_owned()], &["127.0.0.1".parse().unwrap()])
         .unwrap();
@@ -55,7 +59,7 @@ pub async fn listen(api: Arc<ApiServer>, authority: Arc<Authority>, workers: &Ha
         let listener = TcpListener::from_std(listener).unwrap();
         serving.serve(listener, tls, ending).await
     });
-    Served {
+    ListeningServer {
         api,
         authority,
         address,
@@ -63,7 +67,7 @@ pub async fn listen(api: Arc<ApiServer>, authority: Arc<Authority>, workers: &Ha
     }
 }
 
-impl Served {
+impl ListeningServer {
     pub async fn connect(&self) -> TlsStream<TcpStream> {
         self.connect_as(None, b"http/1.1").await
     }

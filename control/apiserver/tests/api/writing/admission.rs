@@ -9,23 +9,22 @@ mod webhook_server;
 mod webhooks;
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::UserInfo;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const CONFIGURATION: &str = "/apis/admissionregistration.k8s.io/v1";
+const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const ADMISSION_API: &str = "/apis/admissionregistration.k8s.io/v1";
 
-/// Starts an API server in this process. `ask` sends it a request, and returns the status code and
-/// the body.
+/// Starts an API server in this process.
 async fn api() -> Arc<ApiServer> {
-    prepared(server(authority(), None).await).await
+    with_default_namespace(server(authority(), None).await).await
 }
 
 async fn post(api: &Arc<ApiServer>, path: &str, object: Value) -> (u16, Value) {
-    ask(api, "POST", path, &object.to_string()).await
+    as_admin(api, "POST", path, &object.to_string()).await
 }
 
 async fn create(api: &Arc<ApiServer>, path: &str, object: Value) -> Value {
@@ -53,8 +52,7 @@ fn admin() -> UserInfo {
     UserInfo::new("admin", &["system:masters"])
 }
 
-/// A ConfigMap.
-fn map(name: &str) -> Value {
+fn config_map(name: &str) -> Value {
     json!({"metadata": {"name": name}, "data": {"a": "1"}})
 }
 
@@ -65,7 +63,7 @@ fn rules(resources: &[&str]) -> Value {
 
 /// Asserts that a response has this status code, and a message that contains `text`.
 #[track_caller]
-fn fails(response: &(u16, Value), code: u16, text: &str) {
+fn assert_response(response: &(u16, Value), code: u16, text: &str) {
     let message = response.1["message"].as_str().unwrap_or_default();
     assert!(
         response.0 == code && message.contains(text),

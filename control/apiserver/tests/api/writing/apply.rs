@@ -1,15 +1,13 @@
 //! Tests which server-side applies change the stored object, and which are no-ops.
 //!
-//! `ask` sends a request as an administrator, and returns the status code and the body. The path
-//! prefix `apply:` selects the content type of a server-side apply. `prepared` creates the
-//! namespace `default`.
+//! The path prefix `apply:` selects the content type of a server-side apply.
 
 use caravel_apiserver::ApiServer;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 
 const WEB: &str = "/apis/apps/v1/namespaces/default/deployments/web";
 
@@ -30,27 +28,27 @@ fn deployment(init_containers: [&str; 2]) -> Value {
 
 async fn apply(api: &Arc<ApiServer>, object: &Value) -> (u16, Value) {
     let path = format!("apply:{WEB}?fieldManager=test");
-    ask(api, "PATCH", &path, &object.to_string()).await
+    as_admin(api, "PATCH", &path, &object.to_string()).await
 }
 
 #[tokio::test]
 async fn reordering_a_list_is_stored_and_repeating_the_apply_is_a_no_op() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     assert_eq!(apply(&api, &deployment(["a", "b"])).await.0, 201);
     let reordered = deployment(["b", "a"]);
     assert_eq!(apply(&api, &reordered).await.0, 200);
-    let (_, stored) = ask(&api, "GET", WEB, "").await;
+    let (_, stored) = as_admin(&api, "GET", WEB, "").await;
     let pod = &stored["spec"]["template"]["spec"];
     assert_eq!(pod["initContainers"][0]["name"], "b");
     assert_eq!(stored["metadata"]["generation"], 2);
 
     assert_eq!(apply(&api, &reordered).await.0, 200);
-    assert_eq!(ask(&api, "GET", WEB, "").await.1, stored);
+    assert_eq!(as_admin(&api, "GET", WEB, "").await.1, stored);
 }
 
 #[tokio::test]
 async fn an_apply_that_changes_nothing_still_checks_its_preconditions() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let (_, created) = apply(&api, &deployment(["a", "b"])).await;
     let version = &created["metadata"]["resourceVersion"];
     for (field, value, expected) in [
@@ -64,7 +62,7 @@ async fn an_apply_that_changes_nothing_still_checks_its_preconditions() {
         object["metadata"][field] = value;
         let (status, response) = apply(&api, &object).await;
         assert_eq!(status, expected, "{field}: {response}");
-        let (_, stored) = ask(&api, "GET", WEB, "").await;
+        let (_, stored) = as_admin(&api, "GET", WEB, "").await;
         assert_eq!(stored["metadata"]["resourceVersion"], *version, "{field}");
     }
 }
@@ -87,7 +85,7 @@ async fn a_struct_that_another_manager_owns_remains_when_its_last_field_is_remov
         ("/status?fieldManager=a", json!({})),
     ] {
         let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "spec": spec, "status": status});
-        stored = ask(
+        stored = as_admin(
             &api,
             "PATCH",
             &format!("{path}{query}"),

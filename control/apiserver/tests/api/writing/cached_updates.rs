@@ -21,7 +21,7 @@ use rand::seq::IndexedRandom;
 use serde_json::{Value, json};
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 
 const TIME: &str = "2020-01-02T03:04:05Z";
 /// A timestamp with fractional seconds.
@@ -125,7 +125,7 @@ fn common_patches(meta: &Value) -> Value {
 
 /// A server with a policy that matches the updates and deletions of `resource`, and allows them.
 async fn server_with_policy(resource: &str) -> Arc<ApiServer> {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let rule = json!({"apiGroups": ["*"], "apiVersions": ["*"], "operations": ["UPDATE", "DELETE"], "resources": [resource]});
     // The policy also checks that it is shown `managedFields`, on the first object (`o0`) only.
     let sees_managed_fields = "oldObject.kind == 'Lease' || request.name != 'o0' || has(oldObject.metadata.managedFields)";
@@ -134,7 +134,7 @@ async fn server_with_policy(resource: &str) -> Arc<ApiServer> {
     for (plural, spec) in [("policies", policy), ("policybindings", binding)] {
         let path = format!("/apis/admissionregistration.k8s.io/v1/validatingadmission{plural}");
         let body = json!({"metadata": {"name": "p"}, "spec": spec});
-        let (code, response) = ask(&api, "POST", &path, &body.to_string()).await;
+        let (code, response) = as_admin(&api, "POST", &path, &body.to_string()).await;
         assert_eq!(code, 201, "{response}");
     }
     api
@@ -262,7 +262,7 @@ async fn seed_object(
 ) -> Key {
     let object = merge::apply(&case.object, &json!({"metadata": {"name": name}}));
     let path = format!("{}?dryRun=All", case.collection);
-    let (code, mut object) = ask(servers[0], "POST", &path, &object.to_string()).await;
+    let (code, mut object) = as_admin(servers[0], "POST", &path, &object.to_string()).await;
     assert_eq!(code, 201, "{object}");
     if is_legacy {
         object = merge::apply(&object, &case.legacy_patch);

@@ -8,11 +8,11 @@ use caravel_store::{Change, Expect, Txn};
 use k8s_openapi::api::storage::v1::CSIDriver;
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 
 #[tokio::test]
 async fn old_requests_are_accepted_with_a_warning() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let pod = |field| {
         format!("spec: {{hostnameOverride: a, {field}: true, containers: [{{name: a, image: a}}]}}")
     };
@@ -56,15 +56,15 @@ async fn an_object_that_was_stored_without_defaults_can_be_updated() {
     };
     api.store().commit(Txn::new().with(put)).await.unwrap();
     // `attachRequired` is immutable, and the stored object lacks its default of true. Setting it to
-    // false must be refused, but an unrelated update must succeed and fill in the default.
-    // The prefix `merge:` makes `ask` send a JSON merge patch.
+    // false must be refused, but an unrelated update must succeed and fill in the default. The
+    // prefix `merge:` makes the request a JSON merge patch.
     let path = "merge:/apis/storage.k8s.io/v1/csidrivers/a";
     assert_eq!(
-        ask(&api, "PATCH", path, r#"{"spec":{"attachRequired":false}}"#)
+        as_admin(&api, "PATCH", path, r#"{"spec":{"attachRequired":false}}"#)
             .await
             .0,
         422
     );
-    let (_, driver) = ask(&api, "PATCH", path, r#"{"metadata":{"labels":{"a":"b"}}}"#).await;
+    let (_, driver) = as_admin(&api, "PATCH", path, r#"{"metadata":{"labels":{"a":"b"}}}"#).await;
     assert_eq!(driver["spec"]["attachRequired"], true, "{driver}");
 }

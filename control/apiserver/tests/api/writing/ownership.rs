@@ -1,9 +1,7 @@
 //! Tests of managedFields. A writer owns the fields that it sent and their defaults. Writing an
 //! equal value in another form, such as `1073741824` for `1Gi`, does not count as a change.
 //!
-//! `ask` sends a request as an administrator. A prefix of its path, such as `apply:`, selects the
-//! patch type. `prepared` creates the namespace `default`, and `authority` creates the cluster's
-//! CA.
+//! A prefix of a request's path, such as `apply:`, selects the patch type.
 
 use std::sync::Arc;
 
@@ -12,13 +10,13 @@ use caravel_schema::{Schema, managed};
 use serde_json::{Value, json};
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 
 const CORE: &str = "/api/v1/namespaces/default";
 const DEPLOYMENTS: &str = "/apis/apps/v1/namespaces/default/deployments";
 
 async fn send(api: &Arc<ApiServer>, method: &str, path: &str, body: &Value) -> Value {
-    let (status, object) = ask(api, method, path, &body.to_string()).await;
+    let (status, object) = as_admin(api, method, path, &body.to_string()).await;
     assert!(status < 300, "{method} {path}: {object}");
     object
 }
@@ -87,7 +85,7 @@ fn completed_by_the_server() -> [(String, &'static str, Value); 5] {
 #[tokio::test]
 async fn a_creator_can_move_to_apply_with_an_unchanged_manifest() {
     for owns_everything in [false, true] {
-        let api = prepared(server(authority(), None).await).await;
+        let api = with_default_namespace(server(authority(), None).await).await;
         let class = json!({"metadata": {"name": "c", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}, "provisioner": "p"});
         send(
             &api,
@@ -151,7 +149,7 @@ async fn a_creator_can_move_to_apply_with_an_unchanged_manifest() {
 
 #[tokio::test]
 async fn an_equal_quantity_in_another_unit_is_stored_but_keeps_the_generation() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let pod = |memory| manifest("v1", "Pod", pod_spec(memory));
     let manifests: [(String, &dyn Fn(&'static str) -> Value); 2] = [
         (DEPLOYMENTS.into(), &deployment),
@@ -168,7 +166,7 @@ async fn an_equal_quantity_in_another_unit_is_stored_but_keeps_the_generation() 
 
 #[tokio::test]
 async fn omitting_an_empty_spec_that_upstream_always_serializes_is_a_no_op() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let leases = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
     let created = send(
         &api,
@@ -186,7 +184,7 @@ async fn omitting_an_empty_spec_that_upstream_always_serializes_is_a_no_op() {
 
 #[tokio::test]
 async fn an_empty_managed_fields_list_resets_the_ownership() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let mut object = send(&api, "POST", DEPLOYMENTS, &deployment("1Gi")).await;
     object["metadata"]["managedFields"] = json!([]);
     let reset = send(&api, "PUT", &format!("{DEPLOYMENTS}/one"), &object).await;
@@ -195,7 +193,7 @@ async fn an_empty_managed_fields_list_resets_the_ownership() {
 
 #[tokio::test]
 async fn replicas_have_no_owner_after_a_put_of_zero() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let count_replicas_owners = |object: Value| {
         object["metadata"]["managedFields"]
             .to_string()
@@ -213,7 +211,7 @@ async fn replicas_have_no_owner_after_a_put_of_zero() {
     let zero = manifest("autoscaling/v1", "Scale", json!({"replicas": 0}));
     send(&api, "PUT", &scale, &zero).await;
     assert_eq!(
-        count_replicas_owners(ask(&api, "GET", &object_path, "").await.1),
+        count_replicas_owners(as_admin(&api, "GET", &object_path, "").await.1),
         0
     );
 
@@ -221,14 +219,16 @@ async fn replicas_have_no_owner_after_a_put_of_zero() {
     let apply = |manager| format!("apply:{scale}?fieldManager={manager}");
     send(&api, "PATCH", &apply("a"), &zero).await;
     assert_eq!(
-        ask(&api, "PATCH", &apply("b"), &zero.to_string()).await.0,
+        as_admin(&api, "PATCH", &apply("b"), &zero.to_string())
+            .await
+            .0,
         409
     );
 }
 
 #[tokio::test]
 async fn a_node_gets_no_validation_error_that_quotes_another_nodes_pod() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let mut pod = manifest("v1", "Pod", pod_spec("1Gi"));
     pod["spec"]["nodeName"] = "other".into();
     send(&api, "POST", &format!("{CORE}/pods"), &pod).await;

@@ -1,11 +1,10 @@
 //! Tests of ResourceQuotas, PodDisruptionBudgets and the admission of pods. No controller runs
 //! here, so a quota or a budget that admission has miscounted is not corrected later.
 //!
-//! `ask` sends a request as an administrator, and returns the status code and the body. A prefix of
-//! the path, such as `merge:` or `yaml:`, selects the content type.
+//! A prefix of a request's path, such as `merge:` or `yaml:`, selects the content type.
 
 use crate::server::{authority, config};
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 use caravel_apiserver::ApiServer;
 use caravel_store::Store;
 use futures::future::join_all;
@@ -22,11 +21,11 @@ async fn servers() -> [Arc<ApiServer>; 2] {
         config.admission.legacy_token_secrets = true;
         ApiServer::new(config).unwrap()
     };
-    [prepared(server()).await, server()]
+    [with_default_namespace(server()).await, server()]
 }
 
 async fn post(api: &Arc<ApiServer>, path: String, object: Value) -> (u16, Value) {
-    ask(api, "POST", &path, &object.to_string()).await
+    as_admin(api, "POST", &path, &object.to_string()).await
 }
 
 async fn create_with_status(api: &Arc<ApiServer>, path: String, object: Value, status: Value) {
@@ -37,7 +36,7 @@ async fn create_with_status(api: &Arc<ApiServer>, path: String, object: Value, s
         created["metadata"]["name"].as_str().unwrap()
     );
     assert_eq!(
-        ask(api, "PATCH", &path, &json!({"status": status}).to_string())
+        as_admin(api, "PATCH", &path, &json!({"status": status}).to_string())
             .await
             .0,
         200
@@ -59,9 +58,9 @@ fn count(responses: &[(u16, Value)], code: u16) -> usize {
 async fn charging_a_quota_keeps_its_managed_fields() {
     let api = server_with_pod_quota().await;
     let path = format!("{CORE}/resourcequotas/q");
-    let (_, before) = ask(&api, "GET", &path, "").await;
+    let (_, before) = as_admin(&api, "GET", &path, "").await;
     assert_eq!(post(&api, format!("{CORE}/pods"), pod(1)).await.0, 201);
-    let (_, after) = ask(&api, "GET", &path, "").await;
+    let (_, after) = as_admin(&api, "GET", &path, "").await;
     assert_eq!(after["status"]["used"]["pods"], "1");
     assert!(before["metadata"]["managedFields"].is_array());
     assert_eq!(
@@ -105,8 +104,8 @@ async fn server_with_pod_quota() -> Arc<ApiServer> {
 
 /// Asserts that the quota's usage equals the number of pods, and returns the pods' metadata.
 async fn assert_pods_are_charged(api: &Arc<ApiServer>) -> Vec<Value> {
-    let (_, quota) = ask(api, "GET", &format!("{CORE}/resourcequotas/q"), "").await;
-    let (_, pods) = ask(api, "GET", &format!("{CORE}/pods"), "").await;
+    let (_, quota) = as_admin(api, "GET", &format!("{CORE}/resourcequotas/q"), "").await;
+    let (_, pods) = as_admin(api, "GET", &format!("{CORE}/pods"), "").await;
     let pods = pods["items"].as_array().unwrap();
     assert_eq!(quota["status"]["used"]["pods"], pods.len().to_string());
     pods.iter().map(|pod| pod["metadata"].clone()).collect()
@@ -164,7 +163,7 @@ async fn a_waiting_create_is_checked_again_after_its_namespace_or_quota_changes(
             assert!(futures::FutureExt::now_or_never(create).is_none());
         }
         assert_eq!(
-            ask(
+            as_admin(
                 &api,
                 "PATCH",
                 &format!("merge:{CORE}{path}"),
@@ -201,7 +200,7 @@ async fn fields_that_admission_adds_to_a_pod_are_defaulted() {
     for (path, mut object, mut spec) in cases {
         let mut config = config(Store::memory().await.unwrap(), authority(), None);
         config.admission.legacy_token_secrets = path.ends_with("serviceaccounts");
-        let api = prepared(ApiServer::new(config).unwrap()).await;
+        let api = with_default_namespace(ApiServer::new(config).unwrap()).await;
         object["metadata"] = json!({"name": "x"});
         let (code, response) = post(&api, path, object).await;
         assert_eq!(code, 201, "{response}");
@@ -226,7 +225,7 @@ async fn a_pod_in_a_privileged_namespace_is_not_cloned_for_admission() {
     let labels =
         json!({"metadata": {"labels": {"pod-security.kubernetes.io/enforce": "privileged"}}});
     assert_eq!(
-        ask(&api, "PATCH", &format!("merge:{CORE}"), &labels.to_string())
+        as_admin(&api, "PATCH", &format!("merge:{CORE}"), &labels.to_string())
             .await
             .0,
         200
@@ -268,9 +267,9 @@ async fn a_budget_that_failed_to_sync_refuses_evictions_until_the_pod_is_termina
         refusal.contains("because it failed sync: no scale"),
         "{refusal}"
     );
-    ask(&api, "DELETE", &path, r#"{"gracePeriodSeconds": 900}"#).await;
+    as_admin(&api, "DELETE", &path, r#"{"gracePeriodSeconds": 900}"#).await;
     assert_eq!(evict().await.0, 201);
-    let (_, pod) = ask(&api, "GET", &path, "").await;
+    let (_, pod) = as_admin(&api, "GET", &path, "").await;
     assert_eq!(pod["metadata"]["deletionGracePeriodSeconds"], 900);
     assert_eq!(
         pod["status"]["conditions"][0]["reason"],
@@ -288,8 +287,8 @@ async fn a_terminating_namespace_has_no_grace_period() {
     )
     .await;
     for _ in 0..2 {
-        ask(&api, "DELETE", "/api/v1/namespaces/old", "").await;
-        let (_, namespace) = ask(&api, "GET", "/api/v1/namespaces/old", "").await;
+        as_admin(&api, "DELETE", "/api/v1/namespaces/old", "").await;
+        let (_, namespace) = as_admin(&api, "GET", "/api/v1/namespaces/old", "").await;
         assert_eq!(namespace["status"]["phase"], "Terminating");
         assert!(namespace["metadata"]["deletionGracePeriodSeconds"].is_null());
     }
@@ -333,7 +332,7 @@ async fn concurrent_evictions_use_exactly_the_allowed_disruptions() {
     }))
     .await;
     assert_eq!([count(&responses, 201), count(&responses, 429)], [3, 5]);
-    let pods = ask(&apis[0], "GET", &format!("{CORE}/pods"), "")
+    let pods = as_admin(&apis[0], "GET", &format!("{CORE}/pods"), "")
         .await
         .1
         .to_string();
@@ -380,7 +379,7 @@ async fn a_legacy_token_secret_is_created_and_mounted() {
         .as_str()
         .unwrap();
     assert_eq!(
-        ask(&api, "GET", &format!("{CORE}/secrets/{name}"), "")
+        as_admin(&api, "GET", &format!("{CORE}/secrets/{name}"), "")
             .await
             .1["type"],
         "kubernetes.io/service-account-token"
@@ -450,7 +449,7 @@ async fn a_pod_may_not_set_its_overhead_or_use_secrets_that_its_account_does_not
         ("status", annotate("other"), 200),
     ] {
         let path = format!("merge:{CORE}/pods/p0/{subresource}");
-        let (got, response) = ask(&api, "PATCH", &path, &patch.to_string()).await;
+        let (got, response) = as_admin(&api, "PATCH", &path, &patch.to_string()).await;
         assert_eq!(got, code, "{patch}: {response}");
     }
 }
@@ -461,7 +460,7 @@ async fn request_bodies_are_parsed_as_in_kubernetes_and_their_decoded_size_is_li
     let [api, _] = servers().await;
     let path = format!("yaml:{CORE}/pods?dryRun=All");
     let pod = "\u{feff}metadata: {name: p}\nspec:\n  enableServiceLinks: no\n  containers: [{name: c, image: a, args: [no]}]\n  volumes: [{name: v, secret: {secretName: s, defaultMode: 0400}}]\n";
-    let spec = ask(&api, "POST", &path, pod).await.1["spec"].take();
+    let spec = as_admin(&api, "POST", &path, pod).await.1["spec"].take();
     assert_eq!(spec["enableServiceLinks"], false);
     assert_eq!(spec["containers"][0]["args"], json!(["no"]));
     assert_eq!(spec["volumes"][0]["secret"]["defaultMode"], 256);
@@ -470,7 +469,7 @@ async fn request_bodies_are_parsed_as_in_kubernetes_and_their_decoded_size_is_li
         "x".repeat(10_000),
         "*a,".repeat(1000)
     );
-    assert_eq!(ask(&api, "POST", &path, &aliases).await.0, 400);
+    assert_eq!(as_admin(&api, "POST", &path, &aliases).await.0, 400);
     let objects = json!({"a": vec![json!({"b": 1}); 100_001]});
     assert_eq!(post(&api, format!("{CORE}/pods"), objects).await.0, 413);
     let lists = json!({"a": vec![json!([[[[1]]]]); 100_001]});
@@ -530,18 +529,18 @@ async fn a_pod_is_resized_only_on_a_node_that_supports_resizing() {
     assert_eq!(post(&api, format!("{CORE}/pods"), pod).await.0, 201);
     let path = format!("strategic:{CORE}/pods/p0/resize");
     let resize = r#"{"spec":{"containers":[{"name":"c","resources":{"requests":{"cpu":"1"}}}]}}"#;
-    let (code, refusal) = ask(&api, "PATCH", &path, resize).await;
+    let (code, refusal) = as_admin(&api, "PATCH", &path, resize).await;
     assert!(
         code == 403 && refusal.to_string().contains("without support for resize"),
         "{refusal}"
     );
     let upgraded = json!({"status": {"declaredFeatures": caravel_pod::resize::NODE_FEATURES}});
-    ask(
+    as_admin(
         &api,
         "PATCH",
         "merge:/api/v1/nodes/n/status",
         &upgraded.to_string(),
     )
     .await;
-    assert_eq!(ask(&api, "PATCH", &path, resize).await.0, 200);
+    assert_eq!(as_admin(&api, "PATCH", &path, resize).await.0, 200);
 }

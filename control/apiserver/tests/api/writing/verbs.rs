@@ -1,9 +1,7 @@
 //! Tests that details of writes behave as in kube-apiserver 1.34. Where Caravel accepts a request
 //! that Kubernetes refuses, Caravel must give a warning.
 //!
-//! `ask` sends a request as an administrator. A prefix of its path, such as `apply:`, selects the
-//! patch type. `prepared` creates the namespace `default`, and `authority` creates the cluster's
-//! CA.
+//! A prefix of a request's path, such as `apply:`, selects the patch type.
 
 use std::sync::Arc;
 
@@ -14,7 +12,7 @@ use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
 use crate::server::{authority, server};
-use crate::support::ask::{ask, prepared, read};
+use crate::support::ask::{as_admin, parse_body, with_default_namespace};
 
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 const PODS: &str = "/api/v1/namespaces/default/pods";
@@ -23,7 +21,7 @@ const REPLICA_SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
 /// Creates the object under the name `one`.
 async fn create(api: &Arc<ApiServer>, collection: &str, mut object: Value) -> Value {
     object["metadata"]["name"] = "one".into();
-    let (status, created) = ask(api, "POST", collection, &object.to_string()).await;
+    let (status, created) = as_admin(api, "POST", collection, &object.to_string()).await;
     assert_eq!(status, 201, "{created}");
     created
 }
@@ -52,7 +50,7 @@ async fn send(
         .body(full_body(body.to_string()));
     let (head, body) = api.handle(request.unwrap()).await.into_parts();
     let warnings = Vec::from_iter(head.headers.get_all("warning"));
-    let body = read(&body.collect().await.unwrap().to_bytes());
+    let body = parse_body(&body.collect().await.unwrap().to_bytes());
     (head.status.as_u16(), format!("{warnings:?}"), body)
 }
 
@@ -69,7 +67,7 @@ fn replica_set() -> Value {
 
 #[tokio::test]
 async fn a_wrong_uid_is_a_conflict_in_a_put_and_a_validation_error_in_a_patch() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     create(&api, REPLICA_SETS, replica_set()).await;
     let mut body = replica_set();
     body["metadata"] = json!({"name": "one", "uid": "other"});
@@ -81,14 +79,14 @@ async fn a_wrong_uid_is_a_conflict_in_a_put_and_a_validation_error_in_a_patch() 
         ("PATCH", "merge:", "/scale", 409),
     ] {
         let path = format!("{patch_prefix}{REPLICA_SETS}/one{subresource}?fieldManager=m");
-        let (status, _) = ask(&api, method, &path, &body.to_string()).await;
+        let (status, _) = as_admin(&api, method, &path, &body.to_string()).await;
         assert_eq!(status, expected, "{path}");
     }
 }
 
 #[tokio::test]
 async fn metadata_that_kubernetes_refuses_is_accepted_with_a_warning() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let map = |metadata| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
     for (metadata, expected) in [
         (json!({"uid": "exported"}), "metadata.uid"),
@@ -120,7 +118,7 @@ async fn metadata_that_kubernetes_refuses_is_accepted_with_a_warning() {
 
 #[tokio::test]
 async fn applying_a_scale_takes_over_unowned_replicas_and_omitting_them_later_scales_to_zero() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let (media_type, path) = ("apply-patch+yaml", format!("{REPLICA_SETS}/one"));
     patch(&api, admin(), (media_type, &path), &replica_set()).await;
     // The steps run in order. `replicas` is the expected result of applying `spec`.
@@ -140,14 +138,14 @@ async fn applying_a_scale_takes_over_unowned_replicas_and_omitting_them_later_sc
         assert_eq!(scale["spec"]["replicas"], replicas, "{scale}");
         assert_eq!(warnings.contains("Kubernetes refuses"), has_warning);
     }
-    let (_, set) = ask(&api, "GET", &path, "").await;
+    let (_, set) = as_admin(&api, "GET", &path, "").await;
     let owners = set["metadata"]["managedFields"].to_string();
     assert!(owners.contains("f:replicas"), "{owners}");
 }
 
 #[tokio::test]
 async fn a_zero_value_of_an_omitempty_field_is_not_stored_and_has_no_owner() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let created = create(
         &api,
         CONFIG_MAPS,
@@ -161,7 +159,7 @@ async fn a_zero_value_of_an_omitempty_field_is_not_stored_and_has_no_owner() {
 
 #[tokio::test]
 async fn the_initial_generation_and_the_response_to_a_deletion_depend_on_the_kind() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     // The columns are the collection, the generation that is sent, the generation that is stored,
     // and the kind of the response to a DELETE.
     for (collection, sent, generation, kind) in [
@@ -175,14 +173,14 @@ async fn the_initial_generation_and_the_response_to_a_deletion_depend_on_the_kin
     ] {
         let created = create(&api, collection, json!({"metadata": {"generation": sent}})).await;
         assert_eq!(created["metadata"]["generation"], generation);
-        let (_, deleted) = ask(&api, "DELETE", &format!("{collection}/one"), "").await;
+        let (_, deleted) = as_admin(&api, "DELETE", &format!("{collection}/one"), "").await;
         assert_eq!(deleted["kind"], kind);
     }
 }
 
 #[tokio::test]
 async fn a_refused_patch_quotes_the_object_only_to_users_who_may_read_it() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let spec = json!({"nodeName": "other", "containers": [{"name": "a", "image": "private"}]});
     create(&api, PODS, json!({"spec": spec})).await;
     for (user, is_quoted) in [(admin(), true), (UserInfo::node("n1"), false)] {
@@ -197,7 +195,7 @@ async fn a_refused_patch_quotes_the_object_only_to_users_who_may_read_it() {
 
 #[tokio::test]
 async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let (media_type, path) = ("apply-patch+yaml", format!("{REPLICA_SETS}/one"));
     let mut set = replica_set();
     set["spec"]["replica"] = 5.into();
@@ -220,20 +218,24 @@ async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
         ("PUT", "", "Strict", &misspelt),
     ] {
         let path = format!("{patch_prefix}{path}?fieldManager=m&fieldValidation={validation}");
-        let (status, _) = ask(&api, method, &path, &body.to_string()).await;
+        let (status, _) = as_admin(&api, method, &path, &body.to_string()).await;
         assert_eq!(status, 400, "{path} {body}");
     }
-    assert_eq!(ask(&api, "GET", &path, "").await.1["spec"]["replicas"], 3);
+    assert_eq!(
+        as_admin(&api, "GET", &path, "").await.1["spec"]["replicas"],
+        3
+    );
 }
 
 #[tokio::test]
 async fn pod_subresources_reject_a_wrong_uid() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let spec = json!({"containers": [{"name": "a", "image": "b"}]});
     create(&api, PODS, json!({"spec": spec})).await;
     for subresource in ["status", "resize", "ephemeralcontainers"] {
         let path = format!("strategic:{PODS}/one/{subresource}");
-        let (status, body) = ask(&api, "PATCH", &path, r#"{"metadata":{"uid":"other"}}"#).await;
+        let (status, body) =
+            as_admin(&api, "PATCH", &path, r#"{"metadata":{"uid":"other"}}"#).await;
         assert!(
             status == 422 && body.to_string().contains("metadata.uid"),
             "{subresource}: {body}"
@@ -243,27 +245,27 @@ async fn pod_subresources_reject_a_wrong_uid() {
 
 #[tokio::test]
 async fn a_stale_put_does_not_bring_back_a_deleted_role() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
     let role = create(&api, roles, json!({})).await.to_string();
     let path = format!("{roles}/one");
-    ask(&api, "DELETE", &path, "").await;
-    assert_eq!(ask(&api, "PUT", &path, &role).await.0, 409);
+    as_admin(&api, "DELETE", &path, "").await;
+    assert_eq!(as_admin(&api, "PUT", &path, &role).await.0, 409);
     let without_uid = r#"{"metadata":{"name":"one"}}"#;
-    assert_eq!(ask(&api, "PUT", &path, without_uid).await.0, 201);
+    assert_eq!(as_admin(&api, "PUT", &path, without_uid).await.0, 201);
 }
 
 #[tokio::test]
 async fn finalizing_a_namespace_with_a_wrong_uid_is_a_conflict() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let path = "/api/v1/namespaces/default/finalize";
     let body = r#"{"metadata":{"name":"default","uid":"other"}}"#;
-    assert_eq!(ask(&api, "PUT", path, body).await.0, 409);
+    assert_eq!(as_admin(&api, "PUT", path, body).await.0, 409);
 }
 
 #[tokio::test]
 async fn a_table_does_not_show_an_empty_reclaim_policy_as_delete() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let classes = "/apis/storage.k8s.io/v1/storageclasses";
     create(
         &api,
@@ -276,14 +278,14 @@ async fn a_table_does_not_show_an_empty_reclaim_policy_as_delete() {
         .extension(admin())
         .body(full_body(""));
     let body = api.handle(request.unwrap()).await.into_body();
-    let table = read(&body.collect().await.unwrap().to_bytes());
+    let table = parse_body(&body.collect().await.unwrap().to_bytes());
     // The third column is RECLAIMPOLICY.
     assert_eq!(table["rows"][0]["cells"][2], "");
 }
 
 #[tokio::test]
 async fn equal_owner_references_are_merged() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let owner = |name| json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": "u"});
     let owned =
         |names: [&'static str; 3]| json!({"metadata": {"ownerReferences": names.map(owner)}});
@@ -301,7 +303,7 @@ async fn equal_owner_references_are_merged() {
 
 #[tokio::test]
 async fn a_binding_with_a_stale_version_gets_a_warning() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let spec = json!({"containers": [{"name": "a", "image": "b"}]});
     let pod = create(&api, PODS, json!({"spec": spec})).await;
     for (version, has_warning) in [
@@ -320,7 +322,7 @@ async fn a_binding_with_a_stale_version_gets_a_warning() {
 
 #[tokio::test]
 async fn a_binding_keeps_the_order_of_conditions() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     create(
         &api,
         PODS,
@@ -328,38 +330,38 @@ async fn a_binding_keeps_the_order_of_conditions() {
     )
     .await;
     let status = r#"{"status":{"conditions":[{"type":"PodScheduled","status":"False"},{"type":"A","status":"False"}]}}"#;
-    ask(&api, "PATCH", &format!("merge:{PODS}/one/status"), status).await;
+    as_admin(&api, "PATCH", &format!("merge:{PODS}/one/status"), status).await;
     create(
         &api,
         &format!("{PODS}/one/binding"),
         json!({"target": {"name": "n"}}),
     )
     .await;
-    let (_, pod) = ask(&api, "GET", &format!("{PODS}/one"), "").await;
+    let (_, pod) = as_admin(&api, "GET", &format!("{PODS}/one"), "").await;
     assert_eq!(pod["status"]["conditions"][0]["status"], "True", "{pod}");
 }
 
 #[tokio::test]
 async fn an_unchanged_service_without_a_status_keeps_its_version() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let services = "/api/v1/namespaces/default/services";
     create(&api, services, json!({"spec": {"ports": [{"port": 80}]}})).await;
     let path = format!("merge:{services}/one");
     let status = format!("{path}/status");
-    ask(
+    as_admin(
         &api,
         "PATCH",
         &status,
         r#"{"status":{"conditions":[{"type":"A"}]}}"#,
     )
     .await;
-    let (_, emptied) = ask(&api, "PATCH", &status, r#"{"status":null}"#).await;
-    assert_eq!(ask(&api, "PATCH", &path, "{}").await, (200, emptied));
+    let (_, emptied) = as_admin(&api, "PATCH", &status, r#"{"status":null}"#).await;
+    assert_eq!(as_admin(&api, "PATCH", &path, "{}").await, (200, emptied));
 }
 
 #[tokio::test]
 async fn a_scale_with_a_malformed_status_gets_a_warning() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     create(&api, REPLICA_SETS, replica_set()).await;
     let request = Request::put(format!("{REPLICA_SETS}/one/scale"));
     let scale = json!({"spec": {"replicas": 2}, "status": "Failure"});
@@ -372,7 +374,7 @@ async fn a_scale_with_a_malformed_status_gets_a_warning() {
 
 #[tokio::test]
 async fn a_second_deletion_keeps_the_generation_and_the_order_of_finalizers() {
-    let api = prepared(server(authority(), None).await).await;
+    let api = with_default_namespace(server(authority(), None).await).await;
     let finalizers = json!(["orphan", "e.com/a"]);
     let spec = json!({"nodeName": "n", "containers": [{"name": "a", "image": "b"}]});
     create(
@@ -383,7 +385,7 @@ async fn a_second_deletion_keeps_the_generation_and_the_order_of_finalizers() {
     .await;
     for seconds in [600, 300] {
         let path = format!("{PODS}/one?propagationPolicy=Orphan&gracePeriodSeconds={seconds}");
-        let (_, pod) = ask(&api, "DELETE", &path, "").await;
+        let (_, pod) = as_admin(&api, "DELETE", &path, "").await;
         assert_eq!(pod["metadata"]["deletionGracePeriodSeconds"], seconds);
         assert_eq!(pod["metadata"]["generation"], 2);
         assert_eq!(pod["metadata"]["finalizers"], finalizers);

@@ -1,7 +1,6 @@
 //! Tests of the fields that a write may omit, and of what the server fills in or allocates.
 //!
-//! `ask` sends a request as an administrator, and returns the status code and the body. A prefix of
-//! the path, such as `merge:`, selects the content type.
+//! A prefix of a request's path, such as `merge:`, selects the content type.
 
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::UserInfo;
@@ -11,10 +10,10 @@ use std::sync::Arc;
 
 use crate::server as test_server;
 
-use crate::support::ask::{ask, prepared};
+use crate::support::ask::{as_admin, with_default_namespace};
 
 async fn server() -> Arc<ApiServer> {
-    prepared(test_server::server(test_server::authority(), None).await).await
+    with_default_namespace(test_server::server(test_server::authority(), None).await).await
 }
 
 const CORE: &str = "/api/v1/namespaces/default";
@@ -22,7 +21,7 @@ const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
 const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/default/leases";
 
 /// The value at a JSON pointer in a response, as text. It is empty if there is no such value.
-fn shown(response: &Value, pointer: &str) -> String {
+fn text_at(response: &Value, pointer: &str) -> String {
     match response.pointer(pointer) {
         Some(Value::String(text)) => text.clone(),
         Some(other) => other.to_string(),
@@ -190,9 +189,9 @@ async fn creates_and_updates_handle_omitted_or_superfluous_metadata() {
         ),
     ];
     for (method, path, body, status, pointer, want) in rows {
-        let (got, response) = ask(&api, method, &path, &body).await;
+        let (got, response) = as_admin(&api, method, &path, &body).await;
         assert_eq!(
-            (got, shown(&response, pointer).as_str()),
+            (got, text_at(&response, pointer).as_str()),
             (status, want),
             "{method} {path}: {response}"
         );
@@ -209,7 +208,7 @@ async fn a_put_or_an_apply_that_creates_needs_the_create_permission() {
         "roleRef": {"kind": "ClusterRole", "name": "r"},
     });
     for (plural, object) in [("clusterroles", role), ("clusterrolebindings", binding)] {
-        let (status, response) = ask(
+        let (status, response) = as_admin(
             &api,
             "POST",
             &format!("{RBAC}/{plural}"),
@@ -221,7 +220,7 @@ async fn a_put_or_an_apply_that_creates_needs_the_create_permission() {
     let endpoints = r#"{"apiVersion":"v1","kind":"Endpoints","metadata":{"name":"e"}}"#;
     for exists in [false, true] {
         if exists {
-            let (status, _) = ask(&api, "POST", &format!("{CORE}/endpoints"), endpoints).await;
+            let (status, _) = as_admin(&api, "POST", &format!("{CORE}/endpoints"), endpoints).await;
             assert_eq!(status, 201);
         }
         for (method, kind) in [
@@ -257,10 +256,11 @@ async fn a_node_port_is_shared_by_tcp_and_udp_and_survives_an_update() {
         let ports = response["spec"]["ports"].as_array().unwrap();
         [ports[0]["nodePort"].clone(), ports[1]["nodePort"].clone()]
     };
-    let (status, created) = ask(&api, "POST", &format!("{CORE}/services"), &service(53)).await;
+    let (status, created) = as_admin(&api, "POST", &format!("{CORE}/services"), &service(53)).await;
     assert_eq!(status, 201, "{created}");
     assert_eq!(node_ports(&created)[0], node_ports(&created)[1]);
-    let (status, changed) = ask(&api, "PUT", &format!("{CORE}/services/dns"), &service(54)).await;
+    let (status, changed) =
+        as_admin(&api, "PUT", &format!("{CORE}/services/dns"), &service(54)).await;
     assert_eq!(
         (status, node_ports(&changed)),
         (200, node_ports(&created)),
@@ -277,13 +277,14 @@ async fn a_service_cidr_provides_cluster_ips_once_it_is_ready() {
         json!({"metadata": {"name": name}, "spec": {"clusterIP": "10.99.0.5", "ports": [{"port": 80}]}}).to_string()
     };
     let services = format!("{CORE}/services");
-    assert_eq!(ask(&api, "POST", cidrs, cidr).await.0, 201);
-    let (status, refused) = ask(&api, "POST", &services, &service("early")).await;
+    assert_eq!(as_admin(&api, "POST", cidrs, cidr).await.0, 201);
+    let (status, refused) = as_admin(&api, "POST", &services, &service("early")).await;
     assert_eq!(status, 422, "{refused}");
     let ready = r#"{"status":{"conditions":[{"type":"Ready","status":"True","reason":"","message":"","lastTransitionTime":"2026-01-01T00:00:00Z"}]}}"#;
-    let (status, response) = ask(&api, "PATCH", &format!("merge:{cidrs}/more/status"), ready).await;
+    let (status, response) =
+        as_admin(&api, "PATCH", &format!("merge:{cidrs}/more/status"), ready).await;
     assert_eq!(status, 200, "{response}");
-    let (status, created) = ask(&api, "POST", &services, &service("s")).await;
+    let (status, created) = as_admin(&api, "POST", &services, &service("s")).await;
     assert_eq!(
         (status, &created["spec"]["clusterIP"]),
         (201, &json!("10.99.0.5")),
@@ -298,14 +299,16 @@ async fn a_pod_waits_for_the_default_service_account() {
     let api = server().await;
     let namespace = r#"{"metadata":{"name":"new"}}"#;
     assert_eq!(
-        ask(&api, "POST", "/api/v1/namespaces", namespace).await.0,
+        as_admin(&api, "POST", "/api/v1/namespaces", namespace)
+            .await
+            .0,
         201
     );
     let pod = r#"{"metadata":{"name":"p"},"spec":{"containers":[{"name":"c","image":"i"}]}}"#;
     let account = r#"{"metadata":{"name":"default"}}"#;
     let ((pod, response), (account, _)) = tokio::join!(
-        ask(&api, "POST", "/api/v1/namespaces/new/pods", pod),
-        ask(
+        as_admin(&api, "POST", "/api/v1/namespaces/new/pods", pod),
+        as_admin(
             &api,
             "POST",
             "/api/v1/namespaces/new/serviceaccounts",
@@ -335,7 +338,7 @@ async fn a_review_cannot_be_returned_as_a_table() {
 
 #[tokio::test]
 async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fields() {
-    let api = crate::support::ask::prepared(
+    let api = crate::support::ask::with_default_namespace(
         crate::server::server(crate::server::authority(), None).await,
     )
     .await;
@@ -368,7 +371,7 @@ async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fiel
         ),
     ] {
         let body = format!("{head}{rest}");
-        let (code, status) = ask(
+        let (code, status) = as_admin(
             &api,
             method,
             &format!("{path}&fieldValidation=Strict"),
@@ -379,18 +382,18 @@ async fn strict_validation_names_duplicate_yaml_keys_and_undeclared_applied_fiel
             code == 400 && status["message"].as_str().unwrap().contains(expected),
             "{status}"
         );
-        assert_eq!(ask(&api, method, path, &body).await.0, 201);
+        assert_eq!(as_admin(&api, method, path, &body).await.0, 201);
     }
 }
 
 #[tokio::test]
 async fn an_update_gets_the_default_tolerations_back() {
-    let api = crate::support::ask::prepared(
+    let api = crate::support::ask::with_default_namespace(
         crate::server::server(crate::server::authority(), None).await,
     )
     .await;
     let pods = "/api/v1/namespaces/default/pods";
-    ask(
+    as_admin(
         &api,
         "POST",
         pods,
@@ -398,7 +401,7 @@ async fn an_update_gets_the_default_tolerations_back() {
     )
     .await;
     let patch = r#"{"spec":{"tolerations":[{"key":"a","operator":"Exists"}]}}"#;
-    let (_, pod) = ask(&api, "PATCH", &format!("merge:{pods}/a"), patch).await;
+    let (_, pod) = as_admin(&api, "PATCH", &format!("merge:{pods}/a"), patch).await;
     // The pod has the patch's toleration, and the defaults for `not-ready` and `unreachable`.
     assert_eq!(
         pod["spec"]["tolerations"].as_array().map(Vec::len),

@@ -1,7 +1,7 @@
 //! Evaluates a MutatingAdmissionPolicy. Each of its mutations is an ApplyConfiguration or a JSON
 //! patch, and is applied to the result of the previous mutation.
 
-use super::{params, selected};
+use super::{objects_if_matched, params};
 use crate::admission::dynamic::cel::{self, Scope};
 use crate::admission::dynamic::configuration::{Binding, Expression, Policy};
 use crate::admission::dynamic::request::{Objects, Request};
@@ -23,7 +23,7 @@ pub(in crate::admission::dynamic) async fn mutate(
     binding: &Binding,
     objects: &Arc<Objects>,
 ) -> Result<Option<(Arc<Objects>, bool)>, ApiError> {
-    let Some(original) = selected(request, policy, binding, objects).await? else {
+    let Some(original) = objects_if_matched(request, policy, binding, objects).await? else {
         return Ok(None);
     };
     let apply_failure_policy = |why: String| match policy.ignores_failures {
@@ -42,7 +42,7 @@ pub(in crate::admission::dynamic) async fn mutate(
     let (mut current, mut invoked) = (original.clone(), false);
     for param in &params {
         let conditions_hold =
-            || Scope::new(request, &current, param, None).holds(&policy.conditions);
+            || Scope::new(request, &current, param, None).all_conditions_hold(&policy.conditions);
         if !policy.conditions.is_empty()
             && !cel::run(conditions_hold)
                 .await

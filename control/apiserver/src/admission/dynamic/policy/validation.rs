@@ -1,6 +1,6 @@
 //! Evaluates ValidatingAdmissionPolicies and carries out their bindings' actions: Deny, Warn and Audit.
 
-use super::{params, selected};
+use super::{objects_if_matched, params};
 use crate::admission::dynamic::cel::{self, Scope};
 use crate::admission::dynamic::configuration::{Binding, Expression, Policy};
 use crate::admission::dynamic::request::{Objects, Request};
@@ -52,8 +52,7 @@ pub(in crate::admission::dynamic) async fn validate(
     let (mut denial, mut audited) = (None, Vec::new());
     let mut annotations = BTreeMap::<String, BTreeSet<String>>::new();
     for (policy, binding) in policies {
-        // Skip the policy unless both it and its binding match the request.
-        let Some(objects) = selected(request, policy, binding, objects).await? else {
+        let Some(objects) = objects_if_matched(request, policy, binding, objects).await? else {
             continue;
         };
         let source = format!(
@@ -152,7 +151,7 @@ fn deny(request: &Request<'_>, objects: &Objects, source: &str, violation: &Viol
 fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
     let mut evaluation = Evaluation::default();
     // The policy applies only if all its `matchConditions` are true.
-    match scope.holds(&policy.conditions) {
+    match scope.all_conditions_hold(&policy.conditions) {
         Ok(true) => {}
         Ok(false) => return evaluation,
         Err(why) => {

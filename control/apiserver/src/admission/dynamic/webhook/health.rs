@@ -15,10 +15,10 @@ use k8s_openapi::api::admissionregistration::v1::WebhookClientConfig;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const PARALLEL: usize = 64;
+const MAX_CONCURRENT_CALLS: usize = 64;
 /// How long after a failed call its error is still reported. An older error says little about the
 /// webhook's present state.
-const RECENT: Duration = Duration::from_secs(300);
+const MAX_ERROR_AGE: Duration = Duration::from_secs(300);
 
 pub(crate) async fn report(dynamic: &Dynamic) -> Result<Value, ApiError> {
     let (snapshot, mut probes) = (dynamic.store.snapshot(), Vec::new());
@@ -41,7 +41,7 @@ pub(crate) async fn report(dynamic: &Dynamic) -> Result<Value, ApiError> {
             .failure
             .lock()
             .clone()
-            .filter(|(at, _)| at.elapsed() < RECENT);
+            .filter(|(at, _)| at.elapsed() < MAX_ERROR_AGE);
         let item = json!({
             "kind": kind,
             "name": hook.configuration,
@@ -63,7 +63,7 @@ pub(crate) async fn report(dynamic: &Dynamic) -> Result<Value, ApiError> {
         }
     }
     let items: Vec<Value> = futures::stream::iter(probes)
-        .buffered(PARALLEL)
+        .buffered(MAX_CONCURRENT_CALLS)
         .collect()
         .await;
     Ok(json!({ "items": items }))

@@ -79,14 +79,14 @@ struct Cause {
 }
 
 /// Truncates text from a webhook for use in an error message.
-pub(super) fn cut(text: &str) -> String {
+pub(super) fn truncate(text: &str) -> String {
     text.chars().take(1024).collect()
 }
 
 /// Returns the response in an AdmissionReview, and the review's `apiVersion` and `kind`.
 fn parse_review(body: &[u8]) -> Result<(Response, Option<String>, Option<String>), String> {
     let review: Review = serde_json::from_slice(body)
-        .map_err(|error| format!("not an AdmissionReview: {}", cut(&error.to_string())))?;
+        .map_err(|error| format!("not an AdmissionReview: {}", truncate(&error.to_string())))?;
     Ok((
         review.response.ok_or("webhook response was absent")?,
         review.api_version,
@@ -113,7 +113,10 @@ pub(super) fn verify(
     }
     let got = response.uid.as_deref().unwrap_or_default();
     if got != uid {
-        return Err(format!("expected response.uid={uid:?}, got {:?}", cut(got)));
+        return Err(format!(
+            "expected response.uid={uid:?}, got {:?}",
+            truncate(got)
+        ));
     }
     let got = format!(
         "{}, Kind={}",
@@ -124,7 +127,7 @@ pub(super) fn verify(
     if got != wanted {
         return Err(format!(
             "expected webhook response of {wanted}, got {}",
-            cut(&got)
+            truncate(&got)
         ));
     }
     let has_patch = response
@@ -141,7 +144,7 @@ pub(super) fn verify(
         (true, false, _) => {
             Err("webhook returned response.patchType but not response.patch".into())
         }
-        (true, true, Some(other)) => Err(format!("unsupported patch type {:?}", cut(other))),
+        (true, true, Some(other)) => Err(format!("unsupported patch type {:?}", truncate(other))),
     }
 }
 

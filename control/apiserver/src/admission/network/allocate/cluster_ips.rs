@@ -39,8 +39,8 @@ pub(super) fn allocate(
     } else {
         let old = old.and_then(|old| old.spec.as_ref());
         let service_cidrs = write.inputs.services;
-        // Fill in and check `ipFamilies` and `ipFamilyPolicy`.
-        let completed = families::complete(spec, old, &Vec::from_iter(service_cidrs.families()));
+        let completed =
+            families::default_and_check(spec, old, &Vec::from_iter(service_cidrs.families()));
         errors.extend(
             completed
                 .and_then(|()| assign_ips(write, spec, old, &held))
@@ -112,7 +112,7 @@ fn check_requested_ip(write: &mut Admission<'_>, ip: IpAddr) -> Result<(), Strin
         ));
     };
     // The commit must fail if the range's ServiceCIDR has changed, since it may be terminating.
-    write.changes.extend(range.check());
+    write.changes.extend(range.precondition());
     match write.snapshot.entry(&ip_key(ip)) {
         Some(_) => Err("provided IP is already allocated".to_owned()),
         None => Ok(()),
@@ -126,7 +126,7 @@ fn pick_free_ip(write: &mut Admission<'_>, family: Family) -> Result<IpAddr, Fie
         .filter(|range| range.network.family() == family)
     {
         if let Some(address) = range.network.free(&write.snapshot) {
-            write.changes.extend(range.check());
+            write.changes.extend(range.precondition());
             return Ok(address);
         }
     }

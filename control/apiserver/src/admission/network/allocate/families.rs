@@ -14,7 +14,7 @@ const REQUIRE: &str = "RequireDualStack";
 
 /// Fills in `ipFamilies` and `ipFamilyPolicy`, and checks them. `cluster` lists the cluster's
 /// families, the primary one first. Malformed values are left to validation.
-pub(super) fn complete(
+pub(super) fn default_and_check(
     spec: &mut ServiceSpec,
     old: Option<&ServiceSpec>,
     cluster: &[Family],
@@ -121,7 +121,7 @@ mod tests {
         ];
         for (cluster, written, expected) in cases {
             let mut spec: ServiceSpec = serde_json::from_value(written.clone()).unwrap();
-            let found = match complete(&mut spec, None, cluster) {
+            let found = match default_and_check(&mut spec, None, cluster) {
                 Ok(()) => spec.ip_families.unwrap().join(" "),
                 Err(error) => error.path,
             };

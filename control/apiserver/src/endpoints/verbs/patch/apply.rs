@@ -11,7 +11,7 @@ use super::{Patch, invalid_patch};
 use crate::authorization;
 use crate::connection::body::Body;
 use crate::encoding::version;
-use crate::endpoints::verbs::{decode, written};
+use crate::endpoints::verbs::{decode, respond_to_write};
 use crate::request::context::RequestContext;
 use crate::request::options::Validation;
 use crate::write::{Current, Origin, Request, Target, Verb, Writer};
@@ -64,8 +64,7 @@ pub(super) async fn apply(
     let done = writer.write(request, &mut edit).await?;
     let mut warnings: Vec<_> = unknown.iter().map(ToString::to_string).collect();
     warnings.extend(compatibility_warning(resource_type, applied));
-    // Build the response.
-    written(context, target, done, warnings)
+    respond_to_write(context, target, done, warnings)
 }
 
 /// Returns a warning if Kubernetes would refuse the applied configuration. Caravel accepts it,

@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
-use super::{Form, Patch};
+use super::{Patch, PatchType};
 use crate::endpoints::verbs::decode;
 use crate::request::options::Validation;
 use crate::write::{Current, Target};
@@ -96,10 +96,12 @@ impl Patch {
                 to_merge.insert(name.to_owned(), serde_json::from_str(old.get()).ok()?);
             }
         }
-        let changed = match self.form {
-            Form::Merge => merge::apply_owned(to_merge.into(), patch),
-            Form::Strategic => strategic::apply_owned(to_merge.into(), patch.clone(), ty).ok()?,
-            Form::Json | Form::Apply => return None,
+        let changed = match self.patch_type {
+            PatchType::Merge => merge::apply_owned(to_merge.into(), patch),
+            PatchType::Strategic => {
+                strategic::apply_owned(to_merge.into(), patch.clone(), ty).ok()?
+            }
+            PatchType::Json | PatchType::Apply => return None,
         };
         Some(Patched { kept, changed })
     }

@@ -2,7 +2,7 @@
 //! conversion ends the watch with an error.
 //!
 //! A [`Stream`] is the state of one watch response. Its `selection` holds the request's selectors,
-//! and its `form` encodes each event as a *frame* in the format that the client has requested.
+//! and its `encoder` turns each event into one *frame* of the response.
 
 use super::Stream;
 use crate::conversion;
@@ -35,14 +35,14 @@ impl Stream {
             revisions.push(entry.revision);
             stored.push(entry.json.clone());
         }
-        let convert = conversion::read_all(&converter, &self.form.resource_type, stored);
+        let convert = conversion::all_from_storage(&converter, &self.encoder.resource_type, stored);
         // `offload` keeps the work on large objects from blocking the async runtime.
         match offload::run_future(bytes, convert).await {
             Err(error) => self.push_or_fail(Err(error)),
             Ok(objects) => {
                 for (json, revision) in objects.iter().zip(revisions) {
                     if self.selection.matches_converted(json) {
-                        let frame = self.form.frame(EventKind::Added, json, revision);
+                        let frame = self.encoder.frame(EventKind::Added, json, revision);
                         self.push_or_fail(frame);
                     }
                 }
@@ -71,7 +71,7 @@ impl Stream {
         converter: &Converter,
         event: &Event,
     ) -> Result<Option<Bytes>, ApiError> {
-        let (resource_type, selection) = (&self.form.resource_type, &self.selection);
+        let (resource_type, selection) = (&self.encoder.resource_type, &self.selection);
         let (previous, current) = match event.kind {
             EventKind::Added => (None, Some(&event.entry)),
             EventKind::Modified => (event.previous.as_ref(), Some(&event.entry)),
@@ -81,8 +81,9 @@ impl Stream {
         // only after the conversion.
         let mut after = None;
         if let Some(entry) = current.filter(|entry| selection.matches(entry)) {
-            after = Some(conversion::read(converter, resource_type, entry.json.clone()).await?)
-                .filter(|json| selection.matches_converted(json));
+            after =
+                Some(conversion::from_storage(converter, resource_type, entry.json.clone()).await?)
+                    .filter(|json| selection.matches_converted(json));
         }
         let mut before = previous
             .filter(|entry| selection.matches(entry))
@@ -90,7 +91,7 @@ impl Stream {
         // The previous object is converted only if a DELETED event will carry it, or if the
         // selector needs its converted fields.
         if let Some(json) = before.take_if(|_| after.is_none() || selection.needs_conversion()) {
-            before = Some(conversion::read(converter, resource_type, json).await?)
+            before = Some(conversion::from_storage(converter, resource_type, json).await?)
                 .filter(|json| selection.matches_converted(json));
         }
         let (kind, json) = match (before, after) {
@@ -99,6 +100,6 @@ impl Stream {
             (Some(_), Some(json)) => (EventKind::Modified, json),
             (Some(json), None) => (EventKind::Deleted, json),
         };
-        self.form.frame(kind, &json, event.revision).map(Some)
+        self.encoder.frame(kind, &json, event.revision).map(Some)
     }
 }

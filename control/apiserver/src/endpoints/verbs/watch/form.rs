@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 /// The format of one watch's events.
-pub(super) struct Form {
+pub(super) struct EventEncoder {
     pub resource_type: ResourceTypeRef,
     pub encoding: Encoding,
     /// Whether events contain whole objects, Table rows or only metadata.
@@ -25,7 +25,7 @@ pub(super) struct Form {
     columns_sent: bool,
 }
 
-impl Form {
+impl EventEncoder {
     pub(super) fn new(
         resource_type: &ResourceTypeRef,
         context: &RequestContext,
@@ -75,8 +75,7 @@ impl Form {
         json: &Bytes,
         written: Revision,
     ) -> Result<Bytes, ApiError> {
-        // Convert the object from its storage version to the requested version.
-        let json = shape::versioned(&self.resource_type, json.clone(), written)?;
+        let json = shape::to_version(&self.resource_type, json.clone(), written)?;
         let shown = match self.shape {
             Shape::Table => {
                 let revision = shape::revision_of(&json);
@@ -122,8 +121,7 @@ impl Form {
                 if shape::is_served_as_stored(&self.resource_type, json, *revision) {
                     json.clone()
                 } else {
-                    // This adds the keys that Kubernetes' Go types write even when they are unset.
-                    shape::completed(json.clone())
+                    shape::with_unset_keys(json.clone())
                 }
             });
         }

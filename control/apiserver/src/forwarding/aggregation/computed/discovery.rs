@@ -56,7 +56,7 @@ pub(crate) async fn aggregated(groups: &Groups) -> Vec<Value> {
         for version in group.versions() {
             requests.push(async move {
                 let (resources, fresh) = resources(groups, group, version).await;
-                let resources = nested(group.group(), version, &resources);
+                let resources = to_aggregated_format(group.group(), version, &resources);
                 let freshness = if fresh { "Current" } else { "Stale" };
                 let item =
                     json!({"version": version, "resources": resources, "freshness": freshness});
@@ -136,7 +136,7 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
 
 /// Converts resources to the aggregated format, where `pods/http_requests` is a subresource of
 /// `pods`. A parent that is not served itself gets a placeholder entry.
-pub(crate) fn nested(group: &str, version: &str, resources: &[Value]) -> Vec<Value> {
+pub(crate) fn to_aggregated_format(group: &str, version: &str, resources: &[Value]) -> Vec<Value> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let kind = |resource: &Value| {
         let group = resource["group"].as_str().unwrap_or(group);
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn subresources_are_nested_under_their_resource() {
         let resource = |name: &str| json!({"name": name, "singularName": "", "namespaced": true, "kind": "K", "verbs": ["get"]});
-        let got = nested(
+        let got = to_aggregated_format(
             "g",
             "v",
             &[

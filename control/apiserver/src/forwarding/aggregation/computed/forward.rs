@@ -108,7 +108,7 @@ fn headers(context: &RequestContext) -> Result<HeaderMap, ApiError> {
             headers.append(&name, value.clone());
         }
     }
-    headers.insert("audit-id", context.audit.clone());
+    headers.insert("audit-id", context.audit_id.clone());
     Ok(headers)
 }
 

@@ -73,7 +73,7 @@ pub(crate) async fn remove_conflicting_entry(
 }
 
 /// Deletes a built-in entry, and returns whether the create should be retried. A dry run deletes
-/// nothing. It only sets `context.would_replace`, and is retried once.
+/// nothing. It only sets a flag in `context`, and is retried once.
 ///
 /// The built-in API is still served without its entry, so nothing is lost if the create then fails.
 async fn remove(
@@ -82,7 +82,7 @@ async fn remove(
     entry: &APIService,
 ) -> Result<bool, ApiError> {
     if context.query.text("dryRun").is_some() {
-        return Ok(context.would_replace.set(()).is_ok());
+        return Ok(context.would_replace_built_in.set(()).is_ok());
     }
     let options = DeleteOptions {
         revision: entry.metadata.resource_version.clone(),

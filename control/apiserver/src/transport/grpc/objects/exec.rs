@@ -3,7 +3,7 @@
 //! starts with the number of its channel. Upstream: KEP-4006.
 
 use crate::connection::body::Body;
-use crate::connection::spawn::HANDSHAKE;
+use crate::connection::spawn::HANDSHAKE_TIMEOUT;
 use crate::outbound::kubelet::OwnWebSocket;
 use crate::transport::grpc::call::{Call, decode};
 use crate::transport::grpc::status::{self, Failure, invalid};
@@ -41,7 +41,7 @@ const V5_OR_V4: &str = "v5.channel.k8s.io, v4.channel.k8s.io";
 /// The time within which the first request must arrive.
 const START_DEADLINE: Duration = Duration::from_secs(30);
 /// Standard input is sent to the node in pieces of this size.
-const PIECE: usize = 32 << 10;
+const PIECE_BYTES: usize = 32 << 10;
 /// The limit for a message from the node, which sends its output in pieces too.
 const MAX_MESSAGE: usize = 1 << 20;
 
@@ -60,12 +60,12 @@ pub(super) async fn exec(
     let mut response = call.send(request).await?;
     let protocol = response.headers().get(header::SEC_WEBSOCKET_PROTOCOL);
     let can_close = protocol.is_some_and(|protocol| protocol == V5);
-    let upgraded = timeout(HANDSHAKE, hyper::upgrade::on(&mut response)).await;
+    let upgraded = timeout(HANDSHAKE_TIMEOUT, hyper::upgrade::on(&mut response)).await;
     let upgraded = upgraded
         .map_err(connection_lost)?
         .map_err(connection_lost)?;
     let config = WebSocketConfig::default()
-        .read_buffer_size(PIECE)
+        .read_buffer_size(PIECE_BYTES)
         .write_buffer_size(0)
         .max_message_size(Some(MAX_MESSAGE))
         .max_frame_size(Some(MAX_MESSAGE));
@@ -156,7 +156,7 @@ impl InputRelay {
                     return Err(invalid("stdin", "standard input is not open"));
                 }
                 Some(Input::Stdin(data)) => {
-                    for piece in data.chunks(PIECE) {
+                    for piece in data.chunks(PIECE_BYTES) {
                         self.send(STDIN, piece).await;
                     }
                 }

@@ -58,7 +58,7 @@ pub(super) async fn watch(
 /// HTTP watch ends exactly like one that has timed out, so the reason must be read from the
 /// server's state.
 fn interruption(stack: &Stack) -> Option<ApiError> {
-    let is_shutting_down = stack.router.watches.ending.is_cancelled();
+    let is_shutting_down = stack.router.watches.shutting_down.is_cancelled();
     let (reason, message) = if is_shutting_down {
         ("ServerStopping", "this server is shutting down")
     } else if !*stack.store.contact().borrow() {

@@ -1,8 +1,7 @@
 //! Tests of a CRD whose versions are converted by a webhook. A Site with `address: "a:1"` in v1 has
 //! `host: a` and `port: "1"` in v2.
 //!
-//! `ask` sends a request as an administrator, and returns the status code and the body. A prefix of
-//! the path, such as `merge:`, selects the kind of patch.
+//! A prefix of a request's path, such as `merge:`, selects the kind of patch.
 
 use super::webhook_server::WebhookServer;
 use super::*;
@@ -36,7 +35,7 @@ async fn cluster() -> (Arc<ApiServer>, Arc<WebhookServer>) {
     .await;
     let status = json!({"status": {"acceptedNames": names, "conditions": [{"type": "Established", "status": "True"}]}});
     assert_eq!(
-        ask(
+        as_admin(
             &api,
             "PATCH",
             &format!("merge:{CRD}/status"),
@@ -55,7 +54,7 @@ fn site(name: &str, port: &str) -> Value {
 }
 
 async fn get(api: &Arc<ApiServer>, path: &str) -> Value {
-    let (code, body) = ask(api, "GET", path, "").await;
+    let (code, body) = as_admin(api, "GET", path, "").await;
     assert_eq!(code, 200, "{body}");
     body
 }
@@ -65,18 +64,18 @@ async fn every_verb_converts() {
     let (api, server) = cluster().await;
     assert_eq!(get(&api, &format!("{V1}/a")).await["address"], "a:1");
     assert!(
-        server.requests().is_empty(),
+        server.take_requests().is_empty(),
         "the storage version needs no webhook"
     );
     assert_eq!(get(&api, &format!("{V2}/a")).await["host"], "a");
     assert_eq!(create(&api, V2, site("b", "2")).await["port"], "2");
     assert_eq!(
-        ask(&api, "PATCH", &format!("merge:{V2}/a"), r#"{"port":"3"}"#)
+        as_admin(&api, "PATCH", &format!("merge:{V2}/a"), r#"{"port":"3"}"#)
             .await
             .1["host"],
         "a"
     );
-    let applied = ask(
+    let applied = as_admin(
         &api,
         "PATCH",
         &format!("apply:{V2}/b?fieldManager=m&force=true"),
@@ -89,16 +88,15 @@ async fn every_verb_converts() {
         json!([items[0]["address"], items[1]["address"]]),
         json!(["a:3", "b:4"])
     );
-    // Discard the webhook's requests so far.
-    server.requests();
+    server.take_requests();
     let items = get(&api, &format!("{V2}?fieldSelector=port=4")).await["items"].take();
     assert_eq!(json!([items[0]["host"], items[1]]), json!(["b", null]));
     assert_eq!(
-        server.requests().len(),
+        server.take_requests().len(),
         1,
         "a list needs only one ConversionReview"
     );
-    ask(&api, "DELETE", &format!("{V2}?fieldSelector=port=4"), "").await;
+    as_admin(&api, "DELETE", &format!("{V2}?fieldSelector=port=4"), "").await;
     let items = get(&api, V1).await["items"].take();
     assert_eq!(
         json!([items[0]["metadata"]["deletionTimestamp"], items[1]]),
@@ -108,7 +106,7 @@ async fn every_verb_converts() {
     // The mutating webhook `port` sets the v2 field `port` to 443.
     let only_v2 = json!({"rules": [rule_for("v2")]});
     super::webhooks::configure(&api, &server, "mutating", &[("port", only_v2)]).await;
-    let patched = ask(
+    let patched = as_admin(
         &api,
         "PATCH",
         &format!("merge:{V1}/a"),
@@ -141,15 +139,16 @@ async fn a_watch_applies_its_selector_to_converted_objects() {
         ("b:2", "DELETED"),
         ("c:1", "ADDED"),
     ] {
-        ask(
+        as_admin(
             &api,
             "PATCH",
             &format!("merge:{V1}/a"),
             &json!({"address": address}).to_string(),
         )
         .await;
-        let event =
-            crate::support::ask::read(&body.frame().await.unwrap().unwrap().into_data().unwrap());
+        let event = crate::support::ask::parse_body(
+            &body.frame().await.unwrap().unwrap().into_data().unwrap(),
+        );
         assert_eq!(
             json!([event["type"], event["object"]["host"]]),
             json!([expected, &address[..1]]),
@@ -162,14 +161,14 @@ async fn a_watch_applies_its_selector_to_converted_objects() {
 async fn controllers_delete_and_finalize_while_the_webhook_is_down() {
     let (api, server) = cluster().await;
     assert_eq!(
-        ask(&api, "PATCH", &format!("json:{CRD}"), STORE_AS_V2)
+        as_admin(&api, "PATCH", &format!("json:{CRD}"), STORE_AS_V2)
             .await
             .0,
         200
     );
     server.broken.store(true, Ordering::SeqCst);
-    fails(
-        &ask(&api, "GET", V2, "").await,
+    assert_response(
+        &as_admin(&api, "GET", V2, "").await,
         500,
         "conversion webhook for example.com/v1, Kind=Site failed",
     );
@@ -202,13 +201,15 @@ async fn controllers_delete_and_finalize_while_the_webhook_is_down() {
 async fn an_unchanged_write_moves_an_object_to_the_storage_version() {
     let (api, server) = cluster().await;
     assert_eq!(
-        ask(&api, "PATCH", &format!("json:{CRD}"), STORE_AS_V2)
+        as_admin(&api, "PATCH", &format!("json:{CRD}"), STORE_AS_V2)
             .await
             .0,
         200
     );
     assert_eq!(
-        ask(&api, "PATCH", &format!("merge:{V1}/a"), "{}").await.0,
+        as_admin(&api, "PATCH", &format!("merge:{V1}/a"), "{}")
+            .await
+            .0,
         200
     );
     server.broken.store(true, Ordering::SeqCst);
@@ -229,7 +230,7 @@ async fn quota_conflicts_do_not_call_webhooks_again() {
     )
     .await;
     let status = json!({"status": {"hard": {count: "100"}, "used": {count: "1"}}});
-    ask(
+    as_admin(
         &api,
         "PATCH",
         &format!("merge:{quotas}/q/status"),
@@ -243,7 +244,7 @@ async fn quota_conflicts_do_not_call_webhooks_again() {
     server.slow.store(true, Ordering::SeqCst);
     let creates = (0..20).map(|n| create(&api, V2, site(&format!("s{n}"), "1")));
     futures::future::join_all(creates).await;
-    let requests = server.requests();
+    let requests = server.take_requests();
     let calls = |field: &str, value: &str| {
         requests
             .iter()

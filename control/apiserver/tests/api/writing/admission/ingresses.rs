@@ -33,7 +33,7 @@ async fn a_client_cannot_change_the_recorded_revision_of_a_claim() {
         ("", ingress("a", ["b.test", "a.test"]), &extended),
     ] {
         let path = format!("merge:{INGRESSES}/a{subresource}");
-        let (_, patched) = ask(&api, "PATCH", &path, &patch.to_string()).await;
+        let (_, patched) = as_admin(&api, "PATCH", &path, &patch.to_string()).await;
         assert_eq!(record(&patched), *expected, "{patch}");
     }
     // Another Ingress of the same namespace inherits the existing claim to the host.
@@ -64,7 +64,8 @@ async fn ingress_rules_over_the_namespace_budget_are_accepted_with_a_warning() {
     // Patches the Ingress, and returns how many of its rules are then served. `None` means all.
     let limit_after_write = async |name: &str| {
         let patch = json!({"metadata": {"annotations": null}}).to_string();
-        let (_, patched) = ask(&api, "PATCH", &format!("merge:{INGRESSES}/{name}"), &patch).await;
+        let (_, patched) =
+            as_admin(&api, "PATCH", &format!("merge:{INGRESSES}/{name}"), &patch).await;
         served::limit(&serde_json::from_value(patched).unwrap())
     };
     let first = create(&api, INGRESSES, costly("a")).await;
@@ -84,6 +85,6 @@ async fn ingress_rules_over_the_namespace_budget_are_accepted_with_a_warning() {
     let own_budget = create(&api, &other, costly("c")).await;
     assert!(own_budget["metadata"]["annotations"][served::ANNOTATION].is_null());
 
-    ask(&api, "DELETE", &format!("{INGRESSES}/a"), "").await;
+    as_admin(&api, "DELETE", &format!("{INGRESSES}/a"), "").await;
     assert_eq!(limit_after_write("b").await, None);
 }

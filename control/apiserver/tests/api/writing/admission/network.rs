@@ -1,6 +1,6 @@
 //! Tests of the admission of Nodes' pod CIDRs and addresses, and of Services' external IPs.
 //!
-//! `ask` sends a request as an administrator. The path prefix `merge:` makes it a JSON merge patch.
+//! The path prefix `merge:` makes a request a JSON merge patch.
 
 use super::*;
 use caravel_net::node::{POD_CIDR_RANK, PROVIDED_NODE_IP};
@@ -31,7 +31,7 @@ async fn a_node_cannot_set_its_own_pod_cidr_and_overlapping_cidrs_are_annotated(
             "{name}"
         );
         let patch = json!({"metadata": {"annotations": {POD_CIDR_RANK: "0"}}}).to_string();
-        let (_, stored) = ask(
+        let (_, stored) = as_admin(
             &api,
             "PATCH",
             &format!("merge:{NODES}/{name}/status"),
@@ -62,7 +62,7 @@ async fn a_cloud_controller_cannot_remove_the_nodes_internal_ip() {
         (json!([private, own]), json!([own, private])),
     ] {
         let patch = json!({"status": {"addresses": written}}).to_string();
-        let (_, stored) = ask(&api, "PATCH", &format!("merge:{NODES}/n/status"), &patch).await;
+        let (_, stored) = as_admin(&api, "PATCH", &format!("merge:{NODES}/n/status"), &patch).await;
         assert_eq!(stored["status"]["addresses"], expected, "{written}");
     }
 }

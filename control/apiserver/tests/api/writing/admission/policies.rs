@@ -1,8 +1,7 @@
 //! Tests of ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
 //!
-//! `ask` sends a request as an administrator, and a path that starts with `merge:` makes the
-//! request a merge patch. `MAPS` is the path of the ConfigMaps in `default`, and `map(NAME)` is a
-//! ConfigMap with the data `a: "1"`.
+//! The path prefix `merge:` makes a request a merge patch. `config_map(NAME)` has the data `a:
+//! "1"`.
 
 use super::*;
 use caravel_schema::patch::merge;
@@ -21,8 +20,8 @@ async fn configure(api: &Arc<ApiServer>, phase: &str, policy: &Value, binding: &
     policy["matchConstraints"] = json!({"resourceRules": rules(&["configmaps", "pods"])});
     binding["policyName"] = "p".into();
     for (plural, name, spec) in [("policies", "p", policy), ("policybindings", "b", binding)] {
-        let path = format!("{CONFIGURATION}/{phase}admission{plural}");
-        ask(api, "DELETE", &format!("{path}/{name}"), "").await;
+        let path = format!("{ADMISSION_API}/{phase}admission{plural}");
+        as_admin(api, "DELETE", &format!("{path}/{name}"), "").await;
         create(
             api,
             &path,
@@ -42,7 +41,7 @@ async fn validations() {
     let api = api().await;
     create(
         &api,
-        MAPS,
+        CONFIG_MAPS,
         json!({"metadata": {"name": "limit", "labels": {"a": "b"}}, "data": {"a": "2"}}),
     )
     .await;
@@ -60,9 +59,7 @@ async fn validations() {
         "validations": [{"expression": "variables.a"}]})
     };
     let none = || json!({});
-    // `code` and `text` are the expected status and a part of the expected message. The helper
-    // `fails` only compares these two with the response, so it also serves for the rows that expect
-    // 201.
+    // `code` and `text` are the expected status and a part of the expected message.
     for (policy, binding, code, text) in [
         (
             validation("namespaceObject.metadata.name == 'default'"),
@@ -137,8 +134,8 @@ async fn validations() {
         ),
     ] {
         configure(&api, "validating", &policy, &binding).await;
-        fails(
-            &post(&api, &format!("{MAPS}?dryRun=All"), map("a")).await,
+        assert_response(
+            &post(&api, &format!("{CONFIG_MAPS}?dryRun=All"), config_map("a")).await,
             code,
             text,
         );
@@ -150,7 +147,11 @@ async fn validations() {
         ("true", 500, "resourceVersion should not be set"),
     ] {
         configure(&api, "validating", &validation(source), &none()).await;
-        fails(&post(&api, MAPS, versioned.clone()).await, code, text);
+        assert_response(
+            &post(&api, CONFIG_MAPS, versioned.clone()).await,
+            code,
+            text,
+        );
     }
     configure(
         &api,
@@ -159,7 +160,7 @@ async fn validations() {
         &json!({"validationActions": ["Warn", "Audit"]}),
     )
     .await;
-    let (code, warnings) = post_as(&api, admin(), MAPS, map("a")).await;
+    let (code, warnings) = post_as(&api, admin(), CONFIG_MAPS, config_map("a")).await;
     assert!(
         code == 201 && warnings.contains("Validation failed for ValidatingAdmissionPolicy 'p'"),
         "{code} {warnings}"
@@ -221,7 +222,7 @@ async fn mutations() {
                 Some(&value),
                 "{policy}: {response:?}"
             ),
-            Err(text) => fails(&response, 403, text),
+            Err(text) => assert_response(&response, 403, text),
         }
     }
 }
@@ -244,7 +245,7 @@ async fn the_author_of_a_policy_must_be_allowed_to_read_its_parameters() {
         spec["matchConstraints"] = json!({"resourceRules": super::rules(&["pods"])});
         spec["paramKind"] = json!({"apiVersion": "v1", "kind": kind});
         let (path, policy) = (
-            format!("{CONFIGURATION}/validatingadmissionpolicies"),
+            format!("{ADMISSION_API}/validatingadmissionpolicies"),
             json!({"metadata": {"name": "p"}, "spec": spec}),
         );
         assert_eq!(
@@ -262,7 +263,7 @@ async fn subresources_are_matched_and_defaulted_before_a_policy_sees_them() {
     let api = api().await;
     let namespace = "/api/v1/namespaces/default";
     let label = |value: Value| json!({"metadata": {"labels": {"protected": value}}}).to_string();
-    ask(
+    as_admin(
         &api,
         "PATCH",
         &format!("merge:{namespace}"),
@@ -280,7 +281,7 @@ async fn subresources_are_matched_and_defaulted_before_a_policy_sees_them() {
         json!({"resourceRules": rules, "namespaceSelector": {"matchLabels": {"protected": "yes"}}});
     let binding = json!({"policyName": "p", "validationActions": ["Deny"]});
     for (plural, spec) in [("policies", policy), ("policybindings", binding)] {
-        let path = format!("{CONFIGURATION}/validatingadmission{plural}");
+        let path = format!("{ADMISSION_API}/validatingadmission{plural}");
         create(
             &api,
             &path,
@@ -310,7 +311,7 @@ async fn subresources_are_matched_and_defaulted_before_a_policy_sees_them() {
             400,
         ),
     ] {
-        let (status, response) = ask(&api, method, &path, &body).await;
+        let (status, response) = as_admin(&api, method, &path, &body).await;
         assert_eq!(status, code, "{path}: {response}");
     }
 }
@@ -319,10 +320,10 @@ async fn subresources_are_matched_and_defaulted_before_a_policy_sees_them() {
 async fn a_policy_applies_to_webhook_configurations_but_not_to_itself() {
     let api = api().await;
     configure(&api, "validating", &validation("false"), &json!({})).await;
-    let policy = format!("{CONFIGURATION}/validatingadmissionpolicies/p");
+    let policy = format!("{ADMISSION_API}/validatingadmissionpolicies/p");
     let everything = json!({"spec": {"matchConstraints": {"resourceRules": rules(&["*"])}}});
     assert_eq!(
-        ask(
+        as_admin(
             &api,
             "PATCH",
             &format!("merge:{policy}"),
@@ -332,13 +333,13 @@ async fn a_policy_applies_to_webhook_configurations_but_not_to_itself() {
         .0,
         200
     );
-    let hooks = format!("{CONFIGURATION}/validatingwebhookconfigurations");
-    fails(
+    let hooks = format!("{ADMISSION_API}/validatingwebhookconfigurations");
+    assert_response(
         &post(&api, &hooks, json!({"metadata": {"name": "a"}})).await,
         422,
         "denied request",
     );
-    assert_eq!(ask(&api, "DELETE", &policy, "").await.0, 200);
+    assert_eq!(as_admin(&api, "DELETE", &policy, "").await.0, 200);
 }
 
 #[tokio::test]
@@ -346,5 +347,5 @@ async fn a_computed_regex_counts_against_the_cost_limit_only_once() {
     let api = api().await;
     let many = "lists.range(2000).all(n, object.metadata.name.matches('^[a-z]{1,20}$|^registry/team/' + object.data.a))";
     configure(&api, "validating", &validation(many), &json!({})).await;
-    create(&api, MAPS, map("a")).await;
+    create(&api, CONFIG_MAPS, config_map("a")).await;
 }

@@ -79,8 +79,8 @@ impl WebhookServer {
         json!({"url": format!("https://127.0.0.1:{}/{path}", self.port), "caBundle": self.ca})
     }
 
-    /// Returns the `request` of each review that has arrived since the last call.
-    pub fn requests(&self) -> Vec<Value> {
+    /// Removes and returns the `request` of each review that has arrived since the last call.
+    pub fn take_requests(&self) -> Vec<Value> {
         std::mem::take(&mut self.requests.lock())
     }
 

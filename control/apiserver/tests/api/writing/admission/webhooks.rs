@@ -1,8 +1,5 @@
 //! Tests of mutating and validating webhooks. The path of a webhook's URL, such as `allow` or
 //! `deny`, selects how the test's webhook server responds.
-//!
-//! `ask` sends a request and returns the status code and the body. `MAPS` is the URL of the
-//! ConfigMaps in the namespace `default`, and `map(name)` builds a ConfigMap.
 
 use super::webhook_server::WebhookServer;
 use super::*;
@@ -25,9 +22,9 @@ pub async fn configure(
             "timeoutSeconds": 30, "rules": rules(&["*/*"]), "clientConfig": server.client_config(path)});
         merge::apply(&hook, fields)
     });
-    let path = format!("{CONFIGURATION}/{phase}webhookconfigurations");
+    let path = format!("{ADMISSION_API}/{phase}webhookconfigurations");
     assert!(matches!(
-        ask(api, "DELETE", &format!("{path}/a"), "").await.0,
+        as_admin(api, "DELETE", &format!("{path}/a"), "").await.0,
         200 | 404
     ));
     create(
@@ -55,7 +52,7 @@ async fn mutating_webhooks_are_reinvoked_before_validation_and_add_no_managed_fi
     configure(&api, &server, "validating", &[("allow", json!({}))]).await;
     let created = create(
         &api,
-        MAPS,
+        CONFIG_MAPS,
         json!({"metadata": {"generateName": "a-"}, "data": {"a": "1"}}),
     )
     .await;
@@ -68,7 +65,7 @@ async fn mutating_webhooks_are_reinvoked_before_validation_and_add_no_managed_fi
             .to_string()
             .contains("added")
     );
-    let requests = server.requests();
+    let requests = server.take_requests();
     // The three mutating calls (`count`, `add` and `count` again) come before the name is
     // generated. The validating call comes after.
     let names: Vec<_> = requests
@@ -82,7 +79,7 @@ async fn mutating_webhooks_are_reinvoked_before_validation_and_add_no_managed_fi
     assert_eq!(requests[3]["object"]["data"], created["data"]);
     assert_eq!(requests[3]["userInfo"]["username"], "admin");
     for name in 0..20 {
-        create(&api, MAPS, map(&format!("m{name}"))).await;
+        create(&api, CONFIG_MAPS, config_map(&format!("m{name}"))).await;
     }
     assert!(
         server.connections.load(Ordering::SeqCst) < 10,
@@ -187,17 +184,17 @@ async fn a_bad_webhook_gives_a_precise_error_and_is_ignored_only_if_the_call_fai
             false,
         ),
     ] {
-        let dry = format!("{MAPS}?dryRun=All");
+        let dry = format!("{CONFIG_MAPS}?dryRun=All");
         configure(&api, &server, "mutating", &[(path, fields.clone())]).await;
-        fails(&post(&api, &dry, map("a")).await, code, text);
+        assert_response(&post(&api, &dry, config_map("a")).await, code, text);
         if ignorable && code == 500 {
-            let report = ask(&api, "GET", "/debug/webhooks", "").await.1;
+            let report = as_admin(&api, "GET", "/debug/webhooks", "").await.1;
             assert!(report["items"][0]["error"].is_string(), "{path}: {report}");
         }
         fields["failurePolicy"] = "Ignore".into();
         configure(&api, &server, "mutating", &[(path, fields)]).await;
         assert_eq!(
-            post(&api, &dry, map("a")).await.0,
+            post(&api, &dry, config_map("a")).await.0,
             if ignorable { 201 } else { code },
             "{path}"
         );
@@ -216,10 +213,10 @@ async fn node_leases_and_the_servers_own_writes_bypass_webhooks() {
     configure(&api, &server, "validating", &[("deny", json!({}))]).await;
     // `post_as` returns the status code and the `Warning` header, which the webhook sets.
     assert_eq!(
-        post_as(&api, admin(), MAPS, map("a")).await,
+        post_as(&api, admin(), CONFIG_MAPS, config_map("a")).await,
         (403, "299 - \"careful\"".to_owned())
     );
-    assert_eq!(server.requests().len(), 1);
+    assert_eq!(server.take_requests().len(), 1);
     let (leases, lease) = (
         "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases",
         json!({"metadata": {"name": "n"}}),
@@ -235,12 +232,14 @@ async fn node_leases_and_the_servers_own_writes_bypass_webhooks() {
     ] {
         let written = api
             .internal(user, None)
-            .create(ConfigMap::resource_type(), "default", map("a"))
+            .create(ConfigMap::resource_type(), "default", config_map("a"))
             .await;
         assert_eq!(written.is_ok(), admitted, "{written:?}");
     }
     assert_eq!(
-        post_as(&api, UserInfo::apiserver(), MAPS, map("b")).await.0,
+        post_as(&api, UserInfo::apiserver(), CONFIG_MAPS, config_map("b"))
+            .await
+            .0,
         403,
         "the server's user bypasses webhooks only for writes from within the process"
     );
@@ -280,9 +279,9 @@ async fn selectors_and_conditions_skip_a_webhook() {
     ] {
         configure(&api, &server, "validating", &[("deny", fields.clone())]).await;
         let object = json!({"metadata": {"name": "a", "labels": {"a": "b"}}});
-        let (got, body) = post(&api, &format!("{MAPS}?dryRun=All"), object).await;
+        let (got, body) = post(&api, &format!("{CONFIG_MAPS}?dryRun=All"), object).await;
         assert_eq!(
-            (got, server.requests().len()),
+            (got, server.take_requests().len()),
             (code, usize::from(code == 403)),
             "{fields}: {body}"
         );
@@ -391,12 +390,12 @@ async fn subresources_are_reviewed_with_their_own_kind() {
             json!(3),
         ),
     ] {
-        fails(
-            &ask(&api, method, &format!("{core}/{path}"), body).await,
+        assert_response(
+            &as_admin(&api, method, &format!("{core}/{path}"), body).await,
             403,
             "denied the request",
         );
-        let request = server.requests().remove(0);
+        let request = server.take_requests().remove(0);
         let seen = json!([
             request["operation"],
             request["kind"]["kind"],
@@ -407,7 +406,7 @@ async fn subresources_are_reviewed_with_their_own_kind() {
     configure(&api, &server, "validating", &[]).await;
     // The webhook `replicas` sets `spec.replicas` to 7.
     configure(&api, &server, "mutating", &[("replicas", json!({}))]).await;
-    let scaled = ask(
+    let scaled = as_admin(
         &api,
         "PUT",
         &format!("{core}/replicationcontrollers/a/scale"),
@@ -427,14 +426,14 @@ async fn calls_show_in_the_audit_log_and_the_metrics() {
         backups: 1,
         policy: None,
     };
-    let api = prepared(server(authority(), Some(log)).await).await;
+    let api = with_default_namespace(server(authority(), Some(log)).await).await;
     let hooks = [
         ("annotate", json!({})),
         ("garbage", json!({"failurePolicy": "Ignore"})),
     ];
     configure(&api, &*WebhookServer::start().await, "mutating", &hooks).await;
-    create(&api, MAPS, map("a")).await;
-    let metrics = ask(&api, "GET", "/metrics", "").await.1;
+    create(&api, CONFIG_MAPS, config_map("a")).await;
+    let metrics = as_admin(&api, "GET", "/metrics", "").await.1;
     let series = "apiserver_admission_webhook_fail_open_total{name=\"garbage.example.com\",type=\"admit\"} 1";
     assert!(metrics.as_str().unwrap().contains(series), "{metrics}");
     let expected = [
@@ -461,7 +460,7 @@ async fn selectors_see_the_defaults_of_a_new_object() {
     configure(&api, &server, "mutating", &[("deny", hook)]).await;
     for labels in [json!({}), name("kube-system")] {
         let namespace = json!({"metadata": {"name": "a", "labels": labels}});
-        fails(
+        assert_response(
             &post(&api, "/api/v1/namespaces", namespace).await,
             403,
             "denied the request",
