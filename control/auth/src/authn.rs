@@ -200,9 +200,8 @@ impl Authenticator {
         claims: &Claims,
         view: &dyn IdentityView,
     ) -> Result<(), AuthnError> {
-        // These are the token's private claims, under the key `kubernetes.io`.
-        let private = &claims.kubernetes;
-        let (ns, account) = (&private.namespace, &private.serviceaccount);
+        let private_claims = &claims.kubernetes;
+        let (ns, account) = (&private_claims.namespace, &private_claims.serviceaccount);
         if claims.sub != crate::user::service_account_name(ns, &account.name) {
             return Err(AuthnError::Gone(
                 "the token's subject is not its service account".into(),
@@ -240,13 +239,13 @@ impl Authenticator {
             ),
             Some(_) => Ok(()),
         };
-        if let Some(pod) = &private.pod {
+        if let Some(pod) = &private_claims.pod {
             return check("pod", pod, view.pod(ns, &pod.name));
         }
-        if let Some(secret) = &private.secret {
+        if let Some(secret) = &private_claims.secret {
             return check("secret", secret, view.secret(ns, &secret.name));
         }
-        match &private.node {
+        match &private_claims.node {
             Some(node) => check("node", node, view.node(&node.name)),
             None => Ok(()),
         }
@@ -386,21 +385,21 @@ fn front_proxy_user(headers: &HeaderMap) -> Option<UserInfo> {
 }
 
 fn token_user(claims: &Claims) -> UserInfo {
-    let private = &claims.kubernetes;
+    let private_claims = &claims.kubernetes;
     let mut user = UserInfo::service_account(
-        &private.namespace,
-        &private.serviceaccount.name,
-        &private.serviceaccount.uid,
+        &private_claims.namespace,
+        &private_claims.serviceaccount.name,
+        &private_claims.serviceaccount.uid,
     );
     let mut extra = |key: &str, value: String| user.extra.insert(key.to_owned(), vec![value]);
     if !claims.jti.is_empty() {
         extra(CREDENTIAL, format!("JTI={}", claims.jti));
     }
-    if let Some(pod) = &private.pod {
+    if let Some(pod) = &private_claims.pod {
         extra("authentication.kubernetes.io/pod-name", pod.name.clone());
         extra("authentication.kubernetes.io/pod-uid", pod.uid.clone());
     }
-    if let Some(node) = &private.node {
+    if let Some(node) = &private_claims.node {
         extra(NODE_EXTRA, node.name.clone());
         extra("authentication.kubernetes.io/node-uid", node.uid.clone());
     }

@@ -10,8 +10,8 @@
 //! never cache what it returns.
 //!
 //! A [`Lineage`] is a CA together with the certificates of the CAs that it has replaced. Each CA is
-//! cross-signed by its predecessor, and `chain` and `chained` append these cross-certificates to a
-//! new certificate.
+//! cross-signed by its predecessor, and these cross-certificates are appended to every new
+//! certificate.
 
 mod lineage;
 
@@ -180,11 +180,9 @@ impl Authority {
         })
     }
 
-    /// Creates the authority of a cluster that is migrated from another distribution. The old
+    /// Creates the keys of a cluster that succeeds a k3s or kubeadm cluster in a migration. The old
     /// cluster's server CA cross-signs the new cluster CA, so that existing clients trust it. The
     /// old CA's key is not kept (ADR 103).
-    ///
-    /// The method is named for the new CA, which *succeeds* the old one.
     pub fn succeed(
         old_cert: &str,
         old_key: &str,
@@ -359,7 +357,7 @@ impl Authority {
         let issued = cluster
             .ca
             .issue(profile, signing_time::now(), LEAF_VALIDITY)?;
-        Ok(cluster.chained(issued))
+        Ok(cluster.with_cross_certificates(issued))
     }
 
     fn sign(
@@ -370,7 +368,7 @@ impl Authority {
     ) -> Result<String, CertificateError> {
         let (cluster, now) = (&self.cas().cluster, signing_time::now());
         let leaf = (cluster.ca).sign_request(csr_pem, profile, start, now, LEAF_VALIDITY)?;
-        Ok(cluster.chain(leaf))
+        Ok(cluster.append_cross_certificates(leaf))
     }
 
     /// Signs an approved CertificateSigningRequest.
@@ -381,7 +379,7 @@ impl Authority {
         ttl: Duration,
     ) -> Result<String, CertificateError> {
         let cluster = &self.cas().cluster;
-        Ok(cluster.chain(cluster.ca.sign_approved(approved, now, ttl)?))
+        Ok(cluster.append_cross_certificates(cluster.ca.sign_approved(approved, now, ttl)?))
     }
 
     /// The SHA-256 of the cluster CA's certificate (DER), in hex. A join token contains it.
@@ -440,7 +438,7 @@ impl Authority {
         let issued = proxy
             .ca
             .issue(&profile, signing_time::now(), LEAF_VALIDITY)?;
-        Ok(proxy.chained(issued))
+        Ok(proxy.with_cross_certificates(issued))
     }
 
     /// Signs a server's peer certificate, which is both its TLS client certificate and its serving

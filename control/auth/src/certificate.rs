@@ -253,7 +253,7 @@ fn ca_params(name: &str, now: SystemTime) -> CertificateParams {
         KeyUsagePurpose::KeyCertSign,
         KeyUsagePurpose::CrlSign,
     ];
-    validity(&mut params, NotBefore::Epoch, now, CA_VALIDITY);
+    set_validity_and_serial(&mut params, NotBefore::Epoch, now, CA_VALIDITY);
     params
 }
 
@@ -314,7 +314,7 @@ fn params(
     ];
     params.extended_key_usages = uses;
     params.use_authority_key_identifier_extension = true;
-    validity(&mut params, start, now, ttl);
+    set_validity_and_serial(&mut params, start, now, ttl);
     Ok(params)
 }
 
@@ -327,7 +327,12 @@ fn subject(name: &str, group: Option<&str>) -> DistinguishedName {
     subject
 }
 
-fn validity(params: &mut CertificateParams, start: NotBefore, now: SystemTime, ttl: Duration) {
+fn set_validity_and_serial(
+    params: &mut CertificateParams,
+    start: NotBefore,
+    now: SystemTime,
+    ttl: Duration,
+) {
     params.not_before = match start {
         NotBefore::Epoch => SystemTime::UNIX_EPOCH.into(),
         // After the wall clock was set back, the caller's `now` can stay ahead of that clock for a
@@ -372,7 +377,7 @@ mod tests {
     fn a_certificate_is_valid_at_once_even_if_the_signing_time_is_in_the_future() {
         let mut params = CertificateParams::default();
         let ahead = caravel_host::clock::machine() + CA_VALIDITY;
-        validity(&mut params, NotBefore::Recent, ahead, LEAF_VALIDITY);
+        set_validity_and_serial(&mut params, NotBefore::Recent, ahead, LEAF_VALIDITY);
         assert!(SystemTime::from(params.not_before) < caravel_host::clock::machine());
         assert_eq!(SystemTime::from(params.not_after), ahead + LEAF_VALIDITY);
     }

@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
 
 /// The control plane's users whose names do not begin with `system:`.
-const COMPONENTS: [&str; 2] = [
+const CONTROL_PLANE_USERS: [&str; 2] = [
     "k3s-cloud-controller-manager",
     "kube-apiserver-kubelet-client",
 ];
@@ -81,7 +81,9 @@ fn digest(token: &[u8]) -> String {
 pub(crate) fn is_component(user: &UserInfo) -> bool {
     let name = user.name.as_str();
     let is_reserved = name.starts_with("system:") || name.starts_with("caravel:");
-    (is_reserved && name != K3S_ADMIN) || COMPONENTS.contains(&name) || user.in_group(NODES)
+    (is_reserved && name != K3S_ADMIN)
+        || CONTROL_PLANE_USERS.contains(&name)
+        || user.in_group(NODES)
 }
 
 #[cfg(test)]
@@ -144,7 +146,7 @@ mod tests {
             ..Inherited::default()
         };
         inherited.add_secret_token(samples().secret.as_bytes(), "first");
-        // `succeed` creates the new cluster's keys as the successor of the old server CA.
+        // Create the new cluster's keys, with a CA that the old server CA cross-signs.
         let migrated = Authority::succeed(server.cert_pem(), &key, inherited).unwrap();
         let rotating = migrated.rotated().unwrap();
         let finished = rotating.clone().finished();

@@ -13,7 +13,7 @@ use crate::authn::inherited::Inherited;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 pub use keys::{KEY_ID, KeyRotation, PublicKey, key_id_of};
 use serde::{Deserialize, Serialize};
-use verified::Verified;
+use verified::ClaimsCache;
 
 /// The limits of `expirationSeconds`, as upstream's: at least 10 minutes and at most 2^32 seconds.
 pub const MIN_TTL: u64 = 600;
@@ -145,7 +145,7 @@ pub struct Tokens {
     encoding: EncodingKey,
     decoding: DecodingKey,
     /// Caches the claims of tokens whose signature has been verified.
-    verified: Verified<Claims>,
+    verified: ClaimsCache<Claims>,
 }
 
 impl std::fmt::Debug for Tokens {
@@ -177,7 +177,7 @@ impl Tokens {
             public,
             rotation: None,
             inherited: None,
-            verified: Verified::new(),
+            verified: ClaimsCache::new(),
         })
     }
 

@@ -22,7 +22,7 @@ use std::time::SystemTime;
 
 /// The most cross-certificates in a chain, because verifiers limit a chain's length. A client that
 /// never reloads its CA bundle keeps working for this many rotations.
-const CROSS_CERTIFICATES: usize = 3;
+const MAX_CROSS_CERTIFICATES: usize = 3;
 
 /// The certificates of a CA's predecessors, in PEM. The predecessors' keys are never kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,7 +71,7 @@ impl Lineage {
         let all = std::iter::once(cross_certificate).chain(older);
         let predecessors = Predecessors {
             trusted: Some(self.ca.cert_pem().to_owned()),
-            cross_certificates: all.take(CROSS_CERTIFICATES).collect(),
+            cross_certificates: all.take(MAX_CROSS_CERTIFICATES).collect(),
         };
         Ok((ca, predecessors))
     }
@@ -84,7 +84,7 @@ impl Lineage {
     ) -> Result<(String, Predecessors), CertificateError> {
         let mut predecessors = self.predecessors.clone();
         let chain = &mut predecessors.cross_certificates;
-        chain.truncate(CROSS_CERTIFICATES - 1);
+        chain.truncate(MAX_CROSS_CERTIFICATES - 1);
         // The current certificate comes last, because OpenSSL stops building a chain at the first
         // self-signed issuer.
         chain.push(self.ca.cert_pem().to_owned());
@@ -98,13 +98,13 @@ impl Lineage {
     }
 
     /// Appends the cross-certificates to `leaf`, a certificate that this CA has issued.
-    pub(super) fn chain(&self, leaf: String) -> String {
+    pub(super) fn append_cross_certificates(&self, leaf: String) -> String {
         leaf + &self.predecessors.cross_certificates.concat()
     }
 
-    pub(super) fn chained(&self, issued: Issued) -> Issued {
+    pub(super) fn with_cross_certificates(&self, issued: Issued) -> Issued {
         Issued {
-            cert_pem: self.chain(issued.cert_pem),
+            cert_pem: self.append_cross_certificates(issued.cert_pem),
             ..issued
         }
     }
@@ -178,7 +178,7 @@ mod tests {
             assert!(accepts(&first, &next) && accepts(&next, &first));
             let served = next.issue_server(&[], &[]).unwrap().cert_pem;
             assert!(served.contains(&first.ca_pem()) && served.contains(&last.ca_pem()));
-            assert!(parse_pem(&served).len() <= 2 + CROSS_CERTIFICATES);
+            assert!(parse_pem(&served).len() <= 2 + MAX_CROSS_CERTIFICATES);
             last = next;
         }
         let rotated = load(last.rotated().unwrap().finished());
@@ -194,6 +194,6 @@ mod tests {
             authority.replace(&next).unwrap();
         }
         let chain = parse_pem(&authority.issue_admin().unwrap().cert_pem);
-        assert_eq!(chain.len(), 1 + CROSS_CERTIFICATES);
+        assert_eq!(chain.len(), 1 + MAX_CROSS_CERTIFICATES);
     }
 }

@@ -24,7 +24,7 @@ pub fn is_mirror(pod: &Pod) -> bool {
     annotations.is_some_and(|all| all.contains_key(MIRROR))
 }
 
-const NODE_LEASES: &str = "kube-node-lease";
+const NODE_LEASE_NAMESPACE: &str = "kube-node-lease";
 
 pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> Decision {
     let Some(node) = request.user.as_node() else {
@@ -139,9 +139,11 @@ fn allow_if_related(node: &str, is_related: bool) -> Decision {
 
 fn authorize_lease(request: &Attributes<'_>, node: &str) -> Decision {
     match request.verb {
-        "get" | "create" | "update" | "patch" | "delete" if request.namespace != NODE_LEASES => {
+        "get" | "create" | "update" | "patch" | "delete"
+            if request.namespace != NODE_LEASE_NAMESPACE =>
+        {
             Decision::NoOpinion(format!(
-                "can only access leases in the {NODE_LEASES:?} system namespace"
+                "can only access leases in the {NODE_LEASE_NAMESPACE:?} system namespace"
             ))
         }
         "create" => Decision::Allow(String::new()),
@@ -273,10 +275,10 @@ fn referenced_names(spec: &PodSpec, kind: Reference) -> Vec<&str> {
         .flatten()
         .chain(&spec.containers);
     for Container { env, env_from, .. } in all {
-        environment(env.as_deref(), env_from.as_deref(), secrets, &mut names);
+        add_env_references(env.as_deref(), env_from.as_deref(), secrets, &mut names);
     }
     for EphemeralContainer { env, env_from, .. } in spec.ephemeral_containers.iter().flatten() {
-        environment(env.as_deref(), env_from.as_deref(), secrets, &mut names);
+        add_env_references(env.as_deref(), env_from.as_deref(), secrets, &mut names);
     }
     for volume in spec.volumes.iter().flatten() {
         let projected = volume
@@ -336,7 +338,7 @@ fn referenced_names(spec: &PodSpec, kind: Reference) -> Vec<&str> {
 }
 
 /// Adds to `names` the Secrets (or, unless `secrets`, the ConfigMaps) in a container's environment.
-fn environment<'a>(
+fn add_env_references<'a>(
     env: Option<&'a [k8s_openapi::api::core::v1::EnvVar]>,
     from: Option<&'a [k8s_openapi::api::core::v1::EnvFromSource]>,
     secrets: bool,
@@ -544,13 +546,25 @@ mod tests {
                 false,
             ),
             (
-                Attributes::resource(&n1, "update", "coordination.k8s.io", "leases", NODE_LEASES)
-                    .named("n1"),
+                Attributes::resource(
+                    &n1,
+                    "update",
+                    "coordination.k8s.io",
+                    "leases",
+                    NODE_LEASE_NAMESPACE,
+                )
+                .named("n1"),
                 true,
             ),
             (
-                Attributes::resource(&n1, "update", "coordination.k8s.io", "leases", NODE_LEASES)
-                    .named("n2"),
+                Attributes::resource(
+                    &n1,
+                    "update",
+                    "coordination.k8s.io",
+                    "leases",
+                    NODE_LEASE_NAMESPACE,
+                )
+                .named("n2"),
                 false,
             ),
             (

@@ -4,7 +4,7 @@
 //! values. So rcgen builds a draft with a placeholder subject. The request's subject is then put in
 //! its place, and the CA signs the result again.
 
-use super::{Ca, CertificateError, NotBefore, failed_to, subject, validity};
+use super::{Ca, CertificateError, NotBefore, failed_to, set_validity_and_serial, subject};
 use base64::Engine as _;
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType, SigningKey as _,
@@ -17,7 +17,7 @@ use x509_parser::asn1_rs::{Any, FromDer as _};
 const SEQUENCE: u8 = 0x30;
 const BIT_STRING: u8 = 0x03;
 /// The index of the subject in a TBSCertificate: after version, serial number, algorithm, issuer and validity.
-const SUBJECT: usize = 5;
+const SUBJECT_INDEX: usize = 5;
 
 /// The contents of a leaf certificate.
 pub struct Approved<'a> {
@@ -46,8 +46,7 @@ impl Ca {
         let malformed =
             || CertificateError::Request("its certificate cannot be encoded".to_owned());
         let mut params = params(approved).map_err(failed_to("copy the requested names"))?;
-        // This sets `not_before` and `not_after`.
-        validity(&mut params, NotBefore::Recent, now, ttl);
+        set_validity_and_serial(&mut params, NotBefore::Recent, now, ttl);
         let (_, ca) = x509_parser::parse_x509_certificate(&self.der).map_err(|_| malformed())?;
         params.not_after = params.not_after.min(ca.validity().not_after.to_datetime());
         let key = SubjectPublicKeyInfo::from_der(approved.public_key)
@@ -60,7 +59,7 @@ impl Ca {
             return Err(malformed());
         };
         let mut fields = elements(body).ok_or_else(malformed)?;
-        *fields.get_mut(SUBJECT).ok_or_else(malformed)? = approved.subject;
+        *fields.get_mut(SUBJECT_INDEX).ok_or_else(malformed)? = approved.subject;
         let body = encoded(SEQUENCE, &fields);
         let signature = self
             .issuer

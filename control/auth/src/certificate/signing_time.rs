@@ -15,7 +15,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 /// 1 January 2025, before the first release.
 const EARLIEST: Duration = Duration::from_secs(1_735_689_600);
 /// A clock that went backwards is trusted again after this long, because the later time may have been the wrong one.
-const DISTRUST: Duration = DAY;
+const TRUST_AGAIN_AFTER: Duration = DAY;
 
 /// The latest trusted time, and when it was seen.
 static LATEST: PerHost<Mutex<(SystemTime, Instant)>> =
@@ -68,7 +68,7 @@ pub fn is_impossible(time: SystemTime) -> bool {
 /// Whether to accept the clock reading `time`. `latest` is the latest trusted time, which was seen
 /// `age` ago.
 fn is_trusted(time: SystemTime, latest: SystemTime, age: Duration) -> bool {
-    time >= latest || (age >= DISTRUST && !is_impossible(time))
+    time >= latest || (age >= TRUST_AGAIN_AFTER && !is_impossible(time))
 }
 
 #[cfg(test)]

@@ -10,12 +10,12 @@ use sha2::{Digest as _, Sha256};
 /// The maximum number of entries. A full cache is emptied.
 const MAX_ENTRIES: usize = 1024;
 /// The length in bytes above which a token is not cached.
-const MAX_TOKEN: usize = 2 << 10;
+const MAX_TOKEN_BYTES: usize = 2 << 10;
 
 /// The claims of verified tokens. The key is a digest, so that no token stays in memory.
-pub(super) struct Verified<C>(Mutex<BTreeMap<[u8; 32], C>>);
+pub(super) struct ClaimsCache<C>(Mutex<BTreeMap<[u8; 32], C>>);
 
-impl<C: Clone> Verified<C> {
+impl<C: Clone> ClaimsCache<C> {
     pub(super) fn new() -> Self {
         Self(Mutex::default())
     }
@@ -28,7 +28,7 @@ impl<C: Clone> Verified<C> {
         token: &str,
         verify: impl FnOnce() -> Result<C, E>,
     ) -> Result<C, E> {
-        if token.len() > MAX_TOKEN {
+        if token.len() > MAX_TOKEN_BYTES {
             return verify();
         }
         let digest: [u8; 32] = Sha256::new_with_prefix(key_id)
@@ -56,8 +56,8 @@ mod tests {
 
     #[test]
     fn only_an_accepted_token_is_remembered_and_only_for_its_key() {
-        let cache = Verified::new();
-        let long = "x".repeat(MAX_TOKEN + 1);
+        let cache = ClaimsCache::new();
+        let long = "x".repeat(MAX_TOKEN_BYTES + 1);
         // The cases run in order on one cache. `verdict` is what verification returns if it is
         // called, so `expected` differs from it on a cache hit.
         for (key, token, verdict, expected) in [

@@ -11,7 +11,7 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     if request.change.operation != Operation::Update {
         return Err(request.unexpected_operation());
     }
-    if protected(request.old()?) == protected(request.object()?) {
+    if protected_fields(request.old()?) == protected_fields(request.object()?) {
         return Ok(());
     }
     Err(format!(
@@ -21,7 +21,7 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
 }
 
 /// A copy of the claim in which the fields that a node may change are cleared.
-fn protected(claim: &PersistentVolumeClaim) -> PersistentVolumeClaim {
+fn protected_fields(claim: &PersistentVolumeClaim) -> PersistentVolumeClaim {
     let mut claim = claim.clone();
     claim.metadata.resource_version = None;
     claim.metadata.managed_fields = None;

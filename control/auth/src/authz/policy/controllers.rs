@@ -9,7 +9,7 @@ use super::table::{EVENTS, RuleSpec, cluster_binding, cluster_role};
 use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding};
 
 #[rustfmt::skip] // a table
-const ROWS: &[(&str, &[RuleSpec])] = &[
+const CONTROLLER_RULES: &[(&str, &[RuleSpec])] = &[
     ("attachdetach-controller", &[
         ("list watch", "core", "persistentvolumes persistentvolumeclaims"), ("R", "core", "nodes"), ("patch update", "core", "nodes/status"),
         ("list watch", "core", "pods"), EVENTS, ("get create delete list watch", "storage.k8s.io", "volumeattachments"),
@@ -118,7 +118,8 @@ const ROWS: &[(&str, &[RuleSpec])] = &[
 ];
 
 pub fn bootstrap() -> (Vec<ClusterRole>, Vec<ClusterRoleBinding>) {
-    ROWS.iter()
+    CONTROLLER_RULES
+        .iter()
         .map(|(name, rows)| {
             let role = format!("system:controller:{name}");
             (

@@ -8,7 +8,7 @@ use super::Bootstrap;
 use super::table::{binding, cluster_binding, cluster_role, role};
 use crate::authn::bootstrap_token::KUBEADM_GROUP;
 
-const REQUESTS: &str = "system:certificates.k8s.io:certificatesigningrequests";
+const CSR_ROLE_PREFIX: &str = "system:certificates.k8s.io:certificatesigningrequests";
 
 pub fn policy() -> Bootstrap {
     let token_users = format!("group:{KUBEADM_GROUP}");
@@ -25,8 +25,8 @@ pub fn policy() -> Bootstrap {
     let cluster_role_bindings = vec![
         cluster_binding("kubeadm:get-nodes", "kubeadm:get-nodes", &token_users),
         cluster_binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", &token_users),
-        cluster_binding("kubeadm:node-autoapprove-bootstrap", &format!("{REQUESTS}:nodeclient"), &token_users),
-        cluster_binding("kubeadm:node-autoapprove-certificate-rotation", &format!("{REQUESTS}:selfnodeclient"), nodes),
+        cluster_binding("kubeadm:node-autoapprove-bootstrap", &format!("{CSR_ROLE_PREFIX}:nodeclient"), &token_users),
+        cluster_binding("kubeadm:node-autoapprove-certificate-rotation", &format!("{CSR_ROLE_PREFIX}:selfnodeclient"), nodes),
     ];
     Bootstrap {
         cluster_roles: vec![cluster_role(
