@@ -37,7 +37,7 @@ pub use cluster::Cluster;
 pub use engine::controller::{Controller, ReconcileContext};
 pub use engine::events::EventRecord;
 pub use engine::runner::run;
-pub use engine::writes::action::{Action, Deletion, Note, Operation, Plan, Propagation};
+pub use engine::writes::action::{Action, Deletion, Operation, Plan, Propagation, WriteEvents};
 pub use engine::writes::executor::{Applied, Executor};
 pub use engine::writes::outcomes::{Attempt, Outcomes, Verb};
 pub use engine::writes::payload::Payload;

@@ -84,10 +84,8 @@ pub fn decide_deferred(
             last: last_outcomes,
             now: now(),
             settings,
-            // `since` is when this server became the leader, and `seen` returns when it first saw a
-            // revision.
-            since: "2025-12-31T00:00:00Z".parse().expect("a time"),
-            seen: &|_| time::after(now(), -seconds),
+            leader_since: "2025-12-31T00:00:00Z".parse().expect("a time"),
+            first_seen: &|_| time::after(now(), -seconds),
         },
     )
     .expect("readable objects");
@@ -123,8 +121,7 @@ pub async fn plan_after(
 }
 
 /// As [`plan`], for a second reconcile of the same cluster, `seconds` after the first. The second
-/// reconcile is told that each condition that the first plan waits for has been awaited for that
-/// long.
+/// reconcile is told that each timer that the first plan started has run for that long.
 pub async fn plan_after_waiting(
     seconds: u64,
     controller: &Controller,
@@ -136,7 +133,11 @@ pub async fn plan_after_waiting(
     let first = decide(controller, &snapshot, key, &settings);
     let waited = Duration::from_secs(seconds);
     let last_outcomes = Outcomes {
-        waited: first.waits.into_iter().map(|what| (what, waited)).collect(),
+        timer_elapsed: first
+            .running_timers
+            .into_iter()
+            .map(|what| (what, waited))
+            .collect(),
         ..Outcomes::default()
     };
     decide_after(0, &last_outcomes, controller, &snapshot, key, &settings).to_string()

@@ -26,7 +26,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::Tuning;
 use super::inputs::measure::{Reading, measure};
-use super::inputs::selection::{AMBIGUOUS, Unselected};
+use super::inputs::selection::{AMBIGUOUS, SelectorError};
 use super::limits::{Bounds, limit};
 use super::memory::{Memory, Moment};
 use super::replicas::{ReplicaCalculator, Tolerance};
@@ -54,7 +54,7 @@ pub struct Observed {
     pub hpa: Arc<HorizontalPodAutoscaler>,
     pub scale: Result<Scale, String>,
     /// The target's pods.
-    pub pods: Result<Vec<Outline<Pod>>, Unselected>,
+    pub pods: Result<Vec<Outline<Pod>>, SelectorError>,
     /// The reading of each metric in the spec. It is empty if the decision needs no metrics.
     pub readings: Vec<Result<Reading, String>>,
     /// The Services whose requests wake the target from zero replicas.
@@ -62,19 +62,19 @@ pub struct Observed {
     /// Whether one of those Services has requests.
     pub is_in_use: bool,
     /// The number of active pods on unreachable nodes. It is counted only if the target may scale to zero.
-    pub stranded: i32,
+    pub pods_on_lost_nodes: i32,
 }
 
 /// An Event to emit for the autoscaler.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Note {
+pub struct HpaEvent {
     pub warning: bool,
     pub reason: &'static str,
     pub message: String,
 }
 
-fn warning(reason: &'static str, message: impl Into<String>) -> Note {
-    Note {
+fn warning(reason: &'static str, message: impl Into<String>) -> HpaEvent {
+    HpaEvent {
         warning: true,
         reason,
         message: message.into(),
@@ -94,7 +94,7 @@ pub struct Rescale {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
     pub rescale: Option<Rescale>,
-    pub notes: Vec<Note>,
+    pub notes: Vec<HpaEvent>,
     /// The annotation to store: the target's Services, and whether the target is asleep.
     pub sleep: Sleep,
     /// The names of the pods that have load according to any metric. A scale-down should delete
@@ -104,15 +104,14 @@ pub struct Decision {
     /// is about to delete. That pod must get no request, so the target stays asleep until the pod
     /// is gone.
     has_doomed_pod: bool,
-    /// The status that is being built. `Draft::found` sets its current replica count, its desired
-    /// replica count if one was decided, and its metrics.
+    /// The status that is being built.
     draft: Draft,
     metrics: Vec<MetricStatus>,
 }
 
 /// The result of the checks that come before any metric is read.
 #[derive(Clone, Debug, PartialEq)]
-pub enum First {
+pub enum Precheck {
     /// The size must be computed from the metrics.
     Measure,
     /// A user scaled the target to zero, which disables autoscaling.
@@ -122,25 +121,25 @@ pub enum First {
 }
 
 /// Runs the checks that need no metrics.
-pub fn first(seen: &Observed, scale: &Scale) -> First {
+pub fn precheck(seen: &Observed, scale: &Scale) -> Precheck {
     let hpa = &seen.hpa;
     let (min, max) = (hpa.spec.min_replicas.unwrap_or(1), hpa.spec.max_replicas);
     match scale.spec_replicas {
-        0 if !scale.is_autoscaled_to_zero && !is_scaled_to_zero(hpa) => First::Disabled,
+        0 if !scale.is_autoscaled_to_zero && !is_scaled_to_zero(hpa) => Precheck::Disabled,
         replicas if replicas > max => {
-            First::Bound(max, "Current number of replicas above Spec.MaxReplicas")
+            Precheck::Bound(max, "Current number of replicas above Spec.MaxReplicas")
         }
         replicas if replicas < min => {
-            First::Bound(min, "Current number of replicas below Spec.MinReplicas")
+            Precheck::Bound(min, "Current number of replicas below Spec.MinReplicas")
         }
         // Like `minReplicas`, a wake-up needs no metrics and is subject to no scaling policy.
         replicas if seen.is_in_use && (replicas == 0 || Sleep::of(hpa).is_asleep) => {
-            First::Bound(replicas.max(1), "A request is waiting for a pod")
+            Precheck::Bound(replicas.max(1), "A request is waiting for a pod")
         }
-        replicas if seen.is_in_use && replicas == seen.stranded && replicas < max => {
-            First::Bound(replicas + 1, "All pods are on unreachable nodes")
+        replicas if seen.is_in_use && replicas == seen.pods_on_lost_nodes && replicas < max => {
+            Precheck::Bound(replicas + 1, "All pods are on unreachable nodes")
         }
-        _ => First::Measure,
+        _ => Precheck::Measure,
     }
 }
 
@@ -194,18 +193,18 @@ pub fn decide(
     // If another autoscaler selects the same pods, not even `minReplicas` and `maxReplicas` are
     // enforced: two autoscalers with different bounds would undo each other's changes forever.
     // Measuring fails in that case, and reports the conflict.
-    let first = match &seen.pods {
-        Err(why) if why.reason == AMBIGUOUS => First::Measure,
-        _ => first(seen, scale),
+    let precheck = match &seen.pods {
+        Err(why) if why.reason == AMBIGUOUS => Precheck::Measure,
+        _ => precheck(seen, scale),
     };
-    let (mut to, why) = match first {
-        First::Bound(to, why) => {
+    let (mut to, why) = match precheck {
+        Precheck::Bound(to, why) => {
             if scale.spec_replicas == 0 {
                 memory.recommend(at, to);
             }
             (to, why.to_owned())
         }
-        First::Disabled => {
+        Precheck::Disabled => {
             decision.sleep = Sleep::default();
             let why = "scaling is disabled since the replica count of the target is zero";
             decision
@@ -213,12 +212,12 @@ pub fn decide(
                 .condition("ScalingActive", false, "ScalingDisabled", why);
             (0, String::new())
         }
-        First::Measure => match decision.measure(seen, scale, tuning, now) {
+        Precheck::Measure => match decision.measure(seen, scale, tuning, now) {
             Ok((wanted, metric)) => {
                 // Pods on unreachable nodes serve nothing, so if there is any demand, the target
                 // needs at least one pod besides those.
                 let wanted = if wanted > 0 || seen.is_in_use {
-                    wanted.max(seen.stranded + 1)
+                    wanted.max(seen.pods_on_lost_nodes + 1)
                 } else {
                     0
                 };
@@ -229,7 +228,9 @@ pub fn decide(
                     .notes
                     .push(warning("FailedComputeMetricsReplicas", why));
                 let metrics = std::mem::take(&mut decision.metrics);
-                decision.draft.found(scale.spec_replicas, None, metrics);
+                decision
+                    .draft
+                    .set_observed(scale.spec_replicas, None, metrics);
                 return decision;
             }
         },
@@ -245,7 +246,7 @@ pub fn decide(
     }
     if to == scale.spec_replicas {
         let metrics = std::mem::take(&mut decision.metrics);
-        decision.draft.found(to, Some(to), metrics);
+        decision.draft.set_observed(to, Some(to), metrics);
     } else {
         let from = scale.spec_replicas;
         decision.rescale = Some(Rescale { from, to, why });
@@ -276,8 +277,8 @@ impl Decision {
                     .condition("AbleToScale", true, "SucceededRescale", &done);
                 self.draft.scaled_to_zero(to == 0);
                 self.sleep.is_asleep &= to == 0 || self.has_doomed_pod;
-                self.draft.found(from, Some(to), metrics);
-                self.notes.push(Note {
+                self.draft.set_observed(from, Some(to), metrics);
+                self.notes.push(HpaEvent {
                     warning: false,
                     reason: "SuccessfulRescale",
                     message: format!("New size: {to}; reason: {why}"),
@@ -289,7 +290,7 @@ impl Decision {
                 self.draft
                     .condition("AbleToScale", false, "FailedUpdateScale", &failed);
                 self.sleep.is_asleep &= from == 0;
-                self.draft.found(from, None, metrics);
+                self.draft.set_observed(from, None, metrics);
                 let message = format!("New size: {to}; reason: {why}; error: {error}");
                 self.notes.push(warning("FailedRescale", message));
             }

@@ -16,7 +16,7 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscalerStatus;
 use super::history::History;
 
 /// The longest stabilization window that the API accepts.
-pub const LONGEST: Duration = Duration::from_secs(3600);
+pub const LONGEST_WINDOW: Duration = Duration::from_secs(3600);
 /// The maximum length of each list, beyond which the oldest entries are dropped. It covers the longest window even with
 /// an evaluation every second.
 const MAX_ENTRIES: usize = 4096;
@@ -109,7 +109,7 @@ fn push_bounded(list: &mut VecDeque<(Moment, i32)>, new: (Moment, i32)) {
     while list.len() >= MAX_ENTRIES
         || list
             .front()
-            .is_some_and(|(at, _)| new.0.saturating_sub(*at) > LONGEST)
+            .is_some_and(|(at, _)| new.0.saturating_sub(*at) > LONGEST_WINDOW)
     {
         list.pop_front();
     }

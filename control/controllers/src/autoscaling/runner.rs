@@ -32,7 +32,7 @@ use super::history::History;
 use super::inputs::measure::Reading;
 use super::inputs::observe::observe;
 use super::inputs::selection::Selectors;
-use super::memory::{LONGEST, Memory};
+use super::memory::{LONGEST_WINDOW, Memory};
 use super::sleep::{BY_SERVICE, DRAIN};
 use super::{IDENTITY, Signals, Timelines, Tuning, status};
 use crate::engine::events::EventRecord;
@@ -263,9 +263,9 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     )
     .await;
     drop(snapshot);
-    // `at` is the monotonic time. It starts at `LONGEST`, the longest stabilization window, instead
-    // of at zero, so that the rescales of earlier leaders do not get negative times.
-    let (at, now) = (LONGEST + shared.began.elapsed(), time::now());
+    // `at` is the monotonic time. It starts at the longest stabilization window instead of at zero,
+    // so that the rescales of earlier leaders do not get negative times.
+    let (at, now) = (LONGEST_WINDOW + shared.began.elapsed(), time::now());
     let mut memory = memory.or_else(|| {
         let spec_replicas = seen.scale.as_ref().ok()?.spec_replicas;
         let memory = Memory::begin(hpa.status.as_ref(), spec_replicas, at, now);

@@ -29,7 +29,7 @@ use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::Changed;
 use crate::network::discovery::backends::offers_port;
 use crate::query::selectors::{Selects as _, selecting};
-use crate::query::summary::versions;
+use crate::query::summary::before_and_after;
 use crate::workload::pods::is_active;
 
 /// The time from telling the proxies to hold new requests until the last pods are stopped. It lets
@@ -95,7 +95,7 @@ pub fn state_of(cluster: &Cluster, service: &ObjectName) -> Option<&'static str>
 
 /// Returns the Services whose [`state_of`] may differ after this change to an autoscaler.
 pub fn changed_services(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = versions::<HorizontalPodAutoscaler>(changed)
+    let [before, after] = before_and_after::<HorizontalPodAutoscaler>(changed)
         .map(|hpa| hpa.map(|hpa| Sleep::of(&hpa)).unwrap_or_default());
     if before == after {
         return Vec::new();

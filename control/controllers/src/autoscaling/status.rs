@@ -91,7 +91,7 @@ impl Draft {
 
     /// Records the current replica count and metrics. `to` is the desired replica count, or `None`
     /// if no count was decided and applied.
-    pub fn found(&mut self, current: i32, to: Option<i32>, metrics: Vec<MetricStatus>) {
+    pub fn set_observed(&mut self, current: i32, to: Option<i32>, metrics: Vec<MetricStatus>) {
         self.status.current_replicas = (current != 0).then_some(current);
         self.status.current_metrics = (!metrics.is_empty()).then_some(metrics);
         self.status.observed_generation = self.generation;

@@ -14,10 +14,10 @@ use super::decide::Decision;
 use super::graph_data;
 use crate::engine::writes::action::name_of;
 
-/// The resolution in seconds: one point is kept for each step.
-const STEP: u32 = 15;
+/// The resolution: one point is kept for each step.
+const STEP_SECONDS: u32 = 15;
 /// The number of steps in an hour.
-const POINTS: usize = 240;
+const MAX_POINTS: usize = 240;
 const HOUR: u32 = 3600;
 const MAX_METRICS: usize = 8;
 const MAX_REASONS: usize = 120;
@@ -61,10 +61,14 @@ struct Reason {
 impl Points {
     /// Adds a point, which replaces any point of the same step or a later one.
     fn push(&mut self, at: u32, value: f32, target: f32) {
-        while self.0.back().is_some_and(|last| last.0 / STEP >= at / STEP) {
+        while self
+            .0
+            .back()
+            .is_some_and(|last| last.0 / STEP_SECONDS >= at / STEP_SECONDS)
+        {
             self.0.pop_back();
         }
-        if self.0.len() == POINTS {
+        if self.0.len() == MAX_POINTS {
             self.0.pop_front();
         }
         self.0.push_back((at, value, target));
@@ -184,7 +188,7 @@ mod tests {
         (0..2 * HOUR)
             .step_by(5)
             .for_each(|at| points.push(at, 1.0, 2.0));
-        assert_eq!((points.0.len(), points.0[0].0), (POINTS, HOUR + 10));
+        assert_eq!((points.0.len(), points.0[0].0), (MAX_POINTS, HOUR + 10));
         assert!(points.0.capacity() * size_of::<(u32, f32, f32)>() <= 3072);
     }
 

@@ -21,9 +21,9 @@ use crate::cluster::Cluster;
 use crate::engine::controller::{Controller, ReconcileContext, its_controller, itself, on};
 use crate::engine::events::EventRecord;
 use crate::engine::writes::action::{
-    Action, Deletion, Note, Plan, Propagation, name_of, reference,
+    Action, Deletion, Plan, Propagation, WriteEvents, name_of, reference,
 };
-use crate::query::annotations::DUE;
+use crate::query::annotations::SCHEDULED_TIMESTAMP;
 use crate::query::namespaces::{self, is_active};
 use crate::query::outline::Outline;
 use crate::query::ownership::OwnerId;
@@ -40,7 +40,7 @@ pub const CONTROLLER: Controller = Controller {
     // when one of its Jobs changes.
     wakes: &[
         on::<CronJob>(itself),
-        namespaces::on_activity::<CronJob>(),
+        namespaces::on_activity_change::<CronJob>(),
         on::<Job>(its_controller::<CronJob>),
     ],
     reconcile,
@@ -138,10 +138,15 @@ fn uid(job: &Job) -> &str {
     job.metadata.uid()
 }
 
-/// The time for which this controller scheduled the Job, from the annotation `DUE`. It is `None` if
-/// something else created the Job.
+/// The time for which this controller scheduled the Job. It is `None` if something else created the
+/// Job.
 fn scheduled_time(job: &Job) -> Option<Timestamp> {
-    job.metadata.annotations.as_ref()?.get(DUE)?.parse().ok()
+    job.metadata
+        .annotations
+        .as_ref()?
+        .get(SCHEDULED_TIMESTAMP)?
+        .parse()
+        .ok()
 }
 
 impl Cron<'_> {
@@ -286,11 +291,11 @@ impl Cron<'_> {
             },
             note: None,
         };
-        delete.noted(Note {
+        delete.with_events(WriteEvents {
             about: reference(self.object),
-            // The Events for success and failure. `{name}` and `{error}` are filled in later.
-            done: ("SuccessfulDelete", "Deleted job {name}".to_owned()),
-            failed: ("FailedDelete", "Deleted job: {error}".to_owned()),
+            // `{name}` and `{error}` are filled in later.
+            on_success: ("SuccessfulDelete", "Deleted job {name}".to_owned()),
+            on_failure: ("FailedDelete", "Deleted job: {error}".to_owned()),
         })
     }
 
@@ -383,11 +388,12 @@ impl Cron<'_> {
             }
             _ => {}
         }
-        self.plan.push(Action::create(&job).noted(Note {
-            about: reference(self.object),
-            done: ("SuccessfulCreate", "Created job {name}".to_owned()),
-            failed: ("FailedCreate", "Error creating job: {error}".to_owned()),
-        }));
+        self.plan
+            .push(Action::create(&job).with_events(WriteEvents {
+                about: reference(self.object),
+                on_success: ("SuccessfulCreate", "Created job {name}".to_owned()),
+                on_failure: ("FailedCreate", "Error creating job: {error}".to_owned()),
+            }));
     }
 
     /// Builds the Job for a scheduled time. Its name contains the minute, so a CronJob starts at most one Job a minute.
@@ -403,7 +409,7 @@ impl Cron<'_> {
             local.strftime("%Y-%m-%dT%H:%M:%S%:z").to_string()
         };
         let mut annotations = template_metadata.annotations.unwrap_or_default();
-        annotations.insert(DUE.to_owned(), scheduled_at);
+        annotations.insert(SCHEDULED_TIMESTAMP.to_owned(), scheduled_at);
         let name = metadata.name();
         Job {
             metadata: ObjectMeta {

@@ -6,9 +6,8 @@
 //! finalizer is removed. Removing the finalizer is called *releasing* the pod.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! write that fails stops the rest of the plan, unless it was added as *isolated*. `Work` is the
-//! Job with its pods, as one reconcile sees them, and a `Tally` counts the pods that have succeeded
-//! or failed.
+//! write that fails stops the rest of the plan, unless it was added as *isolated*. A `Tally` counts
+//! the pods that have succeeded or failed.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +19,7 @@ use k8s_openapi::api::core::v1::Pod;
 use crate::cluster::Cluster;
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::engine::writes::action::{Action, Note, Plan, reference};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
 use crate::query::namespaces::{self, is_active};
 use crate::query::outline::Outline;
 use crate::query::selectors::Selects;
@@ -42,7 +41,7 @@ pub mod work;
 use completion::JobResult;
 use manage::PodChanges;
 use tally::Tally;
-use work::Work;
+use work::JobWithPods;
 
 pub const CONTROLLER: Controller = Controller {
     name: "job",
@@ -52,7 +51,7 @@ pub const CONTROLLER: Controller = Controller {
     // pod changes that it controls or could adopt.
     wakes: &[
         on::<Job>(itself),
-        namespaces::on_activity::<Job>(),
+        namespaces::on_activity_change::<Job>(),
         on::<Pod>(controller_or_adopters::<Job>).if_any::<Job>(),
     ],
     reconcile,
@@ -121,29 +120,29 @@ fn reconcile(
     }
     let is_deleting =
         job.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
-    let work = Work::new(&job, claimed.mine, is_deleting, context.now);
-    Ok(advance(&work, context))
+    let state = JobWithPods::new(&job, claimed.owned, is_deleting, context.now);
+    Ok(advance(&state, context))
 }
 
 /// Plans one step of a Job: which pods to create and delete, which to count, and whether the Job has finished.
-fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
+fn advance(state: &JobWithPods<'_>, context: &ReconcileContext<'_>) -> Plan {
     let mut plan = Plan::nothing();
-    let tally = Tally::of(work);
+    let tally = Tally::of(state);
     // `result` is the Job's success or failure, once the pods that still run can no longer change
     // it.
-    let mut result = completion::decided_result(work, &tally, &mut plan);
+    let mut result = completion::decided_result(state, &tally, &mut plan);
     let pod_changes = match &result {
-        Some(result) => PodChanges::stop(work, result.success),
-        None if work.is_deleting => PodChanges::default(),
-        None => manage::decide(work, &tally, &mut plan),
+        Some(result) => PodChanges::stop(state, result.success),
+        None if state.is_deleting => PodChanges::default(),
+        None => manage::decide(state, &tally, &mut plan),
     };
-    if result.is_none() && completion::is_complete(work, &tally, pod_changes.active(work)) {
+    if result.is_none() && completion::is_complete(state, &tally, pod_changes.active(state)) {
         result = Some(JobResult::completed());
     }
-    let mut status = tracking::count_released_pods(work);
-    let to_release = tracking::track(&mut status, work, &tally, result.as_ref(), &pod_changes);
+    let mut status = tracking::count_released_pods(state);
+    let to_release = tracking::track(&mut status, state, &tally, result.as_ref(), &pod_changes);
     let last_plan_failed = !context.last.refused.is_empty();
-    pod_changes.set_pod_counts(work, last_plan_failed, &mut status);
+    pod_changes.set_pod_counts(state, last_plan_failed, &mut status);
     let mut events = Vec::new();
     match &result {
         Some(result) => {
@@ -153,25 +152,25 @@ fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
                 &mut status,
                 result,
                 is_finished,
-                work,
+                state,
             ));
         }
-        None if !work.is_deleting => {
-            events.extend(conditions::record_suspension(&mut status, work))
+        None if !state.is_deleting => {
+            events.extend(conditions::record_suspension(&mut status, state))
         }
         None => {}
     }
     let event_actions = events.into_iter().map(|(warning, reason, message)| {
         Action::Emit(EventRecord {
             warning,
-            ..EventRecord::normal(reference(work.job), IDENTITY, &reason, message)
+            ..EventRecord::normal(reference(state.job), IDENTITY, &reason, message)
         })
     });
 
-    let (deletions, creations) = pod_changes.actions(work);
+    let (deletions, creations) = pod_changes.actions(state);
     let mut status_writes = Vec::new();
-    if work.job.status.as_ref() != Some(&status) {
-        status_writes.push(with_status(work.job, status));
+    if state.job.status.as_ref() != Some(&status) {
+        status_writes.push(with_status(state.job, status));
     }
     status_writes.extend(event_actions);
     // Finalizers are removed after the status is written: a pod must keep its finalizer until the status lists it.
@@ -199,18 +198,19 @@ fn with_status(job: &Job, status: JobStatus) -> Action {
 }
 
 /// The Events for the creation and for the deletion of a pod.
-fn pod_events(job: &Job) -> (Note, Note) {
-    let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
-        about: reference(job),
-        done: (done.0, done.1.to_owned()),
-        failed: (failed.0, failed.1.to_owned()),
-    };
+fn pod_events(job: &Job) -> (WriteEvents, WriteEvents) {
+    let write_events =
+        |on_success: (&'static str, &str), on_failure: (&'static str, &str)| WriteEvents {
+            about: reference(job),
+            on_success: (on_success.0, on_success.1.to_owned()),
+            on_failure: (on_failure.0, on_failure.1.to_owned()),
+        };
     (
-        note(
+        write_events(
             ("SuccessfulCreate", "Created pod: {name}"),
             ("FailedCreate", "Error creating: {error}"),
         ),
-        note(
+        write_events(
             ("SuccessfulDelete", "Deleted pod: {name}"),
             ("FailedDelete", "Error deleting: {error}"),
         ),

@@ -44,8 +44,7 @@ const ORPHAN: &str = "orphan";
 /// The maximum number of dependents that one plan handles.
 const BATCH: usize = 200;
 /// The name of the counter of dependents to skip, because the writes to them failed in earlier
-/// batches. A reconcile stores the counter in `plan.tried`, and the key's next reconcile finds it
-/// in `context.last.tried`.
+/// batches. Each reconcile of a key passes the counter to the next.
 const SKIPPED: &str = "skipped";
 const RETRY_SKIPPED_SECONDS: i64 = 30;
 /// The maximum number of objects that the search for an ownership cycle visits.
@@ -232,7 +231,7 @@ fn collect_all<'a>(
 ) {
     // Skip as many dependents as the previous reconcile did, plus those whose writes it failed to
     // make (`refused`).
-    let skipped = context.last.tried.get(SKIPPED).map_or(0, |before| {
+    let skipped = context.last.counters.get(SKIPPED).map_or(0, |before| {
         before.times as usize + context.last.refused.len()
     });
     let plans = dependents.filter_map(|dependent| {
@@ -246,7 +245,7 @@ fn collect_all<'a>(
             times: u32::try_from(skipped).unwrap_or(u32::MAX),
             last: context.now,
         };
-        plan.tried.insert(SKIPPED.to_owned(), position);
+        plan.counters.insert(SKIPPED.to_owned(), position);
         // Requeue for the next batch. A deleted dependent may remain in the terminating state, and
         // that change does not enqueue its owner.
         plan.again(time::after(context.now, 1));

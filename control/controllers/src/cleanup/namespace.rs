@@ -176,8 +176,7 @@ fn reported_failure_recently(
         .flatten();
     conditions.any(|condition| condition.reason.as_deref() == Some(DELETION_FAILED))
         && entry.is_some_and(|entry| {
-            // `seen` returns when this server first saw a revision.
-            context.now < time::after((context.seen)(entry.revision), PAUSE_SECONDS)
+            context.now < time::after((context.first_seen)(entry.revision), PAUSE_SECONDS)
         })
 }
 

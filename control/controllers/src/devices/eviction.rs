@@ -18,8 +18,8 @@ use k8s_openapi::api::resource::v1::{
 use super::{claims, taints};
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::engine::writes::action::{Action, Note, Plan, reference};
-use crate::query::summary::versions;
+use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
+use crate::query::summary::before_and_after;
 use crate::workload::pods;
 
 pub const CONTROLLER: Controller = Controller {
@@ -95,7 +95,9 @@ fn of_new_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// NoExecute taint. Even a slice without taints matters: only the pool's newest generation counts,
 /// and a change to any slice can change which generation is the newest.
 fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let slices = versions::<ResourceSlice>(changed).into_iter().flatten();
+    let slices = before_and_after::<ResourceSlice>(changed)
+        .into_iter()
+        .flatten();
     let tainted = slices.filter(|slice| {
         has_no_execute_taint(slice) || is_tainted(changed.cluster, &pool_of(slice))
     });
@@ -110,7 +112,10 @@ fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Enqueues the claims whose devices a changed NoExecute rule selects, or selected before.
 fn of_rule(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut names = Vec::new();
-    for rule in versions::<DeviceTaintRule>(changed).into_iter().flatten() {
+    for rule in before_and_after::<DeviceTaintRule>(changed)
+        .into_iter()
+        .flatten()
+    {
         let selector = rule.spec.device_selector.as_ref();
         let Some(selector) = selector.filter(|_| rule.spec.taint.effect == "NoExecute") else {
             continue;
@@ -200,7 +205,7 @@ fn eviction_time(
     node: Option<&str>,
     now: Timestamp,
 ) -> Option<Timestamp> {
-    // `small` lists all objects of a kind whose objects are small.
+    // `small` lists all objects of a kind that has only a few.
     let rules: Vec<_> = cluster.small::<DeviceTaintRule>(None).collect();
     let times = claims::results(allocation).iter().filter_map(|result| {
         let term = pool_term(&result.driver, &result.pool);
@@ -258,13 +263,13 @@ fn evict(pod: &Pod, now: Timestamp, plan: &mut Plan) {
             now,
         )));
     }
-    plan.push(Action::delete(pod).noted(Note {
+    plan.push(Action::delete(pod).with_events(WriteEvents {
         about: reference(pod),
-        done: (
+        on_success: (
             "DeviceTaintManagerEviction",
             "Marking for deletion".to_owned(),
         ),
         // An empty reason means that a failed deletion emits no Event.
-        failed: ("", String::new()),
+        on_failure: ("", String::new()),
     }));
 }

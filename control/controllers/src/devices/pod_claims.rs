@@ -20,7 +20,7 @@ use crate::engine::controller::{
     Changed, Controller, ReconcileContext, its_controller, itself, on,
 };
 use crate::engine::events::EventRecord;
-use crate::engine::writes::action::{Action, Note, Plan, name_of, reference};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, name_of, reference};
 
 pub const CONTROLLER: Controller = Controller {
     name: "resource-claim",
@@ -249,12 +249,12 @@ fn create(pod: &Pod, entry: &str, template: &ResourceClaimTemplate) -> Action {
         spec: template.spec,
         status: None,
     };
-    // Emit an Event only on failure: an empty reason in `done` emits none. `{error}` is filled in
-    // when the write fails.
-    Action::create(&claim).noted(Note {
+    // Emit an Event only on failure: an empty reason emits none. `{error}` is filled in when the
+    // write fails.
+    Action::create(&claim).with_events(WriteEvents {
         about: reference(pod),
-        done: ("", String::new()),
-        failed: (
+        on_success: ("", String::new()),
+        on_failure: (
             FAILED,
             format!("PodResourceClaim {entry}: create ResourceClaim: {{error}}"),
         ),

@@ -29,8 +29,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// A marker that tells the next reconcile that the previous reconcile removed the allocation. It is
-/// set in `Plan::waits`, and read from `context.last.waited`.
+/// The name of a timer that serves only as a flag. It tells the next reconcile that the previous
+/// one removed the allocation.
 const DEALLOCATED: &str = "deallocated";
 /// How long an unallocated claim keeps the finalizer. The scheduler adds the finalizer first and
 /// allocates in a second write, so the finalizer must not be removed in between.
@@ -65,7 +65,7 @@ fn reconcile(
     let (mut plan, mut claim) = (Plan::nothing(), ResourceClaim::clone(&stored));
     if deallocates {
         claim.status = Some(Default::default());
-        plan.waits.insert(DEALLOCATED.to_owned());
+        plan.running_timers.insert(DEALLOCATED.to_owned());
     } else if lost_consumers {
         claim.status.get_or_insert_default().reserved_for =
             Some(remaining).filter(|remaining| !remaining.is_empty());
@@ -77,9 +77,12 @@ fn reconcile(
         return Ok(plan);
     }
     if has_finalizer && !is_allocated {
-        let last_change_seen_at = (context.seen)(entry.revision);
+        let last_change_seen_at = (context.first_seen)(entry.revision);
         let due = time::after(last_change_seen_at, ALLOCATION_SECONDS);
-        if is_terminating || context.last.waited.contains_key(DEALLOCATED) || due <= context.now {
+        if is_terminating
+            || context.last.timer_elapsed.contains_key(DEALLOCATED)
+            || due <= context.now
+        {
             claim
                 .metadata
                 .finalizers

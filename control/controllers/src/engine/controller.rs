@@ -24,10 +24,10 @@ pub struct ReconcileContext<'a> {
     pub settings: &'a Settings,
     /// When this server became the leader. It observed nothing before then, so a grace period must
     /// not be counted from an earlier time.
-    pub since: Timestamp,
+    pub leader_since: Timestamp,
     /// Returns when this leader first saw a revision. The result comes from this server's clock,
     /// so it can be compared with `now` even if that clock is wrong.
-    pub seen: &'a dyn Fn(Revision) -> Timestamp,
+    pub first_seen: &'a dyn Fn(Revision) -> Timestamp,
 }
 
 /// The input of a [`Wake`]: a change to one object. `cluster` is the newest state, and may contain

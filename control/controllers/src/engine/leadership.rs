@@ -39,21 +39,21 @@ pub(super) struct Leadership {
     pub since: Timestamp,
     /// When this leader first saw each revision. Controllers use these times to measure how long
     /// ago a node renewed its Lease.
-    pub observations: RevisionClock,
+    pub revision_clock: RevisionClock,
     /// Limits how many blocking threads the controllers use.
     pub offload: Offload,
     /// When each namespace stops being marked as slow. Several reconciles normally run one after
     /// another on one thread. The reconciles of a slow namespace get a thread of their own, so that
     /// they delay no other namespace.
-    pub slow: Mutex<BTreeMap<String, Instant>>,
+    pub slow_namespaces: Mutex<BTreeMap<String, Instant>>,
     pub events: mpsc::Sender<EventRecord>,
     /// Signals that the system clock has jumped, which invalidates the delays of all requeued keys.
     pub clock_jumped: watch::Sender<()>,
 }
 
 impl Leadership {
-    /// Records the newest revision in `observations` once a second, and detects jumps of the system
-    /// clock.
+    /// Records the newest revision in `revision_clock` once a second, and detects jumps of the
+    /// system clock.
     ///
     /// While the store has no quorum or its disks are full, nodes cannot renew their Leases. The
     /// ages of all revisions are therefore reset during that time, and each node gets a full grace
@@ -65,11 +65,11 @@ impl Leadership {
             let revision = self.store.snapshot().revision();
             let now = Instant::now();
             if self.store.takes_writes() {
-                self.observations.note(revision, now);
+                self.revision_clock.observe(revision, now);
             } else {
-                self.observations.reset_ages(now);
+                self.revision_clock.reset_ages(now);
             }
-            self.slow.lock().retain(|_, until| *until > now);
+            self.slow_namespaces.lock().retain(|_, until| *until > now);
             let before = clock::Reading::new(clock::system());
             sleep(TICK).await;
             if !clock::agree(before.now(), clock::system()) {
@@ -89,15 +89,14 @@ impl Leadership {
         last: &Outcomes,
     ) -> Option<Plan> {
         let (started, now) = (Instant::now(), time::now());
-        self.observations.note(cluster.revision(), started);
+        self.revision_clock.observe(cluster.revision(), started);
         let context = ReconcileContext {
             last,
             now,
             settings: &self.settings,
-            since: self.since,
-            // Returns the wall-clock time at which this leader first saw a revision.
-            seen: &|revision| {
-                let age = self.observations.age(revision, started).as_secs();
+            leader_since: self.since,
+            first_seen: &|revision| {
+                let age = self.revision_clock.age(revision, started).as_secs();
                 time::after(now, -i64::try_from(age).unwrap_or(i64::MAX))
             },
         };
@@ -105,7 +104,7 @@ impl Leadership {
             (controller.reconcile)(cluster, key, &context)
         }));
         if started.elapsed() >= SLOW {
-            self.slow
+            self.slow_namespaces
                 .lock()
                 .insert(key.namespace.clone(), Instant::now() + SLOW_FOR);
         }

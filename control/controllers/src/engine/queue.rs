@@ -46,7 +46,7 @@ pub struct Queue {
     /// All keys in `ready`, for deduplication.
     waiting: BTreeSet<ObjectName>,
     busy: BTreeSet<ObjectName>,
-    /// When each busy key that is not stalled yet was first seen by [`Queue::note_stalls`].
+    /// When each busy key that is not stalled yet was first seen by [`Queue::mark_stalled`].
     started: BTreeMap<ObjectName, Instant>,
     stalled: BTreeSet<ObjectName>,
     /// The busy keys that were added again since they were taken.
@@ -196,7 +196,7 @@ impl Queue {
 
     /// Marks the keys that have been busy for too long as stalled. If keys are waiting for a worker, returns when to
     /// call this again.
-    pub fn note_stalls(&mut self, now: Instant) -> Option<Instant> {
+    pub fn mark_stalled(&mut self, now: Instant) -> Option<Instant> {
         for key in self.busy.difference(&self.stalled) {
             if !self.started.contains_key(key) {
                 self.started.insert(key.clone(), now);
@@ -237,7 +237,7 @@ impl Queue {
     }
 
     /// Publishes the queue's depth, its counts of adds and retries, and the ages of the busy keys.
-    pub fn tell(&mut self, metric: &QueueMetric) {
+    pub fn publish_metrics(&mut self, metric: &QueueMetric) {
         let (adds, retries) = (mem::take(&mut self.adds), mem::take(&mut self.retries));
         metric.tell(self.waiting.len(), adds, retries);
         let ages = self
@@ -350,9 +350,9 @@ mod tests {
         }
         // Two regular and two spare workers take the first four keys.
         assert_eq!(std::iter::from_fn(|| queue.take(2)).count(), 4);
-        let due = queue.note_stalls(now).unwrap();
+        let due = queue.mark_stalled(now).unwrap();
         assert_eq!(queue.take(2), None);
-        assert_eq!(queue.note_stalls(due), Some(due));
+        assert_eq!(queue.mark_stalled(due), Some(due));
         assert_eq!(queue.take(2), Some(ObjectName::new("quiet", "0")));
     }
 
@@ -395,7 +395,7 @@ mod tests {
             assert_eq!(queue.last_wait(), waited);
         }
         queue.wake(start + Duration::from_secs(6));
-        queue.tell(&metric);
+        queue.publish_metrics(&metric);
         // At 6 s, `a` has been busy for 4 s and `b` for 1 s. The metrics are the sum and the
         // maximum.
         let text = String::from_utf8(registry.text().unwrap()).unwrap();

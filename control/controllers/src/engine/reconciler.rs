@@ -7,8 +7,9 @@
 //! - A key is *busy* while the queue will not hand it out again. A plan with writes is executed in
 //!   a task of its own. Its key stays busy until the writes are visible in a snapshot of the store,
 //!   so that the next reconcile does not repeat them.
-//! - A *turn* is a permit to hold large objects in memory. A reconcile and its plan hold several
-//!   copies of their object, so the key of a large object leaves its batch and waits for a turn.
+//! - A *turn* is one of a few permits to hold large objects in memory, each for a limited time. A
+//!   reconcile and its plan hold several copies of their object, so the key of a large object
+//!   leaves its batch and waits for a turn.
 //!
 //! ```text
 //! a batch takes a, b and c
@@ -26,7 +27,7 @@ use std::time::Duration;
 use caravel_api::{ObjectName, Revision, clock};
 use caravel_exporter::QueueMetric;
 use caravel_host::memory::{Turn, large_object_turn};
-use caravel_supervisor::{Busy, busy};
+use caravel_supervisor::{Busy as StallGuard, busy as stall_guard};
 use futures::FutureExt as _;
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -40,7 +41,7 @@ use crate::engine::metrics;
 use crate::engine::queue::Queue;
 use crate::engine::wakes::Inbox;
 use crate::engine::writes::action::{Action, Plan};
-use crate::engine::writes::execution::{Done, Execution};
+use crate::engine::writes::execution::{Executed, Execution};
 use crate::engine::writes::outcomes::Outcomes;
 
 /// How long to wait for a plan's writes to appear in this replica's snapshot.
@@ -49,35 +50,33 @@ const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
 /// webhook that always returns 404 would cause a hot loop.
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
 /// The maximum number of keys in a batch.
-const BATCH_KEYS: usize = 256;
+const MAX_BATCH_KEYS: usize = 256;
 /// The time after which a batch takes no further key.
 const BATCH_TIME: Duration = Duration::from_millis(10);
 /// How long a plan may hold a turn. The plan then stops, and its key is reconciled again.
-const TURN: Duration = Duration::from_secs(1);
+const MAX_TURN_TIME: Duration = Duration::from_secs(1);
 /// How often the ages of running reconciles are published as metrics.
-const REFRESH: Duration = Duration::from_secs(1);
+const METRICS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The state that is kept for a key from one reconcile to the next.
 #[derive(Default)]
 struct Carryover {
     /// The writes of the previous plan that were refused, and the plan's attempt counters.
     outcomes: Outcomes,
-    /// When the wait began, for each condition that the plan waits for (`Plan::waits`).
-    since: BTreeMap<String, Instant>,
+    /// When each of the previous plan's `running_timers` started.
+    timer_starts: BTreeMap<String, Instant>,
 }
 
 impl Carryover {
     fn is_empty(&self) -> bool {
-        self.outcomes == Outcomes::default() && self.since.is_empty()
+        self.outcomes == Outcomes::default() && self.timer_starts.is_empty()
     }
 
     fn outcomes(&self, now: Instant) -> Outcomes {
-        let waited = self.since.iter();
+        let timers = self.timer_starts.iter();
         Outcomes {
-            waited: waited
-                .map(|(condition, since)| {
-                    (condition.clone(), now.saturating_duration_since(*since))
-                })
+            timer_elapsed: timers
+                .map(|(timer, since)| (timer.clone(), now.saturating_duration_since(*since)))
                 .collect(),
             ..self.outcomes.clone()
         }
@@ -96,7 +95,7 @@ struct Planned {
     taken: TakenKey,
     plan: Plan,
     /// When the plan wants its key to be requeued.
-    again: Option<Instant>,
+    requeue_at: Option<Instant>,
     /// The revision of the snapshot that was reconciled.
     revision: Revision,
     /// The labels of the Job sync metrics. `None` unless the key is an unfinished Job.
@@ -145,7 +144,7 @@ impl Reconciler {
             if now >= next_batch
                 && let Some(first) = self.take(|_| true)
             {
-                batches.spawn(self.clone().offload_batch(first, busy()));
+                batches.spawn(self.clone().offload_batch(first, stall_guard()));
                 next_batch = now + BATCH_TIME;
             }
             let due = {
@@ -156,9 +155,9 @@ impl Reconciler {
                 for taken in state.large.drain(..) {
                     writes.spawn(self.clone().reconcile_in_turn(taken));
                 }
-                // Enqueue the delayed keys that are due, and publish the queue's metrics.
+                // Enqueue the delayed keys that are due.
                 state.queue.wake(now);
-                state.queue.tell(&self.metric);
+                state.queue.publish_metrics(&self.metric);
                 // Wake up periodically while a batch runs. Even if the batch is stuck on one key,
                 // the plans and timers of its earlier keys must be handled.
                 let check = if next_batch > now {
@@ -167,10 +166,10 @@ impl Reconciler {
                     now + BATCH_TIME
                 };
                 [
-                    state.queue.note_stalls(now),
+                    state.queue.mark_stalled(now),
                     state.queue.next_due(),
                     (!batches.is_empty()).then_some(check),
-                    (!writes.is_empty()).then_some(now + REFRESH),
+                    (!writes.is_empty()).then_some(now + METRICS_INTERVAL),
                 ]
                 .into_iter()
                 .flatten()
@@ -204,10 +203,10 @@ impl Reconciler {
         Some(TakenKey { key, last, began })
     }
 
-    /// Runs a batch on a blocking thread. `_stall_guard` is unrelated to busy keys: the supervisor
-    /// reports a stall if it is held for too long. The guard is not held during the writes, because
-    /// waiting for webhooks or a quorum is not a stall.
-    async fn offload_batch(self: Arc<Self>, first: TakenKey, _stall_guard: Busy) {
+    /// Runs a batch on a blocking thread. The supervisor reports a stall if `_stall_guard` is held
+    /// for too long. The guard is not held during the writes, because waiting for webhooks or a
+    /// quorum is not a stall.
+    async fn offload_batch(self: Arc<Self>, first: TakenKey, _stall_guard: StallGuard) {
         let leader = self.leader.clone();
         let namespace = first.key.namespace.clone();
         let ended = leader
@@ -228,10 +227,10 @@ impl Reconciler {
         let own = first.key.namespace.clone();
         let may_join = |namespace: &str| {
             Instant::now() < until
-                && (namespace == own || !self.leader.slow.lock().contains_key(namespace))
+                && (namespace == own || !self.leader.slow_namespaces.lock().contains_key(namespace))
         };
         self.reconcile(first, None);
-        for next in std::iter::from_fn(|| self.take(may_join)).take(BATCH_KEYS - 1) {
+        for next in std::iter::from_fn(|| self.take(may_join)).take(MAX_BATCH_KEYS - 1) {
             self.reconcile(next, None);
         }
     }
@@ -240,7 +239,7 @@ impl Reconciler {
         let leader = self.leader.clone();
         let namespace = taken.key.namespace.clone();
         let turn = large_object_turn("controllers", &namespace).await;
-        let _stall_guard = busy();
+        let _stall_guard = stall_guard();
         let reconcile = move || self.reconcile(taken, Some(turn));
         let ended = leader.offload.run(&namespace, reconcile).await;
         assert!(ended.is_ok(), "a reconcile panicked outside its controller");
@@ -253,7 +252,7 @@ impl Reconciler {
         if turn.is_none() && self.controller.has_large_object(&cluster, key) {
             return self.state.lock().large.push(taken);
         }
-        // `decide` calls the controller, and returns `None` if that fails or panics.
+        // There is no plan if the controller's reconcile function fails or panics.
         let Some(plan) = self
             .leader
             .decide(self.controller, &cluster, key, &last.outcomes(*began))
@@ -264,7 +263,7 @@ impl Reconciler {
         let job_sync =
             is_job.then(|| metrics::job_sync(&self.leader.store.snapshot(), key, &plan.actions));
         let planned = Planned {
-            again: plan.again_at.map(instant),
+            requeue_at: plan.again_at.map(instant),
             revision: cluster.revision(),
             job_sync: job_sync.flatten(),
             taken,
@@ -272,7 +271,7 @@ impl Reconciler {
             turn,
         };
         if planned.plan.actions.is_empty() {
-            self.finish(planned, Done::default());
+            self.finish(planned, Executed::default());
         } else {
             self.state.lock().planned.push(planned);
         }
@@ -294,7 +293,7 @@ impl Reconciler {
     }
 
     /// Executes a plan's actions, and waits until their results are visible in this server's store.
-    async fn write(&self, actions: Vec<Action>, turn: Option<Turn>, namespace: &str) -> Done {
+    async fn write(&self, actions: Vec<Action>, turn: Option<Turn>, namespace: &str) -> Executed {
         let leader = &self.leader;
         let execution = Execution {
             executor: &*leader.executor,
@@ -305,15 +304,15 @@ impl Reconciler {
         let done = if turn.is_none() && actions.iter().any(Action::is_large) {
             let turn = async {
                 let turn = large_object_turn("controllers", namespace).await;
-                (turn, Instant::now() + TURN)
+                (turn, Instant::now() + MAX_TURN_TIME)
             };
             execution.plan_in_turn(actions, turn).await
         } else {
-            let turn_ends = turn.as_ref().map(|_| Instant::now() + TURN);
+            let turn_ends = turn.as_ref().map(|_| Instant::now() + MAX_TURN_TIME);
             execution.plan(actions, turn_ends).await
         };
         drop(turn);
-        if done.unknown {
+        if done.has_timed_out {
             // A write that timed out may still be committed, and the next reconcile must see it.
             leader.store.await_undecided_writes().await;
         }
@@ -325,11 +324,11 @@ impl Reconciler {
     }
 
     /// Stores an executed plan's outcomes for the key's next reconcile, and releases the key.
-    fn finish(&self, planned: Planned, done: Done) {
+    fn finish(&self, planned: Planned, done: Executed) {
         let Planned {
             mut taken,
             plan,
-            again,
+            requeue_at,
             revision,
             job_sync,
             ..
@@ -350,13 +349,13 @@ impl Reconciler {
         }
         taken
             .last
-            .since
-            .retain(|condition, _| plan.waits.contains(condition));
-        for condition in plan.waits {
-            taken.last.since.entry(condition).or_insert(taken.began);
+            .timer_starts
+            .retain(|timer, _| plan.running_timers.contains(timer));
+        for timer in plan.running_timers {
+            taken.last.timer_starts.entry(timer).or_insert(taken.began);
         }
         taken.last.outcomes = Outcomes {
-            tried: plan.tried,
+            counters: plan.counters,
             ..done.outcomes
         };
         // Requeue a plan that stopped early: at once if its turn expired, and after a delay if an
@@ -364,9 +363,10 @@ impl Reconciler {
         let replan = if done.is_interrupted {
             Some(Instant::now())
         } else {
-            done.vanished.then(|| Instant::now() + REPLAN_AFTER)
+            done.was_target_deleted
+                .then(|| Instant::now() + REPLAN_AFTER)
         };
-        self.release(taken, success, again.into_iter().chain(replan).min());
+        self.release(taken, success, requeue_at.into_iter().chain(replan).min());
     }
 
     /// Reports to the queue that the key is no longer busy.
@@ -374,12 +374,12 @@ impl Reconciler {
         &self,
         TakenKey { key, last, began }: TakenKey,
         success: bool,
-        again: Option<Instant>,
+        requeue_at: Option<Instant>,
     ) {
         self.metric.worked(began.elapsed());
         self.leader.settings.metrics.progress.record_run();
         let mut state = self.state.lock();
-        state.queue.done(&key, success, again, Instant::now());
+        state.queue.done(&key, success, requeue_at, Instant::now());
         if !last.is_empty() {
             state.last.insert(key, last);
         }

@@ -24,7 +24,7 @@ use crate::engine::writes::executor::Executor;
 /// The number of records that may wait in the channel, and in each namespace's queue. Further records are dropped.
 pub const WAITING: usize = 1024;
 /// The maximum number of namespaces with a write in flight.
-const NAMESPACES: usize = 64;
+const MAX_NAMESPACES: usize = 64;
 /// The maximum number of a namespace's records that are written concurrently, so that they can
 /// share a Raft entry.
 const BATCH: usize = 16;
@@ -61,7 +61,7 @@ async fn write_records(
     let mut queues = HashMap::<Option<String>, VecDeque<EventRecord>>::new();
     loop {
         let namespace = tokio::select! {
-            Some(record) = records.recv(), if queues.len() < NAMESPACES => {
+            Some(record) = records.recv(), if queues.len() < MAX_NAMESPACES => {
                 if let Some(queue) = queues.get_mut(&record.about.namespace) {
                     queue.extend((queue.len() < WAITING).then_some(record));
                     continue;

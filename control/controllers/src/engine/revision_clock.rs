@@ -23,8 +23,8 @@ use tokio::time::Instant;
 
 /// Revisions that are seen within this time are merged into one observation.
 const RESOLUTION: Duration = Duration::from_secs(1);
-/// If two calls of `note` are further apart than this, the server is assumed to have been paused,
-/// and may have missed heartbeats. All ages are then reset.
+/// If two calls of `observe` are further apart than this, the server is assumed to have been
+/// paused, and may have missed heartbeats. All ages are then reset.
 const MAX_GAP: Duration = Duration::from_secs(5);
 
 /// The newest revision of a short interval, and the times of the interval's first and last new revision.
@@ -77,7 +77,7 @@ impl RevisionClock {
     }
 
     /// Records that all revisions up to `revision` have been seen by `now`. Call it at least once a second.
-    pub fn note(&self, revision: Revision, now: Instant) {
+    pub fn observe(&self, revision: Revision, now: Instant) {
         let mut known = self.known.lock();
         let last_noted = known.last_noted.replace(now);
         if last_noted.is_some_and(|last_noted| now.duration_since(last_noted) > MAX_GAP) {
@@ -128,9 +128,9 @@ mod tests {
         assert_eq!(seen.age(Revision(1), begun), Duration::ZERO);
         // The store starts at revision 100, and gains a revision every tenth of a second.
         for tenth in 0..1000 {
-            seen.note(Revision(100 + tenth), at(tenth));
+            seen.observe(Revision(100 + tenth), at(tenth));
         }
-        seen.note(Revision(100), at(1000));
+        seen.observe(Revision(100), at(1000));
         for (revision, min_seconds, max_seconds) in
             [(1, 40, 42), (100, 40, 42), (900, 19, 20), (1099, 0, 1)]
         {
@@ -150,15 +150,15 @@ mod tests {
         let seen = RevisionClock::new(Duration::from_secs(40));
         let age = |second| seen.age(Revision(1), at(second)).as_secs();
         for second in 0..=30 {
-            seen.note(Revision(1 + second / 10), at(second));
+            seen.observe(Revision(1 + second / 10), at(second));
         }
         assert_eq!(age(30), 30);
         seen.reset_ages(at(31));
         assert_eq!(age(33), 2);
-        seen.note(Revision(4), at(35));
+        seen.observe(Revision(4), at(35));
         assert_eq!(age(35), 4);
         // The server was paused from second 35 to second 95.
-        seen.note(Revision(4), at(95));
+        seen.observe(Revision(4), at(95));
         assert_eq!(age(96), 1);
     }
 }

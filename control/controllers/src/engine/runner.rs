@@ -58,15 +58,15 @@ pub async fn run_controllers(
             store: store.clone(),
             metrics: settings.metrics.clone(),
         }),
-        // This records when each revision was first seen, to measure the age of Lease renewals.
-        observations: RevisionClock::new(settings.observation_window()),
+        // The clock records when each revision was first seen, to measure the age of Lease
+        // renewals.
+        revision_clock: RevisionClock::new(settings.observation_window()),
         settings,
         epoch,
         since: time::now(),
-        // This limits the controllers' blocking threads.
+        // `Offload` limits the controllers' blocking threads.
         offload: Offload::new(),
-        // These are the namespaces whose reconciles are slow, and so get a thread of their own.
-        slow: Default::default(),
+        slow_namespaces: Default::default(),
         clock_jumped: watch::Sender::new(()),
     });
     tasks.spawn("clocks", leader.clone().watch_clocks());
@@ -80,7 +80,7 @@ pub async fn run_controllers(
             Reconciler::new(controller, leader.clone()).run(inbox),
         );
     }
-    let on_revision = move |revision| leader.observations.note(revision, Instant::now());
+    let on_revision = move |revision| leader.revision_clock.observe(revision, Instant::now());
     tasks.spawn("wakes", wakes.follow(store, on_revision));
     tasks.first_end().await
 }

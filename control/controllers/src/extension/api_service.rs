@@ -52,7 +52,7 @@ fn reconcile(
     // The group versions of the built-in metrics APIs, which have no stored objects.
     let metrics_apis = &context.settings.answered;
     let mut plan = Plan::nothing();
-    // `small` lists all objects of a kind that can be decoded. `None` means all namespaces.
+    // `small` lists all objects of a kind that has only a few.
     let existing: Vec<_> = cluster.small::<APIService>(None).collect();
     // Each group version with stored objects gets a priority, which is lower for a CRD's group.
     let stored = catalog.resource_types().map(|resource_type| {
@@ -115,13 +115,13 @@ fn reconcile(
             && metrics_apis.contains(&(group, version))
             && context
                 .last
-                .waited
+                .timer_elapsed
                 .get(&name)
                 .is_none_or(|waited| *waited < RECREATE_DELAY)
         {
-            // Listing the name in `waits` keeps a timer running, whose elapsed time the next
-            // reconcile finds in `context.last.waited`. Reconcile again in five seconds.
-            plan.waits.insert(name);
+            // Start or continue a timer for this APIService, and check the timer again in five
+            // seconds.
+            plan.running_timers.insert(name);
             plan.again(time::after(context.now, 5));
             continue;
         }

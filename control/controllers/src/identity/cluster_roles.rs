@@ -13,7 +13,7 @@ use k8s_openapi::api::rbac::v1::ClusterRole;
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::writes::action::{Action, Plan, name_of};
-use crate::query::summary::entries;
+use crate::query::summary::entries_before_and_after;
 
 pub const CONTROLLER: Controller = Controller {
     name: "clusterrole-aggregation",
@@ -37,7 +37,7 @@ fn selectors(role: &ClusterRole) -> impl Iterator<Item = Selector> {
 /// selectors match the changed role now or matched it before.
 fn roles_to_reconcile(changed: &Changed<'_>) -> Vec<ObjectName> {
     let selects = |selector: Selector| {
-        let mut versions = entries(changed).into_iter().flatten();
+        let mut versions = entries_before_and_after(changed).into_iter().flatten();
         versions.any(|role| selector.matches(&role.meta.labels))
     };
     decoded::<ClusterRole, _>(changed.cluster.lookup(&AGGREGATING, None, ""))

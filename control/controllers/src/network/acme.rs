@@ -2,7 +2,7 @@
 //! with the annotation `caravel.io/acme`. It also finds the namespaces that own a host, because
 //! only they may get a certificate for it. The crate in `control/acme` orders the certificates.
 //!
-//! [`Routes`] wraps the routing table of all Ingresses that the built-in proxy serves.
+//! [`IngressRoutes`] is the routing table of all Ingresses that the built-in proxy serves.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use super::acme_request::{Requester, Unreachable};
 use super::gateway;
-use super::ingress_routes::Routes;
+use super::ingress_routes::IngressRoutes;
 use crate::cluster::{Cluster, decoded};
 use crate::engine::writes::action::{name_of, reference};
 
@@ -55,7 +55,7 @@ pub fn requesters(cluster: &Cluster, namespace: &str) -> Vec<Requester> {
 
 /// The namespace whose Ingresses receive the requests for a host.
 pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
-    let routes = cluster.view::<Routes>();
+    let routes = cluster.view::<IngressRoutes>();
     routes.0.namespace_of(host).map(str::to_owned)
 }
 
@@ -63,7 +63,7 @@ pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
 /// Gateway or route that named the host first, and for a route also the namespaces of its Gateways.
 /// The list is empty if no Gateway or route names the host, or if an Ingress named it earlier.
 pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
-    let routes = cluster.view::<Routes>();
+    let routes = cluster.view::<IngressRoutes>();
     let owner = routes.0.namespace_of(host);
     // A *rank* says when a host was first named, usually as a revision. The lowest rank wins.
     // `inherited` returns the rank that the namespace's Ingresses have for the host.
@@ -79,7 +79,11 @@ pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
 fn of_ingress(cluster: &Cluster, ingress: &Ingress) -> Option<Requester> {
     let annotations = ingress.metadata.annotations.as_ref()?;
     let mut requester = Requester::new(reference(ingress), annotations)?;
-    requester.is_served = cluster.view::<Routes>().0.get(&name_of(ingress)).is_some();
+    requester.is_served = cluster
+        .view::<IngressRoutes>()
+        .0
+        .get(&name_of(ingress))
+        .is_some();
     let status = ingress.status.as_ref();
     let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     // The frontend is the proxy that responds to the ACME challenges. They cannot reach the Ingress

@@ -38,14 +38,14 @@ use k8s_openapi::api::networking::v1::{
 };
 
 use super::discovery::proxy_endpoints::MAX_NODES;
-use super::gateway::configs::Configs;
+use super::gateway::configs::PublishedConfigs;
 use super::ingress_address;
 use super::ingress_nodes::{self, ProxyAddresses};
-use super::ingress_routes::Routes;
+use super::ingress_routes::IngressRoutes;
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::writes::action::{Action, Plan};
-use crate::query::summary::{Summaries, Summary, versions};
+use crate::query::summary::{Summaries, Summary, before_and_after};
 
 pub const CONTROLLER: Controller = Controller {
     name: "ingress",
@@ -137,7 +137,7 @@ fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
         .lookup(&LIMITED, Some(namespace), "")
         .peekable();
     if limited.peek().is_some() {
-        let [before, after] = versions::<Ingress>(changed).map(|ingress| {
+        let [before, after] = before_and_after::<Ingress>(changed).map(|ingress| {
             ingress.map_or((0, 0), |ingress| {
                 (budget::cost(&ingress), extras::cost(&ingress))
             })
@@ -232,8 +232,8 @@ fn reconcile(
     let addresses = addresses(cluster, &selector);
     // The recorded limit is outdated if budget has become free since, or if concurrent writes were
     // each granted the same free part.
-    let others = cluster.view::<Routes>().0.cost_of_others(key);
-    let other_extras = cluster.view::<Routes>().0.extras_of_others(key);
+    let others = cluster.view::<IngressRoutes>().0.cost_of_others(key);
+    let other_extras = cluster.view::<IngressRoutes>().0.extras_of_others(key);
     let is_outdated = budget::limit(&ingress, Some(&ingress), others) != served::limit(&ingress)
         || extras::exceed_budget(&ingress, other_extras) != served::extras_are_disabled(&ingress)
         // A claim is new until a later write has recorded its revision.
@@ -287,7 +287,11 @@ fn reconcile_class(
         let annotations = wanted.metadata.annotations.get_or_insert_default();
         annotations.insert(IS_DEFAULT.to_owned(), is_only.to_string());
     }
-    let has_gateways = cluster.view::<Configs>().gateways().next().is_some();
+    let has_gateways = cluster
+        .view::<PublishedConfigs>()
+        .gateways()
+        .next()
+        .is_some();
     for (key, value) in [
         (
             NODE_SELECTOR,

@@ -4,9 +4,9 @@
 //! The controller reconciles each Ingress, and the special key [`SECRET_LIMITS`]. Events expire, so
 //! the `doctor` command and the web UI compute the same problems with the public functions here.
 //!
-//! The controller reads two *views*, which the store updates at each change. `Routes` holds the
-//! routing table of all Ingresses of the built-in class, in which `Rules` is one compiled Ingress.
-//! `Records` holds the ports and hosts that Gateways share with the Ingresses.
+//! The controller reads two *views*, which the store updates at each change. `IngressRoutes` holds
+//! the routing table of all Ingresses of the built-in class, in which `Rules` is one compiled
+//! Ingress. `SharedPortClaims` holds the ports and hosts that Gateways share with the Ingresses.
 
 mod secret_limits;
 #[cfg(test)]
@@ -32,13 +32,13 @@ use k8s_openapi::api::core::v1::{Secret, Service};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 use super::ingress::built_in;
-use super::ingress_routes::Routes;
-use super::shared_ports::{self, Records};
+use super::ingress_routes::IngressRoutes;
+use super::shared_ports::{self, SharedPortClaims};
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
 use crate::engine::writes::action::{Action, Plan, reference};
-use crate::query::summary::{differs, versions};
+use crate::query::summary::{before_and_after, fields_changed};
 use secret_limits::NamedSecrets;
 
 pub const CONTROLLER: Controller = Controller {
@@ -92,11 +92,11 @@ fn names<'a>(entries: impl Iterator<Item = &'a Arc<Entry>>) -> Vec<ObjectName> {
 /// Returns the keys to reconcile after a change to an Ingress.
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     // The Ingress's rules before and after the change.
-    let versions = versions::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
+    let versions = before_and_after::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
     if versions[0] == versions[1] {
         return Vec::new();
     }
-    let table = &changed.cluster.view::<Routes>().0;
+    let table = &changed.cluster.view::<IngressRoutes>().0;
     let affected = versions
         .iter()
         .flatten()
@@ -117,7 +117,7 @@ fn allows_external_names(class: &IngressClass) -> bool {
 /// Returns the keys to reconcile after a change to an IngressClass.
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] =
-        versions(changed).map(|class| class.as_deref().is_some_and(allows_external_names));
+        before_and_after(changed).map(|class| class.as_deref().is_some_and(allows_external_names));
     // If the setting has changed, reconcile all Ingresses of the built-in class.
     names(built_in(changed.cluster).take_while(|_| before != after))
 }
@@ -134,7 +134,7 @@ fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// Returns the Ingresses that a change to a Service affects.
 fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = versions(changed).map(|service| proxy_port(&*service?));
+    let [before, after] = before_and_after(changed).map(|service| proxy_port(&*service?));
     if before != after {
         return names(built_in(changed.cluster));
     }
@@ -142,7 +142,7 @@ fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
         let spec = service.spec.as_ref()?;
         Some((spec.type_.clone(), spec.ports.clone()))
     };
-    if !differs(changed, fields) {
+    if !fields_changed(changed, fields) {
         return Vec::new();
     }
     let meta = changed.meta();
@@ -177,7 +177,10 @@ fn taken_port(cluster: &Cluster) -> Option<String> {
 /// Returns a problem for each of the Ingress's hosts that a Gateway serves instead, because the
 /// Gateway claimed the host first.
 fn lost_to_gateways(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
-    let (records, routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
+    let (records, routes) = (
+        cluster.view::<SharedPortClaims>(),
+        cluster.view::<IngressRoutes>(),
+    );
     if records.0.is_empty() {
         return Vec::new();
     }
@@ -248,13 +251,13 @@ fn problems(
 
 /// The compiled Ingress, unless it has another class.
 pub fn rules(cluster: &Cluster, name: &ObjectName) -> Option<Arc<Rules>> {
-    cluster.view::<Routes>().0.get(name).cloned()
+    cluster.view::<IngressRoutes>().0.get(name).cloned()
 }
 
 /// The problems of an Ingress's rules and annotations, including conflicts with other Ingresses and
 /// with Gateways.
 pub fn of_rules(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
-    let own = cluster.view::<Routes>().0.problems(&rules.name);
+    let own = cluster.view::<IngressRoutes>().0.problems(&rules.name);
     let own = own
         .into_iter()
         .map(|problem| (problem.reason, problem.message));
@@ -303,7 +306,7 @@ pub fn beyond_secret_limits(cluster: &Cluster) -> Vec<(Arc<ObjectName>, Problem)
     if !cluster.view::<NamedSecrets>().exceed_a_limit() {
         return Vec::new();
     }
-    let (table, mut names) = (&cluster.view::<Routes>().0, SecretNames::default());
+    let (table, mut names) = (&cluster.view::<IngressRoutes>().0, SecretNames::default());
     for rules in table.ingresses() {
         names.set(&rules.name, Some(rules));
     }

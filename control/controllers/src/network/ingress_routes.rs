@@ -8,9 +8,9 @@ use caravel_store::{Entry, View};
 use k8s_openapi::api::networking::v1::Ingress;
 
 #[derive(Clone, Default)]
-pub(super) struct Routes(pub Table);
+pub(super) struct IngressRoutes(pub Table);
 
-impl View for Routes {
+impl View for IngressRoutes {
     type Kind = Ingress;
 
     fn add(&mut self, entry: &Arc<Entry>) {

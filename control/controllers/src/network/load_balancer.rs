@@ -33,7 +33,7 @@ use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on, on_any};
 use crate::engine::writes::action::{Attempts, Plan, name_of};
 use crate::engine::writes::outcomes::Verb;
-use crate::query::summary::{Summaries, Summary, entries, versions};
+use crate::query::summary::{Summaries, Summary, before_and_after, entries_before_and_after};
 use nodes::NodeNetwork;
 use request::Request;
 
@@ -81,7 +81,7 @@ fn listed_addresses(service: &Entry) -> Vec<IpAddr> {
 }
 
 fn if_relevant(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let mut services = entries(changed).into_iter().flatten();
+    let mut services = entries_before_and_after(changed).into_iter().flatten();
     enqueue_if(services.any(|service| !RELEVANT.terms(service).is_empty()))
 }
 
@@ -103,7 +103,7 @@ fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Instead, the key is enqueued if no Ingress sorts before the changed Ingress. If several
 /// Ingresses are added or removed together, that is true for at least one of them.
 fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = versions::<Ingress>(changed)
+    let [before, after] = before_and_after::<Ingress>(changed)
         .map(|ingress| ingress.is_some_and(|ingress| caravel_ingress_rules::is_ours(&ingress)));
     let mut ingresses = ingress::built_in(changed.cluster);
     enqueue_if(
@@ -200,7 +200,7 @@ fn reconcile(
     // A failed write stops all writes after it, so one Service that a webhook rejects could block
     // the others. To prevent that, each Service's failures are counted, and the Services with the
     // most failures are written last. `context.last` has the outcomes of the previous reconcile,
-    // and `tried` carries the counts from one reconcile to the next.
+    // and `counters` carries the counts from one reconcile to the next.
     writes.retain(|(_, actions)| !actions.is_empty());
     for (name, _) in &writes {
         let last = context.last;
@@ -209,12 +209,15 @@ fn reconcile(
             .filter(|(attempt, _)| attempt.target::<Service>(Verb::UpdateStatus) == Some(name))
             .count();
         let name = name.to_string();
-        let times =
-            last.tried.get(&name).map_or(0, |attempts| attempts.times) + u32::from(refused > 0);
-        (plan.tried).extend((times > 0).then_some((name, Attempts { times, last: now })));
+        let times = last
+            .counters
+            .get(&name)
+            .map_or(0, |attempts| attempts.times)
+            + u32::from(refused > 0);
+        (plan.counters).extend((times > 0).then_some((name, Attempts { times, last: now })));
     }
     writes.sort_by_cached_key(|(name, _)| {
-        plan.tried
+        plan.counters
             .get(&name.to_string())
             .map(|attempts| attempts.times)
     });

@@ -43,9 +43,9 @@ pub fn held(service: &Service) -> BTreeSet<Port> {
 /// ConfigMap, from which the proxies read the same data. The store updates this view whenever a
 /// ConfigMap changes.
 #[derive(Clone, Default)]
-pub struct Records(pub SharedPorts);
+pub struct SharedPortClaims(pub SharedPorts);
 
-impl View for Records {
+impl View for SharedPortClaims {
     type Kind = ConfigMap;
 
     fn add(&mut self, entry: &Arc<Entry>) {

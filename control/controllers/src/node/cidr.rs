@@ -16,7 +16,7 @@ use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
 use crate::engine::writes::action::{Action, Plan, reference};
-use crate::query::summary::{entries, versions};
+use crate::query::summary::{before_and_after, entries_before_and_after};
 use allocated::{Allocated, ranges_of};
 
 pub const CONTROLLER: Controller = Controller {
@@ -40,12 +40,11 @@ fn is_waiting(node: &Node) -> bool {
 /// Enqueues the controller's only key when a node starts to need a pod CIDR, or when a CIDR may
 /// have become free.
 fn if_ranges_differ(changed: &Changed<'_>) -> Vec<ObjectName> {
-    // `versions` and `entries` both return the node before and after the change.
-    let nodes = versions::<Node>(changed);
+    let nodes = before_and_after::<Node>(changed);
     let [was_waiting, is_now_waiting] = nodes
         .each_ref()
         .map(|node| node.as_deref().is_some_and(is_waiting));
-    let [old_cidrs, new_cidrs] = entries(changed).map(|node| ranges_of(node?));
+    let [old_cidrs, new_cidrs] = entries_before_and_after(changed).map(|node| ranges_of(node?));
     let matters =
         (is_now_waiting && !was_waiting) || (old_cidrs.is_some() && old_cidrs != new_cidrs);
     Vec::from_iter(matters.then(|| ObjectName::cluster("nodes")))

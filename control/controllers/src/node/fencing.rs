@@ -107,7 +107,10 @@ fn reconcile(
     if let Some(coverage) = Coverage::of(&lease).filter(|coverage| !coverage.pods.is_empty()) {
         // The time counts from when this leader saw the renewal, since the node's clock may be
         // wrong.
-        let expiry = time::after((context.seen)(entry.revision), coverage.seconds.into());
+        let expiry = time::after(
+            (context.first_seen)(entry.revision),
+            coverage.seconds.into(),
+        );
         if expiry <= context.now {
             return Ok(Plan::of(vec![Action::update(&revoked(
                 cluster, &lease, coverage,

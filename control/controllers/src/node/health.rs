@@ -53,9 +53,8 @@ const BY_CONDITION: [(&str, &str, &str); 6] = [
     ),
 ];
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// The name of a timer, which runs for as long as each reconcile adds the name to `Plan::waits`. It
-/// measures how long this node has been queued behind other nodes for a `NoExecute` taint that the
-/// zone's rate limit would allow.
+/// The name of the timer that measures how long this node has been queued behind other nodes for a
+/// `NoExecute` taint that the zone's rate limit would allow.
 const QUEUED: &str = "queued";
 
 /// Marks a node whose Ready condition is not True. `Summaries<Unready>` is an index of such nodes.
@@ -161,20 +160,25 @@ fn should_evict(
         return false;
     }
     let period = context.settings.node_period_seconds;
-    let queued = context.last.waited.get(QUEUED).copied().unwrap_or_default();
+    let queued = context
+        .last
+        .timer_elapsed
+        .get(QUEUED)
+        .copied()
+        .unwrap_or_default();
     let verdict = cluster.view::<Zones>().decide(node, queued, context.now);
     if matches!(verdict, Eviction::Queued | Eviction::Allowed) {
-        plan.waits.insert(QUEUED.to_owned());
+        plan.running_timers.insert(QUEUED.to_owned());
     }
-    // `again` is the delay in seconds until the next reconcile. A node that is queued or rate
-    // limited keeps the taint if it already has it. `Suspended` means that no node is ready.
-    let (evicts, again) = match verdict {
+    // A node that is queued or rate limited keeps the taint if it already has it. `Suspended` means
+    // that no node is ready.
+    let (evicts, requeue_seconds) = match verdict {
         Eviction::Allowed => (true, period),
         Eviction::Queued => (evicting_since(node).is_some(), 1),
         Eviction::Wait(seconds) => (evicting_since(node).is_some(), seconds.min(period)),
         Eviction::Suspended => (false, period),
     };
-    plan.again(time::after(context.now, again));
+    plan.again(time::after(context.now, requeue_seconds));
     evicts
 }
 
@@ -465,7 +469,7 @@ mod tests {
         let mut last = Outcomes::default();
         for (step, seconds, silent, node_ready, pod_ready, expected) in story {
             let (store, _) = cluster(&[node(node_ready, ""), pod(pod_ready)]).await;
-            for waited in last.waited.values_mut() {
+            for waited in last.timer_elapsed.values_mut() {
                 *waited += Duration::from_secs(seconds);
             }
             let (snapshot, settings) = (store.snapshot(), Settings::default());
@@ -474,9 +478,10 @@ mod tests {
             let is_marked = plan.to_string().contains("status pod a/p\nevent Warning");
             assert_eq!(is_marked, expected, "{step}: {plan}");
             // As the controller engine does, keep only the timers that the plan lists.
-            last.waited.retain(|what, _| plan.waits.contains(what));
-            for what in plan.waits {
-                last.waited.entry(what).or_default();
+            last.timer_elapsed
+                .retain(|what, _| plan.running_timers.contains(what));
+            for what in plan.running_timers {
+                last.timer_elapsed.entry(what).or_default();
             }
         }
     }

@@ -2,11 +2,10 @@
 //! the node's Ready condition's `lastHeartbeatTime`.
 //!
 //! A heartbeat's time is the moment when the leader saw the change, because the node's clock may be
-//! wrong. `context.seen` returns that moment for a revision. Other writes to the Node are not
-//! heartbeats.
+//! wrong. Other writes to the Node are not heartbeats.
 //!
-//! The code keeps named *timers* between reconciles. A timer runs while consecutive plans list its
-//! name in `waits`, and the next reconcile reads its elapsed time from `waited`.
+//! Each reconcile of a node returns a plan. A *timer* runs as long as consecutive plans list its
+//! name in `running_timers`, and the next reconcile reads the time from `timer_elapsed`.
 
 use caravel_api::{Kind, ObjectMetaExt, Revision, time};
 use jiff::Timestamp;
@@ -30,7 +29,7 @@ const RECONNECTING_SECONDS: i64 = 10;
 const RECONNECTING_NODES: usize = 500;
 
 /// Returns the time after which the node counts as unreachable. It adds the timers that must keep
-/// running to `plan.waits`.
+/// running to `plan.running_timers`.
 pub(super) fn deadline(
     cluster: &Cluster,
     node: &Node,
@@ -41,18 +40,18 @@ pub(super) fn deadline(
     let seen = |key| {
         cluster
             .entry(&key)
-            .map(|entry| (context.seen)(entry.revision))
+            .map(|entry| (context.first_seen)(entry.revision))
     };
-    let waited = &context.last.waited;
+    let waited = &context.last.timer_elapsed;
     // Starts a timer or keeps it running, and returns when it started.
     let mut run_timer = |timer: &str| {
-        plan.waits.insert(timer.to_owned());
+        plan.running_timers.insert(timer.to_owned());
         let elapsed = waited.get(timer).copied().unwrap_or_default();
         time::after(context.now, -elapsed.as_secs().cast_signed())
     };
-    // For revision 0, `seen` returns when the store last began to accept writes, such as after an
-    // election. No node could send a heartbeat just before then.
-    let writable_since = (context.seen)(Revision(0));
+    // For revision 0, `first_seen` returns when the store last began to accept writes, such as
+    // after an election. No node could send a heartbeat just before then.
+    let writable_since = (context.first_seen)(Revision(0));
     let renewed = match seen(Lease::resource_type().key(LEASES, name)) {
         Some(renewed) => {
             run_timer(HAS_LEASE);

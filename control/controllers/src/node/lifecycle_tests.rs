@@ -30,15 +30,16 @@ fn node(name: &str, words: &str) -> String {
     .to_string()
 }
 
-/// A plan is the result of one reconcile, and its `waits` name the timers that it keeps running.
-/// Returns the input for the next reconcile, in which each of those timers has run for `seconds`.
+/// A plan is the result of one reconcile, and its `running_timers` name the timers that it keeps
+/// running. Returns the input for the next reconcile, in which each of those timers has run for
+/// `seconds`.
 fn after(seconds: u64, plan: Plan) -> Outcomes {
     let waited = plan
-        .waits
+        .running_timers
         .into_iter()
         .map(|what| (what, Duration::from_secs(seconds)));
     Outcomes {
-        waited: waited.collect(),
+        timer_elapsed: waited.collect(),
         ..Outcomes::default()
     }
 }
@@ -102,10 +103,10 @@ async fn only_the_lease_and_the_ready_condition_are_heartbeats() {
             ),
             now: now(),
             settings,
-            // This server has been the leader for 900 s. `seen` returns when it first saw a
+            // This server has been the leader for 900 s. `first_seen` returns when it first saw a
             // revision.
-            since: time::after(now(), -900),
-            seen: &|revision| {
+            leader_since: time::after(now(), -900),
+            first_seen: &|revision| {
                 let age: i64 = if revision == node_revision {
                     changed
                 } else {

@@ -86,14 +86,14 @@ fn reconcile(
                 .is_none() =>
         {
             // The node's agent may still run the pod, and be about to register again, so wait out
-            // the quarantine. `waited` is how long this pod's consecutive plans have listed the
-            // node in `waits`, which is the time since the node was first found missing.
+            // the quarantine. A timer with the node's name measures the time since the node was
+            // first found missing.
             let waited = context
                 .last
-                .waited
+                .timer_elapsed
                 .get(node)
                 .map_or(0, |waited| waited.as_secs() as i64);
-            plan.waits.insert(node.to_owned());
+            plan.running_timers.insert(node.to_owned());
             if waited < QUARANTINE_SECONDS {
                 plan.again(time::after(context.now, QUARANTINE_SECONDS - waited));
                 return Ok(plan);

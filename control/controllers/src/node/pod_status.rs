@@ -5,7 +5,7 @@ use caravel_store::Entry;
 use serde::Deserialize;
 
 #[derive(Deserialize)]
-struct Outline {
+struct PodWithOnlyStatus {
     status: PodStatus,
 }
 
@@ -24,8 +24,8 @@ struct Condition {
 impl PodStatus {
     /// Parses a pod's status. If the status cannot be parsed, all fields of the result are `None`.
     pub fn of(pod: &Entry) -> Self {
-        let outline = serde_json::from_slice::<Outline>(&pod.json);
-        outline.map(|outline| outline.status).unwrap_or_default()
+        let parsed = serde_json::from_slice::<PodWithOnlyStatus>(&pod.json);
+        parsed.map(|parsed| parsed.status).unwrap_or_default()
     }
 
     pub fn is_terminal(&self) -> bool {

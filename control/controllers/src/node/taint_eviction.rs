@@ -5,9 +5,9 @@
 //! the taint's `timeAdded`. It does not matter who set the taint.
 //!
 //! A reconcile returns a `Plan` of API writes. To run a timer, the plan lists a name in
-//! `plan.waits`, and the next reconcile reads the elapsed time from `context.last.waited`. A pod
-//! with a running timer is also *marked*: a pod condition stores the timer's start for the next
-//! leader. See [`timers`].
+//! `running_timers`, and the next reconcile reads the elapsed time from
+//! `context.last.timer_elapsed`. A pod with a running timer is also *marked*: a pod condition
+//! stores the timer's start for the next leader. See [`timers`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,7 +22,7 @@ use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod, Taint, Toleration};
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::engine::writes::action::{Action, Note, Plan, reference};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
 use crate::query::summary::{Summaries, Summary};
 use crate::workload::pods;
 
@@ -39,8 +39,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// A name in `Plan::waits` that is not a timer. It tells the next reconcile that the pod's deletion
-/// has been planned, so that the pod's disappearance is not reported as a cancelled eviction.
+/// A timer that serves only as a flag. It tells the next reconcile that the pod's deletion has been
+/// planned, so that the pod's disappearance is not reported as a cancelled eviction.
 const EVICTING: &str = "evicting";
 
 /// The NoExecute taints of a node. The store keeps this summary for each node that has any.
@@ -136,7 +136,7 @@ fn reconcile(
         ));
         return Ok(plan);
     }
-    plan.waits.insert(EVICTING.to_owned());
+    plan.running_timers.insert(EVICTING.to_owned());
     if needs_condition {
         plan.push(Action::update_status(&disrupted(
             &pod,
@@ -145,22 +145,22 @@ fn reconcile(
             context.now,
         )));
     }
-    plan.push(Action::delete(&*pod).noted(Note {
+    plan.push(Action::delete(&*pod).with_events(WriteEvents {
         about: reference(&*pod),
-        done: (
+        on_success: (
             "TaintManagerEviction",
             format!("Marking for deletion Pod {key}"),
         ),
         // An empty reason means that a failure emits no Event.
-        failed: ("", String::new()),
+        on_failure: ("", String::new()),
     }));
     Ok(plan)
 }
 
 /// Emits an Event if an eviction was pending for the pod and is now cancelled. It was pending if
-/// the previous reconcile left a timer running in `waited`.
+/// the previous reconcile left a timer running.
 fn cancelled(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
-    if context.last.waited.is_empty() || context.last.waited.contains_key(EVICTING) {
+    if context.last.timer_elapsed.is_empty() || context.last.timer_elapsed.contains_key(EVICTING) {
         return Plan::nothing();
     }
     let about = ObjectReference {

@@ -6,8 +6,8 @@
 //! recovering node may report a pod as ready before renewing its Lease or its own status, and
 //! marking that pod again would make the pod's readiness flap.
 //!
-//! That memory consists of two named *timers*. A timer runs as long as every reconcile adds its
-//! name to `plan.waits`. The next reconcile finds the elapsed time in `waited`.
+//! Two timers hold that state between reconciles. Each runs as long as every reconcile lists it in
+//! `plan.running_timers`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,10 +24,12 @@ use crate::engine::writes::action::{Action, Plan, reference};
 use crate::node::IDENTITY;
 use crate::query::pod_summary::PodSummary;
 
-/// The timer that starts once none of the node's pods is ready. It records that all were marked.
-const ALL_MARKED: &str = "recovery";
-/// The timer that starts when a marked pod is ready again. It measures the grace period.
-const READY_AGAIN: &str = "heartbeat";
+/// Runs from when none of the node's pods is ready, while the controller waits for the node to
+/// recover. It serves only to record that all pods were marked.
+const RECOVERY_TIMER: &str = "recovery";
+/// Runs from when a marked pod is ready again, while the controller waits for the node's next
+/// heartbeat. It measures the grace period.
+const HEARTBEAT_TIMER: &str = "heartbeat";
 
 /// Marks the node's ready pods. A pod that becomes ready after all were marked is left alone for `grace_seconds`.
 pub(super) fn reconcile(
@@ -37,17 +39,17 @@ pub(super) fn reconcile(
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
-    let waited = &context.last.waited;
+    let waited = &context.last.timer_elapsed;
     let grace = Duration::from_secs(grace_seconds.unsigned_abs());
     if !super::pods_on(cluster, node).any(is_ready) {
-        plan.waits.insert(ALL_MARKED.to_owned());
-    } else if waited.contains_key(ALL_MARKED)
+        plan.running_timers.insert(RECOVERY_TIMER.to_owned());
+    } else if waited.contains_key(RECOVERY_TIMER)
         && waited
-            .get(READY_AGAIN)
+            .get(HEARTBEAT_TIMER)
             .is_none_or(|elapsed| *elapsed < grace)
     {
-        plan.waits
-            .extend([ALL_MARKED, READY_AGAIN].map(str::to_owned));
+        plan.running_timers
+            .extend([RECOVERY_TIMER, HEARTBEAT_TIMER].map(str::to_owned));
     } else {
         mark(cluster, node, context.now, plan);
         // Requeue to confirm that all are marked, since changes to pods do not enqueue the node.

@@ -19,8 +19,8 @@ use crate::node::fields::{condition, evicting_since, zone_of};
 
 /// The seconds between the tainting of two nodes, for upstream's `--node-eviction-rate` of 0.1 and
 /// `--secondary-node-eviction-rate` of 0.01.
-const INTERVAL: i64 = 10;
-const SLOW_INTERVAL: i64 = 100;
+const INTERVAL_SECONDS: i64 = 10;
+const SLOW_INTERVAL_SECONDS: i64 = 100;
 /// Upstream's `--unhealthy-zone-threshold` of 0.55, as a percentage.
 const UNHEALTHY_PERCENT: usize = 55;
 /// Upstream's `--large-cluster-size-threshold`, in nodes.
@@ -59,8 +59,8 @@ impl Zone {
         let is_mostly_unhealthy =
             self.ready > 0 && self.unready > 2 && self.unready * 100 >= all * UNHEALTHY_PERCENT;
         match (is_mostly_unhealthy, all > LARGE_ZONE) {
-            (false, _) => Some(INTERVAL),
-            (true, true) => Some(SLOW_INTERVAL),
+            (false, _) => Some(INTERVAL_SECONDS),
+            (true, true) => Some(SLOW_INTERVAL_SECONDS),
             (true, false) => None,
         }
     }
@@ -120,7 +120,7 @@ impl Zones {
             return Eviction::Suspended;
         };
         let Some(interval) = zone.interval() else {
-            return Eviction::Wait(INTERVAL);
+            return Eviction::Wait(INTERVAL_SECONDS);
         };
         // Find the zone's latest taint. Ignore a `timeAdded` in the future, which was written while
         // a clock was ahead.

@@ -43,7 +43,7 @@ pub const CONTROLLER: Controller = Controller {
 const ALLOWED: &str = "DisruptionAllowed";
 
 /// Seconds for which a pod listed in `status.disruptedPods` is expected to be deleted.
-const DELETION_TIMEOUT: i64 = 120;
+const DELETION_TIMEOUT_SECONDS: i64 = 120;
 
 /// Enqueues the budgets that select the changed pod, or selected it before the change.
 fn budgets_of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
@@ -113,7 +113,7 @@ fn reconcile(
             set_allowed(&mut status, allowed, reason, "", context.now);
             // Requeue for the time at which an entry of `disruptedPods` expires.
             for since in status.disrupted_pods.iter().flat_map(BTreeMap::values) {
-                plan.again(time::after(since.0, DELETION_TIMEOUT));
+                plan.again(time::after(since.0, DELETION_TIMEOUT_SECONDS));
             }
         }
         // The previous counts are kept, because they decide whether an unready pod may be evicted.
@@ -157,7 +157,7 @@ fn warning(about: &impl Kind, reason: &'static str, message: String) -> EventRec
 }
 
 /// Counts the healthy pods. Also removes from `disruptedPods` each pod that has been deleted, or
-/// that still exists after `DELETION_TIMEOUT`.
+/// that still exists after `DELETION_TIMEOUT_SECONDS`.
 fn count_healthy(
     budget: &ObjectName,
     pods: &[&Arc<Entry>],
@@ -176,7 +176,7 @@ fn count_healthy(
             continue;
         };
         if let Some((name, since)) = listed.remove_entry(&pod.meta.name) {
-            if time::after(since.0, DELETION_TIMEOUT) > now {
+            if time::after(since.0, DELETION_TIMEOUT_SECONDS) > now {
                 status
                     .disrupted_pods
                     .get_or_insert_default()

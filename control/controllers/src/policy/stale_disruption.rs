@@ -57,15 +57,15 @@ fn reconcile(
     }) {
         return Ok(plan);
     }
-    // Measure how long this controller has seen the condition. Adding a name to `plan.waits` starts
-    // a stopwatch, or keeps it running. The next reconcile reads it from `context.last.waited`.
+    // A timer with the pod's UID as its name measures how long this controller has seen the
+    // condition.
     let uid = pod.metadata.uid().to_owned();
     let waited = context
         .last
-        .waited
+        .timer_elapsed
         .get(&uid)
         .map_or(0, |waited| waited.as_secs() as i64);
-    plan.waits.insert(uid);
+    plan.running_timers.insert(uid);
     if waited < STALE_SECONDS {
         plan.again(time::after(context.now, STALE_SECONDS - waited));
         return Ok(plan);

@@ -3,7 +3,7 @@
 //! annotations.
 
 /// On a CronJob's Job, the time for which it was scheduled.
-pub const DUE: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
+pub const SCHEDULED_TIMESTAMP: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
 /// On a pod of an indexed Job, its completion index. It is both an annotation and a label.
 pub const INDEX: &str = "batch.kubernetes.io/job-completion-index";
@@ -22,6 +22,6 @@ pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 /// On a Deployment's ReplicaSet, its revision number.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
 /// On a ReplicaSet, the Deployment's `spec.replicas` when the ReplicaSet was last scaled.
-pub const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-/// On a ReplicaSet, the value of [`DESIRED`] plus the Deployment's `maxSurge`.
-pub const MAX: &str = "deployment.kubernetes.io/max-replicas";
+pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
+/// On a ReplicaSet, the value of [`DESIRED_REPLICAS`] plus the Deployment's `maxSurge`.
+pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";

@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Wake, on};
 
 /// Whether the namespace exists and is not terminating. A controller of a namespaced kind that
-/// calls this must also register the event handler [`on_activity`].
+/// calls this must also register the event handler [`on_activity_change`].
 pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
     cluster
         .entry(&Namespace::resource_type().key("", namespace))
@@ -16,7 +16,7 @@ pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
 
 /// An event handler (a `Wake`) that enqueues every `K` of a namespace when the result of
 /// [`is_active`] changes for that namespace.
-pub const fn on_activity<K: Kind>() -> Wake {
+pub const fn on_activity_change<K: Kind>() -> Wake {
     on::<Namespace>(objects_if_activity_changed::<K>)
 }
 

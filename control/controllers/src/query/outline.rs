@@ -17,7 +17,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::engine::writes::action::Action;
 use crate::query::annotations::{
-    DELETION_COST, DESIRED, DISMISSED, DUE, FAILURES, IGNORED_FAILURES, INDEX, MAX, REVISION,
+    DELETION_COST, DESIRED_REPLICAS, DISMISSED, FAILURES, IGNORED_FAILURES, INDEX, MAX_REPLICAS,
+    REVISION, SCHEDULED_TIMESTAMP,
 };
 
 /// A kind that has outlines. `outline` must copy every field that any code reads from an outline.
@@ -141,7 +142,7 @@ impl Outlined for Pod {
 
 impl Outlined for ReplicaSet {
     fn outline(&self) -> Self {
-        let annotations = [REVISION, DESIRED, MAX];
+        let annotations = [REVISION, DESIRED_REPLICAS, MAX_REPLICAS];
         ReplicaSet {
             metadata: metadata(&self.metadata, &annotations),
             spec: ReplicaSetSpec {
@@ -157,7 +158,7 @@ impl Outlined for ReplicaSet {
 impl Outlined for Job {
     fn outline(&self) -> Self {
         Job {
-            metadata: metadata(&self.metadata, &[DUE]),
+            metadata: metadata(&self.metadata, &[SCHEDULED_TIMESTAMP]),
             spec: None,
             status: self.status.clone(),
         }

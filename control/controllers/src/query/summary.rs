@@ -20,19 +20,19 @@ pub trait Summary: PartialEq + Send + Sync + Sized + 'static {
     fn of(object: &Self::Kind) -> Option<Self>;
 
     fn has_changed(changed: &Changed<'_>) -> bool {
-        let [before, after] = versions(changed).map(|object| Self::of(&*object?));
+        let [before, after] = before_and_after(changed).map(|object| Self::of(&*object?));
         before != after
     }
 }
 
 /// The object before and after a change. Each is `None` if the object did not exist then, or cannot
 /// be decoded.
-pub fn versions<K: Kind>(changed: &Changed<'_>) -> [Option<Arc<K>>; 2] {
-    entries(changed).map(|entry| entry?.decode().ok())
+pub fn before_and_after<K: Kind>(changed: &Changed<'_>) -> [Option<Arc<K>>; 2] {
+    entries_before_and_after(changed).map(|entry| entry?.decode().ok())
 }
 
 /// The stored object before and after a change, without decoding it.
-pub fn entries<'a>(changed: &Changed<'a>) -> [Option<&'a Arc<Entry>>; 2] {
+pub fn entries_before_and_after<'a>(changed: &Changed<'a>) -> [Option<&'a Arc<Entry>>; 2] {
     if changed.deleted {
         [changed.previous.or(Some(changed.entry)), None]
     } else {
@@ -41,8 +41,12 @@ pub fn entries<'a>(changed: &Changed<'a>) -> [Option<&'a Arc<Entry>>; 2] {
 }
 
 /// Whether the object was created or deleted, or its `fields` have changed.
-pub fn differs<K: Kind, T: PartialEq>(changed: &Changed<'_>, fields: impl Fn(&K) -> T) -> bool {
-    let [before, after] = versions(changed).map(|object| object.map(|object| fields(&object)));
+pub fn fields_changed<K: Kind, T: PartialEq>(
+    changed: &Changed<'_>,
+    fields: impl Fn(&K) -> T,
+) -> bool {
+    let [before, after] =
+        before_and_after(changed).map(|object| object.map(|object| fields(&object)));
     before != after
 }
 

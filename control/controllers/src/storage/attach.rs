@@ -225,16 +225,16 @@ fn detach_unwanted(
         // node's access to the file system, so two nodes could then write to the volume.
         let may_time_out = attachment.spec.attacher != shared_fs::DRIVER;
         if is_held && may_time_out && !node.is_some_and(caravel_net::node::is_ready) {
-            // Start or continue the timeout. While consecutive plans have `id` in `waits`,
-            // `context.last.waited` tells the time since the first of those plans.
-            changes.plan.waits.insert(id.clone());
+            // Start or continue this attachment's timer, after which the volume is detached by
+            // force.
+            changes.plan.running_timers.insert(id.clone());
             changes
                 .plan
                 .again(time::after(context.now, RECHECK_SECONDS));
         }
-        let waited = context.last.waited.get(id);
+        let waited = context.last.timer_elapsed.get(id);
         if !is_held
-            || changes.plan.waits.contains(id)
+            || changes.plan.running_timers.contains(id)
                 && waited.is_some_and(|waited| *waited >= FORCE_AFTER)
         {
             changes.writes.push(Action::delete(&**attachment));

@@ -22,7 +22,7 @@ use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::writes::action::{Action, Plan, name_of};
 use crate::query::mentions;
-use crate::query::summary::versions;
+use crate::query::summary::before_and_after;
 use crate::storage::actions::{event, warning};
 use crate::storage::binding::{self, annotate};
 use crate::storage::{indexes, local_path, matching, shared_fs};
@@ -49,7 +49,9 @@ const REPEAT_EVENT_SECONDS: i64 = 1800;
 /// Enqueues the claim in a volume's `claimRef`, before and after the change, and the claims whose
 /// `volumeName` is this volume.
 fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
+    let volumes = before_and_after::<PersistentVolume>(changed)
+        .into_iter()
+        .flatten();
     let naming = indexes::claims_naming(changed.cluster, &changed.meta().name);
     volumes
         .filter_map(|volume| indexes::claim_name(&volume))

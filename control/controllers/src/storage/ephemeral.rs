@@ -11,7 +11,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::engine::writes::action::{Action, Note, Plan, reference};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
 use crate::query::mentions;
 use crate::workload::{adoption, pods};
 
@@ -104,12 +104,11 @@ fn reconcile(
             spec: Some(template.spec),
             status: None,
         };
-        // The note has the reason and message of the Events for the write's result. The empty
-        // reason means that success is not reported.
-        let note = Note {
+        // The empty reason means that success is not reported.
+        let write_events = WriteEvents {
             about: reference(&*pod),
-            done: ("", String::new()),
-            failed: (
+            on_success: ("", String::new()),
+            on_failure: (
                 "FailedCreate",
                 format!(
                     "Error creating the claim of volume {:?}: {{error}}",
@@ -117,7 +116,7 @@ fn reconcile(
                 ),
             ),
         };
-        plan.push(Action::create(&new).noted(note));
+        plan.push(Action::create(&new).with_events(write_events));
     }
     Ok(plan)
 }

@@ -28,7 +28,7 @@ const CLAIM: &str = "caravel.io/recycled-claim";
 const IMAGE: &str = "busybox:1.36";
 const SCRUB: &str = "test -e /scrub && find /scrub -mindepth 1 -maxdepth 1 -exec rm -rf {} + && test -z \"$(ls -A /scrub)\" || exit 1";
 /// The `activeDeadlineSeconds` of a recycler pod.
-const DEADLINE: i64 = 300;
+const DEADLINE_SECONDS: i64 = 300;
 /// The seconds from a failed pod's creation to the next attempt.
 const RETRY_SECONDS: i64 = 60;
 
@@ -142,7 +142,7 @@ fn recycler_pod(volume: &PersistentVolume) -> Option<Pod> {
             ..ObjectMeta::default()
         },
         spec: Some(PodSpec {
-            active_deadline_seconds: Some(DEADLINE),
+            active_deadline_seconds: Some(DEADLINE_SECONDS),
             affinity,
             restart_policy: Some("Never".to_owned()),
             containers: vec![Container {

@@ -38,9 +38,8 @@ use crate::storage::matching::claim_spec;
 const RETRY_SECONDS: i64 = 15;
 /// A node that has not finished after this long counts as failed, since its mount may hang.
 const NODE_TIMEOUT: Duration = Duration::from_secs(600);
-/// The key under which a plan passes state to the next reconcile. In [`Plan::tried`], the key holds
-/// the number of failures. In [`Plan::waits`], it keeps a timer running that measures the wait for
-/// the current node. The next reconcile reads both from `context.last`.
+/// The name of both the counter of failures and the timer that measures the wait for the current
+/// node. A plan passes both to the next reconcile, which reads them from `context.last`.
 const STATE_KEY: &str = "shared-fs";
 
 pub fn provision(
@@ -133,7 +132,7 @@ fn on_a_node(
     }
     let mut failure_count = context
         .last
-        .tried
+        .counters
         .get(STATE_KEY)
         .map_or(0, |attempts| attempts.times);
     // `refusal` is the error of the previous request to a node. A conflict only means that the node
@@ -145,13 +144,13 @@ fn on_a_node(
     {
         failure_count = failure_count.wrapping_add(1);
         plan.actions = failed(error.to_string());
-    } else if context.last.waited.get(STATE_KEY) >= Some(&NODE_TIMEOUT) {
+    } else if context.last.timer_elapsed.get(STATE_KEY) >= Some(&NODE_TIMEOUT) {
         failure_count = failure_count.wrapping_add(1);
         plan.actions = failed("a node has not finished within ten minutes; trying the next".into());
     } else {
-        plan.waits.insert(STATE_KEY.into());
+        plan.running_timers.insert(STATE_KEY.into());
     }
-    plan.tried.insert(
+    plan.counters.insert(
         STATE_KEY.into(),
         Attempts {
             times: failure_count,

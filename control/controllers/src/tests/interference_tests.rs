@@ -40,13 +40,13 @@ async fn objects_after_reconciles(
             last: &last,
             now: now(),
             settings: &Settings::default(),
-            since: now(),
-            seen: &|_| now(),
+            leader_since: now(),
+            first_seen: &|_| now(),
         };
         let plan = (controller.reconcile)(&store.snapshot().into(), &name(key), &context).unwrap();
         last = execution.plan(plan.actions, None).await.outcomes;
         // Pass the controller's retry counters on to the next reconcile.
-        last.tried = plan.tried;
+        last.counters = plan.counters;
     }
     let snapshot = store.snapshot();
     let entries = snapshot.list(&KeyRange::all());

@@ -24,7 +24,7 @@ use crate::query::selectors::{Selects, selecting};
 /// The objects that an owner controls and selects, and the adoptions and releases that are due.
 pub struct Claimed<K> {
     /// The objects that the owner keeps.
-    pub mine: Vec<Outline<K>>,
+    pub owned: Vec<Outline<K>>,
     /// The writes that adopt and release objects. If there are any, the caller makes only these
     /// writes, and continues in the next reconcile, which sees their result.
     pub actions: Vec<Action>,
@@ -115,7 +115,7 @@ pub fn claim_with_finalizer<K: Outlined, O: Kind>(
     let uid = owner.metadata().uid();
     let owner_is_active = owner.metadata().deletion_timestamp.is_none();
     let mut claimed = Claimed {
-        mine: Vec::new(),
+        owned: Vec::new(),
         actions: Vec::new(),
     };
     let reference = controller_reference(owner);
@@ -128,7 +128,7 @@ pub fn claim_with_finalizer<K: Outlined, O: Kind>(
         let matches = selector.matches(metadata.labels.as_ref().unwrap_or(&Default::default()));
         match controller_of(metadata) {
             Some(controller) if controller.uid != uid => {}
-            Some(_) if matches => claimed.mine.push(object),
+            Some(_) if matches => claimed.owned.push(object),
             Some(_) if owner_is_active => {
                 let uid = uid.to_owned();
                 claimed.actions.push(object.update(move |released| {

@@ -3,8 +3,8 @@
 //! The first replacement is immediate. The delays between further replacements are 1 s, 2 s, 4 s
 //! and so on. Upstream does this only for DaemonSets (`failedPodsBackoff`).
 //!
-//! The attempts are counted in `Plan::tried`, which one reconcile passes to the next. The counts
-//! are kept only in memory, so a new leader starts over.
+//! The attempts are counted in `Plan::counters`, which each reconcile of a workload passes to the
+//! next. The counts are kept only in memory, so a new leader starts over.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -32,36 +32,37 @@ pub const DAEMONS: Backoff = Backoff {
 
 impl Backoff {
     /// Returns the time before which replacements are forgotten.
-    pub fn horizon(self, now: Timestamp) -> Timestamp {
+    pub fn forgotten_before(self, now: Timestamp) -> Timestamp {
         time::after(now, -2 * self.longest_seconds)
     }
 
     /// Returns the previous reconcile's attempts that are still recent, for the new plan to carry
     /// over. An attempt with a time in the future is dropped, because the clock has been set back
     /// since.
-    pub fn recall(self, context: &ReconcileContext<'_>) -> BTreeMap<String, Attempts> {
-        let mut tried = context.last.tried.clone();
-        tried
-            .retain(|_, tried| self.horizon(context.now) < tried.last && tried.last <= context.now);
-        tried
+    pub fn recent_attempts(self, context: &ReconcileContext<'_>) -> BTreeMap<String, Attempts> {
+        let mut counters = context.last.counters.clone();
+        counters.retain(|_, attempts| {
+            self.forgotten_before(context.now) < attempts.last && attempts.last <= context.now
+        });
+        counters
     }
 
     /// Returns whether a pod may be replaced now. If so, counts the attempt under `key`. Otherwise, requeues at the end
     /// of the back-off.
     pub fn try_replace(self, plan: &mut Plan, key: &str, now: Timestamp) -> bool {
         let mut times = 1;
-        if let Some(tried) = plan.tried.get(key).copied() {
+        if let Some(attempts) = plan.counters.get(key).copied() {
             let longest = Duration::from_secs(self.longest_seconds.unsigned_abs());
             let delay =
-                caravel_host::Backoff::new(Duration::from_secs(1), longest).delay(tried.times);
-            let due = time::after(tried.last, delay.as_secs().cast_signed());
+                caravel_host::Backoff::new(Duration::from_secs(1), longest).delay(attempts.times);
+            let due = time::after(attempts.last, delay.as_secs().cast_signed());
             if due > now {
                 plan.again(due);
                 return false;
             }
-            times = tried.times.saturating_add(1);
+            times = attempts.times.saturating_add(1);
         }
-        plan.tried
+        plan.counters
             .insert(key.to_owned(), Attempts { times, last: now });
         true
     }
@@ -120,7 +121,7 @@ mod tests {
             ];
             let (store, _) = cluster(&objects).await;
             let mut last = Outcomes::default();
-            last.tried.insert(
+            last.counters.insert(
                 "pods".into(),
                 Attempts {
                     times: 5,

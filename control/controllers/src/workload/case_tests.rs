@@ -137,15 +137,15 @@ async fn settle(
             last: &last,
             now: now(),
             settings: &Settings::default(),
-            since: now(),
-            seen: &|_| now(),
+            leader_since: now(),
+            first_seen: &|_| now(),
         };
         let plan = (controller.reconcile)(&snapshot.clone().into(), &name("a/w"), &context);
         let plan = plan.unwrap();
         let actions = plan.actions.into_iter().map(|one| renamed(one, &mut pods));
         let mut outcomes = execution.plan(actions.collect(), None).await.outcomes;
         // Pass the controller's retry counters on to the next reconcile.
-        outcomes.tried = plan.tried;
+        outcomes.counters = plan.counters;
         if store.snapshot().revision() != snapshot.revision()
             || outcomes.refused.len() != last.refused.len()
         {

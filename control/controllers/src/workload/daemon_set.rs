@@ -1,13 +1,12 @@
 //! Keeps a pod of a DaemonSet on each node that should have one.
 //!
-//! Follows `pkg/controller/daemon`. Each pod is pinned to its node by node affinity, and bound by the scheduler.
-//! Templates are rolled out node by node, and recorded as ControllerRevisions.
+//! Follows `pkg/controller/daemon`. Each pod is pinned to its node by node affinity, and bound by
+//! the scheduler. Templates are rolled out node by node, and recorded as ControllerRevisions.
 //!
 //! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
 //! write that fails stops the rest of the plan, unless that write was added with `Plan::isolate`.
 //!
-//! In this file, a *set* is a DaemonSet. A `Member` is one of its pods, which is decoded only when
-//! needed.
+//! In this file, a *set* is a DaemonSet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,13 +19,13 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::engine::writes::action::{Action, Note, Plan, name_of, reference};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, name_of, reference};
 use crate::query::namespaces::{self, is_active};
 use crate::query::outline::outlines;
 use crate::query::selectors::Selects;
 use crate::workload::adoption;
 use crate::workload::adoption::controller_or_adopters;
-use crate::workload::member::Member;
+use crate::workload::member::LazyPod;
 use crate::workload::revision::{self, RevisionSpec, Revisions, SyncResult};
 
 pub mod manage;
@@ -41,7 +40,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<DaemonSet>(itself),
-        namespaces::on_activity::<DaemonSet>(),
+        namespaces::on_activity_change::<DaemonSet>(),
         on::<Pod>(controller_or_adopters::<DaemonSet>).if_any::<DaemonSet>(),
         on::<ControllerRevision>(controller_or_adopters::<DaemonSet>),
         on::<Node>(all_sets).if_any::<DaemonSet>(),
@@ -76,11 +75,11 @@ pub struct NodePods<'a> {
     pub name: String,
     pub fitness: Fitness,
     /// Pods that are bound to the node come first, and otherwise the oldest come first.
-    pub pods: Vec<Member<'a>>,
+    pub pods: Vec<LazyPod<'a>>,
 }
 
 /// A DaemonSet with its nodes and pods, as one reconcile sees them.
-pub struct Daemon<'a> {
+pub struct DaemonSetWithPods<'a> {
     pub set: &'a DaemonSet,
     /// The `controller-revision-hash` of pods that have the current template.
     pub hash: String,
@@ -88,12 +87,12 @@ pub struct Daemon<'a> {
     pub now: jiff::Timestamp,
 }
 
-impl Daemon<'_> {
-    pub fn is_new(&self, pod: &Member<'_>) -> bool {
+impl DaemonSetWithPods<'_> {
+    pub fn is_new(&self, pod: &LazyPod<'_>) -> bool {
         pod.entry.meta.labels.get(revision::HASH) == Some(&self.hash)
     }
 
-    pub fn is_available(&self, pod: &Member<'_>) -> bool {
+    pub fn is_available(&self, pod: &LazyPod<'_>) -> bool {
         let seconds = self.set.spec.min_ready_seconds.unwrap_or(0);
         pod.summary
             .available_at(seconds)
@@ -105,7 +104,7 @@ impl Daemon<'_> {
 #[derive(Default)]
 pub struct PodChanges<'a> {
     pub create: Vec<String>,
-    pub delete: Vec<Member<'a>>,
+    pub delete: Vec<LazyPod<'a>>,
 }
 
 impl PodChanges<'_> {
@@ -128,7 +127,7 @@ fn reconcile(
     let selector = set.selector();
     // `others` are the pods that the set may have to adopt or release. If there are such writes,
     // they are the whole plan.
-    let (owned_pods, others) = Member::all(cluster, (&set.metadata).into(), &selector);
+    let (owned_pods, others) = LazyPod::all(cluster, (&set.metadata).into(), &selector);
     let candidates = outlines::<Pod, _>(others.into_iter().map(|pod| pod.entry));
     let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
@@ -155,10 +154,10 @@ fn reconcile(
     };
     let mut plan = Plan::nothing();
     // Carry over the back-off counters of the previous reconcile.
-    plan.tried = super::backoff::DAEMONS.recall(context);
+    plan.counters = super::backoff::DAEMONS.recent_attempts(context);
     let (nodes, strays) = group_by_node(cluster, &set, &owned_pods);
     let labels = revisions.current.metadata.labels.as_ref();
-    let daemon = Daemon {
+    let state = DaemonSetWithPods {
         set: &set,
         hash: labels
             .and_then(|labels| labels.get(revision::HASH).cloned())
@@ -166,20 +165,20 @@ fn reconcile(
         nodes,
         now: context.now,
     };
-    let mut changes = manage::decide(&daemon, &mut plan);
+    let mut changes = manage::decide(&state, &mut plan);
     changes.delete.extend(strays);
     // A rollout continues only when no pod has to be created or deleted for another reason.
     if changes.is_empty() && is_rolling(&set) {
-        changes = rollout::decide(&daemon);
+        changes = rollout::decide(&state);
     }
-    add_pod_actions(&daemon, changes, &mut plan);
-    plan.isolate(delete_old_revisions(&daemon, &revisions, &owned_pods));
-    requeue_when_available(&daemon, &mut plan);
-    let status = status(&daemon);
+    add_pod_actions(&state, changes, &mut plan);
+    plan.isolate(delete_old_revisions(&state, &revisions, &owned_pods));
+    requeue_when_available(&state, &mut plan);
+    let status = status(&state);
     if set.status.as_ref() != Some(&status) {
         // If the previous plan failed, write the status first, so that another failure cannot
         // prevent it.
-        plan.report(with_status(&set, status), !context.last.refused.is_empty());
+        plan.push_status(with_status(&set, status), !context.last.refused.is_empty());
     }
     Ok(plan)
 }
@@ -200,12 +199,12 @@ fn with_status(set: &DaemonSet, status: DaemonSetStatus) -> Action {
 fn group_by_node<'a>(
     cluster: &Cluster,
     set: &DaemonSet,
-    owned_pods: &[Member<'a>],
-) -> (Vec<NodePods<'a>>, Vec<Member<'a>>) {
+    owned_pods: &[LazyPod<'a>],
+) -> (Vec<NodePods<'a>>, Vec<LazyPod<'a>>) {
     let rules = nodes::Rules::of(set);
-    let mut by_node: BTreeMap<String, Vec<Member<'a>>> = BTreeMap::new();
+    let mut by_node: BTreeMap<String, Vec<LazyPod<'a>>> = BTreeMap::new();
     // A terminated pod that is being deleted only waits for its finalizers, and is ignored.
-    let is_ignored = |pod: &Member<'_>| pod.summary.is_terminal && pod.is_terminating();
+    let is_ignored = |pod: &LazyPod<'_>| pod.summary.is_terminal && pod.is_terminating();
     for pod in owned_pods.iter().filter(|pod| !is_ignored(pod)) {
         let pinned = || target(&*pod.decode()?).map(str::to_owned);
         if let Some(node) = pod.node().map(str::to_owned).or_else(pinned) {
@@ -235,35 +234,35 @@ fn group_by_node<'a>(
     (groups, strays.collect())
 }
 
-fn add_pod_actions(daemon: &Daemon<'_>, changes: PodChanges<'_>, plan: &mut Plan) {
-    // A `Note` has the reason and message of the Events for a write's success and for its failure.
-    let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
-        about: reference(daemon.set),
-        done: (done.0, done.1.to_owned()),
-        failed: (failed.0, failed.1.to_owned()),
-    };
-    let created = note(
+fn add_pod_actions(state: &DaemonSetWithPods<'_>, changes: PodChanges<'_>, plan: &mut Plan) {
+    let write_events =
+        |on_success: (&'static str, &str), on_failure: (&'static str, &str)| WriteEvents {
+            about: reference(state.set),
+            on_success: (on_success.0, on_success.1.to_owned()),
+            on_failure: (on_failure.0, on_failure.1.to_owned()),
+        };
+    let created = write_events(
         ("SuccessfulCreate", "Created pod: {name}"),
         ("FailedCreate", "Error creating: {error}"),
     );
-    let deleted = note(
+    let deleted = write_events(
         ("SuccessfulDelete", "Deleted pod: {name}"),
         ("FailedDelete", "Error deleting: {error}"),
     );
-    let shared = Arc::new((daemon.set.clone(), daemon.hash.clone(), created));
+    let shared = Arc::new((state.set.clone(), state.hash.clone(), created));
     let create = changes.create.into_iter().take(BURST).map(|node| {
         let shared = shared.clone();
         Action::create_later(move || {
-            let (set, hash, note) = &*shared;
-            Action::create(&nodes::pod(set, hash, &node)).noted(note.clone())
+            let (set, hash, write_events) = &*shared;
+            Action::create(&nodes::pod(set, hash, &node)).with_events(write_events.clone())
         })
     });
     let delete = changes
         .delete
         .into_iter()
         .take(BURST)
-        .filter_map(Member::decode);
-    let delete = delete.map(|pod| Action::delete(&*pod).noted(deleted.clone()));
+        .filter_map(LazyPod::decode);
+    let delete = delete.map(|pod| Action::delete(&*pod).with_events(deleted.clone()));
     // Delete first: a quota may admit the new pods only once the misplaced ones are gone.
     plan.isolate(delete);
     plan.isolate(create);
@@ -271,9 +270,9 @@ fn add_pod_actions(daemon: &Daemon<'_>, changes: PodChanges<'_>, plan: &mut Plan
 
 /// Deletes the revisions beyond the history limit that no pod uses.
 fn delete_old_revisions(
-    daemon: &Daemon<'_>,
+    state: &DaemonSetWithPods<'_>,
     revisions: &Revisions,
-    owned_pods: &[Member<'_>],
+    owned_pods: &[LazyPod<'_>],
 ) -> Vec<Action> {
     let hash =
         |labels: &Option<BTreeMap<String, String>>| labels.as_ref()?.get(revision::HASH).cloned();
@@ -286,7 +285,7 @@ fn delete_old_revisions(
     };
     revision::expire(
         &revisions.old,
-        daemon.set.spec.revision_history_limit,
+        state.set.spec.revision_history_limit,
         is_live,
     )
 }
@@ -294,29 +293,29 @@ fn delete_old_revisions(
 /// Requeues for the time at which the next pod has been ready for `minReadySeconds`, because no
 /// object changes at that moment. All pods are considered, not only those that the status counts: a
 /// rollout also waits for surge pods and misscheduled pods.
-fn requeue_when_available(daemon: &Daemon<'_>, plan: &mut Plan) {
-    let seconds = daemon.set.spec.min_ready_seconds.unwrap_or(0);
-    for pod in daemon.nodes.iter().flat_map(|node| &node.pods) {
+fn requeue_when_available(state: &DaemonSetWithPods<'_>, plan: &mut Plan) {
+    let seconds = state.set.spec.min_ready_seconds.unwrap_or(0);
+    for pod in state.nodes.iter().flat_map(|node| &node.pods) {
         if let Some(at) = pod
             .summary
             .available_at(seconds)
-            .filter(|at| *at > daemon.now)
+            .filter(|at| *at > state.now)
         {
             plan.again(at);
         }
     }
 }
 
-fn status(daemon: &Daemon<'_>) -> DaemonSetStatus {
-    let before = daemon.set.status.clone().unwrap_or_default();
+fn status(state: &DaemonSetWithPods<'_>) -> DaemonSetStatus {
+    let before = state.set.status.clone().unwrap_or_default();
     let mut status = DaemonSetStatus {
-        observed_generation: daemon.set.metadata.generation,
+        observed_generation: state.set.metadata.generation,
         collision_count: before.collision_count,
         conditions: before.conditions,
         ..DaemonSetStatus::default()
     };
     let (mut updated, mut available) = (0, 0);
-    for node in &daemon.nodes {
+    for node in &state.nodes {
         let pod = node.pods.first();
         if !node.fitness.should_run {
             status.number_misscheduled += i32::from(pod.is_some());
@@ -326,8 +325,8 @@ fn status(daemon: &Daemon<'_>) -> DaemonSetStatus {
         let Some(pod) = pod else { continue };
         status.current_number_scheduled += 1;
         status.number_ready += i32::from(pod.summary.is_ready);
-        available += i32::from(daemon.is_available(pod));
-        updated += i32::from(daemon.is_new(pod));
+        available += i32::from(state.is_available(pod));
+        updated += i32::from(state.is_new(pod));
     }
     let counted = |count: i32| Some(count).filter(|count| *count != 0);
     status.updated_number_scheduled = counted(updated);
@@ -336,10 +335,10 @@ fn status(daemon: &Daemon<'_>) -> DaemonSetStatus {
     status
 }
 
-fn event(daemon: &Daemon<'_>, warning: bool, reason: &str, message: String) -> Action {
+fn event(state: &DaemonSetWithPods<'_>, warning: bool, reason: &str, message: String) -> Action {
     Action::Emit(EventRecord {
         warning,
-        ..EventRecord::normal(reference(daemon.set), IDENTITY, reason, message)
+        ..EventRecord::normal(reference(state.set), IDENTITY, reason, message)
     })
 }
 

@@ -19,7 +19,7 @@ use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-use crate::engine::writes::action::{Action, Note, Plan, name_of, reference};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, name_of, reference};
 use crate::engine::writes::outcomes::Verb;
 use crate::node::fields::UNREACHABLE;
 use crate::node::unreachable::{affected_pods, is_unreachable};
@@ -38,8 +38,7 @@ pub const CONTROLLER: Controller = Controller {
     // For each watched kind, the function that maps a change to the Deployments to reconcile.
     wakes: &[
         on::<Deployment>(itself),
-        // A namespace has become active, or has stopped being active.
-        namespaces::on_activity::<Deployment>(),
+        namespaces::on_activity_change::<Deployment>(),
         on::<ReplicaSet>(controller_or_adopters::<Deployment>),
         on::<Pod>(of_terminated_pod),
         on::<Node>(of_unreachable_node),
@@ -120,8 +119,8 @@ pub struct Rollout<'a> {
 
 impl<'a> Rollout<'a> {
     fn new(deployment: &'a Deployment, sets: &[Outline<ReplicaSet>]) -> Self {
-        // `rank` is `None` for a ReplicaSet with another template. If several have the current
-        // template, the one with the lowest rank is the new ReplicaSet.
+        // Only the ReplicaSets with the current template have a rank. If there are several, the one
+        // with the lowest rank is the new ReplicaSet.
         let ranked = sets.iter().enumerate().filter_map(|(at, set)| {
             Some((
                 history::rank(&set.whole(), deployment)?,
@@ -150,7 +149,7 @@ impl<'a> Rollout<'a> {
     }
 
     /// Returns the sum of `spec.replicas` over all ReplicaSets.
-    pub fn total(&self) -> i32 {
+    pub fn total_spec_replicas(&self) -> i32 {
         self.sets
             .iter()
             .map(|set| scaling::replicas(&set.object))
@@ -264,7 +263,7 @@ impl<'a> Rollout<'a> {
         if !is_active(cluster, self.deployment.metadata.namespace()) {
             return Plan::nothing();
         }
-        let replicas = scaling::new_set_replicas(self.deployment, self.total(), 0);
+        let replicas = scaling::new_set_replicas(self.deployment, self.total_spec_replicas(), 0);
         let mut set = history::new_set(self.deployment, replicas);
         let wanted = scaling::wanted(self.deployment);
         let newest = self
@@ -296,14 +295,13 @@ impl<'a> Rollout<'a> {
         } else {
             ""
         };
-        // The `Note` has the reason and message of the Events for success and for failure.
-        let create = Action::create(&set).noted(Note {
+        let create = Action::create(&set).with_events(WriteEvents {
             about: reference(self.deployment),
-            done: (
+            on_success: (
                 event_reason,
                 format!("Scaled up replica set {name} from 0 to {replicas}"),
             ),
-            failed: (
+            on_failure: (
                 "ReplicaSetCreateError",
                 format!("Failed to create new replica set {name:?}: {{error}}"),
             ),
@@ -359,12 +357,12 @@ fn reconcile(
     };
     let selector = deployment.selector();
     let candidates = adoption::candidates::<ReplicaSet, _>(cluster, &*deployment, &selector);
-    // Adopt and release ReplicaSets first. `claimed.mine` has those that the Deployment owns.
+    // Adopt and release ReplicaSets first.
     let claimed = adoption::claim(candidates, &*deployment, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
-    let mut rollout = Rollout::new(&deployment, &claimed.mine);
+    let mut rollout = Rollout::new(&deployment, &claimed.owned);
     if deployment.metadata.deletion_timestamp.is_some() {
         return Ok(progress::sync_status(&mut rollout, context));
     }
@@ -429,7 +427,7 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
         .map(|set| &set.object)
         .filter(|set| scaling::replicas(set) > 0);
     active
-        .filter_map(|set| history::number(set, history::DESIRED))
+        .filter_map(|set| history::annotation_number(set, history::DESIRED_REPLICAS))
         .any(|desired| desired != scaling::wanted(rollout.deployment))
 }
 

@@ -15,7 +15,7 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use crate::names;
-pub use crate::query::annotations::{DESIRED, MAX, REVISION};
+pub use crate::query::annotations::{DESIRED_REPLICAS, MAX_REPLICAS, REVISION};
 use crate::workload::adoption;
 
 pub const HISTORY: &str = "deployment.kubernetes.io/revision-history";
@@ -26,19 +26,19 @@ const NOT_COPIED: [&str; 7] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
     HISTORY,
-    DESIRED,
-    MAX,
+    DESIRED_REPLICAS,
+    MAX_REPLICAS,
     "deprecated.deployment.rollback.to",
 ];
 /// The longest list of past revisions, in characters.
-const HISTORY_MAX: usize = 2000;
+const MAX_HISTORY_CHARS: usize = 2000;
 
 pub fn annotation<'a>(metadata: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
 /// The value of the annotation `name`, if it is a number that is not negative.
-pub fn number(set: &ReplicaSet, name: &str) -> Option<i32> {
+pub fn annotation_number(set: &ReplicaSet, name: &str) -> Option<i32> {
     let number = annotation(&set.metadata, name)?.parse().ok();
     number.filter(|number| *number >= 0)
 }
@@ -168,7 +168,7 @@ pub fn annotate(set: &mut ReplicaSet, deployment: &Deployment, revision: i64) ->
     changed
 }
 
-/// Appends a revision, and drops the oldest revisions if the list exceeds `HISTORY_MAX`.
+/// Appends a revision, and drops the oldest revisions if the list exceeds `MAX_HISTORY_CHARS`.
 fn append_to_history(annotations: &mut BTreeMap<String, String>, revision: String) {
     let past = annotations.get(HISTORY).cloned().unwrap_or_default();
     let mut all: Vec<&str> = past.split(',').filter(|past| !past.is_empty()).collect();
@@ -176,7 +176,7 @@ fn append_to_history(annotations: &mut BTreeMap<String, String>, revision: Strin
     let mut length = 0;
     let fitting = all.iter().rev().take_while(|one| {
         length += one.len() + 1;
-        length <= HISTORY_MAX + 1
+        length <= MAX_HISTORY_CHARS + 1
     });
     let kept = fitting.count().max(1);
     all.drain(..all.len() - kept);
@@ -188,11 +188,13 @@ fn append_to_history(annotations: &mut BTreeMap<String, String>, revision: Strin
 pub fn annotate_replicas(set: &mut ReplicaSet, desired: i32, max: i32) -> bool {
     let annotations = set.metadata.annotations.get_or_insert_default();
     let (desired, max) = (desired.to_string(), max.to_string());
-    if annotations.get(DESIRED) == Some(&desired) && annotations.get(MAX) == Some(&max) {
+    if annotations.get(DESIRED_REPLICAS) == Some(&desired)
+        && annotations.get(MAX_REPLICAS) == Some(&max)
+    {
         return false;
     }
-    annotations.insert(DESIRED.to_owned(), desired);
-    annotations.insert(MAX.to_owned(), max);
+    annotations.insert(DESIRED_REPLICAS.to_owned(), desired);
+    annotations.insert(MAX_REPLICAS.to_owned(), max);
     true
 }
 

@@ -13,12 +13,12 @@ use crate::query::pod_summary::PodSummary;
 use crate::workload::adoption;
 
 #[derive(Clone, Copy)]
-pub struct Member<'a> {
+pub struct LazyPod<'a> {
     pub(crate) entry: &'a Arc<Entry>,
     pub(crate) summary: &'a PodSummary,
 }
 
-impl<'a> Member<'a> {
+impl<'a> LazyPod<'a> {
     /// Returns two lists, each in key order. The first has the pods that `owner` controls and that
     /// still match its selector. The second has the pods that it might adopt or release.
     /// Undecodable pods are skipped.
@@ -30,7 +30,7 @@ impl<'a> Member<'a> {
         // A candidate either is controlled by `owner`, or has no controller.
         let entries = adoption::candidate_entries::<Pod>(cluster, owner, selector).into_iter();
         entries
-            .filter_map(|entry| PodSummary::of(entry).map(|summary| Member { entry, summary }))
+            .filter_map(|entry| PodSummary::of(entry).map(|summary| LazyPod { entry, summary }))
             .partition(|pod| {
                 pod.entry.meta.controller().is_some() && selector.matches(&pod.entry.meta.labels)
             })

@@ -124,15 +124,13 @@ fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> Deploymen
             .and_then(|status| status.terminating_replicas)
             .unwrap_or(0)
     });
-    // `scaling::actual` is a ReplicaSet's `status.replicas`, and `rollout.total()` is the sum of
-    // `spec.replicas` over all ReplicaSets.
     let mut status = DeploymentStatus {
         observed_generation: rollout.deployment.metadata.generation,
-        replicas: non_zero(sum(&scaling::actual)),
-        updated_replicas: non_zero(rollout.new_set().map_or(0, scaling::actual)),
+        replicas: non_zero(sum(&scaling::status_replicas)),
+        updated_replicas: non_zero(rollout.new_set().map_or(0, scaling::status_replicas)),
         ready_replicas: non_zero(ready),
         available_replicas: non_zero(available),
-        unavailable_replicas: non_zero((rollout.total() - available).max(0)),
+        unavailable_replicas: non_zero((rollout.total_spec_replicas() - available).max(0)),
         terminating_replicas: Some(terminating),
         collision_count: rollout.status.collision_count,
         conditions: rollout.status.conditions.clone(),

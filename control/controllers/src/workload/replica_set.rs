@@ -3,9 +3,9 @@
 //! Follows `pkg/controller/replicaset/replica_set.go`: adoption and release, at most 500 pods at a time, slow start,
 //! deletion by rank, the condition ReplicaFailure.
 //!
-//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
-//! `Member` is one of the set's pods, which is decoded only when needed. An `Outline` is a copy of
-//! a pod with only some of its fields. `context.last` has the results of the previous plan.
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. An
+//! `Outline` is a copy of a pod with only some of its fields. `context.last` has the results of the
+//! previous plan.
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector, time};
 use caravel_store::Undecodable;
@@ -14,7 +14,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
-use crate::engine::writes::action::{Action, Note, Plan, reference};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
 use crate::engine::writes::deferred::BURST;
 use crate::engine::writes::outcomes::Verb;
 use crate::node::unreachable::{affected_pods, is_unreachable};
@@ -23,7 +23,7 @@ use crate::query::outline::{Outline, outlines};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
-use crate::workload::member::Member;
+use crate::workload::member::LazyPod;
 use crate::workload::{adoption, backoff, pods, ranking, template};
 
 pub const CONTROLLER: Controller = Controller {
@@ -32,7 +32,7 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<ReplicaSet>(itself),
-        namespaces::on_activity::<ReplicaSet>(),
+        namespaces::on_activity_change::<ReplicaSet>(),
         on::<Pod>(controller_or_adopters::<ReplicaSet>).if_any::<ReplicaSet>(),
         on::<Node>(of_unreachable_node::<ReplicaSet>),
     ],
@@ -82,29 +82,29 @@ pub fn reconcile_pods<O: Kind>(
     write: impl Fn(ReplicaSetStatus) -> Option<Action>,
 ) -> Result<Plan, Undecodable> {
     let selector = set.selector();
-    let (mine, others) = Member::all(cluster, owner.metadata().into(), &selector);
+    let (owned, others) = LazyPod::all(cluster, owner.metadata().into(), &selector);
     // Only active pods are adopted or released.
     let others = others
         .into_iter()
-        .filter(Member::is_active)
+        .filter(LazyPod::is_active)
         .map(|pod| pod.entry);
     let claimed = adoption::claim(outlines(others), owner, &selector, pods::is_active);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
-    let active: Vec<_> = mine.iter().copied().filter(Member::is_active).collect();
+    let active: Vec<_> = owned.iter().copied().filter(LazyPod::is_active).collect();
     let mut plan = Plan::nothing();
     // Carry the back-off's attempt counters over from the previous plan.
-    plan.tried = backoff::REPLICAS.recall(context);
-    let status = status(set, &active, &mine, context, &mut plan);
+    plan.counters = backoff::REPLICAS.recent_attempts(context);
+    let status = status(set, &active, &owned, context, &mut plan);
     if set.metadata.deletion_timestamp.is_none() {
-        scale(cluster, owner, set, &active, &mine, context, &mut plan);
+        scale(cluster, owner, set, &active, &owned, context, &mut plan);
     }
     if let Some(status) = write(status) {
         // After a failed write, the status is written first, so that it reports the failure even
         // if that write fails again.
         let after_failure = !context.last.refused.is_empty();
-        plan.report(status, after_failure);
+        plan.push_status(status, after_failure);
     }
     Ok(plan)
 }
@@ -119,30 +119,30 @@ fn scale<O: Kind>(
     cluster: &Cluster,
     owner: &O,
     set: &ReplicaSet,
-    active: &[Member<'_>],
-    mine: &[Member<'_>],
+    active: &[LazyPod<'_>],
+    owned: &[LazyPod<'_>],
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) {
     let wanted = wanted(set);
-    // The Events to emit when a write succeeds or fails.
-    let note = Note {
+    let write_events = WriteEvents {
         about: reference(owner),
-        done: ("SuccessfulCreate", "Created pod: {name}".to_owned()),
-        failed: ("FailedCreate", "Error creating: {error}".to_owned()),
+        on_success: ("SuccessfulCreate", "Created pod: {name}".to_owned()),
+        on_failure: ("FailedCreate", "Error creating: {error}".to_owned()),
     };
     // A terminating namespace refuses every new pod.
     let target = if is_active(cluster, set.metadata.namespace()) {
         wanted
-            .saturating_sub(stranded(cluster, set, mine))
+            .saturating_sub(stranded(cluster, set, owned))
             .min(active.len() + BURST)
     } else {
         0
     };
     if active.len() < target {
-        let count = (target - active.len()).saturating_sub(backing_off(mine, context, plan));
+        let count = (target - active.len()).saturating_sub(backing_off(owned, context, plan));
         let pod = template::pod(owner, &set.spec.template.clone().unwrap_or_default());
-        let create = Action::create_later(move || Action::create(&pod).noted(note.clone()));
+        let create =
+            Action::create_later(move || Action::create(&pod).with_events(write_events.clone()));
         plan.actions.extend(std::iter::repeat_n(create, count));
     }
     if active.len() > wanted {
@@ -151,14 +151,14 @@ fn scale<O: Kind>(
         // Pods that are serving requests are deleted last.
         let busy = &context.settings.busy_pods;
         ranking::sort_idle_first(&mut ranked, &related, busy, context.now);
-        let note = Note {
+        let write_events = WriteEvents {
             about: reference(owner),
-            done: ("SuccessfulDelete", "Deleted pod: {name}".to_owned()),
-            failed: ("FailedDelete", "Error deleting: {error}".to_owned()),
+            on_success: ("SuccessfulDelete", "Deleted pod: {name}".to_owned()),
+            on_failure: ("FailedDelete", "Error deleting: {error}".to_owned()),
         };
         let surplus = ranked.iter().take((active.len() - wanted).min(BURST));
         plan.actions
-            .extend(surplus.map(|pod| Action::delete(&**pod).noted(note.clone())));
+            .extend(surplus.map(|pod| Action::delete(&**pod).with_events(write_events.clone())));
     }
 }
 
@@ -175,24 +175,27 @@ fn named_node(set: &ReplicaSet) -> Option<&str> {
 /// If the template has a `nodeName` and that node is unreachable, counts the terminating pods on
 /// it. They are not replaced, because the replacements would be evicted from the same node, and
 /// pile up.
-fn stranded(cluster: &Cluster, set: &ReplicaSet, mine: &[Member<'_>]) -> usize {
+fn stranded(cluster: &Cluster, set: &ReplicaSet, owned: &[LazyPod<'_>]) -> usize {
     let node = named_node(set);
     if !node.is_some_and(|node| is_unreachable(cluster, node)) {
         return 0;
     }
-    mine.iter()
+    owned
+        .iter()
         .filter(|pod| pod.is_terminating() && pod.node() == node)
         .count()
 }
 
 /// Counts the pods whose replacement waits for the back-off: those that were created since the last replacement and
 /// have already terminated.
-fn backing_off(mine: &[Member<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
+fn backing_off(owned: &[LazyPod<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
     const KEY: &str = "pods";
-    // The back-off forgets failures from before this time.
-    let horizon = backoff::REPLICAS.horizon(context.now);
-    let since = plan.tried.get(KEY).map_or(horizon, |tried| tried.last);
-    let has_failed = |pod: &&Member<'_>| {
+    let forgotten_before = backoff::REPLICAS.forgotten_before(context.now);
+    let since = plan
+        .counters
+        .get(KEY)
+        .map_or(forgotten_before, |attempts| attempts.last);
+    let has_failed = |pod: &&LazyPod<'_>| {
         let meta = &pod.entry.meta;
         pod.summary.is_terminal
             && !meta.is_terminating()
@@ -200,7 +203,7 @@ fn backing_off(mine: &[Member<'_>], context: &ReconcileContext<'_>, plan: &mut P
                 .created
                 .is_some_and(|created| (since..=context.now).contains(&created))
     };
-    let failed = mine.iter().filter(has_failed).count();
+    let failed = owned.iter().filter(has_failed).count();
     if failed == 0 || backoff::REPLICAS.try_replace(plan, KEY, context.now) {
         0
     } else {
@@ -226,8 +229,8 @@ fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Outline<Pod>]) -> Vec<Out
 
 fn status(
     set: &ReplicaSet,
-    active: &[Member<'_>],
-    mine: &[Member<'_>],
+    active: &[LazyPod<'_>],
+    owned: &[LazyPod<'_>],
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> ReplicaSetStatus {
@@ -241,7 +244,7 @@ fn status(
             .and_then(|template| template.metadata.as_ref()?.labels.clone())
             .unwrap_or_default(),
     );
-    let count = |holds: &dyn Fn(&Member<'_>) -> bool| {
+    let count = |holds: &dyn Fn(&LazyPod<'_>) -> bool| {
         Some(active.iter().filter(|pod| holds(pod)).count() as i32).filter(|count| *count > 0)
     };
     let new = ReplicaSetStatus {
@@ -254,7 +257,8 @@ fn status(
                 .is_some_and(|at| at <= context.now)
         }),
         terminating_replicas: Some(
-            mine.iter()
+            owned
+                .iter()
                 .filter(|pod| pod.entry.meta.is_terminating() && !pod.summary.is_terminal)
                 .count() as i32,
         ),

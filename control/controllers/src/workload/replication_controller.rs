@@ -29,7 +29,7 @@ pub const CONTROLLER: Controller = Controller {
     wakes: &[
         on::<ReplicationController>(itself),
         // A namespace was created or began to terminate.
-        namespaces::on_activity::<ReplicationController>(),
+        namespaces::on_activity_change::<ReplicationController>(),
         // A pod's owner, or those that may adopt it. Skipped while there is no
         // ReplicationController.
         on::<Pod>(controller_or_adopters::<ReplicationController>)

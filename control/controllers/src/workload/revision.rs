@@ -61,12 +61,12 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
     let metadata = owner.metadata();
     let namespace = metadata.namespace();
     let candidates = adoption::candidates::<ControllerRevision, O>(cluster, owner, wanted.selector);
-    // Every matching orphan may be adopted. `mine` holds the revisions that the owner already has.
+    // Every matching orphan may be adopted.
     let claimed = adoption::claim(candidates, owner, wanted.selector, |_| true);
     if !claimed.actions.is_empty() {
         return SyncResult::WritesNeeded(claimed.actions);
     }
-    let mut all = claimed.mine;
+    let mut all = claimed.owned;
     all.sort_by_key(|revision| (number(revision), revision.metadata.name.clone()));
     // If several revisions have the template, the newest is used.
     let patch = patch(wanted.template);

@@ -45,8 +45,7 @@ fn staying_available(set: &ReplicaSet) -> i32 {
     }
 }
 
-/// The set's `status.replicas`.
-pub fn actual(set: &ReplicaSet) -> i32 {
+pub fn status_replicas(set: &ReplicaSet) -> i32 {
     set.status.as_ref().map_or(0, |status| status.replicas)
 }
 
@@ -140,7 +139,7 @@ pub fn roll(rollout: &mut Rollout<'_>) -> bool {
 
 /// Scales the new set as far as `maxSurge` allows, or to its full size for Recreate. Returns whether it was scaled.
 pub fn scale_new(rollout: &mut Rollout<'_>) -> bool {
-    let total = rollout.total();
+    let total = rollout.total_spec_replicas();
     let wanted = wanted(rollout.deployment);
     let Some(new) = rollout.new else { return false };
     let current = replicas(&rollout.sets[new].object);
@@ -165,7 +164,7 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     let min_available = wanted(rollout.deployment) - max_unavailable(rollout.deployment);
     let new_set = &rollout.sets[new].object;
     let new_unavailable = replicas(new_set) - staying_available(new_set);
-    let max_scale_down = rollout.total() - min_available - new_unavailable;
+    let max_scale_down = rollout.total_spec_replicas() - min_available - new_unavailable;
     if max_scale_down <= 0 {
         return false;
     }
@@ -229,9 +228,10 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         _ => None,
     };
     if let Some(at) = single {
-        // `DESIRED` is the annotation that records the Deployment's replicas at the last scaling.
+        // The annotation records the Deployment's replicas at the last scaling.
         if active.is_empty()
-            || history::number(&rollout.sets[at].object, history::DESIRED) == Some(wanted)
+            || history::annotation_number(&rollout.sets[at].object, history::DESIRED_REPLICAS)
+                == Some(wanted)
         {
             rollout.scale(at, wanted);
         } else {
@@ -297,7 +297,7 @@ fn is_saturated(deployment: &Deployment, set: &ReplicaSet) -> bool {
     replicas(set) == wanted
         && is_observed(set)
         && available(set) == wanted
-        && history::number(set, history::DESIRED) == Some(wanted)
+        && history::annotation_number(set, history::DESIRED_REPLICAS) == Some(wanted)
 }
 
 /// The set's share of `to_add`, limited to what remains after `added` (upstream's `GetReplicaSetProportion`).
@@ -324,8 +324,8 @@ fn fraction(set: &ReplicaSet, deployment: &Deployment) -> i32 {
         .as_ref()
         .and_then(|status| status.replicas)
         .unwrap_or(0);
-    // `MAX` is the annotation that records the replicas plus `maxSurge` at the set's last scaling.
-    let before = history::number(set, history::MAX)
+    // The annotation records the replicas plus `maxSurge` at the set's last scaling.
+    let before = history::annotation_number(set, history::MAX_REPLICAS)
         .filter(|max| *max > 0)
         .unwrap_or(status);
     if before <= 0 {

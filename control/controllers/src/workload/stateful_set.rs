@@ -47,7 +47,7 @@ pub const CONTROLLER: Controller = Controller {
     // Each handler returns the keys to enqueue when an object of that kind changes.
     wakes: &[
         on::<StatefulSet>(itself),
-        namespaces::on_activity::<StatefulSet>(),
+        namespaces::on_activity_change::<StatefulSet>(),
         on::<Pod>(controller_or_adopters::<StatefulSet>).if_any::<StatefulSet>(),
         on::<ControllerRevision>(controller_or_adopters::<StatefulSet>),
         on::<PersistentVolumeClaim>(sets_of_claim),
@@ -82,7 +82,7 @@ fn sets_of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 /// A StatefulSet and its pods, as one reconcile sees them.
-struct Stateful<'a> {
+struct StatefulSetWithPods<'a> {
     cluster: &'a Cluster,
     set: &'a StatefulSet,
     /// The same set, for the closures that build pods and claims only when their writes are sent.
@@ -98,9 +98,9 @@ struct Stateful<'a> {
     now: Timestamp,
 }
 
-impl Stateful<'_> {
+impl StatefulSetWithPods<'_> {
     /// The ordinals that should have a pod.
-    fn range(&self) -> Range<i64> {
+    fn ordinal_range(&self) -> Range<i64> {
         let start = self.spec.ordinals.as_ref();
         let start = i64::from(start.and_then(|ordinals| ordinals.start).unwrap_or(0));
         start..start + i64::from(self.spec.replicas.unwrap_or(1).max(0))
@@ -113,7 +113,7 @@ impl Stateful<'_> {
     }
 
     /// The parameters of the rolling update, or `None` for the strategy `OnDelete`.
-    fn rolling(&self) -> Option<RollingUpdateStatefulSetStrategy> {
+    fn rolling_update(&self) -> Option<RollingUpdateStatefulSetStrategy> {
         let strategy = self.spec.update_strategy.clone().unwrap_or_default();
         let rolls = strategy.type_.as_deref() != Some("OnDelete");
         rolls.then(|| strategy.rolling_update.unwrap_or_default())
@@ -162,7 +162,7 @@ fn reconcile(
     let (members, misnamed): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|pod| ordinal(pod).is_some());
-    // Adopt and release pods first. `claimed.mine` has the pods that the set keeps.
+    // Adopt and release pods first.
     let claimed = adoption::claim(members, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
@@ -203,7 +203,7 @@ fn reconcile(
     let is_current = |revision: &&Outline<ControllerRevision>| {
         revision.metadata.name.is_some() && revision.metadata.name == before.current_revision
     };
-    let mut stateful = Stateful {
+    let mut state = StatefulSetWithPods {
         cluster,
         set: &set,
         shared: set.clone(),
@@ -211,35 +211,35 @@ fn reconcile(
         current: old.iter().find(is_current).unwrap_or(&update).clone(),
         update,
         pods: claimed
-            .mine
+            .owned
             .into_iter()
             .filter_map(|pod| Some((ordinal(&pod)?, pod)))
             .collect(),
         highest_current: None,
         now: context.now,
     };
-    stateful.highest_current = stateful
+    state.highest_current = state
         .pods
-        .range(stateful.range())
-        .rfind(|(_, pod)| !is_terminating(pod) && has_revision(pod, &stateful.current))
+        .range(state.ordinal_range())
+        .rfind(|(_, pod)| !is_terminating(pod) && has_revision(pod, &state.current))
         .map(|(ordinal, _)| *ordinal);
     let mut plan = Plan::nothing();
     // Carry over the recent attempts that the back-off counts.
-    plan.tried = backoff::REPLICAS.recall(context);
+    plan.counters = backoff::REPLICAS.recent_attempts(context);
     if !is_deleting {
         // Release the owned pods whose names are not `<set>-<ordinal>`.
         plan.isolate(adoption::claim(misnamed, &*set, &Selector::nothing(), |_| false).actions);
-        plan.isolate(history(&stateful, &old));
+        plan.isolate(history(&state, &old));
     }
     // `manage` creates and deletes pods, and returns whether the rolling update may proceed.
-    if !is_deleting && manage::decide(&stateful, &mut plan)? {
-        rollout::decide(&stateful, &mut plan);
+    if !is_deleting && manage::decide(&state, &mut plan)? {
+        rollout::decide(&state, &mut plan);
     }
-    let status = status::decide(&stateful, &mut plan);
+    let status = status::decide(&state, &mut plan);
     if status != before {
         // If a write of the previous plan was refused, the status is written first, so that the
         // same failure cannot block it.
-        plan.report(
+        plan.push_status(
             status::write(&set, status),
             !context.last.refused.is_empty(),
         );
@@ -255,16 +255,13 @@ fn placeholder(name: Option<String>) -> Outline<ControllerRevision> {
 }
 
 /// Deletes the oldest revisions that neither the set nor a pod uses, beyond `revisionHistoryLimit`.
-fn history(stateful: &Stateful<'_>, old: &[Outline<ControllerRevision>]) -> Vec<Action> {
+fn history(state: &StatefulSetWithPods<'_>, old: &[Outline<ControllerRevision>]) -> Vec<Action> {
     let is_live = |revision: &ControllerRevision| {
-        revision.metadata.name == stateful.current.metadata.name
-            || stateful
-                .pods
-                .values()
-                .any(|pod| has_revision(pod, revision))
+        revision.metadata.name == state.current.metadata.name
+            || state.pods.values().any(|pod| has_revision(pod, revision))
     };
     let unused: Vec<_> = old.iter().filter(|old| !is_live(old)).cloned().collect();
-    match stateful.spec.revision_history_limit {
+    match state.spec.revision_history_limit {
         // A negative limit keeps all revisions.
         Some(..0) => Vec::new(),
         limit => revision::expire(&unused, limit, |_| false),

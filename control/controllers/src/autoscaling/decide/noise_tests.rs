@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::tests::{samples, seen};
 use super::*;
-use crate::autoscaling::memory::LONGEST;
+use crate::autoscaling::memory::LONGEST_WINDOW;
 
 /// The number of ticks between two scrapes.
 const SCRAPE: u32 = 30;
@@ -56,7 +56,7 @@ fn simulate(mut load_at: impl FnMut(u32) -> f64, behavior: &Value) -> Vec<(u32, 
             vec![samples(&vec![millicores_per_pod; replicas as usize])],
         );
         // Start the clock after the longest possible stabilization window.
-        let at = LONGEST + TICK * tick;
+        let at = LONGEST_WINDOW + TICK * tick;
         let decision = decide(
             &observed,
             &mut memory,

@@ -193,7 +193,7 @@ impl Scenario {
             readings,
             services: Vec::from_iter(option("routed").map(|_| "web".to_owned())),
             is_in_use: false,
-            stranded: 0,
+            pods_on_lost_nodes: 0,
         };
         let is_refused = option("refused").is_some();
         assert!(options.is_empty(), "unknown options: {options:?}");

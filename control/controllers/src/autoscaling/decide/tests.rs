@@ -79,7 +79,7 @@ pub(super) fn seen(
         readings,
         services: Vec::new(),
         is_in_use: false,
-        stranded: 0,
+        pods_on_lost_nodes: 0,
     }
 }
 

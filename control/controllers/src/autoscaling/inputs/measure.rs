@@ -38,7 +38,7 @@ pub struct Measured {
 
 /// The reason why a metric proposes no replica count.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Unmeasured {
+pub struct MetricError {
     /// The reason of the condition and of the Event, such as `FailedGetResourceMetric`.
     pub reason: &'static str,
     pub message: String,
@@ -47,7 +47,7 @@ pub struct Unmeasured {
     pub context: String,
 }
 
-/// The failure reason for a metric's type, and the prefix of [`Unmeasured::context`].
+/// The failure reason for a metric's type, and the prefix of [`MetricError::context`].
 fn reason_and_prefix(spec: &MetricSpec) -> (&'static str, String) {
     match spec.type_.as_str() {
         "Object" => (
@@ -109,7 +109,7 @@ pub fn measure(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
     calculator: &ReplicaCalculator<'_>,
-) -> Result<Measured, Unmeasured> {
+) -> Result<Measured, MetricError> {
     let measured = match spec.type_.as_str() {
         "Resource" => resource(spec, reading, calculator),
         "ContainerResource" => container_resource(spec, reading, calculator),
@@ -120,7 +120,7 @@ pub fn measure(
     };
     measured.map_err(|message| {
         let (reason, prefix) = reason_and_prefix(spec);
-        Unmeasured {
+        MetricError {
             reason,
             context: format!("{prefix}{}{message}", second_prefix(spec)),
             message,

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::selection::{self, Selectors};
 use crate::autoscaling::api::{self, Api};
-use crate::autoscaling::decide::{First, Observed, first};
+use crate::autoscaling::decide::{Observed, Precheck, precheck};
 use crate::autoscaling::{Signals, sleep};
 use crate::node::unreachable::has_lost_node;
 use crate::workload::pods::is_active;
@@ -47,8 +47,7 @@ pub async fn observe(
         // The Services whose requests wake the target. `sleep::services` finds them.
         services: Vec::new(),
         is_in_use: false,
-        // The number of active pods on unreachable nodes.
-        stranded: 0,
+        pods_on_lost_nodes: 0,
         hpa,
     };
     let path =
@@ -87,21 +86,19 @@ pub async fn observe(
         });
     if observed.hpa.spec.min_replicas == Some(0) {
         let active = observed.pods.iter().flatten().filter(|pod| is_active(pod));
-        observed.stranded =
+        observed.pods_on_lost_nodes =
             caravel_host::blocking(|| active.filter(|pod| has_lost_node(cluster, pod)).count())
                 as i32;
     }
     let usable_selector = selector.as_ref().ok().filter(|_| observed.pods.is_ok());
-    // Subscribe the autoscaler to the nodes' reports of CPU load.
-    signals.watch(name, &observed.hpa, usable_selector);
+    signals.subscribe_to_cpu_reports(name, &observed.hpa, usable_selector);
     if usable_selector.is_some() {
         observed.services =
             caravel_host::blocking(|| sleep::services(cluster, &observed.hpa, usable_selector));
     }
     observed.is_in_use = !observed.services.is_empty() && signals.is_in_use(name);
-    // `first` runs the checks that need no metrics. `Measure` means that they did not decide the
-    // size.
-    let (Some(selector), First::Measure) = (usable_selector, first(&observed, scale)) else {
+    // Metrics are read only if the checks that need none did not decide the size.
+    let (Some(selector), Precheck::Measure) = (usable_selector, precheck(&observed, scale)) else {
         return (Some(path), observed);
     };
     let metrics = observed.hpa.spec.metrics.iter().flatten();

@@ -51,7 +51,7 @@ pub const AMBIGUOUS: &str = "AmbiguousSelector";
 
 /// The reason why an autoscaler has no pods to measure.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Unselected {
+pub struct SelectorError {
     /// The Event's reason.
     pub event: &'static str,
     /// The reason of the `ScalingActive` condition.
@@ -63,9 +63,9 @@ pub struct Unselected {
 }
 
 /// Parses the pod selector from the `scale` subresource of an autoscaler's target.
-pub fn parse(selector: &str) -> Result<Selector, Unselected> {
+pub fn parse(selector: &str) -> Result<Selector, SelectorError> {
     if selector.is_empty() {
-        return Err(Unselected {
+        return Err(SelectorError {
             event: "SelectorRequired",
             reason: "InvalidSelector",
             message: "selector is required".to_owned(),
@@ -76,7 +76,7 @@ pub fn parse(selector: &str) -> Result<Selector, Unselected> {
         let message = format!(
             "couldn't convert selector into a corresponding internal selector object: {error}"
         );
-        Unselected {
+        SelectorError {
             event: "InvalidSelector",
             reason: "InvalidSelector",
             condition: message.clone(),
@@ -96,7 +96,7 @@ pub fn pods(
     text: &str,
     selector: &Selector,
     selectors: &SelectorTrie,
-) -> Result<Vec<Outline<Pod>>, Unselected> {
+) -> Result<Vec<Outline<Pod>>, SelectorError> {
     let entries: Vec<&Arc<Entry>> = cluster.select::<Pod>(&own.namespace, selector).collect();
     let same_target = cluster.lookup(&BY_TARGET, Some(&own.namespace), &target(hpa));
     let labels: BTreeSet<_> = entries.iter().map(|pod| &pod.meta.labels).collect();
@@ -113,7 +113,7 @@ pub fn pods(
         let message = format!(
             "pods by selector {text} are controlled by more than one HPA (e.g. [{own} {rival}])"
         );
-        return Err(Unselected {
+        return Err(SelectorError {
             event: AMBIGUOUS,
             reason: AMBIGUOUS,
             condition: message.clone(),

@@ -30,7 +30,7 @@ use crate::autoscaling::BusyPods;
 use crate::autoscaling::sleep::BY_SERVICE;
 
 /// How long a report keeps a Service in use. Nodes repeat their reports within this time.
-const IN_USE: Duration = LOAD_PERIOD.saturating_add(Duration::from_secs(3));
+const IN_USE_PERIOD: Duration = LOAD_PERIOD.saturating_add(Duration::from_secs(3));
 
 /// Indexes autoscalers by the `Kind/name` of the objects whose metrics they read.
 static BY_OBJECT: Index<HorizontalPodAutoscaler> = Index::new(|hpa| {
@@ -155,7 +155,7 @@ impl Signals {
             let before = self
                 .in_use_until
                 .lock()
-                .insert(autoscaler.clone(), now + IN_USE);
+                .insert(autoscaler.clone(), now + IN_USE_PERIOD);
             // Evaluate at once if requests are waiting, or if the Service was not in use until now.
             if is_waiting || before <= Some(now) {
                 self.came_into_use.notify_waiters();
@@ -180,7 +180,7 @@ impl Signals {
 
     /// Subscribes an autoscaler to the nodes' reports of CPU load, if the autoscaler has a CPU
     /// metric. `selector` selects the pods of its scale target.
-    pub(crate) fn watch(
+    pub(crate) fn subscribe_to_cpu_reports(
         &self,
         name: &ObjectName,
         hpa: &HorizontalPodAutoscaler,

@@ -298,7 +298,7 @@ async fn the_aborted_tasks_of_an_old_leadership_do_not_clear_the_state_of_the_ne
     let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "web"}, "maxReplicas": 1, "metrics": [cpu]});
     let hpa = serde_json::from_value(json!({"metadata": {}, "spec": spec})).unwrap();
     let name = ObjectName::new("a", "web");
-    signals.watch(&name, &hpa, Some(&Selector::parse("app=web").unwrap()));
+    signals.subscribe_to_cpu_reports(&name, &hpa, Some(&Selector::parse("app=web").unwrap()));
     sleep(Duration::from_secs(1)).await;
     let pod = Meta {
         namespace: "a".into(),

@@ -3,8 +3,7 @@
 //! Follows `pkg/controller/job/backoff_utils.go`. Upstream remembers past failures in memory. This
 //! module reads them from the pods that still exist, so a new leader computes the same delay.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. The module `member` has helpers for
-//! a single pod of a Job.
+//! The module `member` has helpers for a single pod of a Job.
 
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::member;
-use super::work::Work;
+use super::work::JobWithPods;
 use crate::workload::pods;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(600));
@@ -28,15 +27,16 @@ fn retry_time(failures: i32, last: Timestamp) -> Timestamp {
 
 /// When the Job may create pods again, given the failures since its last success. Pods that the Job
 /// itself deleted because it did not need them ("dismissed" pods) are not failures.
-pub fn of_job(work: &Work<'_>) -> Option<Timestamp> {
+pub fn of_job(state: &JobWithPods<'_>) -> Option<Timestamp> {
     let termination_times = |matches: &dyn Fn(&Pod) -> bool| -> Vec<Timestamp> {
-        let pods = work.pods.iter().filter(|pod| matches(pod));
+        let pods = state.pods.iter().filter(|pod| matches(pod));
         pods.filter_map(|pod| member::ended_at(pod)).collect()
     };
     let last_success = termination_times(&|pod| pods::phase(pod) == "Succeeded")
         .into_iter()
         .max();
-    let mut failures = termination_times(&|pod| work.has_failed(pod) && !member::is_dismissed(pod));
+    let mut failures =
+        termination_times(&|pod| state.has_failed(pod) && !member::is_dismissed(pod));
     failures.retain(|at| last_success.is_none_or(|last_success| *at > last_success));
     let last = failures.iter().max()?;
     Some(retry_time(

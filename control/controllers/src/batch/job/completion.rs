@@ -3,8 +3,7 @@
 //! Follows `syncJob` of `pkg/controller/job/job_controller.go`, with the same order of checks,
 //! reasons and messages. A result that is already in the Job's conditions is final.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds the Job's numbers of
-//! succeeded and failed pods.
+//! `Tally` holds the Job's numbers of succeeded and failed pods.
 
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
@@ -14,7 +13,7 @@ use super::failure_policy::{self, Verdict};
 use super::member::is_dismissed;
 use super::success_policy;
 use super::tally::Tally;
-use super::work::Work;
+use super::work::JobWithPods;
 use crate::engine::writes::action::Plan;
 use crate::workload::pods;
 
@@ -53,21 +52,25 @@ impl JobResult {
 
 /// Returns the Job's result if the pods that still run can no longer change it. If the Job's
 /// deadline is still ahead, `plan` is set to reconcile the Job again at that time.
-pub fn decided_result(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Option<JobResult> {
-    by_existing_condition(work)
-        .or_else(|| by_failure_policy(work))
-        .or_else(|| by_backoff_limit(work, tally))
-        .or_else(|| by_deadline(work, plan))
-        .or_else(|| by_failed_indexes(work, tally))
-        .or_else(|| by_success_policy(work, tally))
+pub fn decided_result(
+    state: &JobWithPods<'_>,
+    tally: &Tally,
+    plan: &mut Plan,
+) -> Option<JobResult> {
+    by_existing_condition(state)
+        .or_else(|| by_failure_policy(state))
+        .or_else(|| by_backoff_limit(state, tally))
+        .or_else(|| by_deadline(state, plan))
+        .or_else(|| by_failed_indexes(state, tally))
+        .or_else(|| by_success_policy(state, tally))
 }
 
-fn by_existing_condition(work: &Work<'_>) -> Option<JobResult> {
+fn by_existing_condition(state: &JobWithPods<'_>) -> Option<JobResult> {
     for (kind, success) in [
         (conditions::SUCCESS_CRITERIA_MET, true),
         (conditions::FAILURE_TARGET, false),
     ] {
-        if let Some(condition) = conditions::find(work.status, kind) {
+        if let Some(condition) = conditions::find(state.status, kind) {
             return Some(JobResult {
                 success,
                 reason: condition.reason.clone().unwrap_or_default(),
@@ -78,25 +81,26 @@ fn by_existing_condition(work: &Work<'_>) -> Option<JobResult> {
     None
 }
 
-fn by_failure_policy(work: &Work<'_>) -> Option<JobResult> {
-    let policy = work.spec.pod_failure_policy.as_ref()?;
+fn by_failure_policy(state: &JobWithPods<'_>) -> Option<JobResult> {
+    let policy = state.spec.pod_failure_policy.as_ref()?;
     // A "dismissed" pod was deleted by the Job controller, so the pod's exit code does not show
     // whether its work failed.
-    let mut failed = work
+    let mut failed = state
         .pods
         .iter()
-        .filter(|pod| work.has_failed(pod) && !is_dismissed(pod));
+        .filter(|pod| state.has_failed(pod) && !is_dismissed(pod));
     failed.find_map(|pod| match failure_policy::evaluate(Some(policy), pod) {
         Verdict::FailsJob(message) => Some(JobResult::failure("PodFailurePolicy", message)),
         _ => None,
     })
 }
 
-fn by_backoff_limit(work: &Work<'_>, tally: &Tally) -> Option<JobResult> {
-    let limit = work.spec.backoff_limit.unwrap_or(6);
+fn by_backoff_limit(state: &JobWithPods<'_>, tally: &Tally) -> Option<JobResult> {
+    let limit = state.spec.backoff_limit.unwrap_or(6);
     // With `restartPolicy: OnFailure`, each restart of a container counts as a failure.
-    let restarts: i32 = if restarts_in_place(work) {
-        work.pods
+    let restarts: i32 = if restarts_in_place(state) {
+        state
+            .pods
             .iter()
             .map(|pod| restarts(pod))
             .fold(0, i32::saturating_add)
@@ -112,8 +116,8 @@ fn by_backoff_limit(work: &Work<'_>, tally: &Tally) -> Option<JobResult> {
     })
 }
 
-fn restarts_in_place(work: &Work<'_>) -> bool {
-    let pod = work.spec.template.spec.as_ref();
+fn restarts_in_place(state: &JobWithPods<'_>) -> bool {
+    let pod = state.spec.template.spec.as_ref();
     pod.and_then(|pod| pod.restart_policy.as_deref()) == Some("OnFailure")
 }
 
@@ -128,14 +132,14 @@ fn restarts(pod: &Pod) -> i32 {
         .fold(0, i32::saturating_add)
 }
 
-fn by_deadline(work: &Work<'_>, plan: &mut Plan) -> Option<JobResult> {
-    let seconds = work.spec.active_deadline_seconds?;
-    if work.is_suspended() {
+fn by_deadline(state: &JobWithPods<'_>, plan: &mut Plan) -> Option<JobResult> {
+    let seconds = state.spec.active_deadline_seconds?;
+    if state.is_suspended() {
         return None;
     }
-    let started = work.status.start_time.as_ref();
-    let deadline = time::after(started.map_or(work.now, |time| time.0), seconds);
-    if deadline > work.now {
+    let started = state.status.start_time.as_ref();
+    let deadline = time::after(started.map_or(state.now, |time| time.0), seconds);
+    if deadline > state.now {
         plan.again(deadline);
         return None;
     }
@@ -145,30 +149,34 @@ fn by_deadline(work: &Work<'_>, plan: &mut Plan) -> Option<JobResult> {
     ))
 }
 
-fn by_failed_indexes(work: &Work<'_>, tally: &Tally) -> Option<JobResult> {
+fn by_failed_indexes(state: &JobWithPods<'_>, tally: &Tally) -> Option<JobResult> {
     let failed = tally.failed_indexes.as_ref()?.count();
-    if work.spec.max_failed_indexes.is_some_and(|max| failed > max) {
+    if state
+        .spec
+        .max_failed_indexes
+        .is_some_and(|max| failed > max)
+    {
         return Some(JobResult::failure(
             "MaxFailedIndexesExceeded",
             "Job has exceeded the specified maximal number of failed indexes",
         ));
     }
     let all_finished =
-        failed + tally.completed_indexes.count() >= work.spec.completions.unwrap_or(0);
+        failed + tally.completed_indexes.count() >= state.spec.completions.unwrap_or(0);
     (failed > 0 && all_finished)
         .then(|| JobResult::failure("FailedIndexes", "Job has failed indexes"))
 }
 
-fn by_success_policy(work: &Work<'_>, tally: &Tally) -> Option<JobResult> {
-    let policy = work.spec.success_policy.as_ref()?;
-    let completions = work.spec.completions.unwrap_or(0);
+fn by_success_policy(state: &JobWithPods<'_>, tally: &Tally) -> Option<JobResult> {
+    let policy = state.spec.success_policy.as_ref()?;
+    let completions = state.spec.completions.unwrap_or(0);
     success_policy::met(policy, completions, &tally.completed_indexes)
         .map(|message| JobResult::success("SuccessPolicy", message))
 }
 
 /// Whether enough pods have succeeded and none is active. Without `spec.completions`, one success is enough.
-pub fn is_complete(work: &Work<'_>, tally: &Tally, active: usize) -> bool {
-    let enough = match work.spec.completions {
+pub fn is_complete(state: &JobWithPods<'_>, tally: &Tally, active: usize) -> bool {
+    let enough = match state.spec.completions {
         Some(completions) => tally.succeeded >= completions,
         None => tally.succeeded > 0,
     };

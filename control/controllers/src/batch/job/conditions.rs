@@ -1,13 +1,11 @@
 //! Sets a Job's conditions, and returns the Events that report them.
-//!
-//! `Work` is the Job with its pods, as one reconcile sees them.
 
 use caravel_api::time;
 use jiff::Timestamp;
 use k8s_openapi::api::batch::v1::{Job, JobCondition, JobStatus};
 
 use super::completion::JobResult;
-use super::work::Work;
+use super::work::JobWithPods;
 
 pub const COMPLETE: &str = "Complete";
 pub const FAILED: &str = "Failed";
@@ -84,7 +82,7 @@ pub fn record_result(
     status: &mut JobStatus,
     result: &JobResult,
     all_counted: bool,
-    work: &Work<'_>,
+    state: &JobWithPods<'_>,
 ) -> Vec<JobEvent> {
     let why = (result.reason.as_str(), result.message.as_str());
     let (interim, final_) = if result.success {
@@ -92,21 +90,21 @@ pub fn record_result(
     } else {
         (FAILURE_TARGET, FAILED)
     };
-    set(status, interim, true, why, work.now);
+    set(status, interim, true, why, state.now);
     if !all_counted {
         return Vec::new();
     }
-    set(status, final_, true, why, work.now);
-    if work.spec.completions != Some(0) {
+    set(status, final_, true, why, state.now);
+    if state.spec.completions != Some(0) {
         // Suspension clears the start time, but the API requires one of a finished Job that had work to do.
-        status.start_time.get_or_insert(time::time(work.now));
+        status.start_time.get_or_insert(time::time(state.now));
     }
     if !result.success {
         return vec![(true, result.reason.clone(), result.message.clone())];
     }
-    status.completion_time = Some(time::time(work.now));
+    status.completion_time = Some(time::time(state.now));
     let mut events = vec![(false, "Completed".to_owned(), "Job completed".to_owned())];
-    let completions = work.spec.completions;
+    let completions = state.spec.completions;
     if completions.is_some_and(|wanted| status.succeeded.unwrap_or(0) > wanted) {
         let message = "Too many succeeded pods running after completion count reached";
         events.insert(
@@ -118,16 +116,16 @@ pub fn record_result(
 }
 
 /// Records a suspension or a resumption. Suspension clears the start time, and resumption sets it to now.
-pub fn record_suspension(status: &mut JobStatus, work: &Work<'_>) -> Option<JobEvent> {
-    let (reason, event, message) = if work.is_suspended() {
+pub fn record_suspension(status: &mut JobStatus, state: &JobWithPods<'_>) -> Option<JobEvent> {
+    let (reason, event, message) = if state.is_suspended() {
         ("JobSuspended", "Suspended", "Job suspended")
     } else {
         ("JobResumed", "Resumed", "Job resumed")
     };
-    let is_true = work.is_suspended();
-    if !set(status, SUSPENDED, is_true, (reason, message), work.now) {
+    let is_true = state.is_suspended();
+    if !set(status, SUSPENDED, is_true, (reason, message), state.now) {
         return None;
     }
-    status.start_time = (!is_true).then(|| time::time(work.now));
+    status.start_time = (!is_true).then(|| time::time(state.now));
     Some((false, event.to_owned(), message.to_owned()))
 }

@@ -6,8 +6,8 @@
 //! To *dismiss* a pod is to annotate the pod and remove its tracking finalizer before deleting it,
 //! so that the pod does not count as a failure. A Job dismisses the pods that it no longer needs.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds the Job's numbers of
-//! successes and failures. An `Outline` is a copy of an object without its large fields.
+//! `Tally` holds the Job's numbers of successes and failures. An `Outline` is a copy of an object
+//! without its large fields.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::member::Indexed;
 use super::tally::Tally;
-use super::work::Work;
+use super::work::JobWithPods;
 use super::{active, backoff, member, pod_events};
 use crate::engine::writes::action::{Action, Plan};
 use crate::engine::writes::deferred::BURST;
@@ -41,8 +41,8 @@ pub struct PodChanges {
 impl PodChanges {
     /// Deletes all active pods of a Job that has succeeded or failed. If the Job has succeeded, the
     /// pods are dismissed. Otherwise they count as failed.
-    pub fn stop(work: &Work<'_>, has_succeeded: bool) -> Self {
-        Self::stopping(active(&work.pods), has_succeeded)
+    pub fn stop(state: &JobWithPods<'_>, has_succeeded: bool) -> Self {
+        Self::stopping(active(&state.pods), has_succeeded)
     }
 
     fn stopping(stopped: Vec<Outline<Pod>>, dismisses: bool) -> Self {
@@ -66,36 +66,40 @@ impl PodChanges {
     }
 
     /// The number of active pods after these changes.
-    pub fn active(&self, work: &Work<'_>) -> usize {
-        active(&work.pods).len() - self.stopped.len() + self.started.len()
+    pub fn active(&self, state: &JobWithPods<'_>) -> usize {
+        active(&state.pods).len() - self.stopped.len() + self.started.len()
     }
 
     /// Sets `active`, `ready` and `terminating` to their values after these changes. If a write of
     /// the previous reconcile failed, these changes may fail too. In that case, the counts leave
     /// the changes out, and describe the pods as they are now.
-    pub fn set_pod_counts(&self, work: &Work<'_>, last_write_failed: bool, status: &mut JobStatus) {
+    pub fn set_pod_counts(
+        &self,
+        state: &JobWithPods<'_>,
+        last_write_failed: bool,
+        status: &mut JobStatus,
+    ) {
         if last_write_failed {
-            return Self::default().set_pod_counts(work, false, status);
+            return Self::default().set_pod_counts(state, false, status);
         }
         let number = |count: usize| i32::try_from(count).unwrap_or(i32::MAX);
-        let ready = work
+        let ready = state
             .pods
             .iter()
             .filter(|pod| pods::is_active(pod) && pods::is_ready(pod) && !self.stops(pod));
         status.ready = Some(number(ready.count()));
-        status.active = Some(number(self.active(work))).filter(|count| *count > 0);
-        status.terminating = Some(number(work.terminating().count() + self.stopped.len()));
+        status.active = Some(number(self.active(state))).filter(|count| *count > 0);
+        status.terminating = Some(number(state.terminating().count() + self.stopped.len()));
     }
 
     /// Returns the writes that delete pods, and those that create pods. The deletions are in two
     /// groups that may fail independently: plain deletions, and dismissals followed by their
     /// deletions.
-    pub fn actions(self, work: &Work<'_>) -> ([Vec<Action>; 2], Vec<Action>) {
-        // `noted` attaches one of these to a write, so that an Event reports the write's result.
-        let (created, deleted) = pod_events(work.job);
+    pub fn actions(self, state: &JobWithPods<'_>) -> ([Vec<Action>; 2], Vec<Action>) {
+        let (created, deleted) = pod_events(state.job);
         let (to_dismiss, to_delete): (Vec<_>, Vec<_>) = (self.stopped.into_iter())
             .partition(|pod| self.dismisses && member::has_finalizer(pod));
-        let delete = |pod: &Outline<Pod>| Action::delete(&**pod).noted(deleted.clone());
+        let delete = |pod: &Outline<Pod>| Action::delete(&**pod).with_events(deleted.clone());
         let dismissals = to_dismiss.iter().map(member::dismiss);
         let stops = [
             to_delete.iter().map(delete).collect(),
@@ -105,17 +109,17 @@ impl PodChanges {
             return (stops, Vec::new());
         }
         // Each pod is built only when its request is sent, from one shared template.
-        let job = work.job.metadata.name().to_owned();
-        let shared = Arc::new((member::new(work), job, created));
+        let job = state.job.metadata.name().to_owned();
+        let shared = Arc::new((member::new(state), job, created));
         let starts = self.started.into_iter().map(|indexed| {
             let shared = shared.clone();
             Action::create_later(move || {
-                let (pod, job, note) = &*shared;
+                let (pod, job, write_events) = &*shared;
                 let create = match indexed {
                     Some(indexed) => Action::create(&member::with_index(pod.clone(), job, indexed)),
                     None => Action::create(pod),
                 };
-                create.noted(note.clone())
+                create.with_events(write_events.clone())
             })
         });
         (stops, starts.collect())
@@ -124,37 +128,37 @@ impl PodChanges {
 
 /// Decides the changes for a Job that has neither succeeded nor failed yet. If a back-off delays
 /// new pods, `plan` is set to reconcile the Job again when the back-off ends.
-pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
-    let active = active(&work.pods);
-    let wanted = if work.is_suspended() {
+pub fn decide(state: &JobWithPods<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
+    let active = active(&state.pods);
+    let wanted = if state.is_suspended() {
         0
     } else {
-        wanted(work, tally, active.len())
+        wanted(state, tally, active.len())
     };
-    let mut stopped = surplus(work, &active, active.len().saturating_sub(wanted));
+    let mut stopped = surplus(state, &active, active.len().saturating_sub(wanted));
     stopped.truncate(BURST);
     if !stopped.is_empty() {
         return PodChanges::stopping(stopped, true);
     }
     // With `podReplacementPolicy: Failed`, a terminating pod is not replaced until it has
     // terminated.
-    let terminating = if work.waits_for_termination() {
-        work.terminating().count()
+    let terminating = if state.waits_for_termination() {
+        state.terminating().count()
     } else {
         0
     };
     let missing = wanted.saturating_sub(active.len() + terminating).min(BURST);
     let started = if missing == 0 {
         Vec::new()
-    } else if work.limit_per_index().is_some() {
-        start_indexes(work, tally, missing, plan)
-    } else if let Some(at) = backoff::of_job(work).filter(|at| *at > work.now) {
+    } else if state.limit_per_index().is_some() {
+        start_indexes(state, tally, missing, plan)
+    } else if let Some(at) = backoff::of_job(state).filter(|at| *at > state.now) {
         plan.again(at);
         Vec::new()
-    } else if work.is_indexed() {
-        let pending = pending(work, tally).take(missing);
+    } else if state.is_indexed() {
+        let pending = pending(state, tally).take(missing);
         pending
-            .map(|index| Some(Indexed::new(work, index, None)))
+            .map(|index| Some(Indexed::new(state, index, None)))
             .collect()
     } else {
         vec![None; missing]
@@ -166,9 +170,9 @@ pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
 }
 
 /// The number of pods that should be active.
-fn wanted(work: &Work<'_>, tally: &Tally, active: usize) -> usize {
-    let parallelism = work.spec.parallelism.unwrap_or(1);
-    let wanted = match work.spec.completions {
+fn wanted(state: &JobWithPods<'_>, tally: &Tally, active: usize) -> usize {
+    let parallelism = state.spec.parallelism.unwrap_or(1);
+    let wanted = match state.spec.completions {
         Some(completions) => parallelism.min(completions.saturating_sub(tally.succeeded)),
         // In a work queue Job, one success means that the work is done. The other pods may finish,
         // and no new one starts.
@@ -181,16 +185,16 @@ fn wanted(work: &Work<'_>, tally: &Tally, active: usize) -> usize {
 /// Chooses the pods to delete. It always chooses the pods whose work cannot count any more, because
 /// they were dismissed or another pod has their index. It then adds the least useful of the other
 /// pods, until it has `at_least` pods.
-fn surplus(work: &Work<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Outline<Pod>> {
+fn surplus(state: &JobWithPods<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Outline<Pod>> {
     let mut ranked = active.to_vec();
     // Sort into the order of deletion. The empty list turns off the ranking by pods per node:
     // unlike a ReplicaSet, a Job does not discard progress to spread its pods over nodes.
-    ranking::sort(&mut ranked, &[], work.now);
+    ranking::sort(&mut ranked, &[], state.now);
     let mut taken = BTreeSet::new();
     let mut is_useful = |pod: &Outline<Pod>| {
-        let index = work.index(pod);
+        let index = state.index(pod);
         !member::is_dismissed(pod)
-            && (!work.is_indexed() || index.is_some_and(|index| taken.insert(index)))
+            && (!state.is_indexed() || index.is_some_and(|index| taken.insert(index)))
     };
     let (mut useful, mut stopped): (Vec<_>, Vec<_>) =
         ranked.into_iter().rev().partition(|pod| is_useful(pod));
@@ -203,19 +207,19 @@ fn surplus(work: &Work<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Out
 }
 
 /// The unfinished indexes that have no pod, lowest first.
-fn pending(work: &Work<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
-    let waits = work.waits_for_termination();
-    let taken = work
+fn pending(state: &JobWithPods<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
+    let waits = state.waits_for_termination();
+    let taken = state
         .pods
         .iter()
         .filter(|pod| pods::is_active(pod) || (waits && !pods::is_terminal(pod)));
-    let taken = taken.filter_map(|pod| work.index(pod)).collect();
+    let taken = taken.filter_map(|pod| state.index(pod)).collect();
     let mut excluded = tally.completed_indexes.union(&taken);
     if let Some(failed) = &tally.failed_indexes {
         excluded = excluded.union(failed);
     }
     let missing: Vec<i32> = excluded
-        .missing(work.spec.completions.unwrap_or(0))
+        .missing(state.spec.completions.unwrap_or(0))
         .take(BURST)
         .collect();
     missing.into_iter()
@@ -224,18 +228,18 @@ fn pending(work: &Work<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
 /// Starts the pending indexes of a Job with `backoffLimitPerIndex`, in which each index has its own
 /// back-off.
 fn start_indexes(
-    work: &Work<'_>,
+    state: &JobWithPods<'_>,
     tally: &Tally,
     missing: usize,
     plan: &mut Plan,
 ) -> Vec<Option<Indexed>> {
     let mut started = Vec::new();
-    for index in pending(work, tally).take(missing) {
+    for index in pending(state, tally).take(missing) {
         // The index's last failed pod, if it has one, determines the back-off.
         let failed = tally.replaceable.get(&index);
         match failed.and_then(|failed| backoff::of_index(failed)) {
-            Some(at) if at > work.now => plan.again(at),
-            _ => started.push(Some(Indexed::new(work, index, failed))),
+            Some(at) if at > state.now => plan.again(at),
+            _ => started.push(Some(Indexed::new(state, index, failed))),
         }
     }
     started

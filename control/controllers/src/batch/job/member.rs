@@ -1,14 +1,13 @@
 //! Builds a Job's pods, and reads and updates their finalizer and annotations.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. An `Outline` is a copy of an object
-//! without its large fields.
+//! An `Outline` is a copy of an object without its large fields.
 
 use caravel_api::time;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
 
 use super::failure_policy::{self, Verdict};
-use super::work::Work;
+use super::work::JobWithPods;
 use crate::engine::writes::action::Action;
 use crate::query::annotations::{DISMISSED, FAILURES, IGNORED_FAILURES, INDEX};
 use crate::query::outline::Outline;
@@ -106,8 +105,8 @@ pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
 }
 
 /// Builds a pod of the Job, with the tracking finalizer.
-pub fn new(work: &Work<'_>) -> Pod {
-    let mut pod = template::pod(work.job, &work.spec.template);
+pub fn new(state: &JobWithPods<'_>) -> Pod {
+    let mut pod = template::pod(state.job, &state.spec.template);
     let finalizers = pod.metadata.finalizers.get_or_insert_default();
     if !finalizers.iter().any(|name| name == FINALIZER) {
         finalizers.push(FINALIZER.to_owned());
@@ -125,10 +124,10 @@ pub struct Indexed {
 
 impl Indexed {
     /// `replaced` is the failed pod whose failure counts the new pod inherits.
-    pub fn new(work: &Work<'_>, index: i32, replaced: Option<&Outline<Pod>>) -> Self {
-        let failures = work
+    pub fn new(state: &JobWithPods<'_>, index: i32, replaced: Option<&Outline<Pod>>) -> Self {
+        let failures = state
             .limit_per_index()
-            .map(|_| inherited_failures(work, replaced));
+            .map(|_| inherited_failures(state, replaced));
         Indexed { index, failures }
     }
 }
@@ -158,13 +157,13 @@ pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed)
 }
 
 /// The index's counted and ignored failures, including the failure of `replaced` itself.
-fn inherited_failures(work: &Work<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
+fn inherited_failures(state: &JobWithPods<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
     let Some(replaced) = replaced else {
         return (0, 0);
     };
     let (counted, all) = failures(replaced);
     let ignored = all - counted;
-    match failure_policy::evaluate(work.spec.pod_failure_policy.as_ref(), replaced) {
+    match failure_policy::evaluate(state.spec.pod_failure_policy.as_ref(), replaced) {
         Verdict::Ignored => (counted, ignored.saturating_add(1)),
         _ => (counted.saturating_add(1), ignored),
     }

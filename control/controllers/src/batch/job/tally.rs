@@ -1,9 +1,8 @@
 //! Computes a Job's total successes and failures. They are the sum of the counters in its status,
 //! the pods in `status.uncountedTerminatedPods`, and the pods that the status does not list yet.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. A pod is *unrecorded* while the
-//! Job's status does not include the pod's result. An `Outline<Pod>` is a pod without its large
-//! fields.
+//! A pod is *unrecorded* while the Job's status does not include the pod's result. An
+//! `Outline<Pod>` is a pod without its large fields.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::failure_policy::{self, Verdict};
 use super::indexes::Indexes;
 use super::member;
-use super::work::{Work, uncounted};
+use super::work::{JobWithPods, uncounted};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
@@ -30,14 +29,14 @@ pub struct Tally {
 }
 
 impl Tally {
-    pub fn of(work: &Work<'_>) -> Self {
-        let unrecorded = || work.pods.iter().filter(|pod| work.is_unrecorded(pod));
+    pub fn of(state: &JobWithPods<'_>) -> Self {
+        let unrecorded = || state.pods.iter().filter(|pod| state.is_unrecorded(pod));
         let succeeded = || unrecorded().filter(|pod| pods::phase(pod) == "Succeeded");
-        let failed = || unrecorded().filter(|pod| work.has_failed(pod));
-        let policy = work.spec.pod_failure_policy.as_ref();
+        let failed = || unrecorded().filter(|pod| state.has_failed(pod));
+        let policy = state.spec.pod_failure_policy.as_ref();
         let is_counted =
             |pod: &&Outline<Pod>| failure_policy::evaluate(policy, pod) != Verdict::Ignored;
-        let uncounted_pods = uncounted(work.status);
+        let uncounted_pods = uncounted(state.status);
         let length = |uids: &Option<Vec<String>>| uids.as_ref().map_or(0, Vec::len);
         let sum = |counted: Option<i32>, more: usize| {
             counted
@@ -46,30 +45,34 @@ impl Tally {
         };
         let mut tally = Tally {
             succeeded: sum(
-                work.status.succeeded,
+                state.status.succeeded,
                 length(&uncounted_pods.succeeded) + succeeded().count(),
             ),
             failed: sum(
-                work.status.failed,
+                state.status.failed,
                 length(&uncounted_pods.failed) + failed().filter(is_counted).count(),
             ),
             ..Tally::default()
         };
-        if work.is_indexed() {
-            let completions = work.spec.completions.unwrap_or(0);
-            let completed_before = work.status.completed_indexes.as_deref().unwrap_or_default();
-            let failed_before = work.status.failed_indexes.as_deref().unwrap_or_default();
+        if state.is_indexed() {
+            let completions = state.spec.completions.unwrap_or(0);
+            let completed_before = state
+                .status
+                .completed_indexes
+                .as_deref()
+                .unwrap_or_default();
+            let failed_before = state.status.failed_indexes.as_deref().unwrap_or_default();
             let failed_before = Indexes::parse(failed_before, completions);
             // An index that has already failed stays failed, even if one of its pods succeeds
             // later. The API refuses a status that lists an index as both completed and failed.
             let new_indexes = succeeded()
-                .filter_map(|pod| work.index(pod))
+                .filter_map(|pod| state.index(pod))
                 .filter(|index| !failed_before.contains(*index))
                 .collect();
             tally.completed_indexes =
                 Indexes::parse(completed_before, completions).union(&new_indexes);
             tally.succeeded = tally.completed_indexes.count();
-            if let Some(limit) = work.limit_per_index() {
+            if let Some(limit) = state.limit_per_index() {
                 let failed_for_good =
                     failed().filter(|pod| match failure_policy::evaluate(policy, pod) {
                         Verdict::FailsIndex => true,
@@ -79,11 +82,11 @@ impl Tally {
                         _ => member::failures(pod).0 >= limit,
                     });
                 let new_indexes = failed_for_good
-                    .filter_map(|pod| work.index(pod))
+                    .filter_map(|pod| state.index(pod))
                     .filter(|index| !tally.completed_indexes.contains(*index))
                     .collect();
                 tally.failed_indexes = Some(failed_before.union(&new_indexes));
-                tally.replaceable = replaceable(work, &tally);
+                tally.replaceable = replaceable(state, &tally);
             }
         }
         tally
@@ -100,13 +103,13 @@ impl Tally {
 }
 
 /// Computes [`Tally::replaceable`].
-fn replaceable(work: &Work<'_>, tally: &Tally) -> BTreeMap<i32, Outline<Pod>> {
-    let active = work.pods.iter().filter(|pod| pods::is_active(pod));
-    let replaced: Indexes = active.filter_map(|pod| work.index(pod)).collect();
+fn replaceable(state: &JobWithPods<'_>, tally: &Tally) -> BTreeMap<i32, Outline<Pod>> {
+    let active = state.pods.iter().filter(|pod| pods::is_active(pod));
+    let replaced: Indexes = active.filter_map(|pod| state.index(pod)).collect();
     let mut last: BTreeMap<i32, Outline<Pod>> = BTreeMap::new();
-    let with_finalizer = work.pods.iter().filter(|pod| member::has_finalizer(pod));
-    for pod in with_finalizer.filter(|pod| work.has_failed(pod)) {
-        let Some(index) = work
+    let with_finalizer = state.pods.iter().filter(|pod| member::has_finalizer(pod));
+    for pod in with_finalizer.filter(|pod| state.has_failed(pod)) {
+        let Some(index) = state
             .index(pod)
             .filter(|index| !tally.is_index_finished(*index) && !replaced.contains(*index))
         else {

@@ -289,8 +289,8 @@ impl Simulation {
             last: &last,
             now: self.now,
             settings: &Settings::default(),
-            since: self.now,
-            seen: &|_| Timestamp::UNIX_EPOCH,
+            leader_since: self.now,
+            first_seen: &|_| Timestamp::UNIX_EPOCH,
         };
         let plan = (super::CONTROLLER.reconcile)(
             &cluster.clone().into(),

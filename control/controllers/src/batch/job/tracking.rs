@@ -11,9 +11,8 @@
 //!
 //! Follows `trackJobStatusAndRemoveFinalizers` of `pkg/controller/job/job_controller.go`.
 //!
-//! `Work` is the Job with its pods, as one reconcile sees them. `Tally` holds the Job's successes
-//! and failures so far. `JobResult` is its final outcome, once that is decided. To *release* a pod
-//! is to remove its finalizer (step 2).
+//! `Tally` holds the Job's successes and failures so far. `JobResult` is its final outcome, once
+//! that is decided. To *release* a pod is to remove its finalizer (step 2).
 
 use std::collections::BTreeSet;
 
@@ -27,7 +26,7 @@ use super::indexes::Indexes;
 use super::manage::PodChanges;
 use super::member;
 use super::tally::Tally;
-use super::work::{Work, uncounted};
+use super::work::{JobWithPods, uncounted};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
@@ -35,8 +34,8 @@ use crate::workload::pods;
 const MAX_LISTED: usize = 500;
 
 /// Returns the Job's status after step 3: listed pods that have lost their finalizer are moved to the counters.
-pub fn count_released_pods(work: &Work<'_>) -> JobStatus {
-    let with_finalizer: BTreeSet<&str> = work
+pub fn count_released_pods(state: &JobWithPods<'_>) -> JobStatus {
+    let with_finalizer: BTreeSet<&str> = state
         .pods
         .iter()
         .filter(|pod| member::has_finalizer(pod))
@@ -52,15 +51,15 @@ pub fn count_released_pods(work: &Work<'_>) -> JobStatus {
         *counter = Some(count).filter(|count| *count > 0);
         Some(still_listed).filter(|still_listed| !still_listed.is_empty())
     };
-    let mut status = work.status.clone();
-    let listed = uncounted(work.status);
+    let mut status = state.status.clone();
+    let listed = uncounted(state.status);
     let still_listed = UncountedTerminatedPods {
         succeeded: move_to_counter(&listed.succeeded, &mut status.succeeded),
         failed: move_to_counter(&listed.failed, &mut status.failed),
     };
     status.uncounted_terminated_pods = Some(still_listed);
-    if status.start_time.is_none() && !work.is_suspended() {
-        status.start_time = Some(caravel_api::time::time(work.now));
+    if status.start_time.is_none() && !state.is_suspended() {
+        status.start_time = Some(caravel_api::time::time(state.now));
     }
     status
 }
@@ -78,7 +77,7 @@ pub fn is_idle(status: &JobStatus) -> bool {
 /// written.
 pub fn track(
     status: &mut JobStatus,
-    work: &Work<'_>,
+    state: &JobWithPods<'_>,
     tally: &Tally,
     result: Option<&JobResult>,
     pod_changes: &PodChanges,
@@ -86,25 +85,25 @@ pub fn track(
     let mut listed = status.uncounted_terminated_pods.take().unwrap_or_default();
     let mut completed: Vec<i32> = Vec::new();
     let mut released = Vec::new();
-    for pod in work.pods.iter().filter(|pod| member::has_finalizer(pod)) {
-        if !work.is_listed(pod) {
+    for pod in state.pods.iter().filter(|pod| member::has_finalizer(pod)) {
+        if !state.is_listed(pod) {
             let length = |list: &Option<Vec<String>>| list.as_ref().map_or(0, Vec::len);
             let full =
                 completed.len() + length(&listed.succeeded) + length(&listed.failed) >= MAX_LISTED;
-            if full || !may_release(work, tally, result, pod) {
+            if full || !may_release(state, tally, result, pod) {
                 continue;
             }
             let uid = pod.metadata.uid().to_owned();
             if pods::phase(pod) == "Succeeded" {
-                match work
+                match state
                     .index(pod)
                     .filter(|index| tally.completed_indexes.contains(*index))
                 {
                     Some(index) => completed.push(index),
-                    None if work.is_indexed() => {}
+                    None if state.is_indexed() => {}
                     None => listed.succeeded.get_or_insert_default().push(uid),
                 }
-            } else if is_failure(work, result, pod) && work.is_unrecorded(pod) {
+            } else if is_failure(state, result, pod) && state.is_unrecorded(pod) {
                 listed.failed.get_or_insert_default().push(uid);
             }
         }
@@ -115,9 +114,13 @@ pub fn track(
         }
     }
     status.uncounted_terminated_pods = Some(listed);
-    if work.is_indexed() {
-        let completions = work.spec.completions.unwrap_or(0);
-        let before = work.status.completed_indexes.as_deref().unwrap_or_default();
+    if state.is_indexed() {
+        let completions = state.spec.completions.unwrap_or(0);
+        let before = state
+            .status
+            .completed_indexes
+            .as_deref()
+            .unwrap_or_default();
         let completed = Indexes::parse(before, completions).union(&completed.into_iter().collect());
         status.succeeded = Some(completed.count()).filter(|count| *count > 0);
         status.completed_indexes = Some(completed.to_string()).filter(|text| !text.is_empty());
@@ -129,18 +132,23 @@ pub fn track(
 /// Whether the pod's finalizer may be removed once the pod is listed. The finalizer stays while the
 /// pod runs. With `backoffLimitPerIndex`, it also stays on a failed pod until the replacement
 /// exists, because the replacement copies the failure counts from that pod's annotations.
-fn may_release(work: &Work<'_>, tally: &Tally, result: Option<&JobResult>, pod: &Pod) -> bool {
-    if work.is_deleting || result.is_some() || pods::phase(pod) == "Succeeded" {
+fn may_release(
+    state: &JobWithPods<'_>,
+    tally: &Tally,
+    result: Option<&JobResult>,
+    pod: &Pod,
+) -> bool {
+    if state.is_deleting || result.is_some() || pods::phase(pod) == "Succeeded" {
         return true;
     }
     // `replaceable` has the last failed pod of each index that waits for a replacement.
     let kept = member::index(pod).and_then(|index| tally.replaceable.get(&index));
-    work.has_failed(pod) && kept.is_none_or(|kept| kept.metadata.uid != pod.metadata.uid)
+    state.has_failed(pod) && kept.is_none_or(|kept| kept.metadata.uid != pod.metadata.uid)
 }
 
 /// Whether the pod counts as a failure. When a Job fails, so do all of its running pods.
-fn is_failure(work: &Work<'_>, result: Option<&JobResult>, pod: &Pod) -> bool {
-    let failed = work.has_failed(pod) || result.is_some_and(|result| !result.success);
-    let policy = work.spec.pod_failure_policy.as_ref();
+fn is_failure(state: &JobWithPods<'_>, result: Option<&JobResult>, pod: &Pod) -> bool {
+    let failed = state.has_failed(pod) || result.is_some_and(|result| !result.success);
+    let policy = state.spec.pod_failure_policy.as_ref();
     failed && failure_policy::evaluate(policy, pod) != Verdict::Ignored
 }

@@ -20,7 +20,7 @@ use crate::workload::pods;
 const CONTROLLER_NAME: &str = "kubernetes.io/job-controller";
 
 /// The input of a Job's reconcile.
-pub struct Work<'a> {
+pub struct JobWithPods<'a> {
     pub job: &'a Job,
     pub spec: &'a JobSpec,
     pub status: &'a JobStatus,
@@ -46,7 +46,7 @@ pub fn is_managed_elsewhere(job: &Job) -> bool {
         .is_some_and(|manager| manager != CONTROLLER_NAME)
 }
 
-impl<'a> Work<'a> {
+impl<'a> JobWithPods<'a> {
     pub fn new(
         job: &'a Job,
         mut pods: Vec<Outline<Pod>>,
@@ -57,7 +57,7 @@ impl<'a> Work<'a> {
         let status = job.status.as_ref().unwrap_or(&NO_STATUS);
         let uncounted = uncounted(status);
         let listed = uncounted.succeeded.iter().chain(&uncounted.failed);
-        Work {
+        JobWithPods {
             job,
             spec: job.spec.as_ref().unwrap_or(&NO_SPEC),
             status,

@@ -38,14 +38,15 @@ pub struct Deletion {
     pub revision: Option<Revision>,
 }
 
-/// The Events that report an action's success (`done`) or failure (`failed`), each as a reason and a message. `{name}`
-/// in `done` is replaced by the object's name, and `{error}` in `failed` by the error. An empty reason emits no Event.
+/// The Events that report an action's success or failure, each as a reason and a message. `{name}`
+/// in `on_success` is replaced by the object's name, and `{error}` in `on_failure` by the error. An
+/// empty reason emits no Event.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Note {
+pub struct WriteEvents {
     /// The object that the Events are about (`involvedObject`).
     pub about: ObjectReference,
-    pub done: (&'static str, String),
-    pub failed: (&'static str, String),
+    pub on_success: (&'static str, String),
+    pub on_failure: (&'static str, String),
 }
 
 /// A cleanup of the objects that are stored in extension (aggregated) API servers.
@@ -67,7 +68,7 @@ pub enum Action {
         resource_type: ResourceTypeRef,
         namespace: String,
         object: Payload,
-        note: Option<Note>,
+        note: Option<WriteEvents>,
     },
     /// `object` carries the resourceVersion it was read at.
     Update {
@@ -84,7 +85,7 @@ pub enum Action {
         resource_type: ResourceTypeRef,
         name: ObjectName,
         how: Deletion,
-        note: Option<Note>,
+        note: Option<WriteEvents>,
     },
     /// Writes a CertificateSigningRequest's conditions (`approval`).
     Approve { name: ObjectName, object: Value },
@@ -220,9 +221,9 @@ impl Action {
         }
     }
 
-    /// Attaches a [`Note`]: the Events that report the result of a create or a delete. Other
-    /// actions are left unchanged.
-    pub fn noted(mut self, with: Note) -> Self {
+    /// Attaches the Events that report the result of a create or a delete. Other actions are left
+    /// unchanged.
+    pub fn with_events(mut self, with: WriteEvents) -> Self {
         if let Action::Create { note, .. } | Action::Delete { note, .. } = &mut self {
             *note = Some(with);
         }
@@ -355,11 +356,12 @@ pub struct Plan {
     pub again_at: Option<Timestamp>,
     /// Counters of attempts, for a controller that implements its own back-off. The controller
     /// chooses their names. The next reconcile of the key receives them in
-    /// [`crate::Outcomes::tried`].
-    pub tried: BTreeMap<String, Attempts>,
-    /// Names for the conditions that this plan waits for. The next reconcile of the key finds in
-    /// [`crate::Outcomes::waited`] how long it has been waiting for each.
-    pub waits: BTreeSet<String>,
+    /// [`crate::Outcomes::counters`].
+    pub counters: BTreeMap<String, Attempts>,
+    /// The names of the timers to start or to keep running. A timer runs as long as every plan of
+    /// the key lists its name. The key's next reconcile reads the time from
+    /// [`crate::Outcomes::timer_elapsed`].
+    pub running_timers: BTreeSet<String>,
 }
 
 /// The number of consecutive attempts, and the time of the last.
@@ -414,7 +416,7 @@ impl Plan {
     /// If the previous plan was refused (`after_refusal`), the status reports that error, and its
     /// update comes first. At the end it would never be written, if the same action failed again
     /// and stopped this plan too.
-    pub fn report(&mut self, status: Action, after_refusal: bool) {
+    pub fn push_status(&mut self, status: Action, after_refusal: bool) {
         if after_refusal {
             self.actions.insert(0, Action::Isolated(vec![status]));
         } else {

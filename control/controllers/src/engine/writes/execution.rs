@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use crate::engine::events::EventRecord;
-use crate::engine::writes::action::{Action, Batching, Note};
+use crate::engine::writes::action::{Action, Batching, WriteEvents};
 use crate::engine::writes::executor::{Applied, Executor};
 use crate::engine::writes::outcomes::{Attempt, Outcomes, Verb};
 
@@ -38,23 +38,23 @@ const DEADLINE: Duration = Duration::from_secs(65);
 
 /// The result of executing a plan.
 #[derive(Debug, Default)]
-pub struct Done {
+pub struct Executed {
     pub outcomes: Outcomes,
     /// The newest revision that was written. The next reconcile needs a snapshot that is at least
     /// this new.
     pub revision: Revision,
     /// Whether a write timed out and may still be committed. The next reconcile must wait until the
     /// write's outcome is known.
-    pub unknown: bool,
+    pub has_timed_out: bool,
     /// The plan stopped because an object to update had been deleted. This does not count as a
     /// refusal.
-    pub vanished: bool,
+    pub was_target_deleted: bool,
     /// The plan stopped because its turn expired. This does not count as a refusal.
     pub is_interrupted: bool,
     turn_ends: Option<Instant>,
 }
 
-impl Done {
+impl Executed {
     /// Whether the plan must stop before `next` because its turn has expired. It stops only after
     /// at least one write, so that it makes progress. It stops only before a deferred action or a
     /// delete, because only these occur by the hundreds in a plan.
@@ -76,10 +76,10 @@ pub struct Execution<'a> {
 
 impl Execution<'_> {
     /// Executes a plan. `turn_ends` is the deadline of the turn that the caller holds, if any.
-    pub async fn plan(&self, actions: Vec<Action>, turn_ends: Option<Instant>) -> Done {
-        let done = Done {
+    pub async fn plan(&self, actions: Vec<Action>, turn_ends: Option<Instant>) -> Executed {
+        let done = Executed {
             turn_ends,
-            ..Done::default()
+            ..Executed::default()
         };
         self.resume(done, actions).await
     }
@@ -92,7 +92,7 @@ impl Execution<'_> {
         &self,
         mut actions: Vec<Action>,
         turn: impl Future<Output = (T, Instant)>,
-    ) -> Done {
+    ) -> Executed {
         let isolated = actions
             .iter()
             .take_while(|action| matches!(action, Action::Isolated(_)))
@@ -101,7 +101,7 @@ impl Execution<'_> {
             .extract_if(..isolated, |group| !group.is_large())
             .collect();
         let mut done = self.plan(ordinary, None).await;
-        if done.unknown {
+        if done.has_timed_out {
             return done;
         }
         let (_turn, end) = turn.await;
@@ -111,12 +111,12 @@ impl Execution<'_> {
 
     /// Applies actions, and adds their results to `done`. A refusal stops the plan unless it is
     /// inside an isolated group.
-    async fn resume(&self, mut done: Done, actions: Vec<Action>) -> Done {
+    async fn resume(&self, mut done: Executed, actions: Vec<Action>) -> Executed {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
             let continues = if let Action::Isolated(group) = action {
                 self.apply_in_order(group, &mut done).await;
-                !done.unknown && !done.is_interrupted
+                !done.has_timed_out && !done.is_interrupted
             } else {
                 let mut actions = vec![action];
                 while let Some(next) = rest.next_if(|next| !matches!(next, Action::Isolated(_))) {
@@ -132,7 +132,7 @@ impl Execution<'_> {
     }
 
     /// Applies actions in order, and stops at the first refusal. Returns whether all were applied.
-    async fn apply_in_order(&self, actions: Vec<Action>, done: &mut Done) -> bool {
+    async fn apply_in_order(&self, actions: Vec<Action>, done: &mut Executed) -> bool {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
             let batching = action.batching();
@@ -151,7 +151,7 @@ impl Execution<'_> {
 
     /// Applies actions that all have the same [`Batching`], one batch after another. The actions of
     /// a batch run concurrently. Returns whether all were applied.
-    async fn apply_in_batches(&self, actions: Vec<Action>, done: &mut Done) -> bool {
+    async fn apply_in_batches(&self, actions: Vec<Action>, done: &mut Executed) -> bool {
         let is_slow_start = actions[0].batching() == Batching::Create;
         let mut size = if is_slow_start { 1 } else { BATCH_SIZE };
         let mut rest = actions.into_iter();
@@ -178,17 +178,17 @@ impl Execution<'_> {
                     Err((attempt, error))
                         if attempt.verb != Verb::Create && error.is_not_found() =>
                     {
-                        done.vanished = true;
+                        done.was_target_deleted = true;
                         all_done = false;
                     }
                     Err((attempt, error)) => {
-                        done.unknown |= error.code == 504;
+                        done.has_timed_out |= error.code == 504;
                         all_done = false;
                         done.outcomes.refused.push((attempt, *error));
                     }
                 }
             }
-            if !all_done && (is_slow_start || done.unknown) {
+            if !all_done && (is_slow_start || done.has_timed_out) {
                 return all_done;
             }
             if is_slow_start {
@@ -197,8 +197,8 @@ impl Execution<'_> {
         }
     }
 
-    /// Applies one action, and emits the Event that its [`Note`] describes for success or failure.
-    /// Returns `Ok(None)` if nothing was written.
+    /// Applies one action, and emits the Event that its [`WriteEvents`] describe for success or
+    /// failure. Returns `Ok(None)` if nothing was written.
     async fn apply_one(
         &self,
         mut action: Action,
@@ -259,7 +259,7 @@ impl Execution<'_> {
     }
 
     fn emit(&self, record: EventRecord) {
-        // A `Note` has an empty reason for a result that is not to be reported.
+        // An empty reason means that this result is not to be reported.
         if record.reason.is_empty() {
             return;
         }
@@ -289,21 +289,21 @@ fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
     batch
 }
 
-/// Builds the Event for a write's result. `note.done` and `note.failed` are each a reason and a
+/// Builds the Event for a write's result. `on_success` and `on_failure` are each a reason and a
 /// message template.
-fn event_for(note: &Note, component: &str, result: Result<&str, &ApiError>) -> EventRecord {
+fn event_for(note: &WriteEvents, component: &str, result: Result<&str, &ApiError>) -> EventRecord {
     match result {
         Ok(name) => EventRecord::normal(
             note.about.clone(),
             component,
-            note.done.0,
-            note.done.1.replace("{name}", name),
+            note.on_success.0,
+            note.on_success.1.replace("{name}", name),
         ),
         Err(error) => EventRecord::warning(
             note.about.clone(),
             component,
-            note.failed.0,
-            note.failed.1.replace("{error}", &error.to_string()),
+            note.on_failure.0,
+            note.on_failure.1.replace("{error}", &error.to_string()),
         ),
     }
 }
@@ -318,10 +318,10 @@ mod tests {
     fn create(name: &str) -> Action {
         let resource_type = caravel_api::kinds::by_kind("", "v1", "ConfigMap").unwrap();
         let object = serde_json::json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "namespace": "a"}});
-        let note = Note {
+        let note = WriteEvents {
             about: ObjectReference::default(),
-            done: ("Made", "Made {name}".to_owned()),
-            failed: ("Refused", "Error: {error}".to_owned()),
+            on_success: ("Made", "Made {name}".to_owned()),
+            on_failure: ("Refused", "Error: {error}".to_owned()),
         };
         Action::Create {
             resource_type: resource_type.into(),
@@ -329,7 +329,7 @@ mod tests {
             object: object.into(),
             note: None,
         }
-        .noted(note)
+        .with_events(note)
     }
 
     #[tokio::test]
@@ -436,7 +436,7 @@ mod tests {
                 events: &mpsc::channel(64).0,
             };
             let done = execution.plan(vec![first.clone(), create("m")], None).await;
-            assert_eq!(done.vanished, stops_the_plan, "{first}");
+            assert_eq!(done.was_target_deleted, stops_the_plan, "{first}");
             assert_eq!(executor.log.lock().len() == 1, stops_the_plan, "{first}");
             assert!(done.outcomes.refused.is_empty(), "{first}");
         }

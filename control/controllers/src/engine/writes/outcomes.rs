@@ -118,11 +118,10 @@ pub struct Outcomes {
     /// The actions that failed, each with its error.
     pub refused: Vec<(Attempt, ApiError)>,
     /// The attempt counters that the previous plan set, for the controller's own back-off.
-    pub tried: BTreeMap<String, Attempts>,
-    /// A plan can name the conditions that it waits for, in its field `waits`. For each name in the
-    /// previous plan, this is how long consecutive plans have had that name, by the monotonic
-    /// clock.
-    pub waited: BTreeMap<String, Duration>,
+    pub counters: BTreeMap<String, Attempts>,
+    /// How long each timer in the previous plan's `running_timers` has run, by the monotonic clock.
+    /// A timer starts with the first of the consecutive plans that list its name.
+    pub timer_elapsed: BTreeMap<String, Duration>,
 }
 
 impl Outcomes {

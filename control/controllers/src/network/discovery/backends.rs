@@ -17,7 +17,7 @@ use crate::engine::controller::Changed;
 use crate::network::discovery::cluster_dns::{self, DnsServer};
 use crate::query::pod_summary::{NamedPorts, PodSummary};
 use crate::query::selectors;
-use crate::query::summary::entries;
+use crate::query::summary::entries_before_and_after;
 
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 
@@ -47,7 +47,7 @@ pub struct Backend {
 /// Returns the Services that selected a changed pod before or after the change. The list is empty
 /// if the change cannot affect any endpoint.
 pub fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = entries(changed);
+    let [before, after] = entries_before_and_after(changed);
     let mut services = BTreeSet::new();
     let is_relabelled = before.map(|pod| &pod.meta.labels) != after.map(|pod| &pod.meta.labels);
     for pod in [before.filter(|_| is_relabelled), after]

@@ -38,9 +38,8 @@ const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
 const MAX_ADDRESSES: usize = 1000;
-/// A marker that records that this leader has seen the Service exist. A reconcile puts it into
-/// `plan.waits`, and the next reconcile finds it in `context.last.waited`. The marker is passed on
-/// until the Service's Endpoints are deleted.
+/// The name of a timer that serves only as a flag: this leader has seen the Service exist. Each
+/// reconcile keeps the timer running until the Service's Endpoints are deleted.
 const SERVICE_DELETION: &str = "service deletion";
 
 /// Enqueues changed Endpoints only if this controller manages them. Endpoints that a user created
@@ -67,11 +66,11 @@ fn reconcile(
     let Some(service) = service else {
         if let Some(old) = old.filter(|old| is_left_over(old, context)) {
             plan.push(Action::delete(&*old));
-            plan.waits.insert(SERVICE_DELETION.to_owned());
+            plan.running_timers.insert(SERVICE_DELETION.to_owned());
         }
         return Ok(plan);
     };
-    plan.waits.insert(SERVICE_DELETION.to_owned());
+    plan.running_timers.insert(SERVICE_DELETION.to_owned());
     let Some(selector) = backends::selector(&service) else {
         return Ok(plan);
     };
@@ -114,14 +113,14 @@ fn reconcile(
 
 /// Whether Endpoints without a Service are left over from a deleted Service. That is assumed if
 /// this leader has seen the Service, or if the Endpoints were created before this server became the
-/// leader (`context.since`).
+/// leader.
 ///
 /// Other Endpoints must be kept: a restore creates them before their Service, and older clients use
 /// them for leader election.
 fn is_left_over(endpoints: &Endpoints, context: &ReconcileContext<'_>) -> bool {
     let created = endpoints.metadata.creation_timestamp.as_ref();
-    let predates_leader = created.is_none_or(|created| created.0 < context.since);
-    (predates_leader || context.last.waited.contains_key(SERVICE_DELETION))
+    let predates_leader = created.is_none_or(|created| created.0 < context.leader_since);
+    (predates_leader || context.last.timer_elapsed.contains_key(SERVICE_DELETION))
         && annotation(&endpoints.metadata, LEADER).is_none()
 }
 
@@ -205,8 +204,8 @@ mod tests {
                 .0
                 .snapshot();
             let mut last = Outcomes::default();
-            for what in decide(&CONTROLLER, &before, "a/db", settings).waits {
-                last.waited.entry(what).or_default();
+            for what in decide(&CONTROLLER, &before, "a/db", settings).running_timers {
+                last.timer_elapsed.entry(what).or_default();
             }
             let after = cluster(&[endpoints]).await.0.snapshot();
             let plan = decide_deferred(0, &last, &CONTROLLER, &after, "a/db", settings);

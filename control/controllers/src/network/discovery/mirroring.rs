@@ -20,7 +20,7 @@ use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::writes::action::{Action, Plan};
 use crate::engine::writes::deferred::BURST;
 use crate::network::discovery::service_slices;
-use crate::query::summary::versions;
+use crate::query::summary::before_and_after;
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice-mirroring",
@@ -61,7 +61,7 @@ fn of_endpoints(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [was_mirrored, is_mirrored] = versions::<Service>(changed)
+    let [was_mirrored, is_mirrored] = before_and_after::<Service>(changed)
         .map(|service| service.is_some_and(|service| has_no_selector(&service)));
     Vec::from_iter((was_mirrored != is_mirrored).then(|| changed.name()))
 }

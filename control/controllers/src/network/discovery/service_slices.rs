@@ -12,7 +12,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cluster::Cluster;
 use crate::engine::controller::Changed;
-use crate::query::summary::entries;
+use crate::query::summary::entries_before_and_after;
 use crate::workload::adoption;
 
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
@@ -39,8 +39,7 @@ pub fn managed(cluster: &Cluster, service: &ObjectName, manager: &str) -> Vec<Ar
 /// Returns the Services that a changed slice belonged to before and after the change. If `manager`
 /// is given, slices with another `managed-by` label are ignored.
 pub fn services(changed: &Changed<'_>, manager: Option<&str>) -> Vec<ObjectName> {
-    // The slice's versions from before and after the change.
-    let versions = entries(changed).into_iter().flatten();
+    let versions = entries_before_and_after(changed).into_iter().flatten();
     let mut names: Vec<_> = versions
         .filter(|entry| manager.is_none_or(|manager| is_managed_by(&entry.meta, manager)))
         .filter_map(|entry| entry.meta.labels.get(SERVICE_NAME_LABEL))

@@ -24,7 +24,7 @@ use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, o
 use crate::engine::writes::action::{Action, Plan};
 use crate::network::discovery::backends::{self, Backend, Port};
 use crate::network::discovery::service_slices;
-use crate::query::summary::entries;
+use crate::query::summary::entries_before_and_after;
 
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
@@ -51,7 +51,8 @@ const ZONE: &str = "topology.kubernetes.io/zone";
 /// If a node was created or deleted, or its zone has changed, returns the Services with an endpoint
 /// on it.
 fn if_node_differs(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = entries(changed).map(|node| Some(node?.meta.labels.get(ZONE)));
+    let [before, after] =
+        entries_before_and_after(changed).map(|node| Some(node?.meta.labels.get(ZONE)));
     if before == after {
         return Vec::new();
     }
@@ -491,8 +492,8 @@ endpoints: {endpoints}
                 last: &last,
                 now: now(),
                 settings: &settings,
-                since: now(),
-                seen: &|_| now(),
+                leader_since: now(),
+                first_seen: &|_| now(),
             };
             assert_eq!(
                 (controller.reconcile)(&store.snapshot().into(), &name("a/web"), &context)

@@ -18,15 +18,15 @@ use caravel_store::{Entry, Index};
 use k8s_openapi::api::core::v1::{ObjectReference, Service};
 use serde::Deserialize as _;
 
-use super::configs::Configs;
+use super::configs::PublishedConfigs;
 use super::object::{GROUP, Kind, Object};
-use super::service::{self, Frontend as GatewayWithService};
+use super::service::{self, GatewayService};
 use super::spec;
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::ReconcileContext;
 use crate::network::acme_request::{Requester, Unreachable};
 use crate::network::ingress::built_in;
-use crate::network::shared_ports::{self, Records};
+use crate::network::shared_ports::{self, SharedPortClaims};
 
 const HTTP: u16 = 80;
 pub const NOT_SHARED: &str = "a Gateway has port 80 of the nodes, and does not share it yet";
@@ -46,8 +46,8 @@ pub fn range() -> KeyRange {
 /// Whether the Ingress proxy uses the nodes' port 80, for an Ingress or for a Gateway that shares
 /// it.
 fn proxy_has_port(cluster: &Cluster) -> bool {
-    // `built_in` lists the Ingresses that the proxy serves. `Records` tracks the shared ports.
-    built_in(cluster).next().is_some() || cluster.view::<Records>().0.is_in_use()
+    // `built_in` lists the Ingresses that the proxy serves.
+    built_in(cluster).next().is_some() || cluster.view::<SharedPortClaims>().0.is_in_use()
 }
 
 /// Whether a Gateway's Service is eligible to share the nodes' port 80, but has not switched to
@@ -70,7 +70,7 @@ pub fn has_port_alone(cluster: &Cluster) -> bool {
 pub fn open_port(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
-    with_service: &GatewayWithService<'_>,
+    gateway_service: &GatewayService<'_>,
     context: &ReconcileContext<'_>,
     config: &mut config::Gateway,
 ) -> bool {
@@ -93,7 +93,7 @@ pub fn open_port(
     if is_free {
         config.ports.push(config::Port {
             port: HTTP,
-            node_port: with_service.node_port(HTTP).unwrap_or(0),
+            node_port: gateway_service.node_port(HTTP).unwrap_or(0),
             ..config::Port::default()
         });
     }
@@ -112,8 +112,7 @@ pub fn requesters(
     let Some(resource_type) = Kind::Gateway.resource_type(cluster) else {
         return Vec::new();
     };
-    // `Configs` tracks the published proxy configurations.
-    let configs = cluster.view::<Configs>();
+    let configs = cluster.view::<PublishedConfigs>();
     let observe = |entry: &Arc<Entry>| {
         let gateway = Object::<spec::Gateway>::parse(entry)?;
         let (mut requester, name) = (requester(&gateway)?, gateway.name());
@@ -168,7 +167,7 @@ fn challenge_proxy(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
 ) -> Result<acme::Frontend, &'static str> {
-    let observed = GatewayWithService::observe(cluster, gateway).ok();
+    let observed = GatewayService::observe(cluster, gateway).ok();
     let observed = observed.filter(|observed| !observed.addresses().is_empty());
     let observed = observed.ok_or("the Gateway has no address")?;
     let is_tls = |listener: &spec::Listener| {

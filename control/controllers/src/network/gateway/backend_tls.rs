@@ -13,7 +13,7 @@ use k8s_openapi::api::core::v1::Service;
 use serde_json::json;
 
 use super::condition::{self, Condition, Problem, problem};
-use super::configs::Configs;
+use super::configs::PublishedConfigs;
 use super::object::{CONTROLLER_NAME, GROUP, Kind, Object};
 use super::references::Referrer;
 use super::spec::{self, Reference};
@@ -56,7 +56,7 @@ fn resolve(
         cluster,
         kind: KIND,
         namespace: &policy.meta.namespace,
-        read: bytes_read,
+        bytes_read,
     };
     let (ca, unresolved) = referrer.ca_bundle(&validation.ca_certificate_refs, "InvalidKind");
     let names = || validation.subject_alt_names.iter();
@@ -74,7 +74,7 @@ fn resolve(
 pub fn of_port(
     Referrer {
         cluster,
-        read: bytes_read,
+        bytes_read,
         ..
     }: Referrer<'_>,
     service: &ObjectName,
@@ -90,8 +90,7 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
         return Plan::nothing();
     };
     let (tls, unresolved) = resolve(cluster, &policy, &Cell::default());
-    // `Configs` summarizes the configurations that have been published for all Gateways.
-    let configs = cluster.view::<Configs>();
+    let configs = cluster.view::<PublishedConfigs>();
     let mut refusal = tls
         .is_none()
         .then(|| problem("NoValidCACertificate", "no CA certificate is valid"));
@@ -120,10 +119,9 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
             refusal.get_or_insert(problem("TargetNotFound", why));
         }
     }
-    // Each condition is True unless there is a problem.
     let conditions = vec![
-        Condition::unless("Accepted", refusal.as_ref()),
-        Condition::unless("ResolvedRefs", unresolved.as_ref()),
+        Condition::true_unless("Accepted", refusal.as_ref()),
+        Condition::true_unless("ResolvedRefs", unresolved.as_ref()),
     ];
     let old = &policy.status()["ancestors"];
     let other_controllers_entries = condition::items(old)

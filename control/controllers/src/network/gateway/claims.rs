@@ -6,7 +6,7 @@
 //! cannot be used instead, because a tenant can add a host to an old object.
 //!
 //! A Gateway can *share* the nodes' ports 80 and 443 with the Ingresses. A second list of claims,
-//! the `Records`, decides who serves a host on those ports.
+//! the `SharedPortClaims`, decides who serves a host on those ports.
 
 use std::sync::Arc;
 
@@ -19,11 +19,11 @@ use caravel_store::{Entry, View};
 use imbl::OrdMap;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 
-use super::configs::{Stored, name_of, recorded_claims};
+use super::configs::{StoredConfig, name_of, recorded_claims};
 use super::object::Kind;
 use super::service;
 use crate::cluster::Cluster;
-use crate::network::shared_ports::Records;
+use crate::network::shared_ports::SharedPortClaims;
 
 /// A hostname, the revision at which it was claimed, and the claiming object, named `KIND/NAME`.
 type Claim = (String, u64, ObjectName);
@@ -44,7 +44,7 @@ fn gateways(config: Config) -> Arc<[ObjectName]> {
 }
 
 fn claims(entry: &Arc<Entry>) -> Option<Vec<(Claim, Arc<[ObjectName]>)>> {
-    let Stored { source, config, .. } = Stored::of(entry)?;
+    let StoredConfig { source, config, .. } = StoredConfig::of(entry)?;
     let gateways = gateways(config?);
     let recorded = recorded_claims(entry.decode::<ConfigMap>().ok().as_deref());
     let claim = |(hostname, revision)| ((hostname, revision, source.clone()), gateways.clone());
@@ -82,13 +82,14 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
             addresses(&service).next().is_none() || !granted_ports(&service).is_empty()
         })
     };
-    let records = cluster.view::<Records>();
+    let records = cluster.view::<SharedPortClaims>();
     let shares_ports = |gateway: &ObjectName| {
         let record = records.0.get(&name_of(&Kind::Gateway.key(gateway)).name);
         record.is_some_and(|record| !record.ports.is_empty())
     };
-    // Skip a claim that is a wildcard or is in the `Records`, if all its Gateways use shared ports.
-    // For such a claim, `on_shared_ports` decides, according to who actually serves the host.
+    // Skip a claim that is a wildcard or is in the `SharedPortClaims`, if all its Gateways use
+    // shared ports. For such a claim, `on_shared_ports` decides, according to who actually serves
+    // the host.
     let is_superseded = |(hostname, _, source): &Claim, gateways: &[ObjectName]| {
         let record = records.0.get(&name_of(source).name);
         let is_recorded = record.is_some_and(|record| record.hosts.contains_key(hostname));
@@ -119,7 +120,7 @@ pub fn on_shared_ports(
     ingresses: &Table,
     host: &str,
 ) -> Option<(u64, Vec<String>)> {
-    let records = cluster.view::<Records>();
+    let records = cluster.view::<SharedPortClaims>();
     // A Gateway's claim that names no host matches every host. Such a claim counts only if an
     // Ingress claims this host too. `is_in_use` means that some Gateway shares a port.
     let is_contested = ingresses.host_claim(host).is_some();
@@ -131,7 +132,7 @@ pub fn on_shared_ports(
     };
     let name = name_of(&claim.source);
     let entry = cluster.entry(&ConfigMap::resource_type().key(&name.namespace, &name.name))?;
-    let gateways = gateways(Stored::of(&entry)?.config?);
+    let gateways = gateways(StoredConfig::of(&entry)?.config?);
     let owners = gateways.iter().chain([&*claim.source]);
     Some((
         claim.revision,

@@ -86,8 +86,7 @@ fn update_status(
             "the servers have `disable: [ingress]`",
         ))
     };
-    // The condition is True unless there is a refusal.
-    let accepted = [Condition::unless("Accepted", refusal.as_ref())];
+    let accepted = [Condition::true_unless("Accepted", refusal.as_ref())];
     let conditions = condition::render(&accepted, class.status(), &class.meta, context.now);
     // CRDs before Gateway API 1.4 prune `supportedFeatures`. If the missing field triggered a
     // write, the status would be rewritten endlessly. The status is therefore written only if the

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::object::CONTROLLER_NAME;
 
 /// The maximum number of characters in a message, which may quote a tenant's text.
-const MAX_MESSAGE: usize = 1024;
+const MAX_MESSAGE_CHARS: usize = 1024;
 
 /// Why a condition is not met.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,7 +32,7 @@ pub struct Condition {
 
 impl Condition {
     /// A condition that is True, with its type as the reason, or False if there is a problem.
-    pub fn unless(kind: &'static str, found: Option<&Problem>) -> Self {
+    pub fn true_unless(kind: &'static str, found: Option<&Problem>) -> Self {
         Self {
             kind,
             is_true: found.is_none(),
@@ -41,10 +41,10 @@ impl Condition {
     }
 
     /// A condition that is True because of a problem, such as `Conflicted`.
-    pub fn because(kind: &'static str, cause: &Problem) -> Self {
+    pub fn true_because(kind: &'static str, cause: &Problem) -> Self {
         Self {
             is_true: true,
-            ..Self::unless(kind, Some(cause))
+            ..Self::true_unless(kind, Some(cause))
         }
     }
 }
@@ -61,7 +61,7 @@ pub fn render(conditions: &[Condition], old: &Value, meta: &Meta, now: Timestamp
             "type": condition.kind,
             "status": status,
             "reason": condition.cause.reason,
-            "message": String::from_iter(condition.cause.message.chars().take(MAX_MESSAGE)),
+            "message": String::from_iter(condition.cause.message.chars().take(MAX_MESSAGE_CHARS)),
             "observedGeneration": meta.generation,
             "lastTransitionTime": since.map_or_else(|| time::rfc3339(now), str::to_owned),
         })

@@ -34,21 +34,20 @@ const CLAIMS: &str = "claims";
 /// The maximum number of hostnames of one object, as in upstream's CRDs. It is enforced again here,
 /// so that a looser CRD cannot overfill the ConfigMap.
 const MAX_HOSTNAMES: usize = 64;
-/// The maximum length of a hostname.
-pub const MAX_LENGTH: usize = 253;
+pub const MAX_HOSTNAME_LENGTH: usize = 253;
 /// The requeue interval of a Gateway or route that is not accepted, or whose host belongs to
 /// someone else. It must be polled, because no event enqueues it when budget becomes free in its
 /// namespace, or when an Ingress's wildcard no longer covers the host.
 pub const RETRY_SECONDS: i64 = 30;
 
 /// A parsed ConfigMap. `source` is the key of its Gateway or route, and `config` is `None` if it cannot be parsed.
-pub struct Stored {
+pub struct StoredConfig {
     pub source: ObjectName,
     pub config: Option<Config>,
     cost: usize,
 }
 
-impl Stored {
+impl StoredConfig {
     /// The budget that this config is charged to: its namespace, and whether it is a closed route.
     fn account(&self) -> (String, bool) {
         (
@@ -78,7 +77,7 @@ impl Stored {
 
 /// Totals over all published configs. The store updates them whenever a ConfigMap changes.
 #[derive(Clone, Default)]
-pub struct Configs {
+pub struct PublishedConfigs {
     /// The used part of each budget. The key is a namespace, and `true` for its budget for closed
     /// routes.
     costs: OrdMap<(String, bool), usize>,
@@ -98,10 +97,10 @@ fn count<K: Ord + Clone>(sums: &mut OrdMap<K, usize>, key: K, step: isize) {
     };
 }
 
-impl Configs {
+impl PublishedConfigs {
     /// Adds a ConfigMap to the totals if `sign` is 1, and subtracts it if `sign` is -1.
     fn change(&mut self, entry: &Arc<Entry>, sign: isize) {
-        let Some(stored) = Stored::of(entry) else {
+        let Some(stored) = StoredConfig::of(entry) else {
             return;
         };
         count(
@@ -155,7 +154,7 @@ impl Configs {
     }
 }
 
-impl View for Configs {
+impl View for PublishedConfigs {
     type Kind = ConfigMap;
 
     fn add(&mut self, entry: &Arc<Entry>) {
@@ -203,11 +202,15 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
     } else {
         BUDGET
     };
-    let stored = entry.as_ref().and_then(Stored::of);
+    let stored = entry.as_ref().and_then(StoredConfig::of);
     let own_cost = stored
         .filter(|stored| stored.account() == account)
         .map_or(0, |stored| stored.cost);
-    let used = cluster.view::<Configs>().costs.get(&account).copied();
+    let used = cluster
+        .view::<PublishedConfigs>()
+        .costs
+        .get(&account)
+        .copied();
     let others = used.unwrap_or(0).saturating_sub(own_cost);
     if budget::size(config, json_len) > MAX_JSON {
         Err(problem(
@@ -242,7 +245,7 @@ fn record_claims(config: &Config, stored: Option<&ConfigMap>, now: Revision) -> 
     let earlier = recorded_claims(stored);
     let claims = hostnames
         .into_iter()
-        .filter(|hostname| (1..=MAX_LENGTH).contains(&hostname.len()))
+        .filter(|hostname| (1..=MAX_HOSTNAME_LENGTH).contains(&hostname.len()))
         .take(MAX_HOSTNAMES)
         .map(|hostname| (hostname, earlier.get(hostname).copied().unwrap_or(now.0)));
     serde_json::to_string(&BTreeMap::from_iter(claims)).unwrap_or_default()

@@ -2,9 +2,8 @@
 //! *config*. The config holds the resolved listeners, and is *published* in a ConfigMap for the
 //! nodes' proxies.
 //!
-//! A `Problem` is the reason and the message for a condition. `Condition::unless` builds a
-//! condition that is True unless it is given a problem. A *refusal* is the problem for which a
-//! Gateway or a listener is not accepted.
+//! A `Problem` is the reason and the message for a condition. A *refusal* is the problem for which
+//! a Gateway or a listener is not accepted.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,11 +15,11 @@ use caravel_store::Undecodable;
 use serde_json::{Value, json};
 
 use super::condition::{self, Condition, Problem, problem};
-use super::configs::{self, Configs};
+use super::configs::{self, PublishedConfigs};
 use super::listeners::Listener;
 use super::object::{GROUP, Kind, Object};
 use super::references::Referrer;
-use super::service::{self, Frontend};
+use super::service::{self, GatewayService};
 use super::{acme, class, sharing, spec};
 use crate::cluster::Cluster;
 use crate::engine::controller::ReconcileContext;
@@ -40,13 +39,13 @@ pub fn reconcile(
         plan.actions.extend(service::remove(cluster, name)?);
         return Ok(plan);
     };
-    // The referrer resolves the Gateway's references to certificates. `read` counts the bytes that
-    // this reconcile reads, which are limited.
+    // The referrer resolves the Gateway's references to certificates. It limits the bytes that this
+    // reconcile reads.
     let referrer = Referrer {
         cluster,
         kind: Kind::Gateway,
         namespace: &name.namespace,
-        read: &Cell::default(),
+        bytes_read: &Cell::default(),
     };
     let resolve = |listener| Listener::resolve(referrer, &gateway.spec, listener);
     let listeners = Vec::from_iter(gateway.spec.listeners.iter().map(resolve));
@@ -54,22 +53,22 @@ pub fn reconcile(
     let client_certificate = client_certificate_ref
         .map(|reference| referrer.certificate(reference, "InvalidClientCertificateRef"));
     let client_certificate = client_certificate.transpose();
-    // The frontend is the Gateway's Service, which provides its addresses and node ports.
-    let frontend = Frontend::observe(cluster, &gateway)?;
+    // The Gateway's Service provides its addresses and node ports.
+    let service = GatewayService::observe(cluster, &gateway)?;
     let mut config = build_config(
         &gateway,
         &listeners,
-        &frontend,
+        &service,
         client_certificate.clone().unwrap_or(None),
     );
     // If ACME's HTTP-01 challenges need port 80, it is added to the config, unless another Service
     // or the Ingress proxy has that port.
-    let is_port_80_taken = acme::open_port(cluster, &gateway, &frontend, context, &mut config);
+    let is_port_80_taken = acme::open_port(cluster, &gateway, &service, context, &mut config);
     let ports = BTreeSet::from_iter(config.ports.iter().map(|port| port.port));
     // On the nodes' ports 80 and 443, the Gateway competes with Ingresses for hostnames.
     // `shared` lists which of these ports and which hostnames the Gateway uses. `conflict` is a
     // condition that names the hostnames that Ingresses serve instead.
-    let shared = sharing::of_gateway(cluster, &frontend, &config);
+    let shared = sharing::of_gateway(cluster, &service, &config);
     let conflict = sharing::conflict(cluster, &shared);
     let config = Config::Gateway(config);
     let mut refusal = refusal(&gateway.spec, &listeners);
@@ -85,23 +84,23 @@ pub fn reconcile(
         .as_ref()
         .map(|refusal| problem("Invalid", &refusal.message));
     // The reason why the Gateway is not programmed, if any.
-    let pending = invalid.or_else(|| frontend.problem(&ports, context));
+    let pending = invalid.or_else(|| service.problem(&ports, context));
     let mut conditions = vec![
         accepted(refusal.as_ref(), &listeners),
-        Condition::unless("Programmed", pending.as_ref()),
+        Condition::true_unless("Programmed", pending.as_ref()),
     ];
     conditions.extend(
         client_certificate_ref
-            .map(|_| Condition::unless("ResolvedRefs", client_certificate.as_ref().err())),
+            .map(|_| Condition::true_unless("ResolvedRefs", client_certificate.as_ref().err())),
     );
     conditions.extend(conflict);
     let address = |ip: IpAddr| json!({"type": "IPAddress", "value": ip});
-    // `Configs` has totals over all published configs, such as the routes of each listener.
-    let configs = cluster.view::<Configs>();
+    // This view has totals over all published configs, such as the routes of each listener.
+    let configs = cluster.view::<PublishedConfigs>();
     let status =
         |listener| listener_status(&gateway, listener, &configs, pending.as_ref(), context);
     let status = json!({
-        "addresses": Value::from_iter(frontend.addresses().into_iter().map(address)),
+        "addresses": Value::from_iter(service.addresses().into_iter().map(address)),
         "conditions": condition::render(&conditions, gateway.status(), &gateway.meta, context.now),
         "listeners": Value::from_iter(listeners.iter().map(status)),
     });
@@ -113,7 +112,7 @@ pub fn reconcile(
     plan.actions
         .extend(gateway.update_status(cluster, Kind::Gateway, status));
     if refusal.is_none() {
-        plan.actions.extend(frontend.reconcile(&ports)?);
+        plan.actions.extend(service.reconcile(&ports)?);
     } else {
         plan.actions.extend(service::remove(cluster, name)?);
     }
@@ -122,7 +121,8 @@ pub fn reconcile(
 
 /// The reason why the whole Gateway is not accepted, if any.
 fn refusal(gateway: &spec::Gateway, listeners: &[Listener<'_>]) -> Option<Problem> {
-    let is_supported = |address: &spec::Typed| matches!(address.r#type.as_str(), "" | "IPAddress");
+    let is_supported =
+        |address: &spec::TypedValue| matches!(address.r#type.as_str(), "" | "IPAddress");
     if gateway.infrastructure.parameters_ref.is_some() {
         Some(problem(
             "InvalidParameters",
@@ -146,17 +146,17 @@ fn accepted(refusal: Option<&Problem>, listeners: &[Listener<'_>]) -> Condition 
         .filter(|listener| listener.refusal.is_some());
     let names = Vec::from_iter(refused.map(|listener| listener.spec.name.as_str()));
     if refusal.is_some() || names.is_empty() {
-        return Condition::unless("Accepted", refusal);
+        return Condition::true_unless("Accepted", refusal);
     }
     let why = format!("these listeners are not accepted: {}", names.join(", "));
     // The condition is True, but its reason and message report the refused listeners.
-    Condition::because("Accepted", &problem("ListenersNotValid", why))
+    Condition::true_because("Accepted", &problem("ListenersNotValid", why))
 }
 
 fn build_config(
     gateway: &Object<spec::Gateway>,
     listeners: &[Listener<'_>],
-    frontend: &Frontend<'_>,
+    service: &GatewayService<'_>,
     client_certificate: Option<ObjectName>,
 ) -> config::Gateway {
     let mut ports = BTreeMap::<u16, config::Port>::new();
@@ -168,7 +168,7 @@ fn build_config(
             continue;
         };
         let port = ports.entry(spec.port).or_default();
-        (port.port, port.node_port) = (spec.port, frontend.node_port(spec.port).unwrap_or(0));
+        (port.port, port.node_port) = (spec.port, service.node_port(spec.port).unwrap_or(0));
         port.client_ca = port.client_ca.take().or(listener.client_ca.clone());
         let is_served = listener.failure().is_none();
         port.listeners.push(config::Listener {
@@ -191,7 +191,7 @@ fn build_config(
 fn listener_status(
     gateway: &Object<spec::Gateway>,
     listener: &Listener<'_>,
-    configs: &Configs,
+    configs: &PublishedConfigs,
     pending: Option<&Problem>,
     context: &ReconcileContext<'_>,
 ) -> Value {

@@ -175,15 +175,13 @@ impl<'a> Listener<'a> {
             .failure()
             .map(|failure| problem("Invalid", &failure.message));
         let pending = pending.map(|pending| problem("Pending", &pending.message));
-        // `unless` builds a condition that is True unless there is a problem, and `because` builds
-        // one that is True because of a problem.
         let mut conditions = vec![
-            Condition::unless("Accepted", self.refusal.as_ref()),
-            Condition::unless("ResolvedRefs", self.unresolved.as_ref()),
-            Condition::unless("Programmed", invalid.or(pending).as_ref()),
+            Condition::true_unless("Accepted", self.refusal.as_ref()),
+            Condition::true_unless("ResolvedRefs", self.unresolved.as_ref()),
+            Condition::true_unless("Programmed", invalid.or(pending).as_ref()),
         ];
         let conflict = self.refusal.as_ref().filter(|_| self.is_conflicted);
-        conditions.extend(conflict.map(|conflict| Condition::because("Conflicted", conflict)));
+        conditions.extend(conflict.map(|conflict| Condition::true_because("Conflicted", conflict)));
         conditions
     }
 }

@@ -1,12 +1,11 @@
 //! Translates the matches of HTTPRoutes and GRPCRoutes into the form that the Gateway's proxies
-//! use. A match on a gRPC service and method becomes a match on the path `/service/method`. `Typed`
-//! is a match of a path, a header or a query parameter as the route's spec has it.
+//! use. A match on a gRPC service and method becomes a match on the path `/service/method`.
 
 use std::collections::HashSet;
 
 use caravel_gateway::config::{Match, Parameter, Path};
 
-use super::spec::{self, Method, Typed};
+use super::spec::{self, Method, TypedValue};
 
 const REGEX: &str = "RegularExpression";
 
@@ -37,7 +36,7 @@ pub fn translate(given: &spec::Match) -> Match {
     translated
 }
 
-fn path(given: &Typed) -> Path {
+fn path(given: &TypedValue) -> Path {
     match given.r#type.as_str() {
         "Exact" => Path::Exact(given.value.clone()),
         REGEX => Path::Regex(given.value.clone()),
@@ -46,7 +45,7 @@ fn path(given: &Typed) -> Path {
 }
 
 /// Translates header or query matches. If several have the same name, only the first counts.
-fn parameters(given: &[Typed], normalize: fn(&str) -> String) -> Vec<Parameter> {
+fn parameters(given: &[TypedValue], normalize: fn(&str) -> String) -> Vec<Parameter> {
     let mut seen = HashSet::new();
     let parameters = given.iter().map(|parameter| Parameter {
         name: normalize(&parameter.name),

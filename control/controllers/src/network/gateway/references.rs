@@ -15,12 +15,12 @@ use super::spec::{self, Reference};
 use super::wakes;
 use crate::cluster::Cluster;
 
-/// The maximum size of one ConfigMap's CA bundle, in bytes.
-const MAX_CA: usize = 256 << 10;
+/// The maximum size of one ConfigMap's CA bundle.
+const MAX_CA_BYTES: usize = 256 << 10;
 /// The maximum bytes of certificates and keys that one reconcile parses and copies. Each reference
-/// counts as at least `MIN_READ` bytes.
-const MAX_READ: usize = 16 << 20;
-const MIN_READ: usize = 16 << 10;
+/// counts as at least `MIN_READ_BYTES` bytes.
+const MAX_READ_BYTES: usize = 16 << 20;
+const MIN_READ_BYTES: usize = 16 << 10;
 const TOO_MANY: &str = "the object refers to too many certificates";
 
 /// The object whose references are being resolved.
@@ -29,15 +29,16 @@ pub struct Referrer<'a> {
     pub cluster: &'a Cluster,
     pub kind: Kind,
     pub namespace: &'a str,
-    /// The bytes that this reconcile has used of `MAX_READ`.
-    pub read: &'a Cell<usize>,
+    /// The bytes that this reconcile has used of `MAX_READ_BYTES`.
+    pub bytes_read: &'a Cell<usize>,
 }
 
 impl Referrer<'_> {
-    /// Counts `bytes` against `MAX_READ`, and returns whether the total is still within it.
+    /// Counts `bytes` against `MAX_READ_BYTES`, and returns whether the total is still within it.
     fn charge_read(&self, bytes: usize) -> bool {
-        self.read.update(|read| read + bytes.max(MIN_READ));
-        self.read.get() <= MAX_READ
+        self.bytes_read
+            .update(|read| read + bytes.max(MIN_READ_BYTES));
+        self.bytes_read.get() <= MAX_READ_BYTES
     }
 
     /// Returns the target's name if the reference is permitted. The target must be a `kind` of the
@@ -81,7 +82,7 @@ impl Referrer<'_> {
         invalid: &'static str,
     ) -> Result<ObjectName, Problem> {
         let name = self.permitted(reference, "Secret", invalid)?;
-        // A Secret counts as `MIN_READ`.
+        // A Secret counts as `MIN_READ_BYTES`.
         if !self.charge_read(0) {
             return Err(problem(invalid, TOO_MANY));
         }
@@ -118,7 +119,7 @@ impl Referrer<'_> {
 
     fn ca(&self, reference: &Reference, wrong_kind: &'static str) -> Result<String, Problem> {
         let name = self.permitted(reference, "ConfigMap", wrong_kind)?;
-        if self.read.get() > MAX_READ {
+        if self.bytes_read.get() > MAX_READ_BYTES {
             return Err(problem("InvalidCACertificateRef", TOO_MANY));
         }
         let stored = self.cluster.get::<ConfigMap>(&name).ok().flatten();
@@ -129,7 +130,7 @@ impl Referrer<'_> {
             None => "it does not exist",
             Some(None) => "it has no ca.crt",
             Some(Some(pem)) if !self.charge_read(pem.len()) => TOO_MANY,
-            Some(Some(pem)) if pem.len() > MAX_CA => "ca.crt is larger than 256 KiB",
+            Some(Some(pem)) if pem.len() > MAX_CA_BYTES => "ca.crt is larger than 256 KiB",
             Some(Some(pem)) if certificate::roots(pem).is_empty() => {
                 "ca.crt has no PEM certificate"
             }

@@ -38,13 +38,12 @@ pub fn reconcile(
         plan.actions.extend(configs::publish(cluster, &key, None)?);
         return Ok(plan);
     };
-    // `Referrer` resolves the route's references. `read` counts the bytes that it reads, to limit
-    // them.
+    // `Referrer` resolves the route's references. It limits the bytes that this reconcile reads.
     let referrer = Referrer {
         cluster,
         kind,
         namespace: &name.namespace,
-        read: &Cell::default(),
+        bytes_read: &Cell::default(),
     };
     let attach = |reference| {
         let attached = parents::attach(referrer, &route.spec.hostnames, reference, context)?;
@@ -245,13 +244,13 @@ impl<'a> Resolver<'a> {
     }
 
     fn conditions(&self, refusal: Option<&Problem>) -> Vec<Condition> {
-        // `unless` gives a condition that is True unless there is a problem.
         let mut conditions = vec![
-            Condition::unless("Accepted", refusal),
-            Condition::unless("ResolvedRefs", self.unresolved.as_ref()),
+            Condition::true_unless("Accepted", refusal),
+            Condition::true_unless("ResolvedRefs", self.unresolved.as_ref()),
         ];
         let partly = self.unsupported.as_ref().filter(|_| refusal.is_none());
-        conditions.extend(partly.map(|problem| Condition::because("PartiallyInvalid", problem)));
+        conditions
+            .extend(partly.map(|problem| Condition::true_because("PartiallyInvalid", problem)));
         conditions
     }
 }

@@ -100,8 +100,8 @@ pub fn remove(cluster: &Cluster, gateway: &ObjectName) -> Result<Option<Action>,
         .map(|service| Action::delete(&*service)))
 }
 
-/// A Gateway together with its Service, if that exists.
-pub struct Frontend<'a> {
+/// The Service of one Gateway. The Service may not exist yet.
+pub struct GatewayService<'a> {
     cluster: &'a Cluster,
     gateway: &'a Object<spec::Gateway>,
     /// The name of the Service.
@@ -111,7 +111,7 @@ pub struct Frontend<'a> {
     is_taken: bool,
 }
 
-impl<'a> Frontend<'a> {
+impl<'a> GatewayService<'a> {
     pub fn observe(
         cluster: &'a Cluster,
         gateway: &'a Object<spec::Gateway>,

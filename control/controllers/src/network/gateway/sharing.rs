@@ -7,8 +7,7 @@
 //! host that an Ingress names.
 //!
 //! Each Gateway and route has a ConfigMap that the proxies read, and its claims are stored there as
-//! a `Record`. The view `Records` indexes all stored claims, and the view `Routes` is the routing
-//! table of the Ingresses. A `Frontend` is a Gateway together with its Service.
+//! a `Record`. `SharedPortClaims` indexes all stored claims.
 //!
 //! ```text
 //! revision 10   an Ingress in namespace a names shop.test
@@ -29,11 +28,11 @@ use k8s_openapi::api::networking::v1::Ingress;
 
 use super::condition::{Condition, problem};
 use super::object::{Kind, Object};
-use super::service::Frontend;
+use super::service::GatewayService;
 use super::{configs, spec};
 use crate::cluster::Cluster;
-use crate::network::ingress_routes::Routes;
-use crate::network::shared_ports::Records;
+use crate::network::ingress_routes::IngressRoutes;
+use crate::network::shared_ports::SharedPortClaims;
 
 /// The maximum number of claims of one object. Upstream's CRDs allow a route 16 hostnames. It can
 /// also inherit those of 64 listeners from each of two Gateways, one for each port.
@@ -43,11 +42,15 @@ const MAX_HOSTNAMES: usize = 144;
 /// hostname. A listener with a wildcard or no hostname claims nothing, and its routes claim their
 /// own hosts. The exception is a port that requires client certificates: every listener there
 /// claims its hostname, so that no Ingress serves those hosts without the check.
-pub fn of_gateway(cluster: &Cluster, frontend: &Frontend<'_>, gateway: &config::Gateway) -> Record {
+pub fn of_gateway(
+    cluster: &Cluster,
+    service: &GatewayService<'_>,
+    gateway: &config::Gateway,
+) -> Record {
     let key = Kind::Gateway.key(&gateway.name);
     // `held` has those of the ports 80 and 443 that the Gateway's Service uses on the nodes.
     // `shared` has the ports that the Service actually shares with Ingresses.
-    let (held, shared) = (frontend.held_ports(), frontend.shared_ports());
+    let (held, shared) = (service.held_ports(), service.shared_ports());
     let mut record = Record::default();
     for port in &gateway.ports {
         if shared.contains(&Port::tcp(port.port)) {
@@ -57,7 +60,7 @@ pub fn of_gateway(cluster: &Cluster, frontend: &Frontend<'_>, gateway: &config::
             let hostnames = port.listeners.iter().map(|listener| &listener.hostname);
             let is_exact = |name: &str| !name.is_empty() && !name.starts_with('*');
             for name in hostnames.filter(|name| is_exact(name) || port.client_ca.is_some()) {
-                add_claim(cluster, &key, name, frontend, &mut record);
+                add_claim(cluster, &key, name, service, &mut record);
             }
         }
     }
@@ -79,8 +82,8 @@ pub fn of_route(
         let Some(gateway) = Object::<spec::Gateway>::get(cluster, Kind::Gateway, name) else {
             continue;
         };
-        let frontend = Frontend::observe(cluster, &gateway)?;
-        let held = frontend.held_ports();
+        let service = GatewayService::observe(cluster, &gateway)?;
+        let held = service.held_ports();
         let listeners = gateway.spec.listeners.iter().filter(|listener| {
             held.contains(&Port::tcp(listener.port))
                 && parents
@@ -90,9 +93,9 @@ pub fn of_route(
         for listener in listeners {
             for route_host in hostnames.unwrap_or(&any) {
                 if hostname::matches(&listener.hostname, route_host) {
-                    add_claim(cluster, key, route_host, &frontend, &mut record);
+                    add_claim(cluster, key, route_host, &service, &mut record);
                 } else if hostname::matches(route_host, &listener.hostname) {
-                    add_claim(cluster, key, &listener.hostname, &frontend, &mut record);
+                    add_claim(cluster, key, &listener.hostname, &service, &mut record);
                 }
             }
         }
@@ -102,7 +105,7 @@ pub fn of_route(
 
 /// Restricts the claims of a route that is not accepted to the hosts that it already had.
 pub fn retain_stored(cluster: &Cluster, key: &ObjectName, record: &mut Record) {
-    let records = cluster.view::<Records>();
+    let records = cluster.view::<SharedPortClaims>();
     let stored = records.0.get(&configs::name_of(key).name);
     record
         .hosts
@@ -115,15 +118,15 @@ fn add_claim(
     cluster: &Cluster,
     key: &ObjectName,
     name: &str,
-    frontend: &Frontend<'_>,
+    service: &GatewayService<'_>,
     record: &mut Record,
 ) {
-    let is_valid = name.len() <= configs::MAX_LENGTH && !name.starts_with('.');
+    let is_valid = name.len() <= configs::MAX_HOSTNAME_LENGTH && !name.starts_with('.');
     if is_valid && record.hosts.len() < MAX_HOSTNAMES && !record.hosts.contains_key(name) {
-        let records = cluster.view::<Records>();
+        let records = cluster.view::<SharedPortClaims>();
         let stored = records.0.get(&configs::name_of(key).name);
         let kept = stored.and_then(|stored| stored.hosts.get(name).copied());
-        let revision = kept.unwrap_or_else(|| new_rank(cluster, key, name, frontend));
+        let revision = kept.unwrap_or_else(|| new_rank(cluster, key, name, service));
         record.hosts.insert(name.to_owned(), revision);
     }
 }
@@ -132,8 +135,11 @@ fn add_claim(
 /// Ingress. If its own namespace has an earlier claim for the same host, the new claim inherits
 /// that rank, so that a site can move from an Ingress to a route, or between routes, without losing
 /// the host.
-fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, frontend: &Frontend<'_>) -> u64 {
-    let (records, ingress_routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
+fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, service: &GatewayService<'_>) -> u64 {
+    let (records, ingress_routes) = (
+        cluster.view::<SharedPortClaims>(),
+        cluster.view::<IngressRoutes>(),
+    );
     let mut claims = records.0.claims(name);
     let sibling = claims.find(|claim| claim.source.namespace == key.namespace);
     let is_top_level = |suffix: &str| suffix.matches('.').count() < 2;
@@ -141,7 +147,7 @@ fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, frontend: &Frontend
     // Match on the suffix of a wildcard, and on the rank and namespace of the Ingress that has the
     // host.
     let own_rank = match (name.strip_prefix('*'), ingress_routes.0.host_claim(name)) {
-        _ if frontend.has_port_alone() && predates_records(cluster, key) => FIRST,
+        _ if service.has_port_alone() && predates_records(cluster, key) => FIRST,
         (Some(suffix), _) if is_top_level(suffix) => YIELDING + next,
         (Some(suffix), _) if is_shared_domain(cluster, suffix, &key.namespace) => YIELDING + next,
         (None, Some((rank, owner))) if owner == key.namespace => match rank {
@@ -184,7 +190,10 @@ fn is_shared_domain(cluster: &Cluster, suffix: &str, namespace: &str) -> bool {
 /// if there are none.
 pub fn conflict(cluster: &Cluster, record: &Record) -> Option<Condition> {
     let is_lost = |name: &&String| {
-        let (records, ingress_routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
+        let (records, ingress_routes) = (
+            cluster.view::<SharedPortClaims>(),
+            cluster.view::<IngressRoutes>(),
+        );
         records.0.owner(&ingress_routes.0, name) == Owner::Ingress
     };
     let lost = record.hosts.keys().filter(is_lost);
@@ -194,5 +203,5 @@ pub fn conflict(cluster: &Cluster, record: &Record) -> Option<Condition> {
         lost.join(", ")
     );
     let cause = problem("ServedByIngress", why);
-    (!lost.is_empty()).then(|| Condition::because("caravel.io/HostConflict", &cause))
+    (!lost.is_empty()).then(|| Condition::true_because("caravel.io/HostConflict", &cause))
 }

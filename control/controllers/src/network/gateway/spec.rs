@@ -52,7 +52,7 @@ pub struct Class {
 pub struct Gateway {
     pub gateway_class_name: String,
     pub listeners: Vec<Listener>,
-    pub addresses: Vec<Typed>,
+    pub addresses: Vec<TypedValue>,
     pub infrastructure: Infrastructure,
     pub tls: GatewayTls,
 }
@@ -171,10 +171,10 @@ pub struct Rule {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Match {
-    pub path: Option<Typed>,
+    pub path: Option<TypedValue>,
     pub method: Option<Method>,
-    pub headers: Vec<Typed>,
-    pub query_params: Vec<Typed>,
+    pub headers: Vec<TypedValue>,
+    pub query_params: Vec<TypedValue>,
 }
 
 #[derive(Deserialize)]
@@ -191,7 +191,7 @@ pub enum Method {
 /// An address, or a match of a path, a header or a query parameter.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub struct Typed {
+pub struct TypedValue {
     pub r#type: String,
     pub name: String,
     pub value: String,

@@ -354,7 +354,7 @@ async fn the_total_size_of_referenced_ca_certificates_is_limited() {
         cluster: &snapshot,
         kind: Kind::Gateway,
         namespace: "shop",
-        read: &std::cell::Cell::default(),
+        bytes_read: &std::cell::Cell::default(),
     };
     let references = serde_json::from_value::<Vec<_>>(json!(vec![json!({"name": "ca"}); 200]));
     let (bundle, problem) = referrer.ca_bundle(&references.unwrap(), "InvalidKind");

@@ -4,10 +4,6 @@
 //! Each of those objects is indexed under one *term* for every object that it refers to, such as
 //! `Service/shop/web`. A *published config* is the ConfigMap in which the controller passes a
 //! resolved Gateway or route to the proxies.
-//!
-//! `entries(changed)` and `versions(changed)` return the changed object before and after the
-//! change, as stored and as decoded. `differs` tells whether the object was created or deleted, or
-//! the selected fields have changed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,13 +17,15 @@ use k8s_openapi::api::networking::v1::Ingress;
 use serde_json::Value;
 
 use super::condition::items;
-use super::configs::{Configs, Stored};
+use super::configs::{PublishedConfigs, StoredConfig};
 use super::object::{GROUP, Kind};
 use super::service::{self, ProxyNode};
 use crate::cluster::Cluster;
 use crate::engine::controller::Changed;
-use crate::network::shared_ports::{self, Records};
-use crate::query::summary::{Summary as _, differs, entries, versions};
+use crate::network::shared_ports::{self, SharedPortClaims};
+use crate::query::summary::{
+    Summary as _, before_and_after, entries_before_and_after, fields_changed,
+};
 
 /// The fields that hold references, at any depth of a spec, and the kind that each refers to.
 const REFERENCES: &[(&str, &str)] = &[
@@ -127,12 +125,12 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
     };
     let (cluster, name) = (changed.cluster, changed.name());
     let mut keys = vec![kind.key(&name)];
-    let [before, after] =
-        entries(changed).map(|entry| entry.map(|entry| (&entry.meta.uid, entry.meta.generation)));
+    let [before, after] = entries_before_and_after(changed)
+        .map(|entry| entry.map(|entry| (&entry.meta.uid, entry.meta.generation)));
     if before == after {
         return keys;
     }
-    let versions = entries(changed).into_iter().flatten();
+    let versions = entries_before_and_after(changed).into_iter().flatten();
     match kind {
         Kind::GatewayClass => {
             for gateway in search(cluster, Kind::Gateway, &term(kind.name(), &name)) {
@@ -161,7 +159,7 @@ pub fn of_crd(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// Wakes the Gateway that controls the changed object.
 fn of_owned(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let versions = entries(changed).into_iter().flatten();
+    let versions = entries_before_and_after(changed).into_iter().flatten();
     let owners = versions.filter_map(|entry| entry.meta.controller());
     let gateways =
         owners.filter(|owner| owner.kind == "Gateway" && owner.api_version.starts_with(GROUP));
@@ -195,11 +193,11 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
             .as_ref()
             .map(|spec| (spec.type_.clone(), spec.ports.clone()))
     };
-    if !keys.is_empty() && !differs(changed, fields) {
+    if !keys.is_empty() && !fields_changed(changed, fields) {
         keys.clear();
     }
     let gateways = of_owned(changed);
-    if !gateways.is_empty() && differs(changed, shared_ports::held) {
+    if !gateways.is_empty() && fields_changed(changed, shared_ports::held) {
         for (_, gateway) in gateways.iter().filter_map(Kind::of_key) {
             keys.extend(referrers(changed.cluster, &term("Gateway", &gateway)));
         }
@@ -211,12 +209,11 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Wakes the Gateways and routes that compete with the Ingress for a host that was added to the
 /// Ingress or removed from it.
 pub fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
-    // `Records` indexes the hostnames that Gateways and routes claim.
-    let records = changed.cluster.view::<Records>();
+    let records = changed.cluster.view::<SharedPortClaims>();
     if records.0.is_empty() {
         return Vec::new();
     }
-    let rules = versions::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
+    let rules = before_and_after::<Ingress>(changed).map(|ingress| Rules::of(&*ingress?));
     let [before, after] = rules
         .each_ref()
         .map(|rules| rules.as_ref().map(Rules::hosts).unwrap_or_default());
@@ -247,10 +244,10 @@ pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
     for policy in search(cluster, Kind::BackendTlsPolicy, &config_map_term) {
         keys.extend(with_common_term(cluster, &policy, "Service/"));
     }
-    for stored in entries(changed)
+    for stored in entries_before_and_after(changed)
         .into_iter()
         .flatten()
-        .filter_map(Stored::of)
+        .filter_map(StoredConfig::of)
     {
         keys.push(stored.source);
         let Some(Config::Route(route)) = stored.config else {
@@ -280,7 +277,8 @@ pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 /// Wakes a namespace's objects when its labels change, since listeners select namespaces by label.
 pub fn of_namespace(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = entries(changed).map(|entry| entry.map(|entry| &entry.meta.labels));
+    let [before, after] =
+        entries_before_and_after(changed).map(|entry| entry.map(|entry| &entry.meta.labels));
     if before == after {
         return Vec::new();
     }
@@ -288,7 +286,7 @@ pub fn of_namespace(changed: &Changed<'_>) -> Vec<ObjectName> {
 }
 
 fn published_gateways(cluster: &Cluster) -> Vec<ObjectName> {
-    let configs = cluster.view::<Configs>();
+    let configs = cluster.view::<PublishedConfigs>();
     configs
         .gateways()
         .map(|name| Kind::Gateway.key(name))

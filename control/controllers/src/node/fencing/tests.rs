@@ -117,9 +117,9 @@ async fn a_revocation_is_not_a_heartbeat() {
         last: &crate::Outcomes::default(),
         now,
         settings: &crate::Settings::default(),
-        since: now,
+        leader_since: now,
         // The leader first saw the revocation just now, and every other revision long ago.
-        seen: &|revision| {
+        first_seen: &|revision| {
             time::after(
                 now,
                 if revision == revoked_revision {

@@ -12,9 +12,9 @@
 //! ```
 //!
 //! Each reconcile returns a [`Plan`]. A timer runs, on the leader's monotonic clock, for as long as
-//! every plan lists the timer's name in `plan.waits`. The next reconcile reads the elapsed time
-//! from `context.last.waited`. The start of the pod's timer is also stored as a pod condition (the
-//! *mark*), which a new leader reads once.
+//! every plan lists the timer's name in `plan.running_timers`. The next reconcile reads the elapsed
+//! time from `context.last.timer_elapsed`. The start of the pod's timer is also stored as a pod
+//! condition (the *mark*), which a new leader reads once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,8 +45,8 @@ pub fn left(
     let (last, now) = (context.last, context.now);
     let mut waited = |timer: &str| {
         let name = format!("{uid} {timer}");
-        let waited = last.waited.get(&name).copied().unwrap_or_default();
-        plan.waits.insert(name);
+        let waited = last.timer_elapsed.get(&name).copied().unwrap_or_default();
+        plan.running_timers.insert(name);
         waited
     };
     let by_taints = tolerated
@@ -56,13 +56,13 @@ pub fn left(
     let elapsed = waited("pod");
 
     // `remember` passes a number of seconds on to the next reconcile, by storing it as a counter in
-    // `plan.tried`. Two numbers are passed on. `inherited` is how long the pod's timer had run
+    // `plan.counters`. Two numbers are passed on. `inherited` is how long the pod's timer had run
     // under earlier leaders, and `longest` is the longest toleration since that timer started.
     let mut remember = |what: &str, update: &dyn Fn(Option<u64>) -> u64| {
         let name = format!("{uid} {what}");
-        let seconds = update(last.tried.get(&name).map(|known| known.times.into()));
+        let seconds = update(last.counters.get(&name).map(|known| known.times.into()));
         let times = u32::try_from(seconds).unwrap_or(u32::MAX);
-        plan.tried.insert(name, Attempts { times, last: now });
+        plan.counters.insert(name, Attempts { times, last: now });
         Duration::from_secs(seconds)
     };
     let inherited = remember("inherited", &|known| {
@@ -158,13 +158,13 @@ mod tests {
                 .to_string()
                 .replace("2026-01-01T00:", "")
                 .replace('\n', "; ");
-            let waited = plan.waits.into_iter().map(|what| {
-                let before = last.waited.get(&what).copied().unwrap_or_default();
+            let waited = plan.running_timers.into_iter().map(|what| {
+                let before = last.timer_elapsed.get(&what).copied().unwrap_or_default();
                 (what, before + Duration::from_secs(*seconds))
             });
             last = Outcomes {
-                waited: waited.collect(),
-                tried: plan.tried,
+                timer_elapsed: waited.collect(),
+                counters: plan.counters,
                 refused: Vec::new(),
             };
         }

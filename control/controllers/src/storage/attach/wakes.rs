@@ -1,8 +1,7 @@
 //! The event handlers (*wakes*) of the attach controller. Each returns the nodes to reconcile
 //! because a change can affect their VolumeAttachments.
 //!
-//! `versions` returns the changed object before and after the change. `differs` tells whether the
-//! given `fields` differ between the two. `super::source` returns a volume's CSI source, if any.
+//! `super::source` returns a volume's CSI source, if any.
 
 use caravel_api::ObjectName;
 use caravel_api::storage::claims_of;
@@ -14,7 +13,7 @@ use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 use crate::cluster::{Cluster, decoded};
 use crate::engine::controller::{Changed, Wake, itself, on};
 use crate::query::mentions;
-use crate::query::summary::{differs, versions};
+use crate::query::summary::{before_and_after, fields_changed};
 use crate::storage::binding;
 use crate::storage::indexes::{claim_name, pods_of};
 
@@ -48,7 +47,7 @@ fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
             .entry
             .decode::<Pod>()
             .is_ok_and(|pod| has_claims(&pod))
-        && differs(changed, fields);
+        && fields_changed(changed, fields);
     Vec::from_iter(matters.then(|| ObjectName::cluster(node)))
 }
 
@@ -63,7 +62,7 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
         let is_ready = caravel_net::node::is_ready(node);
         (volumes, is_ready, super::is_out_of_service(node))
     };
-    if differs(changed, fields) {
+    if fields_changed(changed, fields) {
         // The key to reconcile is the Node's own name.
         itself(changed)
     } else {
@@ -92,7 +91,7 @@ fn of_attachment(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Returns the nodes of a claim's pods when the claim's binding to a CSI volume changes. A pod with
 /// `nodeName` can be on a node before its claim is bound.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = versions::<PersistentVolumeClaim>(changed)
+    let [before, after] = before_and_after::<PersistentVolumeClaim>(changed)
         .map(|claim| binding::volume_of(&*claim?).map(ObjectName::cluster));
     let is_csi = |name: &ObjectName| {
         let volume = changed.cluster.get::<PersistentVolume>(name).ok().flatten();
@@ -110,10 +109,12 @@ fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
         let spec = volume.spec.as_ref()?;
         Some((spec.claim_ref.clone(), spec.access_modes.clone()))
     };
-    if !differs(changed, fields) {
+    if !fields_changed(changed, fields) {
         return Vec::new();
     }
-    let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
+    let volumes = before_and_after::<PersistentVolume>(changed)
+        .into_iter()
+        .flatten();
     volumes
         .flat_map(|volume| nodes_using_volume(changed.cluster, &volume))
         .collect()
@@ -122,7 +123,7 @@ fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
 /// Returns the nodes that use a driver's volumes when `attachRequired` changes. A missing CSIDriver
 /// means that attaching is required.
 fn of_driver(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = versions::<CSIDriver>(changed)
+    let [before, after] = before_and_after::<CSIDriver>(changed)
         .map(|driver| driver.is_none_or(|driver| driver.spec.attach_required != Some(false)));
     if before == after {
         return Vec::new();

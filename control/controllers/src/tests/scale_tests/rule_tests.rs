@@ -254,8 +254,12 @@ fn writes_before_the_timer(reconcile: &Reconcile<'_>) -> Vec<String> {
     // Pass on what the first plan left for the next: its stopwatches, advanced by the wait, and its
     // back-off counters.
     let last = Outcomes {
-        waited: first.waits.into_iter().map(|what| (what, waited)).collect(),
-        tried: first.tried,
+        timer_elapsed: first
+            .running_timers
+            .into_iter()
+            .map(|what| (what, waited))
+            .collect(),
+        counters: first.counters,
         ..Outcomes::default()
     };
     let later = reconcile.plan(seconds, &last).map(writes);

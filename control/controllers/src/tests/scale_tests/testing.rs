@@ -90,8 +90,11 @@ impl Reconcile<'_> {
         if self.elapsed > 0 {
             // A plan names the conditions that it waits for. Tell the controller that it has waited
             // for each of them since the start of the test.
-            for condition in self.plan_at(self.elapsed, &Outcomes::default())?.waits {
-                *last.waited.entry(condition).or_default() +=
+            for condition in self
+                .plan_at(self.elapsed, &Outcomes::default())?
+                .running_timers
+            {
+                *last.timer_elapsed.entry(condition).or_default() +=
                     Duration::from_secs(self.elapsed.unsigned_abs());
             }
         }
@@ -105,8 +108,8 @@ impl Reconcile<'_> {
             settings: self.settings,
             // `now()` is the fixed start of the test. This server has been the leader since then,
             // and saw every revision at that time.
-            since: now(),
-            seen: &|_| now(),
+            leader_since: now(),
+            first_seen: &|_| now(),
         };
         (self.controller.reconcile)(self.cluster, self.key, &context).ok()
     }

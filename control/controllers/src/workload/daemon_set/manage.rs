@@ -3,20 +3,19 @@
 //!
 //! Follows `podsShouldBeOnNode` of `pkg/controller/daemon/daemon_controller.go`.
 //!
-//! `Daemon` is the DaemonSet with its nodes and pods, as one reconcile sees them. A pod is *new* if
-//! it has the current template, and otherwise *old*. A DaemonSet *surges* if its `maxSurge` is
-//! positive. A node's `fitness` says whether the node should get a pod (`should_run`), and whether
-//! an existing pod may stay on it (`should_continue_running`).
+//! A pod is *new* if it has the current template, and otherwise *old*. A DaemonSet *surges* if its
+//! `maxSurge` is positive. A node's `fitness` says whether the node should get a pod
+//! (`should_run`), and whether an existing pod may stay on it (`should_continue_running`).
 
 use super::rollout::surges;
-use super::{Daemon, NodePods, PodChanges, event};
+use super::{DaemonSetWithPods, NodePods, PodChanges, event};
 use crate::engine::writes::action::Plan;
-use crate::workload::member::Member;
+use crate::workload::member::LazyPod;
 use crate::workload::{backoff, pods};
 
-pub fn decide<'a>(daemon: &Daemon<'a>, plan: &mut Plan) -> PodChanges<'a> {
+pub fn decide<'a>(state: &DaemonSetWithPods<'a>, plan: &mut Plan) -> PodChanges<'a> {
     let mut changes = PodChanges::default();
-    for node in &daemon.nodes {
+    for node in &state.nodes {
         if node.pods.is_empty() {
             if node.fitness.should_run {
                 changes.create.push(node.name.clone());
@@ -25,18 +24,15 @@ pub fn decide<'a>(daemon: &Daemon<'a>, plan: &mut Plan) -> PodChanges<'a> {
             let Remaining {
                 running,
                 is_backing_off,
-            } = delete_terminated(daemon, node, &mut changes, plan);
+            } = delete_terminated(state, node, &mut changes, plan);
             // With `maxSurge`, a terminated pod is replaced without waiting for its deletion, but
             // not during the back-off. Upstream also creates pods during the back-off, so failed
             // pods pile up there and take hours to delete.
-            if surges(daemon.set)
-                && running.is_empty()
-                && node.fitness.should_run
-                && !is_backing_off
+            if surges(state.set) && running.is_empty() && node.fitness.should_run && !is_backing_off
             {
                 changes.create.push(node.name.clone());
             }
-            delete_duplicates(daemon, running, &mut changes);
+            delete_duplicates(state, running, &mut changes);
         } else {
             let to_delete = node.pods.iter();
             let to_delete = to_delete.filter(|pod| !pod.is_terminating());
@@ -48,7 +44,7 @@ pub fn decide<'a>(daemon: &Daemon<'a>, plan: &mut Plan) -> PodChanges<'a> {
 
 /// The state of a node after its terminated pods were handled.
 struct Remaining<'a> {
-    running: Vec<Member<'a>>,
+    running: Vec<LazyPod<'a>>,
     /// Whether the back-off still delays the replacement of a failed pod.
     is_backing_off: bool,
 }
@@ -56,7 +52,7 @@ struct Remaining<'a> {
 /// Deletes a node's terminated pods. A failed pod is deleted only after a back-off. Returns the
 /// pods that have not terminated.
 fn delete_terminated<'a>(
-    daemon: &Daemon<'_>,
+    state: &DaemonSetWithPods<'_>,
     node: &NodePods<'a>,
     changes: &mut PodChanges<'a>,
     plan: &mut Plan,
@@ -78,20 +74,19 @@ fn delete_terminated<'a>(
         match pods::phase(&finished) {
             "Failed" => {
                 // A pod with an old template is replaced without back-off, since the new template may fix the failure.
-                if daemon.is_new(pod) && !backoff::DAEMONS.try_replace(plan, &node.name, daemon.now)
-                {
+                if state.is_new(pod) && !backoff::DAEMONS.try_replace(plan, &node.name, state.now) {
                     is_backing_off = true;
                     continue;
                 }
                 let message = format!("Found failed {description}, will try to kill it");
                 let is_warning = true;
-                plan.push(event(daemon, is_warning, "FailedDaemonPod", message));
+                plan.push(event(state, is_warning, "FailedDaemonPod", message));
                 changes.delete.push(*pod);
             }
             _ => {
                 let message = format!("Found succeeded {description}, will try to delete it");
                 let is_warning = false;
-                plan.push(event(daemon, is_warning, "SucceededDaemonPod", message));
+                plan.push(event(state, is_warning, "SucceededDaemonPod", message));
                 changes.delete.push(*pod);
             }
         }
@@ -105,20 +100,20 @@ fn delete_terminated<'a>(
 /// Deletes all of a node's pods except the first in `running`, which is sorted by creation time.
 /// With `maxSurge`, an old and a new pod may coexist until the new one is available.
 fn delete_duplicates<'a>(
-    daemon: &Daemon<'_>,
-    mut running: Vec<Member<'a>>,
+    state: &DaemonSetWithPods<'_>,
+    mut running: Vec<LazyPod<'a>>,
     changes: &mut PodChanges<'a>,
 ) {
-    if !surges(daemon.set) {
+    if !surges(state.set) {
         changes.delete.extend(running.into_iter().skip(1));
         return;
     }
     // Ready pods are preferred. Upstream sorts by age alone, and so deletes the ready pod if the
     // leader's clock was set back between the two creations.
     running.sort_by_key(|pod| !pod.summary.is_ready);
-    let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| daemon.is_new(pod));
+    let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| state.is_new(pod));
     if let (Some(new), Some(old)) = (new.first(), old.first())
-        && (!old.summary.is_ready || daemon.is_available(new))
+        && (!old.summary.is_ready || state.is_available(new))
     {
         changes.delete.push(*old);
     }

@@ -1,6 +1,7 @@
 //! Decides which nodes should run a DaemonSet's pod, and builds the pod for a node.
 //!
-//! Follows `NodeShouldRunDaemonPod` of `pkg/controller/daemon` and `pkg/controller/daemon/util/daemonset_util.go`.
+//! Follows `NodeShouldRunDaemonPod` of `pkg/controller/daemon` and
+//! `pkg/controller/daemon/util/daemonset_util.go`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

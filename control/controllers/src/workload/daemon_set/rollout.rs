@@ -2,15 +2,14 @@
 //!
 //! Follows `rollingUpdate` of `pkg/controller/daemon/update.go`.
 //!
-//! `Daemon` is the DaemonSet with its nodes and pods, as one reconcile sees them. A pod is *new* if
-//! it has the current template, and otherwise *old*. A node's `fitness.should_run` says whether
-//! the DaemonSet wants a pod on that node.
+//! A pod is *new* if it has the current template, and otherwise *old*. A node's
+//! `fitness.should_run` says whether the DaemonSet wants a pod on that node.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, RollingUpdateDaemonSet};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use super::{Daemon, NodePods, PodChanges, is_rolling};
-use crate::workload::member::Member;
+use super::{DaemonSetWithPods, NodePods, PodChanges, is_rolling};
+use crate::workload::member::LazyPod;
 use crate::workload::scaling::resolve;
 
 fn rolling(set: &DaemonSet) -> Option<&RollingUpdateDaemonSet> {
@@ -41,39 +40,39 @@ pub fn surges(set: &DaemonSet) -> bool {
 }
 
 /// Returns the pods to delete, and the nodes on which to create one, for the rollout's next step.
-pub fn decide<'a>(daemon: &Daemon<'a>) -> PodChanges<'a> {
-    let wanted = daemon.nodes.iter().filter(|node| node.fitness.should_run);
+pub fn decide<'a>(state: &DaemonSetWithPods<'a>) -> PodChanges<'a> {
+    let wanted = state.nodes.iter().filter(|node| node.fitness.should_run);
     let wanted = wanted.count();
-    match surge(daemon.set, wanted) {
+    match surge(state.set, wanted) {
         // Allow at least one unavailable pod, because the rollout could otherwise never start.
-        0 => replace(daemon, unavailable(daemon.set, wanted).max(wanted.min(1))),
-        surge => replace_with_surge(daemon, surge, wanted),
+        0 => replace(state, unavailable(state.set, wanted).max(wanted.min(1))),
+        surge => replace_with_surge(state, surge, wanted),
     }
 }
 
 /// A node's new pod and its old pod, ignoring terminating ones.
 fn new_and_old_pod<'a, 'p>(
-    daemon: &Daemon<'_>,
+    state: &DaemonSetWithPods<'_>,
     node: &'p NodePods<'a>,
-) -> (Option<&'p Member<'a>>, Option<&'p Member<'a>>) {
+) -> (Option<&'p LazyPod<'a>>, Option<&'p LazyPod<'a>>) {
     let mut staying = node.pods.iter().filter(|pod| !pod.is_terminating());
-    let new = staying.clone().find(|pod| daemon.is_new(pod));
-    (new, staying.find(|pod| !daemon.is_new(pod)))
+    let new = staying.clone().find(|pod| state.is_new(pod));
+    (new, staying.find(|pod| !state.is_new(pod)))
 }
 
 /// Rolls out without a surge: deletes old pods, which a later reconcile replaces.
-fn replace<'a>(daemon: &Daemon<'a>, max_unavailable: usize) -> PodChanges<'a> {
+fn replace<'a>(state: &DaemonSetWithPods<'a>, max_unavailable: usize) -> PodChanges<'a> {
     let (mut unavailable_nodes, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
     let is_relevant = |node: &&NodePods<'_>| node.fitness.should_run || !node.pods.is_empty();
-    for node in daemon.nodes.iter().filter(is_relevant) {
-        match new_and_old_pod(daemon, node) {
-            (None, Some(old)) if daemon.is_available(old) => candidates.push(*old),
+    for node in state.nodes.iter().filter(is_relevant) {
+        match new_and_old_pod(state, node) {
+            (None, Some(old)) if state.is_available(old) => candidates.push(*old),
             // The old pod is unavailable anyway, so it is replaced regardless of the limit.
             (None, Some(old)) => {
                 broken.push(*old);
                 unavailable_nodes += 1;
             }
-            (Some(new), None) => unavailable_nodes += usize::from(!daemon.is_available(new)),
+            (Some(new), None) => unavailable_nodes += usize::from(!state.is_available(new)),
             _ => unavailable_nodes += 1,
         }
     }
@@ -88,17 +87,21 @@ fn replace<'a>(daemon: &Daemon<'a>, max_unavailable: usize) -> PodChanges<'a> {
 
 /// Creates new pods beside old ones, and deletes a node's old pod once its new pod is available.
 /// `wanted` is the number of nodes that should run a pod.
-fn replace_with_surge<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) -> PodChanges<'a> {
+fn replace_with_surge<'a>(
+    state: &DaemonSetWithPods<'a>,
+    max_surge: usize,
+    wanted: usize,
+) -> PodChanges<'a> {
     let mut changes = PodChanges::default();
     let (mut surging, mut available) = (0, 0);
     let (mut candidates, mut misplaced) = (Vec::new(), Vec::new());
-    for node in &daemon.nodes {
-        let (new, old) = new_and_old_pod(daemon, node);
-        let has_available_pod = old.or(new).is_some_and(|pod| daemon.is_available(pod));
+    for node in &state.nodes {
+        let (new, old) = new_and_old_pod(state, node);
+        let has_available_pod = old.or(new).is_some_and(|pod| state.is_available(pod));
         available += usize::from(has_available_pod);
         match (new, old) {
             (_, None) => {}
-            (Some(new), Some(old)) if daemon.is_available(new) => changes.delete.push(*old),
+            (Some(new), Some(old)) if state.is_available(new) => changes.delete.push(*old),
             (Some(_), Some(_)) => surging += 1,
             // Only an available old pod counts against `maxSurge` when its successor is created.
             (None, Some(old)) => match (node.fitness.should_run, has_available_pod) {

@@ -210,8 +210,8 @@ async fn a_rollout_keeps_its_limits() {
                     last: &last,
                     now: time::now(),
                     settings: &Settings::default(),
-                    since: time::now(),
-                    seen: &|_| time::now(),
+                    leader_since: time::now(),
+                    first_seen: &|_| time::now(),
                 };
                 let plan = (super::CONTROLLER.reconcile)(
                     &snapshot.clone().into(),

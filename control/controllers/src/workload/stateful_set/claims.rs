@@ -4,8 +4,8 @@
 //! Follows `pkg/controller/statefulset/stateful_pod_control.go`. A claim that is to be deleted with
 //! the set or with a pod gets that object as its owner, so the garbage collector deletes the claim.
 //!
-//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. A `Plan` is the list of
-//! API writes that the reconcile returns. `member::name` is the name of the pod with an ordinal.
+//! A `Plan` is the list of API writes that the reconcile returns. `member::name` is the name of the
+//! pod with an ordinal.
 
 use std::collections::BTreeSet;
 
@@ -15,9 +15,9 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
-use super::{IDENTITY, Stateful, member};
+use super::{IDENTITY, StatefulSetWithPods, member};
 use crate::engine::events::EventRecord;
-use crate::engine::writes::action::{Action, Note, Plan, reference};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
 use crate::query::ownership::OwnerId;
 use crate::workload::adoption;
 
@@ -44,20 +44,20 @@ pub enum Claims {
 /// Creates a pod's missing claims. `budget` is the number of objects that this reconcile may still
 /// create, and is reduced accordingly.
 pub fn prepare(
-    stateful: &Stateful<'_>,
+    state: &StatefulSetWithPods<'_>,
     ordinal: i64,
     budget: &mut usize,
     plan: &mut Plan,
 ) -> Result<Claims, Undecodable> {
     let mut missing = Vec::new();
-    for (template, (_, name)) in names(stateful.set, ordinal).into_iter().enumerate() {
-        let Some(found) = get(stateful, &name)? else {
+    for (template, (_, name)) in names(state.set, ordinal).into_iter().enumerate() {
+        let Some(found) = get(state, &name)? else {
             missing.push((template, name));
             continue;
         };
-        let pod = stateful.pods.get(&ordinal);
-        let is_stale = retention_policy(stateful).deletes_on_scale_down
-            && has_owner(&found, &ClaimOwner::pod(stateful, ordinal));
+        let pod = state.pods.get(&ordinal);
+        let is_stale = retention_policy(state).deletes_on_scale_down
+            && has_owner(&found, &ClaimOwner::pod(state, ordinal));
         if pod.is_none() && is_stale {
             return Ok(Claims::Terminating);
         }
@@ -65,10 +65,10 @@ pub fn prepare(
             if pod.is_none() {
                 let message = format!(
                     "Create Pod {} in StatefulSet {} failed error: pvc {name} is being deleted",
-                    member::name(stateful.set, ordinal),
-                    stateful.set.metadata.name()
+                    member::name(state.set, ordinal),
+                    state.set.metadata.name()
                 );
-                plan.push(warning(stateful, "FailedCreate", message));
+                plan.push(warning(state, "FailedCreate", message));
             }
             return Ok(Claims::Terminating);
         }
@@ -80,8 +80,8 @@ pub fn prepare(
     *budget -= missing.len();
     for (template, name) in missing {
         // The claim is built only when its write is sent, so the closure needs an `Arc` of the set.
-        let set = stateful.shared.clone();
-        let owner = owner(stateful, ordinal).map(|owner| owner.reference);
+        let set = state.shared.clone();
+        let owner = owner(state, ordinal).map(|owner| owner.reference);
         plan.push(Action::create_later(move || {
             let about = format!(
                 "Pod {} in StatefulSet {}",
@@ -89,26 +89,27 @@ pub fn prepare(
                 set.metadata.name()
             );
             // The Events that report the result. The engine replaces `{error}` with the error.
-            let note = Note {
+            let write_events = WriteEvents {
                 about: reference(&*set),
-                done: (
+                on_success: (
                     "SuccessfulCreate",
                     format!("Create Claim {name} {about} success"),
                 ),
-                failed: (
+                on_failure: (
                     "FailedCreate",
                     format!("Create Claim {name} for {about} failed error: {{error}}"),
                 ),
             };
-            Action::create(&new_claim(&set, template, name.clone(), owner.clone())).noted(note)
+            Action::create(&new_claim(&set, template, name.clone(), owner.clone()))
+                .with_events(write_events)
         }));
     }
     Ok(Claims::Creating)
 }
 
-fn warning(stateful: &Stateful<'_>, reason: &str, message: String) -> Action {
+fn warning(state: &StatefulSetWithPods<'_>, reason: &str, message: String) -> Action {
     Action::Emit(EventRecord::warning(
-        reference(stateful.set),
+        reference(state.set),
         IDENTITY,
         reason,
         message,
@@ -116,11 +117,11 @@ fn warning(stateful: &Stateful<'_>, reason: &str, message: String) -> Action {
 }
 
 fn get(
-    stateful: &Stateful<'_>,
+    state: &StatefulSetWithPods<'_>,
     name: &str,
 ) -> Result<Option<std::sync::Arc<PersistentVolumeClaim>>, Undecodable> {
-    let namespace = stateful.set.metadata.namespace.clone();
-    stateful
+    let namespace = state.set.metadata.namespace.clone();
+    state
         .cluster
         .get(&ObjectName::new(namespace.unwrap_or_default(), name))
 }
@@ -163,8 +164,8 @@ struct RetentionPolicy {
     deletes_on_scale_down: bool,
 }
 
-fn retention_policy(stateful: &Stateful<'_>) -> RetentionPolicy {
-    let policy = &stateful.spec.persistent_volume_claim_retention_policy;
+fn retention_policy(state: &StatefulSetWithPods<'_>) -> RetentionPolicy {
+    let policy = &state.spec.persistent_volume_claim_retention_policy;
     let policy = policy.clone().unwrap_or_default();
     let deletes = |policy: Option<String>| policy.as_deref() == Some("Delete");
     RetentionPolicy {
@@ -179,20 +180,20 @@ struct ClaimOwner {
 }
 
 impl ClaimOwner {
-    fn set(stateful: &Stateful<'_>) -> Self {
+    fn set(state: &StatefulSetWithPods<'_>) -> Self {
         ClaimOwner {
-            reference: adoption::controller_reference(stateful.set),
+            reference: adoption::controller_reference(state.set),
         }
     }
 
     /// The pod with this ordinal. The reference has an empty UID if the pod does not exist.
-    fn pod(stateful: &Stateful<'_>, ordinal: i64) -> Self {
-        let reference = match stateful.pods.get(&ordinal) {
+    fn pod(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Self {
+        let reference = match state.pods.get(&ordinal) {
             Some(pod) => adoption::controller_reference(&**pod),
             None => OwnerReference {
                 api_version: Pod::resource_type().api_version(),
                 kind: Pod::resource_type().kind.to_owned(),
-                name: member::name(stateful.set, ordinal),
+                name: member::name(state.set, ordinal),
                 ..OwnerReference::default()
             },
         };
@@ -218,31 +219,27 @@ fn has_owner(claim: &PersistentVolumeClaim, claim_owner: &ClaimOwner) -> bool {
 }
 
 /// The owner that the retention policy requires for this pod's claims, if any.
-fn owner(stateful: &Stateful<'_>, ordinal: i64) -> Option<ClaimOwner> {
-    let policy = retention_policy(stateful);
-    // `range` has the ordinals that should have a pod.
-    if policy.deletes_on_scale_down && !stateful.range().contains(&ordinal) {
-        Some(ClaimOwner::pod(stateful, ordinal))
+fn owner(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Option<ClaimOwner> {
+    let policy = retention_policy(state);
+    if policy.deletes_on_scale_down && !state.ordinal_range().contains(&ordinal) {
+        Some(ClaimOwner::pod(state, ordinal))
     } else {
-        policy.deletes_with_set.then(|| ClaimOwner::set(stateful))
+        policy.deletes_with_set.then(|| ClaimOwner::set(state))
     }
 }
 
 /// Updates the owner references of a pod's claims to match the retention policy.
 pub fn apply_retention_policy(
-    stateful: &Stateful<'_>,
+    state: &StatefulSetWithPods<'_>,
     ordinal: i64,
     plan: &mut Plan,
 ) -> Result<(), Undecodable> {
-    let wanted = owner(stateful, ordinal).map(|claim_owner| claim_owner.reference);
-    let ours = [
-        ClaimOwner::set(stateful),
-        ClaimOwner::pod(stateful, ordinal),
-    ];
-    let policy = retention_policy(stateful);
+    let wanted = owner(state, ordinal).map(|claim_owner| claim_owner.reference);
+    let ours = [ClaimOwner::set(state), ClaimOwner::pod(state, ordinal)];
+    let policy = retention_policy(state);
     let retains_claims = !policy.deletes_with_set && !policy.deletes_on_scale_down;
-    for (_, name) in names(stateful.set, ordinal) {
-        let Some(found) = get(stateful, &name)? else {
+    for (_, name) in names(state.set, ordinal) {
+        let Some(found) = get(state, &name)? else {
             continue;
         };
         let owners = found.metadata.owner_references.clone().unwrap_or_default();
@@ -258,7 +255,7 @@ pub fn apply_retention_policy(
             let message = format!(
                 "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"
             );
-            plan.push(warning(stateful, "ConflictingController", message));
+            plan.push(warning(state, "ConflictingController", message));
             // If the claim refers to an earlier set or pod of the same name, it is left unchanged.
             // That owner no longer exists, so if the reference to the current set or pod were
             // removed, the garbage collector would delete the claim.
@@ -280,7 +277,7 @@ pub fn apply_retention_policy(
         new.extend(wanted.clone().filter(|_| !conflicts));
         let same = new.len() == owners.len() && new.iter().all(|owner| owners.contains(owner));
         let key = PersistentVolumeClaim::resource_type().key(found.metadata.namespace(), &name);
-        if !same && let Some(entry) = stateful.cluster.entry(&key) {
+        if !same && let Some(entry) = state.cluster.entry(&key) {
             plan.push(Action::update_stored(
                 entry,
                 move |claim: &mut PersistentVolumeClaim| {
@@ -294,22 +291,22 @@ pub fn apply_retention_policy(
 
 /// Removes the set's owner reference from its claims if `whenDeleted` is `Retain`, even from claims
 /// whose pod is missing or unhealthy. Returns whether any update was planned.
-pub fn release(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
-    if retention_policy(stateful).deletes_with_set {
+pub fn release(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
+    if retention_policy(state).deletes_with_set {
         return Ok(false);
     }
-    let templates = stateful.spec.volume_claim_templates.iter().flatten();
+    let templates = state.spec.volume_claim_templates.iter().flatten();
     let templates: BTreeSet<&str> = templates
         .filter_map(|template| template.metadata.name.as_deref())
         .collect();
     let is_from_template = |claim: &str| {
         let ordinal = claim.rsplit_once('-')?.1.parse().ok()?;
-        let template = claim.strip_suffix(&format!("-{}", member::name(stateful.set, ordinal)))?;
+        let template = claim.strip_suffix(&format!("-{}", member::name(state.set, ordinal)))?;
         Some(templates.contains(template))
     };
-    let (set, before) = (OwnerId::from(&stateful.set.metadata), plan.actions.len());
+    let (set, before) = (OwnerId::from(&state.set.metadata), plan.actions.len());
     // These are the stored entries of the claims that the set owns.
-    for entry in set.entries::<PersistentVolumeClaim>(stateful.cluster) {
+    for entry in set.entries::<PersistentVolumeClaim>(state.cluster) {
         if is_from_template(&entry.meta.name) == Some(true) {
             let uid = set.uid.to_owned();
             // Fail now if the claim cannot be decoded, because the update decodes it only later.

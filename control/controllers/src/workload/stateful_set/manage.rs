@@ -2,9 +2,8 @@
 //!
 //! Follows `processReplica` and `processCondemned` of `pkg/controller/statefulset/stateful_set_control.go`.
 //!
-//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. A reconcile writes
-//! nothing itself. It returns a *plan*: the API writes to make, in order. A write that fails stops
-//! the rest of the plan, unless that write was added as *isolated*.
+//! A reconcile writes nothing itself. It returns a *plan*: the API writes to make, in order. A
+//! write that fails stops the rest of the plan, unless that write was added as *isolated*.
 //!
 //! As in upstream, a pod is *condemned* if its ordinal is outside the set's range, and *healthy* if
 //! it is available and not terminating. A *claim* is a PersistentVolumeClaim. The module `member`
@@ -16,42 +15,38 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::claims::{self, Claims};
-use super::{Stateful, has_revision, is_terminating, member, recovery};
-use crate::engine::writes::action::{Action, Note, Plan, reference};
+use super::{StatefulSetWithPods, has_revision, is_terminating, member, recovery};
+use crate::engine::writes::action::{Action, Plan, WriteEvents, reference};
 use crate::engine::writes::deferred::BURST;
 use crate::workload::{backoff, pods};
 
 /// Plans the creations and deletions. Returns whether a rolling update may proceed after them.
-pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
+pub fn decide(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     // `claims::release` removes the set's owner reference from claims that are to be retained. If
     // it plans such an update, the pods are left to the next reconcile.
-    Ok(
-        !claims::release(stateful, plan)?
-            && replicas(stateful, plan)?
-            && condemned(stateful, plan)?,
-    )
+    Ok(!claims::release(state, plan)? && replicas(state, plan)? && condemned(state, plan)?)
 }
 
 /// Creates or replaces the pods whose ordinals are in range. Returns whether the reconcile may
 /// continue with the condemned pods.
-fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
-    let ordered = stateful.is_ordered();
+fn replicas(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
+    let ordered = state.is_ordered();
     // The number of pods and claims that this plan may still create or wait for.
     let mut budget = BURST;
-    for ordinal in stateful.range() {
+    for ordinal in state.ordinal_range() {
         if budget == 0 {
             return Ok(false);
         }
-        let Some(pod) = stateful.pods.get(&ordinal) else {
+        let Some(pod) = state.pods.get(&ordinal) else {
             // The pod is missing. `claims::prepare` first creates its missing claims.
-            if claims::prepare(stateful, ordinal, &mut budget, plan)? == Claims::Ready {
-                if is_name_taken(stateful, ordinal) {
+            if claims::prepare(state, ordinal, &mut budget, plan)? == Claims::Ready {
+                if is_name_taken(state, ordinal) {
                     // A pod that the set does not own has this name, so the creation will fail. It
                     // is attempted anyway, so that the error is reported and retried. It is
                     // isolated so that the other pods are still created.
-                    plan.isolate([create(stateful, ordinal)]);
+                    plan.isolate([create(state, ordinal)]);
                 } else {
-                    plan.push(create(stateful, ordinal));
+                    plan.push(create(state, ordinal));
                 }
             }
             budget = budget.saturating_sub(1);
@@ -63,12 +58,12 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
         if pods::is_terminal(pod) {
             // A pod with an old template is replaced at once, because the new template may fix the
             // failure. Any other pod is replaced only when its back-off has expired.
-            let is_outdated = !has_revision(pod, member::revision_for(stateful, ordinal));
+            let is_outdated = !has_revision(pod, member::revision_for(state, ordinal));
             if !is_terminating(pod)
                 && (is_outdated
-                    || backoff::REPLICAS.try_replace(plan, pod.metadata.name(), stateful.now))
+                    || backoff::REPLICAS.try_replace(plan, pod.metadata.name(), state.now))
             {
-                plan.push(delete(stateful, pod));
+                plan.push(delete(state, pod));
             }
             if ordered {
                 return Ok(false);
@@ -76,13 +71,13 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
             continue;
         }
         if pods::phase(pod) == "Pending" && !is_terminating(pod) {
-            claims::prepare(stateful, ordinal, &mut budget, plan)?;
+            claims::prepare(state, ordinal, &mut budget, plan)?;
         }
-        claims::apply_retention_policy(stateful, ordinal, plan)?;
-        if ordered && !stateful.is_healthy(pod) {
+        claims::apply_retention_policy(state, ordinal, plan)?;
+        if ordered && !state.is_healthy(pod) {
             // A pod that is stuck on an old template is deleted, so that it gets the newest one.
-            if recovery::is_stuck(stateful, ordinal, pod) {
-                plan.push(delete(stateful, pod));
+            if recovery::is_stuck(state, ordinal, pod) {
+                plan.push(delete(state, pod));
             }
             return Ok(false);
         }
@@ -93,12 +88,12 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
 }
 
 /// Deletes the pods whose ordinals are out of range, the highest first. Returns whether a rolling update may proceed.
-fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
-    let range = stateful.range();
-    let condemned = stateful.pods.iter().rev();
+fn condemned(state: &StatefulSetWithPods<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
+    let range = state.ordinal_range();
+    let condemned = state.pods.iter().rev();
     let condemned = condemned.filter(|(ordinal, _)| !range.contains(ordinal));
     for (ordinal, _) in condemned.clone() {
-        claims::apply_retention_policy(stateful, *ordinal, plan)?;
+        claims::apply_retention_policy(state, *ordinal, plan)?;
     }
     // With `OrderedReady`, all pods in range are healthy by now. An unavailable condemned pod is
     // normally not deleted until it recovers. There are two exceptions. The unhealthy pod with the
@@ -106,21 +101,21 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
     // terminated pod is deleted, because it never recovers. It is ignored for the first exception.
     let mut unhealthy = condemned
         .clone()
-        .filter(|(_, pod)| !stateful.is_healthy(pod) && !pods::is_terminal(pod));
+        .filter(|(_, pod)| !state.is_healthy(pod) && !pods::is_terminal(pod));
     let first_unhealthy = unhealthy.next_back().map(|(ordinal, _)| *ordinal);
     for (ordinal, pod) in condemned {
-        let ordered = stateful.is_ordered();
+        let ordered = state.is_ordered();
         if is_terminating(pod) {
             if ordered {
                 return Ok(false);
             }
             continue;
         }
-        let may_recover = !stateful.is_available(pod) && !pods::is_terminal(pod);
+        let may_recover = !state.is_available(pod) && !pods::is_terminal(pod);
         if ordered && may_recover && first_unhealthy != Some(*ordinal) {
             return Ok(false);
         }
-        plan.push(delete(stateful, pod));
+        plan.push(delete(state, pod));
         if ordered {
             return Ok(false);
         }
@@ -128,46 +123,51 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
     Ok(true)
 }
 
-fn is_name_taken(stateful: &Stateful<'_>, ordinal: i64) -> bool {
-    let name = member::name(stateful.set, ordinal);
-    let key = Pod::resource_type().key(stateful.set.metadata.namespace(), &name);
-    stateful.cluster.entry(&key).is_some()
+fn is_name_taken(state: &StatefulSetWithPods<'_>, ordinal: i64) -> bool {
+    let name = member::name(state.set, ordinal);
+    let key = Pod::resource_type().key(state.set.metadata.namespace(), &name);
+    state.cluster.entry(&key).is_some()
 }
 
-fn create(stateful: &Stateful<'_>, ordinal: i64) -> Action {
-    let set = stateful.shared.clone();
-    let revision = member::revision_for(stateful, ordinal).clone();
+fn create(state: &StatefulSetWithPods<'_>, ordinal: i64) -> Action {
+    let set = state.shared.clone();
+    let revision = member::revision_for(state, ordinal).clone();
     let is_large = revision.is_large();
     // To save memory, the pod is built only when its write is sent. Only a few large objects are
     // built at a time, so a large template is marked as such.
     Action::create_later(move || {
         let pod = member::pod(&set, &revision.whole(), ordinal);
-        let note = note(&set, "Create", &pod, ("SuccessfulCreate", "FailedCreate"));
-        Action::create(&pod).noted(note)
+        let write_events = write_events(&set, "Create", &pod, ("SuccessfulCreate", "FailedCreate"));
+        Action::create(&pod).with_events(write_events)
     })
     .large_if(is_large)
 }
 
-pub fn delete(stateful: &Stateful<'_>, pod: &Pod) -> Action {
-    let note = note(
-        stateful.set,
+pub fn delete(state: &StatefulSetWithPods<'_>, pod: &Pod) -> Action {
+    let write_events = write_events(
+        state.set,
         "Delete",
         pod,
         ("SuccessfulDelete", "FailedDelete"),
     );
-    Action::delete(pod).noted(note)
+    Action::delete(pod).with_events(write_events)
 }
 
 /// The Events that report the success and the failure of creating or deleting a pod.
-fn note(set: &StatefulSet, verb: &str, pod: &Pod, reasons: (&'static str, &'static str)) -> Note {
+fn write_events(
+    set: &StatefulSet,
+    verb: &str,
+    pod: &Pod,
+    reasons: (&'static str, &'static str),
+) -> WriteEvents {
     let about = format!(
         "{verb} Pod {} in StatefulSet {}",
         pod.metadata.name(),
         set.metadata.name()
     );
-    Note {
+    WriteEvents {
         about: reference(set),
-        done: (reasons.0, format!("{about} successful")),
-        failed: (reasons.1, format!("{about} failed error: {{error}}")),
+        on_success: (reasons.0, format!("{about} successful")),
+        on_failure: (reasons.1, format!("{about} failed error: {{error}}")),
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! Follows `newVersionedStatefulSetPod`, `updateIdentity` and `updateStorage` of `pkg/controller/statefulset`.
 //!
-//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in a StatefulSet's
-//! status, the *update* revision has the newest template, and the *current* revision has the
-//! template from before the rollout. An `Outline` is a copy of an object without its large fields.
+//! As in a StatefulSet's status, the *update* revision has the newest template, and the *current*
+//! revision has the template from before the rollout. An `Outline` is a copy of an object without
+//! its large fields.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume};
 
-use super::{Stateful, claims};
+use super::{StatefulSetWithPods, claims};
 use crate::engine::writes::action::Action;
 use crate::names;
 use crate::query::outline::Outline;
@@ -43,26 +43,28 @@ pub fn ordinal(set: &StatefulSet, pod: &str) -> Option<i64> {
 
 /// The revision that a new pod with this ordinal is created from.
 pub fn revision_for<'a>(
-    stateful: &'a Stateful<'_>,
+    state: &'a StatefulSetWithPods<'_>,
     ordinal: i64,
 ) -> &'a Outline<ControllerRevision> {
-    let strategy = stateful.spec.update_strategy.as_ref();
+    let strategy = state.spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let keeps_current = match rolling {
         Some(rolling) => {
-            ordinal < stateful.range().start + i64::from(rolling.partition.unwrap_or(0))
+            ordinal < state.ordinal_range().start + i64::from(rolling.partition.unwrap_or(0))
         }
         // Without a partition, a pod keeps the current revision until the rollout reaches it. The
-        // rollout proceeds from the highest ordinal downwards. Upstream derives the rollout's
-        // position from `status.currentReplicas`, but in Caravel that field may still count a pod
-        // that was just deleted. So the position is `highest_current`, the highest ordinal whose
-        // pod has the current revision. `rolling()` is `None` for the strategy `OnDelete`.
-        None => stateful.rolling().is_some() && Some(ordinal) < stateful.highest_current,
+        // rollout proceeds from the highest ordinal downwards, so its position is
+        // `highest_current`, the highest ordinal whose pod has the current revision. The strategy
+        // `OnDelete` has no rolling update, and always uses the newest template.
+        //
+        // Upstream derives the position from `status.currentReplicas` instead. In Caravel, that
+        // field may still count a pod that was just deleted.
+        None => state.rolling_update().is_some() && Some(ordinal) < state.highest_current,
     };
     if keeps_current {
-        &stateful.current
+        &state.current
     } else {
-        &stateful.update
+        &state.update
     }
 }
 

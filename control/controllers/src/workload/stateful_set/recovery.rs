@@ -4,15 +4,14 @@
 //! This module replaces the pod automatically, but only if the replacement cannot spread a bad
 //! template. A pod that is briefly unready in the middle of a rollout is left alone.
 //!
-//! `Stateful` is the StatefulSet with its pods, as one reconcile sees them. As in its status, the
-//! *update* revision has the newest template, and the *current* revision has the template from
-//! before the rollout. A pod with neither revision is from a rollout that was abandoned. A pod is
-//! *healthy* if it is available and not terminating.
+//! As in a StatefulSet's status, the *update* revision has the newest template, and the *current*
+//! revision has the template from before the rollout. A pod with neither revision is from a rollout
+//! that was abandoned. A pod is *healthy* if it is available and not terminating.
 
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{Stateful, has_revision, is_terminating};
+use super::{StatefulSetWithPods, has_revision, is_terminating};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
@@ -22,53 +21,53 @@ const START_SECONDS: i64 = 2;
 
 /// Whether `pod` should be deleted, so that it is recreated from the newest template. `pod` is the
 /// unavailable pod with the lowest ordinal.
-pub fn is_stuck(stateful: &Stateful<'_>, ordinal: i64, pod: &Pod) -> bool {
+pub fn is_stuck(state: &StatefulSetWithPods<'_>, ordinal: i64, pod: &Pod) -> bool {
     // The update strategy `OnDelete` has no rolling update, and replaces no pod.
-    let Some(rolling) = stateful.rolling() else {
+    let Some(rolling) = state.rolling_update() else {
         return false;
     };
-    let ordinals = stateful.range();
+    let ordinals = state.ordinal_range();
     let partition = ordinals.start + i64::from(rolling.partition.unwrap_or(0));
     if ordinal < partition
         || is_terminating(pod)
         || pods::is_ready(pod)
-        || has_revision(pod, &stateful.update)
+        || has_revision(pod, &state.update)
     {
         return false;
     }
-    let mut higher = stateful
+    let mut higher = state
         .pods
         .range(ordinal + 1..ordinals.end)
         .map(|(_, pod)| pod);
-    let is_updated = |pod: &Pod| has_revision(pod, &stateful.update);
-    if has_revision(pod, &stateful.current) {
+    let is_updated = |pod: &Pod| has_revision(pod, &state.update);
+    if has_revision(pod, &state.current) {
         // The pod's template has worked before, or is the set's first template, so the pod may be
         // only briefly unready. The pod is replaced only if it cannot start and is the next pod
         // that the rollout would update.
-        cannot_start(pod) && higher.all(|pod| is_updated(pod) && stateful.is_healthy(pod))
+        cannot_start(pod) && higher.all(|pod| is_updated(pod) && state.is_healthy(pod))
     } else {
         // The pod is from an abandoned rollout. It is replaced unless the newest template is
         // failing in another pod. A rollback returns to a template that has worked, so during a
         // rollback the pod is always replaced.
-        is_rollback(stateful) || higher.all(|pod| !is_updated(pod) || stateful.is_healthy(pod))
+        is_rollback(state) || higher.all(|pod| !is_updated(pod) || state.is_healthy(pod))
     }
 }
 
 /// Selects the outdated, unavailable pods of a `Parallel` set that are replaced regardless of `maxUnavailable`. A ready
 /// pod is kept because it still serves. While the new template is failing, a pod that may recover is kept too.
 pub fn replaceable<'a>(
-    stateful: &Stateful<'_>,
+    state: &StatefulSetWithPods<'_>,
     mut unavailable: Vec<&'a Outline<Pod>>,
 ) -> Vec<&'a Outline<Pod>> {
-    let mut members = stateful.pods.range(stateful.range());
-    let is_failing = !is_rollback(stateful)
-        && members.any(|(_, pod)| has_revision(pod, &stateful.update) && !stateful.is_healthy(pod));
+    let mut members = state.pods.range(state.ordinal_range());
+    let is_failing = !is_rollback(state)
+        && members.any(|(_, pod)| has_revision(pod, &state.update) && !state.is_healthy(pod));
     unavailable.retain(|pod| !pods::is_ready(pod) && (!is_failing || cannot_start(pod)));
     unavailable
 }
 
-fn is_rollback(stateful: &Stateful<'_>) -> bool {
-    stateful.current.metadata.name == stateful.update.metadata.name
+fn is_rollback(state: &StatefulSetWithPods<'_>) -> bool {
+    state.current.metadata.name == state.update.metadata.name
 }
 
 /// Whether the pod is pending, is crash looping, or has never been ready.

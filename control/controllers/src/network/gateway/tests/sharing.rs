@@ -3,14 +3,15 @@
 //! The route's Gateway can have the nodes' port 80 exclusively, or *share* it with the Ingresses.
 //! An object *claims* a host by naming it, and on a shared port the earliest claim wins.
 //!
-//! A `World` is a test cluster with the Gateway `infra/public`. `Records` and `Routes` are views of
-//! its store: the claims of Gateways and routes, and the routing table of the Ingresses.
+//! A `World` is a test cluster with the Gateway `infra/public`. `SharedPortClaims` and
+//! `IngressRoutes` are views of its store: the claims of Gateways and routes, and the routing table
+//! of the Ingresses.
 
 use caravel_ingress_rules::shared_ports::Owner;
 
 use super::*;
-use crate::network::ingress_routes::Routes;
-use crate::network::shared_ports::Records;
+use crate::network::ingress_routes::IngressRoutes;
+use crate::network::shared_ports::SharedPortClaims;
 use crate::network::{acme, ingress_problems};
 
 const HOST: &str = "www.shop.test";
@@ -77,7 +78,10 @@ async fn play(steps: &[Step]) -> World {
 /// the conflict, and by `condition` if the route gets a condition about it.
 fn outcome(world: &World) -> String {
     let snapshot = world.store.snapshot();
-    let (records, routes) = (snapshot.view::<Records>(), snapshot.view::<Routes>());
+    let (records, routes) = (
+        snapshot.view::<SharedPortClaims>(),
+        snapshot.view::<IngressRoutes>(),
+    );
     let mut words = vec![match records.0.owner(&routes.0, HOST) {
         Owner::Nobody => "nobody",
         Owner::Ingress => "ingress",
@@ -162,7 +166,7 @@ async fn a_gateway_shares_port_80_for_plain_http_and_answers_challenges_there() 
             "spec": {"gatewayClassName": "caravel", "listeners": listeners}});
         world.put("Gateway infra public", gateway).await;
         let cluster = Cluster::from(world.store.snapshot());
-        let is_port_shared = cluster.view::<Records>().0.is_in_use();
+        let is_port_shared = cluster.view::<SharedPortClaims>().0.is_in_use();
         assert_eq!(is_port_shared, shares);
         // On a shared port, the Ingress proxy serves the Gateway's ACME challenges.
         let frontend = acme::requesters(&cluster, "infra").remove(0).frontend;
