@@ -3,7 +3,7 @@
 //! it is a repeating warning. A `Scan` is the view of the cluster's objects from which a health
 //! report is built.
 
-use crate::scan::{GRACE_SECONDS, Index, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, Index, Scan};
 use caravel_store::Entry;
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -13,17 +13,17 @@ use std::sync::Arc;
 const INDEX: Index = ("health", index_keys);
 const REPEATED: &str = "repeated";
 /// A warning counts as repeating if it was seen at least `MIN_COUNT` times, over at least
-/// `MIN_SPAN` seconds.
+/// `MIN_SPAN_SECONDS`.
 const MIN_COUNT: i64 = 3;
-const MIN_SPAN: i64 = 30;
+const MIN_SPAN_SECONDS: i64 = 30;
 /// After about this many events, the spam filter of client-go's event recorder passes only one
 /// event in five minutes.
 pub(crate) const SPAM_FILTER_BURST: i64 = 20;
 /// The seconds between two events that pass the spam filter, with a margin.
-const FILTERED_INTERVAL: i64 = 330;
+const FILTERED_INTERVAL_SECONDS: i64 = 330;
 /// The longest expected gap between repetitions, in seconds. The slowest controllers repeat a
 /// warning every 30 minutes.
-pub(crate) const MAX_INTERVAL: i64 = 35 * 60;
+pub(crate) const MAX_INTERVAL_SECONDS: i64 = 35 * 60;
 /// How many seconds an Event's timestamp may differ from the time of the update that the Event
 /// reports.
 pub(crate) const SKEW_SECONDS: i64 = 2;
@@ -75,7 +75,7 @@ impl Event {
     }
 
     /// The seconds between the first and the last occurrence.
-    pub fn span(&self) -> i64 {
+    pub fn span_seconds(&self) -> i64 {
         let times = self
             .first_timestamp
             .or(self.event_time)
@@ -85,13 +85,13 @@ impl Event {
 
     /// The seconds without a repetition after which the warning counts as resolved: twice its mean interval, within
     /// limits.
-    pub fn timeout(&self) -> i64 {
+    pub fn seconds_until_resolved(&self) -> i64 {
         let shortest = if self.count() >= SPAM_FILTER_BURST {
-            FILTERED_INTERVAL
+            FILTERED_INTERVAL_SECONDS
         } else {
-            GRACE_SECONDS
+            CONTROLLER_GRACE_SECONDS
         };
-        (2 * self.span() / (self.count() - 1).max(1)).clamp(shortest, MAX_INTERVAL)
+        (2 * self.span_seconds() / (self.count() - 1).max(1)).clamp(shortest, MAX_INTERVAL_SECONDS)
     }
 }
 
@@ -106,7 +106,8 @@ fn index_keys(entry: &Arc<Entry>) -> Vec<String> {
     if (event.is_warning() || needs_normal_events) && object.uid.len() <= 64 {
         index_keys.push(format!("uid={}", object.uid));
     }
-    if event.is_warning() && event.count() >= MIN_COUNT && event.span() >= MIN_SPAN {
+    if event.is_warning() && event.count() >= MIN_COUNT && event.span_seconds() >= MIN_SPAN_SECONDS
+    {
         index_keys.push(REPEATED.to_owned());
     }
     index_keys

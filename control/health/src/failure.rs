@@ -66,12 +66,12 @@ pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'
         reports.push(report);
     }
     // Report what the scan could not read.
-    let gaps = scan.into_gaps();
-    let forbidden = gaps
+    let unread = scan.into_unread_report();
+    let forbidden = unread
         .forbidden
         .iter()
         .map(|resource| format!("you may not list {resource}"));
-    let mut incomplete = BTreeSet::from_iter(forbidden.chain(gaps.incomplete));
+    let mut incomplete = BTreeSet::from_iter(forbidden.chain(unread.incomplete));
     if reports.len() < machines.len() {
         incomplete.insert(format!(
             "{} machine(s) were left out",

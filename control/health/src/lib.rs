@@ -24,13 +24,12 @@ pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Re
     // Only the first finding about an object is kept, so the specific checks come before the general ones.
     checks::conditions::check_nodes(&scan);
     let pods = checks::pods::Pods::read(&scan);
-    // These are the pod labels of the workloads that have no ready pod.
-    let idle_templates = checks::workloads::check(&scan, &pods);
+    let unready_labels = checks::workloads::check(&scan, &pods);
     checks::jobs::check(&scan, &pods);
     pods.check(&scan);
     checks::storage::check(&scan);
     checks::ingresses::check_refused(&scan);
-    checks::network::check(&scan, &pods, &idle_templates);
+    checks::network::check(&scan, &pods, &unready_labels);
     checks::certificates::check(&scan);
     checks::ingresses::check_degraded(&scan);
     checks::k3s::check(&scan);

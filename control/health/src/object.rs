@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-pub(crate) type Labels = BTreeMap<String, String>;
+pub(crate) type StringMap = BTreeMap<String, String>;
 
 #[derive(Deserialize)]
 pub(crate) struct Object<Spec, Status> {
@@ -20,7 +20,7 @@ pub(crate) struct Object<Spec, Status> {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Metadata {
-    pub annotations: Labels,
+    pub annotations: StringMap,
     pub creation_timestamp: Option<Timestamp>,
     managed_fields: Vec<ManagedFieldsEntry>,
 }

@@ -24,11 +24,11 @@ use std::sync::Arc;
 
 /// Seconds for which a failure is ignored, because it may be caused by a race between objects that
 /// were applied together.
-pub(crate) const SETTLE_SECONDS: i64 = 10;
+pub(crate) const RACE_GRACE_SECONDS: i64 = 10;
 /// Seconds that a controller gets to act on a difference between spec and status.
-pub(crate) const GRACE_SECONDS: i64 = 60;
+pub(crate) const CONTROLLER_GRACE_SECONDS: i64 = 60;
 /// Seconds that slow start-up work, such as pulling an image or provisioning, may take.
-pub(crate) const STARTUP_SECONDS: i64 = 120;
+pub(crate) const STARTUP_GRACE_SECONDS: i64 = 120;
 
 /// The budget of a whole scan. Work is counted in bytes of parsed JSON.
 const BUDGET: usize = 256 << 20;
@@ -196,7 +196,7 @@ impl<'a> Scan<'a> {
 
     /// Like [`Self::objects`], but parses only the objects whose JSON contains `text`. This is much
     /// cheaper if the text is rare.
-    pub fn mentioning<T: DeserializeOwned>(
+    pub fn objects_containing<T: DeserializeOwned>(
         &self,
         resource: &str,
         text: &str,
@@ -208,7 +208,7 @@ impl<'a> Scan<'a> {
     }
 
     fn mentions(&self, entry: &'a Entry, text: &str) -> bool {
-        self.charge_budget(entry, entry.json.len() / SEARCH_SPEEDUP)
+        self.try_charge(entry, entry.json.len() / SEARCH_SPEEDUP)
             && std::str::from_utf8(&entry.json).is_ok_and(|json| json.contains(text))
     }
 
@@ -240,7 +240,7 @@ impl<'a> Scan<'a> {
             .prefix(Some(&charged_to.meta.namespace));
         let selected = self.snapshot.select(&range, selector);
         selected
-            .map(|entry| self.charge_budget(charged_to, VISIT_COST).then_some(entry))
+            .map(|entry| self.try_charge(charged_to, VISIT_COST).then_some(entry))
             .collect()
     }
 
@@ -285,7 +285,7 @@ impl<'a> Scan<'a> {
     }
 
     /// Charges work to the object's namespace. Returns false if the work must not be done.
-    pub fn charge_budget(&self, entry: &'a Entry, cost: usize) -> bool {
+    pub fn try_charge(&self, entry: &'a Entry, cost: usize) -> bool {
         let namespace = entry.meta.namespace.as_str();
         let mut by_namespace = self.spent_by_namespace.borrow_mut();
         let spent = by_namespace.entry(namespace).or_default();
@@ -303,7 +303,7 @@ impl<'a> Scan<'a> {
     }
 
     pub fn parse<T: DeserializeOwned>(&self, entry: &'a Entry) -> Option<T> {
-        if !self.charge_budget(entry, entry.json.len()) {
+        if !self.try_charge(entry, entry.json.len()) {
             return None;
         }
         let parsed = serde_json::from_slice(&entry.json).ok();
@@ -317,7 +317,7 @@ impl<'a> Scan<'a> {
 
     /// As [`Self::parse`], for code that needs the whole typed object.
     pub fn decode<K: Kind>(&self, entry: &'a Arc<Entry>) -> Option<Arc<K>> {
-        if !self.charge_budget(entry, entry.json.len()) {
+        if !self.try_charge(entry, entry.json.len()) {
             return None;
         }
         entry
@@ -327,13 +327,13 @@ impl<'a> Scan<'a> {
     }
 
     /// Charges the memory of an object that stays decoded until the scan ends. False if it does not fit.
-    pub fn charge_memory(&self, entry: &'a Entry) -> bool {
-        self.charge_budget(entry, entry.decoded_size())
+    pub fn try_charge_memory(&self, entry: &'a Entry) -> bool {
+        self.try_charge(entry, entry.decoded_size())
     }
 
     /// Returns only what the scan could not read: a report without findings, in which `forbidden`
     /// and `incomplete` are filled in.
-    pub fn into_gaps(self) -> Report {
+    pub fn into_unread_report(self) -> Report {
         self.report.into_inner()
     }
 

@@ -3,7 +3,7 @@
 //! affect.
 
 use crate::report::Severity;
-use crate::scan::{GRACE_SECONDS, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, Scan};
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation};
 use caravel_api::{Meta, time};
 use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
@@ -13,7 +13,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-const PREFIX: &str = "caravel.io/backup-";
+const ANNOTATION_PREFIX: &str = "caravel.io/backup-";
 /// A running backup or verification is stuck if it reports no progress for this many seconds.
 const STUCK_SECONDS: i64 = 300;
 
@@ -163,7 +163,8 @@ impl Destination {
             .map(|time| time.0))?;
         let age = now.as_second() - since.as_second();
         let interval = self.policy.interval.as_secs().cast_signed();
-        if self.policy.interval.is_zero() || age <= GRACE_SECONDS || age / 2 <= interval {
+        if self.policy.interval.is_zero() || age <= CONTROLLER_GRACE_SECONDS || age / 2 <= interval
+        {
             return None;
         }
         let state = if last.is_some() {
@@ -232,7 +233,7 @@ pub fn is_ephemeral(claim: &Meta) -> bool {
 
 pub fn fault_of_class(class: &StorageClass) -> Option<Fault> {
     let names = class.metadata.annotations.as_ref()?.keys();
-    let mut names = names.filter(|name| name.starts_with(PREFIX));
+    let mut names = names.filter(|name| name.starts_with(ANNOTATION_PREFIX));
     let first = names.clone().next()?;
     let unknown = names.find(|name| !SETTINGS.contains(&name.as_str()));
     let (reason, cause) = match (Policy::of(class), unknown) {
@@ -247,7 +248,7 @@ pub fn fault_of_class(class: &StorageClass) -> Option<Fault> {
             ),
         ),
         (_, Some(unknown)) => {
-            let known = SETTINGS.join(", ").replace(PREFIX, "");
+            let known = SETTINGS.join(", ").replace(ANNOTATION_PREFIX, "");
             (
                 Reason::UnknownBackupSetting,
                 format!("The annotation {unknown} has no effect. The settings are: {known}."),

@@ -1,7 +1,7 @@
 //! Finds RoleBindings and ClusterRoleBindings that grant nothing, because their role does not exist.
 
 use crate::report::Finding;
-use crate::scan::{SETTLE_SECONDS, Scan};
+use crate::scan::{RACE_GRACE_SECONDS, Scan};
 use serde::Deserialize;
 
 const BINDINGS: [&str; 2] = [
@@ -37,7 +37,7 @@ pub(crate) fn check(scan: &Scan<'_>) {
         let is_missing = scan.listable_kind(resource).is_some()
             && scan.get(resource, namespace, &name).is_none();
         // Skip a new binding, because its role may be created in the next few seconds.
-        if !is_missing || scan.age(entry.meta.created) <= SETTLE_SECONDS {
+        if !is_missing || scan.age(entry.meta.created) <= RACE_GRACE_SECONDS {
             continue;
         }
         let mut cause = format!("It grants nothing, because {kind} {name} does not exist.");

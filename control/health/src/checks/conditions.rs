@@ -5,7 +5,7 @@
 use crate::object::{AnyObject, AnyStatus, Condition, Conditions, Object};
 use crate::report::Finding;
 use crate::report::Severity::{self, Problem, Warning};
-use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, RACE_GRACE_SECONDS, STARTUP_GRACE_SECONDS, Scan};
 use caravel_api::time;
 use caravel_store::Entry;
 use serde::Deserialize;
@@ -24,23 +24,37 @@ const BUILT_IN: [&str; 3] = [
 ];
 
 /// A condition's type, its unhealthy statuses, the seconds for which they are tolerated, and the
-/// finding's severity. The tolerances are, from shortest to longest, `SETTLE_SECONDS`,
-/// `GRACE_SECONDS` and `STARTUP_SECONDS`.
+/// finding's severity.
 const UNHEALTHY: &[(&str, &[&str], i64, Severity)] = &[
-    ("AbleToScale", &["False"], SETTLE_SECONDS, Problem),
+    ("AbleToScale", &["False"], RACE_GRACE_SECONDS, Problem),
     // New pods have no metrics at first.
-    ("ScalingActive", &["False"], STARTUP_SECONDS, Problem),
-    ("NamesAccepted", &["False"], SETTLE_SECONDS, Problem),
-    ("Established", &["False"], GRACE_SECONDS, Problem),
-    ("Accepted", &["False", "Unknown"], GRACE_SECONDS, Warning),
-    ("ResolvedRefs", &["False"], GRACE_SECONDS, Warning),
-    ("Conflicted", &["True"], GRACE_SECONDS, Warning),
-    ("Programmed", &["False"], STARTUP_SECONDS, Warning),
-    ("Ready", &["False", "Unknown"], STARTUP_SECONDS, Warning),
-    ("Available", &["False"], STARTUP_SECONDS, Warning),
-    ("Degraded", &["True"], STARTUP_SECONDS, Warning),
-    ("Stalled", &["True"], SETTLE_SECONDS, Warning),
-    ("Failed", &["True"], SETTLE_SECONDS, Warning),
+    ("ScalingActive", &["False"], STARTUP_GRACE_SECONDS, Problem),
+    ("NamesAccepted", &["False"], RACE_GRACE_SECONDS, Problem),
+    ("Established", &["False"], CONTROLLER_GRACE_SECONDS, Problem),
+    (
+        "Accepted",
+        &["False", "Unknown"],
+        CONTROLLER_GRACE_SECONDS,
+        Warning,
+    ),
+    (
+        "ResolvedRefs",
+        &["False"],
+        CONTROLLER_GRACE_SECONDS,
+        Warning,
+    ),
+    ("Conflicted", &["True"], CONTROLLER_GRACE_SECONDS, Warning),
+    ("Programmed", &["False"], STARTUP_GRACE_SECONDS, Warning),
+    (
+        "Ready",
+        &["False", "Unknown"],
+        STARTUP_GRACE_SECONDS,
+        Warning,
+    ),
+    ("Available", &["False"], STARTUP_GRACE_SECONDS, Warning),
+    ("Degraded", &["True"], STARTUP_GRACE_SECONDS, Warning),
+    ("Stalled", &["True"], RACE_GRACE_SECONDS, Warning),
+    ("Failed", &["True"], RACE_GRACE_SECONDS, Warning),
 ];
 
 #[derive(Default, Deserialize)]
@@ -138,9 +152,8 @@ fn age(scan: &Scan<'_>, entry: &Entry, condition: &Condition) -> i64 {
 
 fn overdue_deletion<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
     let overdue = scan.age(entry.meta.deletion);
-    // A scan limits its work for each namespace. `charge_budget` is false once that budget is used
-    // up.
-    if overdue <= TERMINATION_SECONDS || !scan.charge_budget(entry, entry.json.len()) {
+    // Skip the object if the scan has used up its work budget for the namespace.
+    if overdue <= TERMINATION_SECONDS || !scan.try_charge(entry, entry.json.len()) {
         return None;
     }
     let cause = if entry.meta.finalizers.is_empty() {

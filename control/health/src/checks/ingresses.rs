@@ -5,13 +5,12 @@
 //! A host conflict depends on objects that the requesting user may not be allowed to see. The
 //! finding therefore uses the message of the Ingress's Event, which names none of those objects.
 //!
-//! A `Scan` is one run of the health checks. It has a budget of work, and `charge_budget` returns
-//! false if the work does not fit. `listable_kind` returns `None` if the user may not list a
-//! resource. A `Problem` is a reason and a message.
+//! A `Scan` is one run of the health checks. It has a limited budget of work, and reads only the
+//! resources that the user may list. A `Problem` is a reason and a message.
 
 use crate::object::{AnyObject, Object};
 use crate::report::{Finding, Fix};
-use crate::scan::{SETTLE_SECONDS, STARTUP_SECONDS, Scan, VISIT_COST};
+use crate::scan::{RACE_GRACE_SECONDS, STARTUP_GRACE_SECONDS, Scan, VISIT_COST};
 use caravel_api::ObjectName;
 use caravel_controllers::network::ingress_problems::{self as problems, Problem};
 use caravel_ingress_rules::settings::Settings;
@@ -109,7 +108,7 @@ fn built_in<'a>(scan: &Scan<'a>) -> Vec<(&'a Arc<Entry>, Arc<Rules>)> {
     }
     let compiled = |entry: &'a Arc<Entry>| {
         let rules = problems::rules(&scan.cluster, &entry.key.object())?;
-        scan.charge_budget(entry, entry.json.len())
+        scan.try_charge(entry, entry.json.len())
             .then_some((entry, rules))
     };
     scan.list(INGRESSES).filter_map(compiled).collect()
@@ -122,9 +121,9 @@ fn has_lasted<'a>(scan: &Scan<'a>, entry: &'a Entry, reason: &str) -> bool {
         let is_being_issued = reason == "InvalidCertificate"
             && keys.any(|key| ISSUERS.iter().any(|prefix| key.starts_with(prefix)));
         let allowed = if is_being_issued {
-            STARTUP_SECONDS
+            STARTUP_GRACE_SECONDS
         } else {
-            SETTLE_SECONDS
+            RACE_GRACE_SECONDS
         };
         scan.age(ingress.metadata.changed()) > allowed
     })
@@ -167,7 +166,7 @@ fn of_certificates<'a>(scan: &Scan<'a>, entry: &'a Entry, rules: &Rules) -> Opti
         // gets none.
         let is_reported = secret.is_some_and(|secret| scan.is_reported(&scan.reference(secret)));
         let cost = secret.map_or(VISIT_COST, |secret| CERTIFICATE_COST + secret.json.len());
-        if is_reported || !scan.charge_budget(entry, cost) {
+        if is_reported || !scan.try_charge(entry, cost) {
             return None;
         }
         problems::of_certificate(&scan.cluster, name, scan.request.now).ok()?

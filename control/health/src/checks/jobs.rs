@@ -8,14 +8,14 @@ use crate::checks::pods::Pods;
 use crate::checks::workloads::stuck;
 use crate::object::{Conditions, Object};
 use crate::report::{Finding, Reference, Severity, count, truncated};
-use crate::scan::{GRACE_SECONDS, MAX_CAUSE_BYTES, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, MAX_CAUSE_BYTES, Scan};
 use jiff::Timestamp;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 
 /// The longest delay before a failed pod is replaced, in seconds.
-const MAX_BACKOFF: i64 = 600;
+const MAX_BACKOFF_SECONDS: i64 = 600;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -97,9 +97,9 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
             }
         } else if !spec.suspend && spec.parallelism != Some(0) {
             let allowed_seconds = if status.failed > 0 {
-                GRACE_SECONDS + MAX_BACKOFF
+                CONTROLLER_GRACE_SECONDS + MAX_BACKOFF_SECONDS
             } else {
-                GRACE_SECONDS
+                CONTROLLER_GRACE_SECONDS
             };
             let unchanged_seconds = scan.age(metadata.changed());
             let default_reason = ("NoPods", "It has not finished, and has no active pod.");

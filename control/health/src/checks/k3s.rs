@@ -1,15 +1,13 @@
 //! Finds objects, labels and annotations that configure a component bundled with k3s, such as
-//! Traefik or CoreDNS, and have no effect in Caravel. Such an object, label or annotation is called
-//! an *input*.
+//! Traefik or CoreDNS, and have no effect in Caravel.
 //!
-//! An input is not reported if Caravel's replacement for the component is disabled, or if the
+//! Such a setting is not reported if Caravel's replacement for the component is disabled, or if the
 //! original component runs as an add-on. The latter can only be checked if the requesting user may
 //! list the workloads of all namespaces.
 //!
-//! A `Scan` is one run of the health checks. `Scan::mentioning` parses only the objects whose JSON
-//! contains a given text.
+//! A `Scan` is one run of the health checks.
 
-use crate::object::{AnyObject, Labels, Object};
+use crate::object::{AnyObject, Object, StringMap};
 use crate::report::Finding;
 use crate::scan::Scan;
 use caravel_api::storage::LOCAL_PATH;
@@ -43,7 +41,7 @@ const SERVICE_LB_LABELS: [&str; 2] = [
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct ConfigMap {
-    data: Labels,
+    data: StringMap,
 }
 
 #[derive(Default, Deserialize)]
@@ -79,53 +77,53 @@ struct Variable {
 }
 
 /// An object, and the sentence that says what to do about it.
-type Input<'a> = (&'a Arc<Entry>, String);
+type IgnoredSetting<'a> = (&'a Arc<Entry>, String);
 
 pub(crate) fn check(scan: &Scan<'_>) {
     // Which of Caravel's replacements are enabled.
     let built_ins = scan.request.built_ins;
-    let mut inputs = [of_helm_controller(scan), of_flannel(scan)].concat();
+    let mut ignored = [of_helm_controller(scan), of_flannel(scan)].concat();
     if built_ins.dns {
         let cause = "Cluster DNS has no Corefile. Put stub zones and fixed hosts in the ConfigMap kube-dns, or set `disable: [dns]` and install CoreDNS.";
-        inputs.extend(config_map(scan, "coredns-custom", cause));
-        inputs.extend(config_map(scan, "coredns", cause));
+        ignored.extend(config_map(scan, "coredns-custom", cause));
+        ignored.extend(config_map(scan, "coredns", cause));
     }
     if built_ins.ingress {
-        inputs.extend(of_traefik(scan));
+        ignored.extend(of_traefik(scan));
     }
     if built_ins.load_balancer {
-        inputs.extend(of_service_lb(scan));
+        ignored.extend(of_service_lb(scan));
     }
     if built_ins.local_storage {
-        inputs.extend(of_local_path(scan));
+        ignored.extend(of_local_path(scan));
         check_second_provisioner(scan);
     }
-    for (entry, cause) in inputs {
+    for (entry, cause) in ignored {
         scan.add(Finding::warning(&scan.reference(entry), "NoEffect", cause));
     }
 }
 
-fn of_helm_controller<'a>(scan: &Scan<'a>) -> Vec<Input<'a>> {
+fn of_helm_controller<'a>(scan: &Scan<'a>) -> Vec<IgnoredSetting<'a>> {
     let cause = "Caravel has no Helm controller. Manage the release with Helm.";
     let charts = HELM_KINDS.iter().flat_map(|resource| scan.list(resource));
-    let inputs = charts.map(|entry| (entry, cause.to_owned()));
-    unless_installed(scan, &HELM_CONTROLLERS, inputs.collect())
+    let ignored = charts.map(|entry| (entry, cause.to_owned()));
+    unless_installed(scan, &HELM_CONTROLLERS, ignored.collect())
 }
 
-fn of_flannel<'a>(scan: &Scan<'a>) -> Vec<Input<'a>> {
+fn of_flannel<'a>(scan: &Scan<'a>) -> Vec<IgnoredSetting<'a>> {
     let key = "flannel.alpha.coreos.com/public-ip-overwrite";
-    let inputs = annotated(
+    let ignored = annotated(
         scan,
         "nodes",
         key,
         "Set the node's node-external-ip instead.",
     );
-    unless_installed(scan, &["flannel"], inputs)
+    unless_installed(scan, &["flannel"], ignored)
 }
 
-fn of_traefik<'a>(scan: &Scan<'a>) -> Vec<Input<'a>> {
+fn of_traefik<'a>(scan: &Scan<'a>) -> Vec<IgnoredSetting<'a>> {
     let prefix = "traefik.ingress.kubernetes.io/service.";
-    let mut inputs = annotated(
+    let mut ignored = annotated(
         scan,
         "services",
         prefix,
@@ -135,13 +133,13 @@ fn of_traefik<'a>(scan: &Scan<'a>) -> Vec<Input<'a>> {
     for group in TRAEFIK_GROUPS {
         for plural in TRAEFIK_KINDS {
             let resource = format!("{plural}.{group}");
-            inputs.extend(scan.list(&resource).map(|entry| (entry, cause.to_owned())));
+            ignored.extend(scan.list(&resource).map(|entry| (entry, cause.to_owned())));
         }
     }
-    unless_installed(scan, &["traefik"], inputs)
+    unless_installed(scan, &["traefik"], ignored)
 }
 
-fn of_service_lb<'a>(scan: &Scan<'a>) -> Vec<Input<'a>> {
+fn of_service_lb<'a>(scan: &Scan<'a>) -> Vec<IgnoredSetting<'a>> {
     let labelled = |entry: &'a Arc<Entry>| {
         let labels = &entry.meta.labels;
         let key = SERVICE_LB_LABELS
@@ -156,31 +154,31 @@ fn of_service_lb<'a>(scan: &Scan<'a>) -> Vec<Input<'a>> {
     objects.filter_map(labelled).collect()
 }
 
-fn of_local_path<'a>(scan: &Scan<'a>) -> Vec<Input<'a>> {
+fn of_local_path<'a>(scan: &Scan<'a>) -> Vec<IgnoredSetting<'a>> {
     let cause =
         "The built-in provisioner does not read it. Set nodePath in the StorageClass's parameters.";
-    let mut inputs = Vec::from_iter(config_map(scan, "local-path-config", cause));
+    let mut ignored = Vec::from_iter(config_map(scan, "local-path-config", cause));
     for (resource, key) in [
         ("storageclasses.storage.k8s.io", "defaultVolumeType"),
         ("persistentvolumeclaims", "volumeType"),
     ] {
-        for (entry, object) in scan.mentioning::<AnyObject>(resource, key) {
+        for (entry, object) in scan.objects_containing::<AnyObject>(resource, key) {
             let value = object.metadata.annotations.get(key);
             if value.is_some_and(|value| value.eq_ignore_ascii_case("hostPath")) {
                 let cause = format!(
                     "The annotation {key} is not read: the built-in provisioner makes only local volumes."
                 );
-                inputs.push((entry, cause));
+                ignored.push((entry, cause));
             }
         }
     }
-    inputs
+    ignored
 }
 
 /// Reports an installed local-path provisioner that has the name of the built-in one. Without
 /// `PROVISIONER_NAME`, it has that name by default.
 fn check_second_provisioner(scan: &Scan<'_>) {
-    for (entry, name) in running(scan, "local-path-provisioner") {
+    for (entry, name) in workloads_with_image(scan, "local-path-provisioner") {
         if name.is_none_or(|name| name == LOCAL_PATH) {
             let cause = "The built-in provisioner has the same name, and takes its claims. Set `disable: [local-storage]` on the servers.";
             scan.add(Finding::warning(
@@ -192,45 +190,57 @@ fn check_second_provisioner(scan: &Scan<'_>) {
     }
 }
 
-fn config_map<'a>(scan: &Scan<'a>, name: &str, cause: &str) -> Option<Input<'a>> {
+fn config_map<'a>(scan: &Scan<'a>, name: &str, cause: &str) -> Option<IgnoredSetting<'a>> {
     let entry = scan.get("configmaps", "kube-system", name)?;
     let ConfigMap { data } = scan.parse(entry)?;
     (!data.is_empty()).then(|| (entry, cause.to_owned()))
 }
 
 /// The objects with an annotation whose key starts with `prefix`.
-fn annotated<'a>(scan: &Scan<'a>, resource: &str, prefix: &str, remedy: &str) -> Vec<Input<'a>> {
-    let objects = scan.mentioning::<AnyObject>(resource, prefix).into_iter();
-    let inputs = objects.filter_map(|(entry, object)| {
+fn annotated<'a>(
+    scan: &Scan<'a>,
+    resource: &str,
+    prefix: &str,
+    remedy: &str,
+) -> Vec<IgnoredSetting<'a>> {
+    let objects = scan
+        .objects_containing::<AnyObject>(resource, prefix)
+        .into_iter();
+    let ignored = objects.filter_map(|(entry, object)| {
         let mut keys = object.metadata.annotations.keys();
         let key = keys.find(|key| key.starts_with(prefix))?;
         Some((entry, format!("The annotation {key} is not read. {remedy}")))
     });
-    inputs.collect()
+    ignored.collect()
 }
 
-/// Returns `inputs`, or nothing if a workload runs one of the images, or if the user cannot see all
-/// workloads.
+/// Returns `ignored`, or nothing if a workload runs one of the images, or if the user cannot see
+/// all workloads.
 fn unless_installed<'a>(
     scan: &Scan<'a>,
     images: &[&str],
-    inputs: Vec<Input<'a>>,
-) -> Vec<Input<'a>> {
-    let has_no_effect = !inputs.is_empty()
+    ignored: Vec<IgnoredSetting<'a>>,
+) -> Vec<IgnoredSetting<'a>> {
+    let has_no_effect = !ignored.is_empty()
         && scan.request.namespace.is_none()
         && WORKLOADS
             .iter()
             .all(|resource| scan.listable_kind(resource).is_some())
-        && images.iter().all(|image| running(scan, image).is_empty());
-    if has_no_effect { inputs } else { Vec::new() }
+        && images
+            .iter()
+            .all(|image| workloads_with_image(scan, image).is_empty());
+    if has_no_effect { ignored } else { Vec::new() }
 }
 
 /// The workloads with an image whose repository ends with `suffix`, each with that container's `PROVISIONER_NAME`.
-fn running<'a>(scan: &Scan<'a>, suffix: &str) -> Vec<(&'a Arc<Entry>, Option<String>)> {
+fn workloads_with_image<'a>(
+    scan: &Scan<'a>,
+    suffix: &str,
+) -> Vec<(&'a Arc<Entry>, Option<String>)> {
     let mut found = Vec::new();
     for resource in WORKLOADS {
         for (entry, workload) in
-            scan.mentioning::<Object<WorkloadSpec, IgnoredAny>>(resource, suffix)
+            scan.objects_containing::<Object<WorkloadSpec, IgnoredAny>>(resource, suffix)
         {
             for container in workload.spec.template.spec.containers {
                 if repository(&container.image).ends_with(suffix) {

@@ -6,12 +6,11 @@ mod routes;
 mod services;
 
 use crate::checks::pods::Pods;
-use crate::checks::workloads::IdleTemplates;
+use crate::checks::workloads::UnreadyWorkloadLabels;
 use crate::scan::Scan;
 
-/// `idle` has the pod labels of the workloads that have no ready pod.
-pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>, idle: &IdleTemplates) {
+pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>, unready_labels: &UnreadyWorkloadLabels) {
     routes::check(scan, pods);
-    services::check(scan, idle);
+    services::check(scan, unready_labels);
     egress::check(scan);
 }

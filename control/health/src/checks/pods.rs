@@ -8,7 +8,7 @@ mod state;
 
 use crate::events::Event;
 use crate::report::{Finding, Reference, Severity, count, truncated};
-use crate::scan::{GRACE_SECONDS, Index, MAX_REASON_BYTES, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, Index, MAX_REASON_BYTES, Scan};
 use caravel_pod::messages::READINESS_PROBE;
 use caravel_store::Entry;
 use state::{CRASH_LOOP_RESTARTS, Pod, STABLE_RUN_SECONDS, State};
@@ -17,10 +17,9 @@ use std::sync::Arc;
 
 /// Indexes every pod that may be unhealthy under one key, the empty string.
 const INDEX: Index = ("health", |entry| {
-    // A settled pod is healthy whatever the current time is.
-    let is_settled =
-        serde_json::from_slice::<Pod>(&entry.json).is_ok_and(|pod| state::is_settled(&pod));
-    Vec::from_iter((!is_settled || entry.meta.is_terminating()).then(String::new))
+    let is_healthy_at_any_time = serde_json::from_slice::<Pod>(&entry.json)
+        .is_ok_and(|pod| state::is_healthy_at_any_time(&pod));
+    Vec::from_iter((!is_healthy_at_any_time || entry.meta.is_terminating()).then(String::new))
 });
 
 /// The pods of one workload, or one pod without a workload.
@@ -57,15 +56,15 @@ impl<'a> Pods<'a> {
                 State::Healthy => {}
                 State::Starting => group.is_starting = true,
                 State::Stopping => group.is_stopping = true,
-                // The pod has failed, and its controller either replaces it or reports the failure.
-                State::Replaced => {
+                State::FailedWithController => {
                     let since_failure =
                         scan.age(pod.status.conditions.changed().max(entry.meta.created));
                     let lifetime = scan.age(entry.meta.created) - since_failure;
                     if lifetime < STABLE_RUN_SECONDS {
                         group.short_lived += 1;
                         // Give the replacement twice this pod's lifetime to fail too.
-                        group.may_fail_again |= since_failure < 2 * lifetime + GRACE_SECONDS;
+                        group.may_fail_again |=
+                            since_failure < 2 * lifetime + CONTROLLER_GRACE_SECONDS;
                     }
                     if group
                         .newest_failed
@@ -171,6 +170,6 @@ pub(crate) fn is_flapping<'a>(scan: &Scan<'a>, entry: &'a Entry, event: &Event) 
     event.message.starts_with(READINESS_PROBE)
         && scan.parse::<Pod>(entry).is_some_and(|pod| {
             let failing = event.count().saturating_mul(pod.spec.readiness_interval());
-            failing < event.span() * 3 / 4
+            failing < event.span_seconds() * 3 / 4
         })
 }

@@ -2,14 +2,13 @@
 //! reclaimed or backed up, and misconfigured StorageClasses.
 //!
 //! A [`Scan`] gives access to the cluster's objects, and collects the findings. A state is reported
-//! only after it has lasted for `SETTLE_SECONDS` (a failure), `GRACE_SECONDS` (a controller has not
-//! acted) or `STARTUP_SECONDS` (slow work, such as an expansion).
+//! only after it has lasted for a grace period.
 
 use crate::checks::backups::{Destination, Fault, Reason, fault_of_class};
 use crate::events;
-use crate::object::{Conditions, Labels, Object};
+use crate::object::{Conditions, Object, StringMap};
 use crate::report::{Finding, Fix, Reference};
-use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, RACE_GRACE_SECONDS, STARTUP_GRACE_SECONDS, Scan};
 use caravel_api::Quantity;
 use caravel_api::storage::{LOCAL_PATH, default_class, is_default, local_path_parameters};
 use caravel_backup::Policy;
@@ -23,8 +22,7 @@ use std::sync::Arc;
 /// The Event reasons which mean that a claim will be bound only once its pod is scheduled.
 const WAITS_FOR_POD: [&str; 2] = ["WaitForFirstConsumer", "WaitForPodScheduled"];
 
-/// The fields that are needed from the spec of either a claim or a volume. `Labels` is any map of
-/// strings.
+/// The fields that are needed from the spec of either a claim or a volume.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
@@ -37,7 +35,7 @@ struct Spec {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Resources {
-    requests: Labels,
+    requests: StringMap,
 }
 
 #[derive(Default, Deserialize)]
@@ -52,7 +50,7 @@ struct ClaimRef {
 struct Status {
     phase: String,
     message: String,
-    capacity: Labels,
+    capacity: StringMap,
     conditions: Conditions,
 }
 
@@ -177,7 +175,7 @@ fn unexpanded(scan: &Scan<'_>, entry: &Entry, claim: &Object<Spec, Status>) -> O
     let waits_for_pod = status.conditions.if_true("FileSystemResizePending");
     if Quantity::parse(wanted).ok()?.nanos() <= Quantity::parse(actual).ok()?.nanos()
         || waits_for_pod.is_some()
-        || scan.age(metadata.changed()) <= STARTUP_SECONDS
+        || scan.age(metadata.changed()) <= STARTUP_GRACE_SECONDS
     {
         return None;
     }
@@ -200,11 +198,12 @@ fn unbound(scan: &Scan<'_>, entry: &Entry, unchanged_seconds: i64) -> Option<Fin
     match events::of(scan, entry).first() {
         Some(event) if WAITS_FOR_POD.contains(&event.reason.as_str()) => None,
         Some(event) if event.is_warning() || event.reason == "FailedBinding" => (unchanged_seconds
-            > SETTLE_SECONDS)
+            > RACE_GRACE_SECONDS)
             .then(|| Finding::problem(&about, "Unbound", &event.message)),
         event => {
             let cause = event.map_or("No volume is bound to it.", |event| &event.message);
-            (unchanged_seconds > GRACE_SECONDS).then(|| Finding::warning(&about, "Unbound", cause))
+            (unchanged_seconds > CONTROLLER_GRACE_SECONDS)
+                .then(|| Finding::warning(&about, "Unbound", cause))
         }
     }
 }

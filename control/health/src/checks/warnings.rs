@@ -27,8 +27,7 @@ fn repeating<'a>(
 ) -> Option<Finding> {
     let event: Event = scan.parse(entry)?;
     let since_last_seen = scan.age(event.last_seen());
-    // A warning counts as resolved if it has not repeated for `timeout` seconds.
-    if since_last_seen.abs() > event.timeout() {
+    if since_last_seen.abs() > event.seconds_until_resolved() {
         return None;
     }
     let involved = &event.involved_object;
@@ -74,7 +73,11 @@ fn repeating<'a>(
     });
     (is_flapping || scan.age(changed_at) > since_last_seen + SKEW_SECONDS).then(|| Finding {
         about: workload,
-        extent: format!("{} times in {}", event.count(), time::human(event.span())),
+        extent: format!(
+            "{} times in {}",
+            event.count(),
+            time::human(event.span_seconds())
+        ),
         ..Finding::warning(&reference, &event.reason, &event.message)
     })
 }

@@ -6,9 +6,9 @@
 
 use crate::checks::pods::Pods;
 use crate::events;
-use crate::object::{Conditions, Labels, Object};
+use crate::object::{Conditions, Object, StringMap};
 use crate::report::{Finding, Fix, Reference, Severity};
-use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, RACE_GRACE_SECONDS, Scan};
 use caravel_store::Entry;
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ const RESOURCES: [&str; 5] = [
 ];
 
 /// The labels in the pod templates of the workloads that have no ready pod, by namespace.
-pub(crate) type IdleTemplates = BTreeMap<String, Vec<Labels>>;
+pub(crate) type UnreadyWorkloadLabels = BTreeMap<String, Vec<StringMap>>;
 
 type Workload = Object<Spec, Status>;
 
@@ -58,7 +58,7 @@ struct Template {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct TemplateMetadata {
-    labels: Labels,
+    labels: StringMap,
 }
 
 #[derive(Default, Deserialize)]
@@ -74,8 +74,8 @@ struct Status {
 }
 
 /// Reports the unhealthy workloads, and returns the pod labels of those without a ready pod.
-pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) -> IdleTemplates {
-    let mut idle = IdleTemplates::new();
+pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) -> UnreadyWorkloadLabels {
+    let mut unready_labels = UnreadyWorkloadLabels::new();
     let entries = RESOURCES.iter().flat_map(|resource| scan.list(resource));
     // A Deployment's ReplicaSets are reported through the Deployment.
     for entry in entries.filter(|entry| {
@@ -91,12 +91,13 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) -> IdleTemplates {
             scan.add(finding);
         }
         if workload.status.ready_replicas == 0 {
-            idle.entry(entry.meta.namespace.clone())
+            unready_labels
+                .entry(entry.meta.namespace.clone())
                 .or_default()
                 .push(workload.spec.template.metadata.labels);
         }
     }
-    idle
+    unready_labels
 }
 
 fn evaluate<'a>(
@@ -135,7 +136,7 @@ fn evaluate<'a>(
     let is_changing = pods.in_transition.contains(&about);
     let replica_failure = status.conditions.if_true("ReplicaFailure");
     if let Some(replica_failure) = replica_failure.filter(|condition| {
-        !is_changing && scan.age(condition.last_transition_time) > SETTLE_SECONDS
+        !is_changing && scan.age(condition.last_transition_time) > RACE_GRACE_SECONDS
     }) {
         return Some(Finding {
             extent,
@@ -179,7 +180,7 @@ fn evaluate<'a>(
         entry,
         &about,
         unchanged_seconds,
-        GRACE_SECONDS + i64::from(spec.min_ready_seconds),
+        CONTROLLER_GRACE_SECONDS + i64::from(spec.min_ready_seconds),
         (reason, cause),
     )?;
     Some(Finding { extent, ..finding })
@@ -189,8 +190,8 @@ fn evaluate<'a>(
 /// `unchanged_seconds`.
 ///
 /// If there was a Warning event since the last change, the finding has that event's reason and
-/// message, and appears after `SETTLE_SECONDS`. Otherwise it has the given `reason` and `cause`,
-/// and appears after `allowed` seconds. Until then, the workload counts as in progress.
+/// message, and appears after `RACE_GRACE_SECONDS`. Otherwise it has the given `reason` and
+/// `cause`, and appears after `allowed` seconds. Until then, the workload counts as in progress.
 pub(crate) fn stuck(
     scan: &Scan<'_>,
     entry: &Entry,
@@ -204,7 +205,7 @@ pub(crate) fn stuck(
         .first()
         .filter(|event| scan.age(event.last_seen()) <= unchanged_seconds + events::SKEW_SECONDS);
     match warning {
-        Some(event) if unchanged_seconds > SETTLE_SECONDS => {
+        Some(event) if unchanged_seconds > RACE_GRACE_SECONDS => {
             Some(Finding::problem(about, &event.reason, &event.message))
         }
         None if unchanged_seconds > allowed => Some(Finding::problem(about, reason, cause)),

@@ -17,8 +17,8 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The backup interval, in seconds, that is assumed for a StorageClass without one.
-const DAY: u64 = 86_400;
+/// The backup interval that is assumed for a StorageClass without one.
+const ASSUMED_INTERVAL_SECONDS: u64 = 86_400;
 
 struct Volume {
     claim: Reference,
@@ -212,7 +212,9 @@ impl Volume {
                 Outcome::OnlyCopy
             }
             // A backup is old after two backup intervals.
-            Some(age) if age.unsigned_abs() / 2 > interval.unwrap_or(DAY) => Outcome::OldBackup,
+            Some(age) if age.unsigned_abs() / 2 > interval.unwrap_or(ASSUMED_INTERVAL_SECONDS) => {
+                Outcome::OldBackup
+            }
             // `OldBackup` also stands for a backup that may not be restorable.
             Some(_) if policy_error.is_some() || restore_risk.is_some() => Outcome::OldBackup,
             Some(_) => Outcome::BackedUp,

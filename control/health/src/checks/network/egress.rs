@@ -6,7 +6,7 @@
 
 use crate::object::Object;
 use crate::report::{Finding, Fix};
-use crate::scan::{SETTLE_SECONDS, Scan, VISIT_COST};
+use crate::scan::{RACE_GRACE_SECONDS, Scan, VISIT_COST};
 use caravel_api::Selector;
 use caravel_store::Entry;
 use k8s_openapi::api::networking::v1::{
@@ -60,7 +60,7 @@ pub(super) fn check(scan: &Scan<'_>) {
         let mut rules = spec.egress.iter().flatten();
         if rules.any(|rule| may_allow_dns(rule, namespace)) {
             policies.with_dns.push(selector);
-        } else if scan.age(entry.meta.created) > SETTLE_SECONDS {
+        } else if scan.age(entry.meta.created) > RACE_GRACE_SECONDS {
             // A very new policy is skipped, because a policy for DNS may be about to follow.
             policies.without_dns.push((entry, selector));
         }
@@ -93,7 +93,7 @@ fn blocked_pod<'a>(
 ) -> Option<&'a str> {
     scan.select("pods", policy, selector)?
         .into_iter()
-        .take_while(|_| scan.charge_budget(policy, VISIT_COST * with_dns.len()))
+        .take_while(|_| scan.try_charge(policy, VISIT_COST * with_dns.len()))
         .filter(|pod| !with_dns.iter().any(|other| other.matches(&pod.meta.labels)))
         .find(|&pod| scan.parse(pod).is_some_and(|pod| needs_dns(&pod)))
         .map(|pod| pod.meta.name.as_str())

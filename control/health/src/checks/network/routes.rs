@@ -4,7 +4,7 @@ use super::services::{LoadBalancer, Port, backend_failure};
 use crate::checks::pods::Pods;
 use crate::object::{AnyStatus, Object};
 use crate::report::{Finding, Fix, count, truncated};
-use crate::scan::{GRACE_SECONDS, MAX_CAUSE_BYTES, SETTLE_SECONDS, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, MAX_CAUSE_BYTES, RACE_GRACE_SECONDS, Scan};
 use caravel_api::ObjectName;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,7 +92,7 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
     {
         // A recently changed route is skipped, since its backends may not have been created yet.
         let unchanged_seconds = scan.age(route.metadata.changed());
-        if unchanged_seconds <= SETTLE_SECONDS {
+        if unchanged_seconds <= RACE_GRACE_SECONDS {
             continue;
         }
         let route_ref = scan.reference(entry);
@@ -110,7 +110,7 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
             }
             // A scan limits the work that it does for each namespace. Count the largest message
             // that this check could cache, and skip the backend if the limit is reached.
-            if !scan.charge_budget(entry, MAX_CAUSE_BYTES) {
+            if !scan.try_charge(entry, MAX_CAUSE_BYTES) {
                 return None;
             }
             let failure = backend_failure(scan, pods, &backend.0, &backend.1)
@@ -119,15 +119,15 @@ pub(super) fn check(scan: &Scan<'_>, pods: &Pods<'_>) {
             failure
         });
         // A failing backend is reported at once. A route that is not served is reported only after
-        // its controller has had `GRACE_SECONDS` to act.
+        // its controller has had `CONTROLLER_GRACE_SECONDS` to act.
         let finding = if let Some((reason, cause)) = failures.next() {
             let extent = format!("{} of {}", 1 + failures.count(), count(total, "backend"));
             Finding {
                 extent,
                 ..Finding::problem(&route_ref, reason, cause)
             }
-        } else if let Some(cause) =
-            not_served(&route_ref.kind, &route).filter(|_| unchanged_seconds > GRACE_SECONDS)
+        } else if let Some(cause) = not_served(&route_ref.kind, &route)
+            .filter(|_| unchanged_seconds > CONTROLLER_GRACE_SECONDS)
         {
             Finding::warning(&route_ref, "NotServed", cause)
         } else {

@@ -3,15 +3,16 @@
 //!
 //! A `Scan` is one pass of the health checks over the stored objects (`Entry`). Its queries return
 //! `None` if the viewer may not list the resource, or if the scan's work budget is spent. A problem
-//! is reported only after it has lasted for a while: `SETTLE_SECONDS`, `GRACE_SECONDS` and
-//! `STARTUP_SECONDS` are such delays, from the shortest to the longest.
+//! is reported only after it has lasted for a grace period.
 
 use crate::checks::pods::Pods;
-use crate::checks::workloads::IdleTemplates;
+use crate::checks::workloads::UnreadyWorkloadLabels;
 use crate::events;
-use crate::object::{Conditions, Labels, Metadata, Object};
+use crate::object::{Conditions, Metadata, Object, StringMap};
 use crate::report::{Finding, Fix};
-use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan, VISIT_COST};
+use crate::scan::{
+    CONTROLLER_GRACE_SECONDS, RACE_GRACE_SECONDS, STARTUP_GRACE_SECONDS, Scan, VISIT_COST,
+};
 use caravel_api::{ObjectName, Selector};
 use caravel_net::balancer;
 use caravel_store::Entry;
@@ -25,7 +26,7 @@ type Service = Object<Spec, Status>;
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
     r#type: String,
-    selector: Labels,
+    selector: StringMap,
     ports: Vec<ServicePort>,
 }
 
@@ -78,12 +79,12 @@ struct EndpointConditions {
     ready: Option<bool>,
 }
 
-pub(super) fn check(scan: &Scan<'_>, idle: &IdleTemplates) {
+pub(super) fn check(scan: &Scan<'_>, unready_labels: &UnreadyWorkloadLabels) {
     for (entry, service) in scan.objects::<Service>("services") {
         if let Some(finding) = without_address(scan, entry, &service)
-            .or_else(|| without_pods(scan, entry, &service, idle))
+            .or_else(|| without_pods(scan, entry, &service, unready_labels))
             .or_else(|| without_ports(scan, entry, &service))
-            .or_else(|| partly_published(scan, entry, &service))
+            .or_else(|| with_balancer_warning(scan, entry, &service))
         {
             scan.add(finding);
         }
@@ -102,9 +103,9 @@ fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<
         .map(str::to_owned)
         .or_else(|| Some(events::of(scan, entry).into_iter().next()?.message));
     match cause {
-        Some(cause) => (unchanged_seconds > SETTLE_SECONDS)
+        Some(cause) => (unchanged_seconds > RACE_GRACE_SECONDS)
             .then(|| Finding::problem(&about, "NoAddress", cause)),
-        None => (unchanged_seconds > GRACE_SECONDS).then(|| {
+        None => (unchanged_seconds > CONTROLLER_GRACE_SECONDS).then(|| {
             Finding::warning(
                 &about,
                 "NoAddress",
@@ -121,9 +122,11 @@ fn balancer_warning(service: &Service) -> Option<&str> {
     Some(condition.message.split_once(balancer::WARNING)?.1)
 }
 
-fn partly_published(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<Finding> {
+/// Reports a Service for which the built-in load balancer has a lasting warning, although the
+/// Service has an address.
+fn with_balancer_warning(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<Finding> {
     let cause = balancer_warning(service)
-        .filter(|_| scan.age(service.metadata.changed()) > GRACE_SECONDS)?;
+        .filter(|_| scan.age(service.metadata.changed()) > CONTROLLER_GRACE_SECONDS)?;
     Some(Finding::warning(
         &scan.reference(entry),
         "PartlyPublished",
@@ -135,12 +138,12 @@ fn without_pods<'a>(
     scan: &Scan<'a>,
     entry: &'a Entry,
     service: &Service,
-    idle: &IdleTemplates,
+    unready_labels: &UnreadyWorkloadLabels,
 ) -> Option<Finding> {
     let Service { metadata, spec, .. } = service;
     if spec.selector.is_empty()
         || spec.r#type == "ExternalName"
-        || scan.age(metadata.changed()) <= GRACE_SECONDS / 2
+        || scan.age(metadata.changed()) <= CONTROLLER_GRACE_SECONDS / 2
     {
         return None;
     }
@@ -155,12 +158,15 @@ fn without_pods<'a>(
     {
         return None;
     }
-    // `idle` has the pod labels of the workloads without a ready pod. If the selector matches any
-    // of them, it is correct: that workload is scaled to zero, or gets a finding of its own. The
-    // check also gives up when the scan's work budget is spent.
-    let mut templates = idle.get(&entry.meta.namespace).into_iter().flatten();
+    // The selector is correct if it matches the pod template of a workload without a ready pod.
+    // Such a workload is scaled to zero, or gets a finding of its own. The check also gives up when
+    // the scan's work budget is spent.
+    let mut templates = unready_labels
+        .get(&entry.meta.namespace)
+        .into_iter()
+        .flatten();
     if templates.any(|labels| {
-        !scan.charge_budget(entry, VISIT_COST * spec.selector.len()) || selector.matches(labels)
+        !scan.try_charge(entry, VISIT_COST * spec.selector.len()) || selector.matches(labels)
     }) {
         return None;
     }
@@ -185,7 +191,7 @@ fn without_ports<'a>(scan: &Scan<'a>, entry: &'a Entry, service: &Service) -> Op
     if spec.selector.is_empty()
         || spec.ports.is_empty()
         || !spec.ports.iter().all(is_named)
-        || scan.age(metadata.changed()) <= SETTLE_SECONDS
+        || scan.age(metadata.changed()) <= RACE_GRACE_SECONDS
     {
         return None;
     }
@@ -282,15 +288,15 @@ pub(super) fn backend_failure(
         .any(|target| target.name == port.name)
     {
         // The error rates cover the last minute, so they may predate a recent repair.
-        let is_failing =
-            unchanged_seconds > GRACE_SECONDS && scan.request.failing_services.contains(backend);
+        let is_failing = unchanged_seconds > CONTROLLER_GRACE_SECONDS
+            && scan.request.failing_services.contains(backend);
         let cause = format!(
             "Every request to Service {name} in the last minute got a 5xx response: check its targetPort, its pods' logs and NetworkPolicies."
         );
         return is_failing.then_some(("BackendFailing", cause));
     }
     if !ready.is_empty() {
-        return (unchanged_seconds > SETTLE_SECONDS).then(|| {
+        return (unchanged_seconds > RACE_GRACE_SECONDS).then(|| {
             (
                 "PortNotFound",
                 format!("No pod of Service {name} has the port that its targetPort names."),
@@ -298,7 +304,7 @@ pub(super) fn backend_failure(
         });
     }
     if spec.selector.is_empty() {
-        return (unchanged_seconds > STARTUP_SECONDS).then(|| {
+        return (unchanged_seconds > STARTUP_GRACE_SECONDS).then(|| {
             (
                 "NoEndpoints",
                 format!("Service {name} has no selector and no ready endpoint."),
@@ -308,19 +314,20 @@ pub(super) fn backend_failure(
     let selector = Selector::from_map(&spec.selector);
     let selected = scan.select("pods", entry, &selector)?;
     if selected.is_empty() {
-        return (unchanged_seconds > SETTLE_SECONDS).then(|| {
+        return (unchanged_seconds > RACE_GRACE_SECONDS).then(|| {
             (
                 "NoEndpoints",
                 format!("Service {name} selects no pod with {selector}."),
             )
         });
     }
-    // A workload is down if it already has a finding, or if its pods are neither starting nor
-    // stopping.
+    // The Service selects pods, but none of them is ready. That is expected while pods are starting
+    // or stopping, so it is reported only if every selected workload is down. A workload counts as
+    // down if it already has a finding, or if none of its pods is starting or stopping.
     let mut workloads = selected.iter().map(|pod| scan.workload_of(pod));
     let is_down = workloads.all(|workload| {
         scan.is_reported(&workload)
-            || (unchanged_seconds > SETTLE_SECONDS && !pods.in_transition.contains(&workload))
+            || (unchanged_seconds > RACE_GRACE_SECONDS && !pods.in_transition.contains(&workload))
     });
     is_down.then(|| {
         (

@@ -41,8 +41,11 @@ fn of_pod(scan: &Scan<'_>, entry: &Entry, pod: &Pod, finding: &Finding) -> (Stri
         };
         return (cause, Fix::Explain(reference));
     }
-    // `resize()` is the condition of an unapplied resize. Use it only if the finding is about it.
-    if let Some(resize) = status.resize().filter(|resize| resize.r#type == reason) {
+    // Mention an unapplied resize only if it is the finding's reason.
+    if let Some(resize) = status
+        .unapplied_resize()
+        .filter(|resize| resize.r#type == reason)
+    {
         let cause = format!("Its resize has not been applied. {}", resize.message);
         return (cause, Fix::Describe(reference));
     }

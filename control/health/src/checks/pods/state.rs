@@ -2,15 +2,14 @@
 //! declare only the fields of a Pod that the health checks read.
 //!
 //! A `Scan` is one run of the health checks, and `scan.age` returns the seconds since a given time.
-//! A fault is reported only after a delay: `SETTLE_SECONDS` allows for races between objects,
-//! `GRACE_SECONDS` for a controller to act, and `STARTUP_SECONDS` for slow work such as an image
-//! pull.
+//! A fault is reported only after a grace period, which allows for races between objects, for a
+//! controller to act, or for slow startup work such as an image pull.
 
 use crate::checks::conditions::TERMINATION_SECONDS;
 use crate::events;
-use crate::object::{Condition, Conditions, Labels, Object};
+use crate::object::{Condition, Conditions, Object, StringMap};
 use crate::report::Severity::{self, Problem, Warning};
-use crate::scan::{GRACE_SECONDS, SETTLE_SECONDS, STARTUP_SECONDS, Scan};
+use crate::scan::{CONTROLLER_GRACE_SECONDS, RACE_GRACE_SECONDS, STARTUP_GRACE_SECONDS, Scan};
 use caravel_pod::resize;
 use caravel_store::Entry;
 use jiff::Timestamp;
@@ -47,7 +46,7 @@ pub(super) struct Container {
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Resources {
-    pub limits: Labels,
+    pub limits: StringMap,
 }
 
 #[derive(Default, Deserialize)]
@@ -139,7 +138,7 @@ impl Status {
     }
 
     /// The condition of a resize that has not been applied yet.
-    pub fn resize(&self) -> Option<&Condition> {
+    pub fn unapplied_resize(&self) -> Option<&Condition> {
         [resize::PENDING, resize::IN_PROGRESS]
             .into_iter()
             .find_map(|name| self.conditions.if_true(name))
@@ -198,7 +197,7 @@ impl ContainerStatus {
             // A running container is still looping until it has clearly outlasted its last run.
             Some(run) => {
                 self.restart_count >= CRASH_LOOP_RESTARTS
-                    && scan.age(run.started_at) < 2 * last_run + SETTLE_SECONDS
+                    && scan.age(run.started_at) < 2 * last_run + RACE_GRACE_SECONDS
             }
             None => self.restart_count > 0 && !(may_complete && self.last_exit()?.exit_code == 0),
         };
@@ -216,18 +215,18 @@ pub(super) enum State<'a> {
     Starting,
     Stopping,
     /// The pod has failed, and its controller either replaces it or reports the failure.
-    Replaced,
+    FailedWithController,
     Unhealthy(Severity, &'a str),
 }
 
 /// Whether the pod is healthy whatever the current time is, so that the index of pods that scans
 /// must check can omit it.
-pub(super) fn is_settled(Pod { status, .. }: &Pod) -> bool {
+pub(super) fn is_healthy_at_any_time(Pod { status, .. }: &Pod) -> bool {
     let may_loop = status.all_containers().any(|container| {
         container.restart_count >= CRASH_LOOP_RESTARTS && container.short_run().is_some()
     });
     let is_ready = status.phase == "Running" && status.conditions.if_true("Ready").is_some();
-    status.phase == "Succeeded" || (is_ready && !may_loop && status.resize().is_none())
+    status.phase == "Succeeded" || (is_ready && !may_loop && status.unapplied_resize().is_none())
 }
 
 pub(super) fn of<'p>(
@@ -243,7 +242,7 @@ pub(super) fn of<'p>(
     }
     if status.phase == "Failed" {
         return match entry.meta.controller() {
-            Some(_) => State::Replaced,
+            Some(_) => State::FailedWithController,
             None => State::Unhealthy(Problem, status.reason.as_deref().unwrap_or("Failed")),
         };
     }
@@ -257,9 +256,9 @@ pub(super) fn of<'p>(
         // A pod with a nominated node gets longer, because it waits for preempted pods to
         // terminate.
         let allowed = if status.nominated_node_name.is_empty() {
-            SETTLE_SECONDS
+            RACE_GRACE_SECONDS
         } else {
-            STARTUP_SECONDS
+            STARTUP_GRACE_SECONDS
         };
         return if is_gated || unchanged_seconds <= allowed {
             State::Starting
@@ -282,8 +281,8 @@ pub(super) fn of<'p>(
         && containers().any(ContainerStatus::has_completed)
         && containers().all(|container| container.ready || container.has_completed());
     if is_finishing || status.conditions.if_true("Ready").is_some() {
-        return match status.resize() {
-            Some(resize) if scan.age(resize.last_transition_time) > GRACE_SECONDS => {
+        return match status.unapplied_resize() {
+            Some(resize) if scan.age(resize.last_transition_time) > CONTROLLER_GRACE_SECONDS => {
                 State::Unhealthy(Warning, &resize.r#type)
             }
             _ => State::Healthy,
@@ -293,20 +292,21 @@ pub(super) fn of<'p>(
         .all_containers()
         .any(|container| container.state.running.is_some());
     // A pod without a running container may just be pulling a large image. Such a pod is reported
-    // before `STARTUP_SECONDS` only if it has a Warning event from well after its conditions last
-    // changed.
+    // before `STARTUP_GRACE_SECONDS` only if it has a Warning event from well after its conditions
+    // last changed.
     let has_warning = || {
-        events::of(scan, entry)
-            .first()
-            .is_some_and(|event| scan.age(event.last_seen()) < unchanged_seconds - SETTLE_SECONDS)
+        events::of(scan, entry).first().is_some_and(|event| {
+            scan.age(event.last_seen()) < unchanged_seconds - RACE_GRACE_SECONDS
+        })
     };
     if is_running
-        && unchanged_seconds > STARTUP_SECONDS.max(spec.startup_seconds() + SETTLE_SECONDS)
+        && unchanged_seconds
+            > STARTUP_GRACE_SECONDS.max(spec.startup_seconds() + RACE_GRACE_SECONDS)
     {
         State::Unhealthy(Warning, "NotReady")
     } else if !is_running
-        && (unchanged_seconds > STARTUP_SECONDS
-            || (unchanged_seconds > GRACE_SECONDS / 2 && has_warning()))
+        && (unchanged_seconds > STARTUP_GRACE_SECONDS
+            || (unchanged_seconds > CONTROLLER_GRACE_SECONDS / 2 && has_warning()))
     {
         State::Unhealthy(Warning, "ContainerCreating")
     } else {

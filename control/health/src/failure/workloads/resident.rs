@@ -119,7 +119,7 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
             scan.listable_kind(&workload.resource)
                 .filter(|_| workload.kind != "Pod")?;
             let owner = scan.get(&workload.resource, &workload.namespace, &workload.name)?;
-            scan.charge_memory(owner).then(|| scan.parse(owner))?
+            scan.try_charge_memory(owner).then(|| scan.parse(owner))?
         });
         let local_claim = claims(&pod).find(|claim| volumes.is_stored_on(machine, claim));
         let pod_coverage = coverage.as_ref().filter(|_| is_covered(&pod));
@@ -171,7 +171,7 @@ fn affected<'a>(
     );
     let pods = entries
         .into_values()
-        .filter(|entry| scan.charge_memory(entry))
+        .filter(|entry| scan.try_charge_memory(entry))
         .filter_map(|entry| Some((entry, scan.decode::<Pod>(entry)?)));
     pods.filter(|(_, pod)| !is_terminal(pod)).collect()
 }
