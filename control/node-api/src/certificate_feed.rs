@@ -34,13 +34,13 @@ use wanted::WantedSecrets;
 pub use wanted::proxy_secrets;
 
 /// Lines are sent together up to this many bytes.
-const BATCH: usize = 64 * 1024;
+const BATCH_BYTES: usize = 64 * 1024;
 /// A stream lasts a random time between this many seconds and twice as many. The node must then
 /// reconnect, and is authorized again.
-const LIFETIME: u64 = 1800;
+const MIN_LIFETIME_SECONDS: u64 = 1800;
 /// After a scan, a stream waits this many times the scan's duration before it scans again. Changes
 /// that the watch reports are still sent at once.
-const PAUSE: u32 = 20;
+const PAUSE_FACTOR: u32 = 20;
 /// The estimated cost of checking one Secret. If the total cost is high, [`offload`] moves the work
 /// off the async worker threads.
 const COST_PER_SECRET: usize = 32;
@@ -101,8 +101,11 @@ impl Handler for CertificateFeed {
         request.check_response_memory()?;
         let snapshot = request.current_snapshot().await?;
         recipient.check(&snapshot)?;
-        let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
-        let certificates = WatchFilter::default().when("has a certificate or users", is_urgent);
+        let lifetime = Duration::from_secs(
+            MIN_LIFETIME_SECONDS + caravel_host::random::range(0..MIN_LIFETIME_SECONDS),
+        );
+        let certificates =
+            WatchFilter::default().when("has a certificate or users", has_certificate_or_passwords);
         let range = Secret::resource_type().prefix(None);
         let secrets = self
             .store
@@ -181,7 +184,7 @@ impl Stream {
         let unwanted = self.sent.keys().filter(|name| !self.wanted.contains(name));
         self.pending = outdated.chain(unwanted).cloned().collect();
         self.scan_at = Instant::now() + HEARTBEAT;
-        self.paused_until = Instant::now() + started.elapsed() * PAUSE;
+        self.paused_until = Instant::now() + started.elapsed() * PAUSE_FACTOR;
     }
 
     /// Encodes the next pending updates as JSON lines, and adds `Synced` once none is left.
@@ -190,7 +193,7 @@ impl Stream {
         // Check the node in the same snapshot that the Secrets are read from. A Secret that was
         // written after the node lost the label that selects it is then never sent.
         self.recipient.check(&snapshot).ok()?;
-        while out.len() < BATCH
+        while out.len() < BATCH_BYTES
             && let Some(name) = self.pending.pop()
         {
             let entry = snapshot.entry(&key(&name));
@@ -224,7 +227,7 @@ fn key(name: &ObjectName) -> Key {
 
 /// Whether the changed Secret has or had a certificate or password hashes. The watch reports only
 /// these events. Any other change of a wanted Secret is found by the next scan.
-fn is_urgent(event: &Event) -> bool {
+fn has_certificate_or_passwords(event: &Event) -> bool {
     let mut versions = std::iter::once(&event.entry).chain(&event.previous);
     let has = |json: &[u8], key| splice::find(json, &["data", key]).is_some();
     versions.any(|secret| has(&secret.json, "tls.crt") || has(&secret.json, "auth"))

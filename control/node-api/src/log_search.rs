@@ -31,10 +31,9 @@ use parking_lot::Mutex;
 use searches::{Searches, busy};
 
 const NODES_AT_ONCE: usize = 64;
-/// The timeout of the request to one node. The node itself searches for 10 seconds at most.
-const NODE_DEADLINE: Duration = Duration::from_secs(25);
-/// The timeout of the whole search.
-const DEADLINE: Duration = Duration::from_secs(45);
+/// A node itself searches for 10 seconds at most.
+const NODE_TIMEOUT: Duration = Duration::from_secs(25);
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(45);
 /// The most Jobs of one CronJob whose pods are searched.
 const MAX_JOBS: usize = 1000;
 
@@ -161,12 +160,12 @@ async fn gather(
 ) -> Result<Results, ApiError> {
     let json = Bytes::from(serde_json::to_vec(request).map_err(ApiError::internal)?);
     let newest = Mutex::new(Newest::new(request.query.lines));
-    let end = tokio::time::Instant::now() + DEADLINE;
+    let end = tokio::time::Instant::now() + SEARCH_TIMEOUT;
     let mut node_searches = Vec::new();
     for (node, target) in nodes {
         let (json, newest) = (json.clone(), &newest);
         node_searches.push(async move {
-            let deadline = end.min(tokio::time::Instant::now() + NODE_DEADLINE);
+            let deadline = end.min(tokio::time::Instant::now() + NODE_TIMEOUT);
             let searching = Box::pin(search_node(dialer, target, request, json, newest));
             let result = tokio::time::timeout_at(deadline, searching).await;
             let late = |_| Err("the node did not respond in time".to_owned());

@@ -32,13 +32,13 @@ use dispatcher::{Dispatcher, Position};
 use slots::Slot;
 
 /// The size in bytes above which a first batch needs a slot.
-const LARGE: usize = 256 << 10;
+const LARGE_BATCH_BYTES: usize = 256 << 10;
 /// A request that has waited this long for its first batch gets 429. A node's own timeout is
 /// longer, so the node receives that response.
 const MAX_WAIT: Duration = Duration::from_secs(20);
 /// Like a watch, a stream ends after a random time, which is one to two times this many seconds.
 /// The node's next request is authorized again.
-const LIFETIME: u64 = 1800;
+const MIN_LIFETIME_SECONDS: u64 = 1800;
 
 struct Stream {
     dispatcher: Arc<Dispatcher>,
@@ -109,7 +109,9 @@ impl Handler for NodeFeed {
         .await;
         let stream = opened.ok().flatten().ok_or_else(|| too_many_requests(1))?;
 
-        let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
+        let lifetime = Duration::from_secs(
+            MIN_LIFETIME_SECONDS + caravel_host::random::range(0..MIN_LIFETIME_SECONDS),
+        );
         let batches =
             futures::stream::unfold(stream, Stream::next).take_until(request.expiry(lifetime));
         Ok(stream_response(MEDIA_TYPE, batches))
@@ -128,7 +130,7 @@ impl Stream {
         subscription: Arc<CancellationToken>,
     ) -> Option<Self> {
         let delivery = dispatcher.next(Position::Revision(since)).await?;
-        let slot = if delivery.size > LARGE {
+        let slot = if delivery.size > LARGE_BATCH_BYTES {
             Some(dispatcher.slots.acquire().await)
         } else {
             None

@@ -27,12 +27,12 @@ mod lines;
 use lines::Initial;
 
 /// Lines are sent together up to this many bytes.
-const BATCH: usize = 64 * 1024;
+const BATCH_BYTES: usize = 64 * 1024;
 /// The delay before `Synced` is sent again, if its revision was still lower than `Stream::awaited`.
-const CATCH_UP: Duration = Duration::from_millis(5);
+const CATCH_UP_DELAY: Duration = Duration::from_millis(5);
 /// A stream lasts one to two times this many seconds. The node must then send a new request, so
 /// that its authorization is checked again.
-const LIFETIME: u64 = 1800;
+const MIN_LIFETIME_SECONDS: u64 = 1800;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
@@ -85,7 +85,9 @@ impl Handler for PolicyFeed {
     async fn serve(&self, request: Request<'_>) -> Result<Response<Body>, ApiError> {
         request.check_response_memory()?;
         let snapshot = request.current_snapshot().await?;
-        let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
+        let lifetime = Duration::from_secs(
+            MIN_LIFETIME_SECONDS + caravel_host::random::range(0..MIN_LIFETIME_SECONDS),
+        );
         let policies = NetworkPolicy::resource_type().prefix(None);
         let pods = Pod::resource_type().prefix(None);
         let has_policies = snapshot.count(&policies) > 0;
@@ -163,10 +165,10 @@ impl Stream {
         }
     }
 
-    /// Appends the available lines to `out`, up to about `BATCH` bytes.
+    /// Appends the available lines to `out`, up to about `BATCH_BYTES` bytes.
     fn fill(&mut self) -> Option<()> {
         if let Some(initial) = &mut self.initial
-            && initial.write(&mut self.out, BATCH)
+            && initial.write(&mut self.out, BATCH_BYTES)
         {
             return Some(());
         }
@@ -174,7 +176,7 @@ impl Stream {
         for index in 0..self.watches.len() {
             while let Some(event) = self.watches[index].1.try_next().ok()? {
                 self.handle_event(self.watches[index].0, &event)?;
-                if self.out.len() >= BATCH {
+                if self.out.len() >= BATCH_BYTES {
                     return Some(());
                 }
             }
@@ -189,7 +191,7 @@ impl Stream {
             // `Synced` can only name the revision of the slowest watch, and another watch may
             // already have delivered a newer event.
             let is_behind = revision < self.awaited;
-            self.due = Instant::now() + if is_behind { CATCH_UP } else { HEARTBEAT };
+            self.due = Instant::now() + if is_behind { CATCH_UP_DELAY } else { HEARTBEAT };
         }
         Some(())
     }

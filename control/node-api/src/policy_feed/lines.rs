@@ -18,10 +18,10 @@ use std::sync::Arc;
 pub(super) trait Reported: Kind + Clone + Default {
     /// The update that adds or replaces the object. `None` if no policy can match the object, such
     /// as a pod without an IP.
-    fn present(entry: &Entry) -> Option<Update>;
+    fn upsert(entry: &Entry) -> Option<Update>;
 
     /// The update that removes the object.
-    fn absent(entry: &Entry) -> Update;
+    fn removal(entry: &Entry) -> Update;
 }
 
 fn namespaced_name(entry: &Entry) -> String {
@@ -29,24 +29,24 @@ fn namespaced_name(entry: &Entry) -> String {
 }
 
 impl Reported for NetworkPolicy {
-    fn present(entry: &Entry) -> Option<Update> {
+    fn upsert(entry: &Entry) -> Option<Update> {
         // Stored objects are valid JSON.
         let json = serde_json::from_slice(&entry.json).ok()?;
         Some(Update::Policy(namespaced_name(entry), Some(json)))
     }
 
-    fn absent(entry: &Entry) -> Update {
+    fn removal(entry: &Entry) -> Update {
         Update::Policy(namespaced_name(entry), None)
     }
 }
 
 impl Reported for Namespace {
-    fn present(entry: &Entry) -> Option<Update> {
+    fn upsert(entry: &Entry) -> Option<Update> {
         let labels = (*entry.meta.labels).clone();
         Some(Update::Namespace(entry.meta.name.clone(), Some(labels)))
     }
 
-    fn absent(entry: &Entry) -> Update {
+    fn removal(entry: &Entry) -> Update {
         Update::Namespace(entry.meta.name.clone(), None)
     }
 }
@@ -54,7 +54,7 @@ impl Reported for Namespace {
 impl Reported for Pod {
     /// A pod that cannot be decoded is left out. That is safe: no rule matches it, so policies
     /// allow less traffic and never more.
-    fn present(entry: &Entry) -> Option<Update> {
+    fn upsert(entry: &Entry) -> Option<Update> {
         // Bypass the store's cache of decoded objects. Decoding every pod would evict everything
         // else.
         let json = caravel_codec::splice::without_managed_fields(&entry.json);
@@ -62,7 +62,7 @@ impl Reported for Pod {
         Some(Update::Pod(namespaced_name(entry), Some(peer)))
     }
 
-    fn absent(entry: &Entry) -> Update {
+    fn removal(entry: &Entry) -> Update {
         Update::Pod(namespaced_name(entry), None)
     }
 }
@@ -75,7 +75,7 @@ pub(super) fn encode(update: &Update) -> Option<Bytes> {
 
 fn of_entry<K: Reported>(entry: &Entry) -> Option<Bytes> {
     // A large object is encoded off the async workers.
-    offload::run_now(entry.json.len(), || encode(&K::present(entry)?))
+    offload::run_now(entry.json.len(), || encode(&K::upsert(entry)?))
 }
 
 /// Returns the line for an event, or `None` if the event changes nothing that policies can match.
@@ -90,7 +90,7 @@ pub(super) fn of_event<K: Reported>(event: &Event) -> Option<&Bytes> {
         if before == after {
             return None;
         }
-        after.or_else(|| encode(&K::absent(&event.entry)))
+        after.or_else(|| encode(&K::removal(&event.entry)))
     })
 }
 
