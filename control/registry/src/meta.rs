@@ -1,6 +1,4 @@
-//! Validates and prepares the metadata that every object has. An `At` is the path of a field, for
-//! error messages. `text` treats an empty string as absent, and `errors.faults` adds one error for
-//! each message.
+//! Validates and prepares the metadata that every object has.
 //!
 //! This module does not check that an update has a resourceVersion; the API server does that.
 //! Follows `k8s.io/apimachinery/pkg/api/validation/objectmeta.go` and
@@ -13,7 +11,7 @@ use caravel_api::field::abbreviated;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
 
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::labels;
 use crate::validation::names;
 
@@ -36,7 +34,7 @@ pub enum NameRule {
 
 impl NameRule {
     /// Returns a message for each way in which `name` breaks this rule.
-    fn faults(self, name: &str) -> names::Problems {
+    fn problems(self, name: &str) -> names::Problems {
         match self {
             NameRule::DnsSubdomain => names::dns_subdomain(name),
             NameRule::DnsLabel => names::dns_label(name),
@@ -53,10 +51,10 @@ impl NameRule {
     }
 
     /// Validates `generateName`. It may end with a dash, because a suffix will be appended.
-    fn prefix_faults(self, prefix: &str) -> names::Problems {
+    fn prefix_problems(self, prefix: &str) -> names::Problems {
         match prefix.strip_suffix('-') {
-            Some(stem) if self != NameRule::PathSegment => self.faults(&format!("{stem}a")),
-            _ => self.faults(prefix),
+            Some(stem) if self != NameRule::PathSegment => self.problems(&format!("{stem}a")),
+            _ => self.problems(prefix),
         }
     }
 }
@@ -64,23 +62,23 @@ impl NameRule {
 /// Validates the metadata of a new object.
 pub fn validate(meta: &ObjectMeta, rule: NameRule, namespaced: bool) -> FieldErrors {
     let mut errors = ErrorList::new();
-    let at = At::Root.child("metadata");
-    if let Some(prefix) = text(&meta.generate_name) {
-        errors.faults(
+    let at = FieldPath::Root.child("metadata");
+    if let Some(prefix) = non_empty(&meta.generate_name) {
+        errors.report_problems(
             &at.child("generateName"),
             prefix,
-            rule.prefix_faults(prefix),
+            rule.prefix_problems(prefix),
         );
     }
-    match text(&meta.name) {
+    match non_empty(&meta.name) {
         None => errors.required(&at.child("name"), "name or generateName is required"),
-        Some(name) => errors.faults(&at.child("name"), name, rule.faults(name)),
+        Some(name) => errors.report_problems(&at.child("name"), name, rule.problems(name)),
     }
     let namespace_at = at.child("namespace");
-    match (namespaced, text(&meta.namespace)) {
+    match (namespaced, non_empty(&meta.namespace)) {
         (true, None) => errors.required(&namespace_at, ""),
         (true, Some(namespace)) => {
-            errors.faults(&namespace_at, namespace, names::dns_label(namespace))
+            errors.report_problems(&namespace_at, namespace, names::dns_label(namespace))
         }
         (false, Some(_)) => errors.forbidden(&namespace_at, "not allowed on this type"),
         (false, None) => {}
@@ -92,7 +90,7 @@ pub fn validate(meta: &ObjectMeta, rule: NameRule, namespaced: bool) -> FieldErr
 /// Validates an update of the metadata from `old` to `new`.
 pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
     let mut errors = ErrorList::new();
-    let at = At::Root.child("metadata");
+    let at = FieldPath::Root.child("metadata");
     if old.deletion_timestamp.is_some() {
         let before: std::collections::BTreeSet<&String> = old.finalizers.iter().flatten().collect();
         let mut added: Vec<&String> = new
@@ -144,7 +142,7 @@ pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
 
 /// Copies the server-managed fields from `old`, and the UID if the client omitted it.
 pub fn keep_server_fields(new: &mut ObjectMeta, old: &ObjectMeta) {
-    if text(&new.uid).is_none() {
+    if non_empty(&new.uid).is_none() {
         new.uid.clone_from(&old.uid);
     }
     new.creation_timestamp.clone_from(&old.creation_timestamp);
@@ -201,7 +199,7 @@ pub fn same(a: &ObjectMeta, b: &ObjectMeta) -> bool {
 }
 
 /// Runs the checks that apply to both create and update.
-fn validate_common(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {
+fn validate_common(errors: &mut ErrorList, meta: &ObjectMeta, at: &FieldPath) {
     if let Some(generation) = meta.generation {
         errors.not_negative(&at.child("generation"), generation);
     }
@@ -220,13 +218,13 @@ fn validate_common(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {
 }
 
 /// Validates the keys and the total size of annotations.
-pub fn annotations(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At) {
+pub fn annotations(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &FieldPath) {
     let mut size = 0;
     for (key, value) in set {
         // As upstream, a key is validated in lowercase, so its domain prefix may have uppercase
         // letters.
         let has_uppercase = key.bytes().any(|byte| byte.is_ascii_uppercase());
-        errors.faults(
+        errors.report_problems(
             at,
             key,
             if has_uppercase {
@@ -242,7 +240,7 @@ pub fn annotations(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &
     }
 }
 
-fn owner_references(errors: &mut ErrorList, owners: &[OwnerReference], at: &At) {
+fn owner_references(errors: &mut ErrorList, owners: &[OwnerReference], at: &FieldPath) {
     let mut controller: Option<&OwnerReference> = None;
     for owner in owners {
         if owner.api_version.is_empty() || owner.api_version.matches('/').count() > 1 {
@@ -285,9 +283,9 @@ fn owner_references(errors: &mut ErrorList, owners: &[OwnerReference], at: &At) 
 /// The finalizers that need no domain prefix.
 const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
 
-fn finalizers(errors: &mut ErrorList, list: &[String], at: &At) {
+fn finalizers(errors: &mut ErrorList, list: &[String], at: &FieldPath) {
     for name in list {
-        errors.faults(at, name, names::qualified_name(name));
+        errors.report_problems(at, name, names::qualified_name(name));
     }
     let has = |wanted: &str| list.iter().any(|name| name == wanted);
     if has("orphan") && has("foregroundDeletion") {
@@ -302,7 +300,7 @@ fn finalizers(errors: &mut ErrorList, list: &[String], at: &At) {
 /// Requires each finalizer of a built-in kind to have a domain prefix, unless it is a standard one.
 pub fn validate_finalizers(meta: &ObjectMeta) -> FieldErrors {
     let mut errors = ErrorList::new();
-    let at = At::Root.child("metadata");
+    let at = FieldPath::Root.child("metadata");
     let at = at.child("finalizers");
     for (index, name) in meta.finalizers.iter().flatten().enumerate() {
         standard_finalizer(&mut errors, name, &at.index(index));
@@ -310,7 +308,7 @@ pub fn validate_finalizers(meta: &ObjectMeta) -> FieldErrors {
     errors.into_errors()
 }
 
-fn standard_finalizer(errors: &mut ErrorList, name: &str, at: &At) {
+fn standard_finalizer(errors: &mut ErrorList, name: &str, at: &FieldPath) {
     if !name.contains('/') && !STANDARD_FINALIZERS.contains(&name) {
         errors.invalid(
             at,
@@ -321,8 +319,8 @@ fn standard_finalizer(errors: &mut ErrorList, name: &str, at: &At) {
 }
 
 /// Validates an entry of a Namespace's `spec.finalizers`.
-pub fn namespace_finalizer(errors: &mut ErrorList, name: &str, at: &At) {
-    errors.faults(at, name, names::qualified_name(name));
+pub fn namespace_finalizer(errors: &mut ErrorList, name: &str, at: &FieldPath) {
+    errors.report_problems(at, name, names::qualified_name(name));
     standard_finalizer(errors, name, at);
 }
 

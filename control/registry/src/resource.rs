@@ -13,7 +13,7 @@ use caravel_api::{FieldErrors, ObjectMetaExt, ResourceType};
 use caravel_codec::source::Source;
 use caravel_codec::splice::without_managed_fields;
 use caravel_schema::Schema;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityString;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::Value;
 
@@ -190,16 +190,16 @@ fn downcast_mut<K: Strategy>(object: &mut dyn Object) -> &mut K {
 }
 
 /// Whether decoding `json`, which is the encoding of `object`, is certain to succeed and to give an
-/// equal object. `amounts` are the object's quantities.
+/// equal object.
 fn decodes_to_itself(
     object: &dyn Object,
-    amounts: &[&Amount],
+    quantities: &[&QuantityString],
     json: &[u8],
     resource_type: &ResourceType,
 ) -> bool {
     round_trip::is_exact(object)
         && footprint::is_small(json)
-        && amounts
+        && quantities
             .iter()
             .all(|amount| Quantity::parse(&amount.0).is_ok())
         && !round_trip::has_empty_collection(json, Schema::get().of(&resource_type.definition))
@@ -215,7 +215,7 @@ impl<K: Strategy> Resource for Typed<K> {
     }
 
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
-        Ok(Box::new(decode::body::<K>(body)?))
+        Ok(Box::new(decode::from_body::<K>(body)?))
     }
 
     fn decode_single_pass(&self, source: &mut dyn Source<'_>) -> Option<Box<dyn Object>> {
@@ -223,7 +223,7 @@ impl<K: Strategy> Resource for Typed<K> {
     }
 
     fn from_value(&self, value: Value) -> Result<Box<dyn Object>, DecodeError> {
-        Ok(Box::new(decode::value::<K>(value)?))
+        Ok(Box::new(decode::from_value::<K>(value)?))
     }
 
     fn decode_stored(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
@@ -237,10 +237,10 @@ impl<K: Strategy> Resource for Typed<K> {
         mut object: Box<dyn Object>,
         json: &[u8],
     ) -> Result<Box<dyn Object>, DecodeError> {
-        let amounts = object.typed().map(K::amounts);
-        if !amounts
-            .is_some_and(|amounts| decodes_to_itself(&*object, &amounts, json, K::resource_type()))
-        {
+        let quantities = object.typed().map(K::quantities);
+        if !quantities.is_some_and(|quantities| {
+            decodes_to_itself(&*object, &quantities, json, K::resource_type())
+        }) {
             return self.decode(json);
         }
         self.normalise(&mut *object);

@@ -8,7 +8,7 @@ pub mod members;
 pub mod ownership;
 
 use caravel_api::{FieldErrors, Kind};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 pub use crate::meta::NameRule;
 
@@ -73,7 +73,7 @@ pub trait Strategy: Kind {
     const KEEPS_EMPTY_COLLECTIONS: bool = false;
 
     /// Whether the decoder finds the object's quantities by walking the schema, instead of calling
-    /// [`amounts`](Self::amounts). Walking the schema is slower, but cannot miss a field.
+    /// [`quantities`](Self::quantities). Walking the schema is slower, but cannot miss a field.
     const QUANTITIES_BY_SCHEMA: bool = false;
 
     /// Fields that a field selector may name beside `metadata.name` and `metadata.namespace`.
@@ -88,7 +88,7 @@ pub trait Strategy: Kind {
 
     /// Returns the object's quantities. The decoder rejects the object if a quantity cannot be
     /// parsed, as upstream's decoder does.
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         Vec::new()
     }
 

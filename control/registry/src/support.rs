@@ -14,10 +14,10 @@ use k8s_openapi::api::core::v1::{PodSpec, Volume};
 use serde_json::Value;
 
 use crate::groups::core::pod::volume;
-use crate::validation::error_list::At;
+use crate::validation::error_list::FieldPath;
 
 /// The maximum number of fields that are reported for one object.
-const MAX_FOUND: usize = 20;
+const MAX_REPORTED_FIELDS: usize = 20;
 
 /// A field that is set and not honoured.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -104,7 +104,7 @@ impl NewlyEnforced {
             &self.0,
             object,
             crate::decoding::fields::types(resource_type),
-            &At::Root,
+            &FieldPath::Root,
             &mut found,
         );
         Vec::from_iter(found.0.into_iter().map(|field| (field.path, field.feature)))
@@ -134,7 +134,7 @@ pub fn unsupported(resource_type: &ResourceType, object: &Value) -> Vec<Unsuppor
             &RULES,
             object,
             crate::decoding::fields::types(resource_type),
-            &At::Root,
+            &FieldPath::Root,
             &mut found,
         );
     }
@@ -161,8 +161,8 @@ pub fn is_supported(pod: &PodSpec) -> bool {
 struct UnsupportedFields(Vec<Unsupported>);
 
 impl UnsupportedFields {
-    fn add(&mut self, at: &At, feature: &'static str, blocks: bool) {
-        if self.0.len() < MAX_FOUND {
+    fn add(&mut self, at: &FieldPath, feature: &'static str, blocks: bool) {
+        if self.0.len() < MAX_REPORTED_FIELDS {
             let path = at.path().to_string();
             self.0.push(Unsupported {
                 path,
@@ -175,7 +175,13 @@ impl UnsupportedFields {
 
 /// Adds the fields in `value` that match a rule to `found`. `of` is the schema type of `value`, and
 /// `at` is its field path.
-fn walk(rules: &[Rule], value: &Value, of: TypeRef<'_>, at: &At, found: &mut UnsupportedFields) {
+fn walk(
+    rules: &[Rule],
+    value: &Value,
+    of: TypeRef<'_>,
+    at: &FieldPath,
+    found: &mut UnsupportedFields,
+) {
     match value {
         Value::Array(items) => {
             for (index, item) in items.iter().enumerate() {

@@ -24,10 +24,10 @@ use caravel_api::FieldError;
 use caravel_api::field::FieldErrorKind;
 
 use crate::Object;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
-const SPEC: At = At::Member(&At::Root, "spec");
-const STATUS: At = At::Member(&At::Root, "status");
+const SPEC: FieldPath = FieldPath::Member(&FieldPath::Root, "spec");
+const STATUS: FieldPath = FieldPath::Member(&FieldPath::Root, "status");
 /// The maximum number of warnings about one write. They are sent as response headers, which must
 /// stay small.
 const MAX_WARNINGS: usize = 10;
@@ -109,23 +109,23 @@ fn describe(error: &FieldError) -> String {
 
 /// Reports an empty string in a field that is a pointer in Go, because Kubernetes does not treat an
 /// empty string in such a field as absent.
-fn not_empty(errors: &mut ErrorList, at: &At, value: &Option<String>) {
+fn forbid_empty(errors: &mut ErrorList, at: &FieldPath, value: &Option<String>) {
     if value.as_deref() == Some("") {
         errors.invalid(at, "", "must be omitted instead of empty");
     }
 }
 
 /// Calls `check` with each item of the list at `at`, and the item's path.
-fn each<'a, T: 'a>(
-    at: &At,
+fn for_each_item<'a, T: 'a>(
+    at: &FieldPath,
     list: impl IntoIterator<Item = &'a Vec<T>>,
-    mut check: impl FnMut(&'a T, &At),
+    mut check: impl FnMut(&'a T, &FieldPath),
 ) {
     for (index, item) in list.into_iter().flatten().enumerate() {
         check(item, &at.index(index));
     }
 }
 
-fn not_negative(errors: &mut ErrorList, at: &At, value: Option<impl Into<i64>>) {
+fn not_negative(errors: &mut ErrorList, at: &FieldPath, value: Option<impl Into<i64>>) {
     errors.not_negative(at, value.map_or(0, Into::into));
 }

@@ -4,9 +4,9 @@
 //! Deployment: ...`). The cause has the field's path, and uses the wording of Go's JSON decoder
 //! where that decoder has a matching message.
 //!
-//! The type parameter `K` is the kind. If `K::QUANTITIES_BY_SCHEMA` is set, the kind's quantities
-//! are found by walking its schema over a JSON tree, so the fast paths do not apply. Otherwise
-//! `amounts` lists the quantities of the decoded object.
+//! Decoding also rejects a malformed quantity, so it has to find all quantities in the object. Most
+//! kinds list them in `Strategy::quantities`. For a kind that sets `QUANTITIES_BY_SCHEMA`, the body
+//! is instead always parsed into a JSON tree, which is searched with the kind's schema.
 
 use caravel_api::{ResourceType, quantity::Quantity};
 use caravel_codec::source::Source;
@@ -70,8 +70,8 @@ pub fn stored_api_version(json: &[u8]) -> Option<String> {
     Some(serde_json::from_slice::<Versioned>(json).ok()?.api_version)
 }
 
-/// The fast path of [`body`]. It returns `None` if the body needs the general decoder, for example
-/// because a field is unknown or duplicate.
+/// The fast path of [`from_body`]. It returns `None` if the body needs the general decoder, for
+/// example because a field is unknown or duplicate.
 pub(crate) fn single_pass<K: Strategy>(source: &mut dyn Source<'_>) -> Option<K> {
     if K::QUANTITIES_BY_SCHEMA {
         return None;
@@ -83,9 +83,9 @@ pub(crate) fn single_pass<K: Strategy>(source: &mut dyn Source<'_>) -> Option<K>
 }
 
 /// Decodes any request body.
-pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
-    // The function `value` treats nulls and empty collections as Go does, and limits the decoded
-    // size. A small body without nulls or empty collections needs neither, and is decoded directly.
+pub(crate) fn from_body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
+    // `from_value` treats nulls and empty collections as Go does, and limits the decoded size. A
+    // small body without nulls or empty collections needs neither, and is decoded directly.
     if !K::QUANTITIES_BY_SCHEMA
         && !lenient::has_empties(json)
         && footprint::is_small(json)
@@ -93,13 +93,15 @@ pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
     {
         return check_and_normalise(object);
     }
-    value(serde_json::from_slice(json).map_err(|cause| explain(K::resource_type(), json, &cause))?)
+    from_value(
+        serde_json::from_slice(json).map_err(|cause| explain(K::resource_type(), json, &cause))?,
+    )
 }
 
 /// Checks that the object's quantities can be parsed, and normalises it.
 fn check_and_normalise<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
-    for amount in object.amounts() {
-        Quantity::parse(&amount.0).map_err(|cause| DecodeError::Type {
+    for quantity in object.quantities() {
+        Quantity::parse(&quantity.0).map_err(|cause| DecodeError::Type {
             kind: K::resource_type().kind.to_string(),
             version: K::resource_type().version.to_string(),
             cause: cause.to_string(),
@@ -110,7 +112,7 @@ fn check_and_normalise<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
 }
 
 /// Decodes a JSON value, such as the result of a patch.
-pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
+pub(crate) fn from_value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     let ty = caravel_schema::Schema::get().of(&K::resource_type().definition);
     // Refuse a value that would take too much memory once it is decoded.
     footprint::check(&value, ty).map_err(|cause| DecodeError::Type {
@@ -306,7 +308,11 @@ mod tests {
 
     #[test]
     fn errors_name_the_field_and_the_cause() {
-        let deployment = |json: &str| body::<Deployment>(json.as_bytes()).unwrap_err().to_string();
+        let deployment = |json: &str| {
+            from_body::<Deployment>(json.as_bytes())
+                .unwrap_err()
+                .to_string()
+        };
         for (json, want) in [
             (
                 r#"{"spec":{"replicas":"3"}}"#,
@@ -348,7 +354,7 @@ mod tests {
         ] {
             assert!(deployment(json).starts_with(want), "{}", deployment(json));
         }
-        let secret = body::<Secret>(br#"{"kind":"Secret","data":{"user":"not base64!"}}"#)
+        let secret = from_body::<Secret>(br#"{"kind":"Secret","data":{"user":"not base64!"}}"#)
             .unwrap_err()
             .to_string();
         assert!(
@@ -357,13 +363,15 @@ mod tests {
         );
         for (data, offset) in [("YQ=", 0), ("YWJjZ", 0)] {
             let json = format!(r#"{{"data":{{"user":"{data}"}}}}"#);
-            let error = body::<Secret>(json.as_bytes()).unwrap_err().to_string();
+            let error = from_body::<Secret>(json.as_bytes())
+                .unwrap_err()
+                .to_string();
             assert!(
                 error.contains(&format!("illegal base64 data at input byte {offset}")),
                 "{error}"
             );
         }
-        let value = value::<Deployment>(serde_json::json!({"spec": {"replicas": "3"}}))
+        let value = from_value::<Deployment>(serde_json::json!({"spec": {"replicas": "3"}}))
             .unwrap_err()
             .to_string();
         assert!(value.contains("Deployment.spec.replicas"), "{value}");

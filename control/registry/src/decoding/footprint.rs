@@ -12,18 +12,18 @@ const MAX_FOOTPRINT: usize = 32 << 20;
 /// An upper bound for the size of any API struct, in bytes.
 const LARGEST_STRUCT: usize = 16 << 10;
 /// An object with at most this many list items cannot exceed the limit.
-pub(super) const FEW_ITEMS: usize = MAX_FOOTPRINT / LARGEST_STRUCT;
+pub(super) const MAX_UNCHECKED_ITEMS: usize = MAX_FOOTPRINT / LARGEST_STRUCT;
 /// The inline size of a string, list or map.
 const FIELD_SIZE: usize = size_of::<String>();
 
 /// Whether `json` has too few objects to exceed the limit, whatever their types.
 pub(crate) fn is_small(json: &[u8]) -> bool {
-    memchr::memchr_iter(b'{', json).count() <= FEW_ITEMS
+    memchr::memchr_iter(b'{', json).count() <= MAX_UNCHECKED_ITEMS
 }
 
 /// Fails if `value` would exceed the limit once it is decoded. `ty` is its type in the schema.
 pub(crate) fn check(value: &Value, ty: TypeRef<'_>) -> Result<(), String> {
-    if count_items(value) <= FEW_ITEMS || size_of_lists(value, ty) <= MAX_FOOTPRINT {
+    if count_items(value) <= MAX_UNCHECKED_ITEMS || size_of_lists(value, ty) <= MAX_FOOTPRINT {
         return Ok(());
     }
     Err(format!(

@@ -211,7 +211,7 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
         }
         self.items += 1;
         // With at most this many items, the decoded object cannot exceed the memory limit.
-        ensure(self.items <= footprint::FEW_ITEMS)?;
+        ensure(self.items <= footprint::MAX_UNCHECKED_ITEMS)?;
         let list = self.open.last().ok_or_else(needs_general_decoder)?.position;
         self.next = Position {
             ty: list.ty.item(),

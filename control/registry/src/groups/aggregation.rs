@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::resource::{Resource, Typed};
 use crate::strategy::{NameRule, Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty, omit_empty};
 use crate::validation::names;
 
 /// The strategies of this module's kinds.
@@ -58,9 +58,9 @@ impl Strategy for APIService {
     fn normalise(&mut self) {
         if let Some(spec) = &mut self.spec {
             // Clear the fields that have their zero value, as Go's `omitempty` does.
-            drop_zero(&mut spec.group);
-            drop_zero(&mut spec.ca_bundle);
-            drop_zero(&mut spec.insecure_skip_tls_verify);
+            omit_empty(&mut spec.group);
+            omit_empty(&mut spec.ca_bundle);
+            omit_empty(&mut spec.insecure_skip_tls_verify);
         }
     }
 
@@ -99,21 +99,21 @@ impl Strategy for APIService {
     standard_methods!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
         let (group, version) = group_version(self);
         let name = format!("{version}.{group}");
         if self.metadata.name.as_ref() != Some(&name) {
             errors.invalid(
-                &At::Root.child("metadata").child("name"),
+                &FieldPath::Root.child("metadata").child("name"),
                 self.metadata.name.clone(),
                 format!("must be `spec.version+\".\"+spec.group`: {name:?}"),
             );
         }
         if (group, version) != ("", "v1") {
-            errors.faults(&at.child("group"), group, names::dns_subdomain(group));
+            errors.report_problems(&at.child("group"), group, names::dns_subdomain(group));
         }
-        errors.faults(&at.child("version"), version, names::dns_label(version));
+        errors.report_problems(&at.child("version"), version, names::dns_label(version));
         for (field, priority, max) in [
             ("groupPriorityMinimum", spec.group_priority_minimum, 20000),
             ("versionPriority", spec.version_priority, 1000),
@@ -147,9 +147,9 @@ impl Strategy for APIService {
             None => {}
             Some(service) => {
                 for (field, value) in [("namespace", &service.namespace), ("name", &service.name)] {
-                    match text(value) {
+                    match non_empty(value) {
                         Some(value) => {
-                            errors.faults(&at.child(field), value, names::dns_label(value))
+                            errors.report_problems(&at.child(field), value, names::dns_label(value))
                         }
                         None => errors.required(&at.child(field), ""),
                     }

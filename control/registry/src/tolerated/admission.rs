@@ -2,9 +2,7 @@
 //! for which Kubernetes rejects an object, but Caravel only warns. Follows
 //! `pkg/apis/admissionregistration/validation`.
 //!
-//! Each `pub(super)` function takes the new object and, on an update, the old object. `not_empty`
-//! reports an optional field that is set to the empty string, and `each` visits the items of a list
-//! with their field paths.
+//! Each `pub(super)` function takes the new object and, on an update, the old object.
 
 use k8s_openapi::api::admissionregistration::v1::{
     MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, MutatingWebhook,
@@ -12,10 +10,10 @@ use k8s_openapi::api::admissionregistration::v1::{
     ValidatingWebhookConfiguration,
 };
 
-use super::{SPEC, STATUS, each, not_empty};
+use super::{SPEC, STATUS, for_each_item, forbid_empty};
 use crate::groups::admissionregistration::webhook;
 use crate::validation::conditions;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 pub(super) fn mutating_webhooks(
     errors: &mut ErrorList,
@@ -35,16 +33,16 @@ pub(super) fn validating_webhooks(
 }
 
 fn webhooks(errors: &mut ErrorList, hooks: Option<&Vec<MutatingWebhook>>) {
-    each(&At::Root.child("webhooks"), hooks, |hook, at| {
+    for_each_item(&FieldPath::Root.child("webhooks"), hooks, |hook, at| {
         for (name, policy) in [
             ("failurePolicy", &hook.failure_policy),
             ("matchPolicy", &hook.match_policy),
             ("reinvocationPolicy", &hook.reinvocation_policy),
         ] {
-            not_empty(errors, &at.child(name), policy);
+            forbid_empty(errors, &at.child(name), policy);
         }
-        each(&at.child("rules"), &hook.rules, |rule, at| {
-            not_empty(errors, &at.child("scope"), &rule.scope);
+        for_each_item(&at.child("rules"), &hook.rules, |rule, at| {
+            forbid_empty(errors, &at.child("scope"), &rule.scope);
         });
     });
 }
@@ -55,7 +53,7 @@ pub(super) fn mutating_policy(
     _: Option<&MutatingAdmissionPolicy>,
 ) {
     if let Some(spec) = &new.spec {
-        not_empty(errors, &SPEC.child("failurePolicy"), &spec.failure_policy);
+        forbid_empty(errors, &SPEC.child("failurePolicy"), &spec.failure_policy);
         match_resources(errors, "matchConstraints", &spec.match_constraints);
     }
 }
@@ -66,7 +64,7 @@ pub(super) fn validating_policy(
     _: Option<&ValidatingAdmissionPolicy>,
 ) {
     if let Some(spec) = &new.spec {
-        not_empty(errors, &SPEC.child("failurePolicy"), &spec.failure_policy);
+        forbid_empty(errors, &SPEC.child("failurePolicy"), &spec.failure_policy);
         match_resources(errors, "matchConstraints", &spec.match_constraints);
     }
 }
@@ -92,13 +90,13 @@ pub(super) fn validating_binding(
 fn match_resources(errors: &mut ErrorList, field: &str, resources: &Option<MatchResources>) {
     let Some(resources) = resources else { return };
     let at = SPEC.child(field);
-    not_empty(errors, &at.child("matchPolicy"), &resources.match_policy);
+    forbid_empty(errors, &at.child("matchPolicy"), &resources.match_policy);
     for (name, rules) in [
         ("resourceRules", &resources.resource_rules),
         ("excludeResourceRules", &resources.exclude_resource_rules),
     ] {
-        each(&at.child(name), rules, |rule, at| {
-            not_empty(errors, &at.child("scope"), &rule.scope);
+        for_each_item(&at.child(name), rules, |rule, at| {
+            forbid_empty(errors, &at.child("scope"), &rule.scope);
         });
     }
 }
@@ -114,7 +112,7 @@ pub(super) fn policy_status(
     conditions::validate(errors, &status.conditions, max_conditions, &at);
     if let Some(checking) = &status.type_checking {
         let at = STATUS.child("typeChecking.expressionWarnings");
-        each(&at, &checking.expression_warnings, |found, at| {
+        for_each_item(&at, &checking.expression_warnings, |found, at| {
             for (name, text) in [("fieldRef", &found.field_ref), ("warning", &found.warning)] {
                 if text.trim().is_empty() {
                     errors.required(&at.child(name), "");

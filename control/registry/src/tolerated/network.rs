@@ -1,6 +1,5 @@
 //! Finds the errors in Services, EndpointSlices and IngressClasses that Kubernetes rejects, but
-//! that Caravel tolerates with a warning. An `At` is the path of a field. `not_empty` reports an
-//! optional field that is set to the empty string.
+//! that Caravel tolerates with a warning.
 
 use std::net::IpAddr;
 
@@ -8,14 +7,14 @@ use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 
-use super::{SPEC, STATUS, each, not_empty};
-use crate::validation::error_list::{At, ErrorList, text};
+use super::{SPEC, STATUS, for_each_item, forbid_empty};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Service>) {
     let Some(spec) = &new.spec else { return };
     let at = SPEC.child("internalTrafficPolicy");
-    not_empty(errors, &at, &spec.internal_traffic_policy);
+    forbid_empty(errors, &at, &spec.internal_traffic_policy);
     let old = old.and_then(|old| old.spec.as_ref());
     let had_address = old.is_some_and(|old| old.cluster_ip.is_some());
     if spec.type_.as_deref() == Some("ExternalName") {
@@ -65,27 +64,30 @@ fn headless_families(errors: &mut ErrorList, spec: &ServiceSpec, old: Option<&Se
 }
 
 pub(super) fn service_status(errors: &mut ErrorList, new: &Service, _: Option<&Service>) {
-    let kind = new.spec.as_ref().and_then(|spec| text(&spec.type_));
+    let kind = new.spec.as_ref().and_then(|spec| non_empty(&spec.type_));
     let balancer = new.status.iter().flat_map(|status| &status.load_balancer);
     let ingress = balancer.flat_map(|balancer| &balancer.ingress);
-    each(
+    for_each_item(
         &STATUS.child("loadBalancer.ingress"),
         ingress,
         |entry, at| {
-            not_empty(errors, &at.child("ipMode"), &entry.ip_mode);
-            if text(&entry.ip_mode).is_some() && text(&entry.ip).is_none() {
+            forbid_empty(errors, &at.child("ipMode"), &entry.ip_mode);
+            if non_empty(&entry.ip_mode).is_some() && non_empty(&entry.ip).is_none() {
                 errors.required(&at.child("ip"), "when `ipMode` is set");
             }
             // Kubernetes defaults `ipMode` only if the request's own spec has the type LoadBalancer,
             // although a status update then discards that spec.
-            if entry.ip_mode.is_none() && text(&entry.ip).is_some() && kind != Some("LoadBalancer")
+            if entry.ip_mode.is_none()
+                && non_empty(&entry.ip).is_some()
+                && kind != Some("LoadBalancer")
             {
                 errors.required(
                     &at.child("ipMode"),
                     "unless the request has the type LoadBalancer",
                 );
             }
-            if let Some(name) = text(&entry.hostname).filter(|name| name.parse::<IpAddr>().is_ok())
+            if let Some(name) =
+                non_empty(&entry.hostname).filter(|name| name.parse::<IpAddr>().is_ok())
             {
                 let why = "must be a DNS name, not an IP address";
                 errors.invalid(&at.child("hostname"), name, why);
@@ -99,11 +101,11 @@ pub(super) fn endpoint_slice(
     new: &EndpointSlice,
     _: Option<&EndpointSlice>,
 ) {
-    each(&At::Root.child("ports"), &new.ports, |port, at| {
-        not_empty(errors, &at.child("protocol"), &port.protocol);
+    for_each_item(&FieldPath::Root.child("ports"), &new.ports, |port, at| {
+        forbid_empty(errors, &at.child("protocol"), &port.protocol);
     });
-    each(
-        &At::Root.child("endpoints"),
+    for_each_item(
+        &FieldPath::Root.child("endpoints"),
         &new.endpoints,
         |endpoint, at| {
             let Some(nodes) = endpoint
@@ -115,7 +117,7 @@ pub(super) fn endpoint_slice(
             };
             let at = at.child("hints.forNodes");
             errors.no_duplicates(&at, nodes.iter().map(|node| &node.name));
-            each(&at, Some(nodes), |node, at| {
+            for_each_item(&at, Some(nodes), |node, at| {
                 errors.required_name(&at.child("name"), &node.name, names::dns_subdomain);
             });
         },
@@ -127,7 +129,7 @@ pub(super) fn ingress_class(errors: &mut ErrorList, new: &IngressClass, _: Optio
         return;
     };
     let at = SPEC.child("parameters");
-    not_empty(errors, &at.child("scope"), &parameters.scope);
+    forbid_empty(errors, &at.child("scope"), &parameters.scope);
     if let Some(group) = &parameters.api_group {
         errors.required_name(&at.child("apiGroup"), group, names::dns_subdomain);
     }

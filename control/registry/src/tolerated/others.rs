@@ -1,9 +1,7 @@
 //! Finds *tolerated* errors in the kinds that have only one or two such checks. Kubernetes rejects
 //! these errors. Caravel only warns of them, because an earlier release accepted them.
 //!
-//! Each check gets the new object, and on an update also the old object. `At` is a field path.
-//! `each` checks every item of a list, and `not_empty` reports a field that is set to an empty
-//! string.
+//! Each check gets the new object, and on an update also the old object.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +13,10 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
-use super::{SPEC, STATUS, each, not_empty, not_negative};
+use super::{SPEC, STATUS, for_each_item, forbid_empty, not_negative};
 use crate::Strategy;
 use crate::groups::policy::resource_quota;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::{conditions, names, quantities};
 
 /// A default at the root of a schema is a whole object, so it must have `apiVersion` and `kind`.
@@ -27,7 +25,7 @@ pub(super) fn custom_resource_definition(
     new: &CustomResourceDefinition,
     _: Option<&CustomResourceDefinition>,
 ) {
-    each(
+    for_each_item(
         &SPEC.child("versions"),
         Some(&new.spec.versions),
         |version, at| {
@@ -52,31 +50,31 @@ pub(super) fn event(errors: &mut ErrorList, new: &Event, old: Option<&Event>) {
         && old.is_none_or(|old| old.series != new.series)
     {
         if series.count < 2 {
-            let at = At::Root.child("series.count");
+            let at = FieldPath::Root.child("series.count");
             errors.invalid(&at, series.count, "should be at least 2");
         }
         if series.last_observed_time.0.as_second() == conditions::ZERO_TIME {
-            errors.required(&At::Root.child("series.lastObservedTime"), "");
+            errors.required(&FieldPath::Root.child("series.lastObservedTime"), "");
         }
     }
     let Some(old) = old else { return };
     fn source(event: &Event) -> [Option<&str>; 2] {
         let source = event.deprecated_source.as_ref();
         source.map_or([None; 2], |source| {
-            [text(&source.component), text(&source.host)]
+            [non_empty(&source.component), non_empty(&source.host)]
         })
     }
-    let at = At::Root.child("deprecatedSource");
+    let at = FieldPath::Root.child("deprecatedSource");
     errors.immutable(&at, &source(new), &source(old));
-    let at = At::Root.child("deprecatedCount");
+    let at = FieldPath::Root.child("deprecatedCount");
     errors.immutable(&at, &new.deprecated_count, &old.deprecated_count);
     errors.immutable(
-        &At::Root.child("deprecatedFirstTimestamp"),
+        &FieldPath::Root.child("deprecatedFirstTimestamp"),
         &new.deprecated_first_timestamp,
         &old.deprecated_first_timestamp,
     );
     errors.immutable(
-        &At::Root.child("deprecatedLastTimestamp"),
+        &FieldPath::Root.child("deprecatedLastTimestamp"),
         &new.deprecated_last_timestamp,
         &old.deprecated_last_timestamp,
     );
@@ -85,7 +83,7 @@ pub(super) fn event(errors: &mut ErrorList, new: &Event, old: Option<&Event>) {
 /// Follows `ValidateLimitRange`.
 pub(super) fn limit_range(errors: &mut ErrorList, new: &LimitRange, _: Option<&LimitRange>) {
     let limits = new.spec.iter().map(|spec| &spec.limits);
-    each(&SPEC.child("limits"), limits, |item, at| {
+    for_each_item(&SPEC.child("limits"), limits, |item, at| {
         for (field, list) in [
             ("min", &item.min),
             ("max", &item.max),
@@ -98,7 +96,7 @@ pub(super) fn limit_range(errors: &mut ErrorList, new: &LimitRange, _: Option<&L
                 if matches!(item.type_.as_str(), "Container" | "Pod") {
                     quantities::validate_container_resource(errors, name, &at.key(name));
                 } else {
-                    errors.faults(&at.key(name), name, names::qualified_name(name));
+                    errors.report_problems(&at.key(name), name, names::qualified_name(name));
                 }
             }
         }
@@ -106,7 +104,7 @@ pub(super) fn limit_range(errors: &mut ErrorList, new: &LimitRange, _: Option<&L
     });
 }
 
-fn limit_amounts(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
+fn limit_amounts(errors: &mut ErrorList, item: &LimitRangeItem, at: &FieldPath) {
     let [min, max, default, request, ratios] = [
         &item.min,
         &item.max,
@@ -169,8 +167,8 @@ pub(super) fn priority_class(
     new: &PriorityClass,
     _: Option<&PriorityClass>,
 ) {
-    let at = At::Root.child("preemptionPolicy");
-    not_empty(errors, &at, &new.preemption_policy);
+    let at = FieldPath::Root.child("preemptionPolicy");
+    forbid_empty(errors, &at, &new.preemption_policy);
 }
 
 pub(super) fn runtime_class(
@@ -178,16 +176,19 @@ pub(super) fn runtime_class(
     new: &RuntimeClass,
     old: Option<&RuntimeClass>,
 ) {
-    if old.is_some() && text(&new.metadata.resource_version).is_none() {
-        errors.required(&At::Root.child("metadata.resourceVersion"), "in an update");
+    if old.is_some() && non_empty(&new.metadata.resource_version).is_none() {
+        errors.required(
+            &FieldPath::Root.child("metadata.resourceVersion"),
+            "in an update",
+        );
     }
     let mut seen = BTreeSet::new();
     let tolerations = new
         .scheduling
         .iter()
         .flat_map(|scheduling| &scheduling.tolerations);
-    each(
-        &At::Root.child("scheduling.tolerations"),
+    for_each_item(
+        &FieldPath::Root.child("scheduling.tolerations"),
         tolerations,
         |toleration, at| {
             if !seen.insert(
@@ -197,7 +198,7 @@ pub(super) fn runtime_class(
                     &toleration.value,
                     &toleration.effect,
                 ]
-                .map(text),
+                .map(non_empty),
             ) {
                 errors.forbidden(at, "the toleration repeats another");
             }

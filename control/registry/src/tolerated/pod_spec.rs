@@ -1,26 +1,23 @@
 //! Finds *tolerated* errors in the spec of a pod or template. Kubernetes rejects these errors.
 //! Caravel only warns of them, because an earlier release accepted them. Follows `ValidatePodSpec`.
-//!
-//! `At` is a field path. `each` checks every item of a list, and `errors.bounded` also limits the
-//! list's length. `not_empty` reports a field that is set to an empty string.
 
 use caravel_pod::resources::{self, limited, requested};
 use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{Container, PodSpec, WindowsSecurityContextOptions};
 
-use super::{each, not_empty};
+use super::{for_each_item, forbid_empty};
 use crate::groups::core::pod::spec::RESTART_POLICIES;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
-pub(super) fn check(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+pub(super) fn check(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     hostname(errors, spec, at);
-    not_empty(
+    forbid_empty(
         errors,
         &at.child("runtimeClassName"),
         &spec.runtime_class_name,
     );
-    each(
+    for_each_item(
         &at.child("resourceClaims"),
         &spec.resource_claims,
         |claim, at| {
@@ -37,7 +34,7 @@ pub(super) fn check(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
             }
         },
     );
-    each(&at.child("volumes"), &spec.volumes, |volume, at| {
+    for_each_item(&at.child("volumes"), &spec.volumes, |volume, at| {
         let csi = volume.csi.as_ref();
         if let Some(secret) = csi.and_then(|csi| csi.node_publish_secret_ref.as_ref()) {
             let at = at.child("csi.nodePublishSecretRef.name");
@@ -46,14 +43,14 @@ pub(super) fn check(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
         let source = volume.ephemeral.as_ref();
         if let Some(template) = source.and_then(|source| source.volume_claim_template.as_ref()) {
             let at = at.child("ephemeral.volumeClaimTemplate.spec.volumeMode");
-            not_empty(errors, &at, &template.spec.volume_mode);
+            forbid_empty(errors, &at, &template.spec.volume_mode);
         }
     });
     for (name, list) in [
         ("containers", Some(&spec.containers)),
         ("initContainers", spec.init_containers.as_ref()),
     ] {
-        each(&at.child(name), list, |item, at| {
+        for_each_item(&at.child(name), list, |item, at| {
             container(errors, item, spec, at)
         });
     }
@@ -62,13 +59,13 @@ pub(super) fn check(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     pod_resources(errors, spec, &at.child("resources"));
 }
 
-fn hostname(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
-    not_empty(
+fn hostname(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
+    forbid_empty(
         errors,
         &at.child("hostnameOverride"),
         &spec.hostname_override,
     );
-    if text(&spec.hostname_override).is_none() {
+    if non_empty(&spec.hostname_override).is_none() {
         return;
     }
     if spec.host_network == Some(true) {
@@ -81,14 +78,14 @@ fn hostname(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     }
 }
 
-fn container(errors: &mut ErrorList, container: &Container, spec: &PodSpec, at: &At) {
+fn container(errors: &mut ErrorList, container: &Container, spec: &PodSpec, at: &FieldPath) {
     let lifecycle = container.lifecycle.as_ref();
     if spec.os.is_none() && lifecycle.is_some_and(|lifecycle| lifecycle.stop_signal.is_some()) {
         errors.forbidden(&at.child("lifecycle.stopSignal"), "needs `spec.os.name`");
     }
     if let Some(context) = &container.security_context {
         let at = at.child("securityContext.procMount");
-        not_empty(errors, &at, &context.proc_mount);
+        forbid_empty(errors, &at, &context.proc_mount);
     }
     windows_options(errors, container_windows(container), at);
     if container.restart_policy_rules.is_none() {
@@ -100,7 +97,7 @@ fn container(errors: &mut ErrorList, container: &Container, spec: &PodSpec, at: 
         at.child("restartPolicyRules"),
         &container.restart_policy_rules,
     );
-    errors.bounded(&at, rules, 20, |errors, rule, at| {
+    errors.validate_bounded_list(&at, rules, 20, |errors, rule, at| {
         let actions = ["Restart", "RestartAllContainers"];
         errors.one_of(&at.child("action"), Some(&rule.action), &actions);
         let at = at.child("exitCodes");
@@ -112,7 +109,7 @@ fn container(errors: &mut ErrorList, container: &Container, spec: &PodSpec, at: 
             Some(&codes.operator),
             &["In", "NotIn"],
         );
-        errors.bounded(&at.child("values"), &codes.values, 255, |_, _, _| {});
+        errors.validate_bounded_list(&at.child("values"), &codes.values, 255, |_, _, _| {});
     });
 }
 
@@ -130,7 +127,7 @@ fn container_windows(container: &Container) -> Windows<'_> {
         .as_ref()
 }
 
-fn windows_options(errors: &mut ErrorList, options: Windows<'_>, at: &At) {
+fn windows_options(errors: &mut ErrorList, options: Windows<'_>, at: &FieldPath) {
     let Some(options) = options else { return };
     let at = at.child("securityContext.windowsOptions");
     for (name, value) in [
@@ -138,11 +135,11 @@ fn windows_options(errors: &mut ErrorList, options: Windows<'_>, at: &At) {
         ("gmsaCredentialSpecName", &options.gmsa_credential_spec_name),
         ("runAsUserName", &options.run_as_user_name),
     ] {
-        not_empty(errors, &at.child(name), value);
+        forbid_empty(errors, &at.child(name), value);
     }
 }
 
-fn host_processes(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+fn host_processes(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     let of_pod = pod_windows(spec).and_then(|options| options.host_process);
     let is_host_process = |container| {
         let own = container_windows(container).and_then(|options| options.host_process);
@@ -160,7 +157,7 @@ fn host_processes(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
 }
 
 /// Follows `validatePodResourceConsistency`.
-fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     let Some(pod_level) = &spec.resources else {
         return;
     };

@@ -1,16 +1,13 @@
 //! Tolerated errors in a pod's status: Kubernetes rejects them, and Caravel only warns. Follows
 //! `ValidatePodStatusUpdate`.
-//!
-//! An `At` is a field path, and `STATUS` is the path `status`. `each` calls a closure with every
-//! item of a list and that item's path. `text` turns an empty string into `None`.
 
 use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{
     Container, ContainerStatus, Pod, PodExtendedResourceClaimStatus, PodSpec,
 };
 
-use super::{STATUS, each};
-use crate::validation::error_list::{At, ErrorList, text};
+use super::{STATUS, for_each_item};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
@@ -19,21 +16,21 @@ pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
     };
     let Some(spec) = &old.spec else { return };
     observed_generation(errors, status.observed_generation, &STATUS);
-    each(
+    for_each_item(
         &STATUS.child("conditions"),
         &status.conditions,
         |condition, at| {
             observed_generation(errors, condition.observed_generation, at);
         },
     );
-    let nominated = text(&status.nominated_node_name);
-    if text(&spec.node_name).is_some()
+    let nominated = non_empty(&status.nominated_node_name);
+    if non_empty(&spec.node_name).is_some()
         && nominated.is_some()
         && nominated
             != old
                 .status
                 .as_ref()
-                .and_then(|old| text(&old.nominated_node_name))
+                .and_then(|old| non_empty(&old.nominated_node_name))
     {
         let at = STATUS.child("nominatedNodeName");
         errors.forbidden(&at, "the pod is already bound to a node");
@@ -43,7 +40,7 @@ pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
         &status.resource_claim_statuses,
     );
     errors.no_duplicates(&at, claims.iter().flatten().map(|claim| &claim.name));
-    each(&at, claims, |claim, at| {
+    for_each_item(&at, claims, |claim, at| {
         if !spec
             .resource_claims
             .iter()
@@ -67,12 +64,12 @@ pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
             &status.ephemeral_container_statuses,
         ),
     ] {
-        each(&STATUS.child(name), list, |container_status, at| {
+        for_each_item(&STATUS.child(name), list, |container_status, at| {
             validate_container(errors, container_status, spec, at)
         });
     }
     let at = STATUS.child("ephemeralContainerStatuses");
-    each(
+    for_each_item(
         &at,
         &status.ephemeral_container_statuses,
         |container_status, at| {
@@ -84,7 +81,7 @@ pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
     );
 }
 
-fn observed_generation(errors: &mut ErrorList, generation: Option<i64>, at: &At) {
+fn observed_generation(errors: &mut ErrorList, generation: Option<i64>, at: &FieldPath) {
     if generation.is_some_and(i64::is_negative) {
         errors.forbidden(&at.child("observedGeneration"), "ignored when negative");
     }
@@ -108,7 +105,8 @@ fn uses(container: &Container, resource: &str) -> bool {
     };
     let (name, request) = claim.split_once('/').unwrap_or((claim, ""));
     let mut claims = resources.claims.iter().flatten();
-    claims.any(|claim| claim.name == name && text(&claim.request).unwrap_or_default() == request)
+    claims
+        .any(|claim| claim.name == name && non_empty(&claim.request).unwrap_or_default() == request)
 }
 
 fn validate_extended_claim(
@@ -123,7 +121,7 @@ fn validate_extended_claim(
     if claim.request_mappings.is_empty() {
         errors.required(&at, "");
     }
-    each(&at, Some(&claim.request_mappings), |mapping, at| {
+    for_each_item(&at, Some(&claim.request_mappings), |mapping, at| {
         let (container, resource) = (&mapping.container_name, &mapping.resource_name);
         if !container_named(spec, container).is_some_and(|container| uses(container, resource)) {
             errors.not_found(at, format!("{resource} in the container {container}"));
@@ -136,15 +134,20 @@ fn validate_extended_claim(
     });
 }
 
-fn validate_container(errors: &mut ErrorList, status: &ContainerStatus, spec: &PodSpec, at: &At) {
+fn validate_container(
+    errors: &mut ErrorList,
+    status: &ContainerStatus,
+    spec: &PodSpec,
+    at: &FieldPath,
+) {
     if let Some(user) = status.user.as_ref().and_then(|user| user.linux.as_ref()) {
         let groups = user.supplemental_groups.iter().flatten();
         for id in [user.uid, user.gid].into_iter().chain(groups.copied()) {
-            errors.number_faults(&at.child("user.linux"), id, names::unix_id(id));
+            errors.report_number_problems(&at.child("user.linux"), id, names::unix_id(id));
         }
     }
     let at = at.child("allocatedResourcesStatus");
-    each(&at, &status.allocated_resources_status, |resource, at| {
+    for_each_item(&at, &status.allocated_resources_status, |resource, at| {
         if container_named(spec, &status.name)
             .is_some_and(|container| !uses(container, &resource.name))
         {
@@ -155,7 +158,7 @@ fn validate_container(errors: &mut ErrorList, status: &ContainerStatus, spec: &P
             &at,
             devices.iter().flatten().map(|device| &device.resource_id),
         );
-        each(&at, devices, |device, at| {
+        for_each_item(&at, devices, |device, at| {
             let states = ["Healthy", "Unhealthy", "Unknown"];
             errors.one_of(&at.child("health"), device.health.as_deref(), &states);
         });

@@ -1,20 +1,17 @@
 //! Finds the *tolerated* errors in volumes, claims, StorageClasses and CSIDrivers. These are errors
 //! that Kubernetes rejects, and about which Caravel only warns.
-//!
-//! An [`At`] is a field path. `not_empty` reports a field that is set to the empty string, and
-//! accepts an absent field.
 
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 
-use super::{SPEC, STATUS, each, not_empty};
+use super::{SPEC, STATUS, for_each_item, forbid_empty};
 use crate::groups::storage::claim::not_negative;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::{names, quantities};
 
-const ATTRIBUTES_CLASS: At = At::Member(&SPEC, "volumeAttributesClassName");
+const ATTRIBUTES_CLASS: FieldPath = FieldPath::Member(&SPEC, "volumeAttributesClassName");
 const RESIZE_STATES: &[&str] = &[
     "ControllerResizeInProgress",
     "ControllerResizeInfeasible",
@@ -32,7 +29,7 @@ pub(super) fn volume(
     let Some(spec) = &new.spec else { return };
     let old = old.and_then(|old| old.spec.as_ref());
     let class = &spec.volume_attributes_class_name;
-    not_empty(errors, &ATTRIBUTES_CLASS, class);
+    forbid_empty(errors, &ATTRIBUTES_CLASS, class);
     if class.is_none() && old.is_some_and(|old| old.volume_attributes_class_name.is_some()) {
         errors.forbidden(&ATTRIBUTES_CLASS, "may not be removed");
     }
@@ -58,7 +55,7 @@ pub(super) fn volume(
         let Some(secret) = secret else { continue };
         let at = at.child(field);
         let [name, namespace] =
-            [&secret.name, &secret.namespace].map(|field| text(field).unwrap_or_default());
+            [&secret.name, &secret.namespace].map(|field| non_empty(field).unwrap_or_default());
         errors.required_name(&at.child("name"), name, names::dns_subdomain);
         errors.required_name(&at.child("namespace"), namespace, names::dns_label);
     }
@@ -78,14 +75,14 @@ pub(super) fn claim(
     old: Option<&PersistentVolumeClaim>,
 ) {
     let Some(spec) = &new.spec else { return };
-    not_empty(errors, &SPEC.child("volumeMode"), &spec.volume_mode);
+    forbid_empty(errors, &SPEC.child("volumeMode"), &spec.volume_mode);
     let Some((before, status)) = old.and_then(|old| old.spec.as_ref().zip(old.status.as_ref()))
     else {
         return;
     };
     let class = &spec.volume_attributes_class_name;
     if *class != before.volume_attributes_class_name
-        && text(class).is_none()
+        && non_empty(class).is_none()
         && status.current_volume_attributes_class_name.is_some()
     {
         errors.forbidden(
@@ -115,22 +112,22 @@ pub(super) fn claim_status(
 
 /// Checks a resource name in a claim's status. Of Kubernetes' own resources, only `storage` is
 /// valid.
-fn claim_resource(errors: &mut ErrorList, name: &str, at: &At) {
-    errors.faults(at, name, names::qualified_name(name));
+fn claim_resource(errors: &mut ErrorList, name: &str, at: &FieldPath) {
+    errors.report_problems(at, name, names::qualified_name(name));
     if quantities::is_native(name) && name != "storage" {
         errors.not_supported(at, name, &["storage"]);
     }
 }
 
 pub(super) fn class(errors: &mut ErrorList, new: &StorageClass, old: Option<&StorageClass>) {
-    not_empty(
+    forbid_empty(
         errors,
-        &At::Root.child("volumeBindingMode"),
+        &FieldPath::Root.child("volumeBindingMode"),
         &new.volume_binding_mode,
     );
     let mut seen = BTreeSet::new();
-    each(
-        &At::Root.child("allowedTopologies"),
+    for_each_item(
+        &FieldPath::Root.child("allowedTopologies"),
         &new.allowed_topologies,
         |term, at| {
             let rules = term.match_label_expressions.iter().flatten();
@@ -145,14 +142,14 @@ pub(super) fn class(errors: &mut ErrorList, new: &StorageClass, old: Option<&Sto
     let is_empty = |class: &StorageClass| class.reclaim_policy.as_deref() == Some("");
     if old.is_some_and(|old| is_empty(old) != is_empty(new)) {
         errors.forbidden(
-            &At::Root.child("reclaimPolicy"),
+            &FieldPath::Root.child("reclaimPolicy"),
             "a change to or from the empty string is ignored",
         );
     }
 }
 
 pub(super) fn driver(errors: &mut ErrorList, new: &CSIDriver, _: Option<&CSIDriver>) {
-    not_empty(
+    forbid_empty(
         errors,
         &SPEC.child("fsGroupPolicy"),
         &new.spec.fs_group_policy,

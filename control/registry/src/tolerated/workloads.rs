@@ -1,21 +1,21 @@
 //! Finds the errors in workloads and their statuses that Kubernetes rejects, but that Caravel
-//! tolerates with a warning. Follows `pkg/apis/apps/validation`. An `At` is the path of a field.
+//! tolerates with a warning. Follows `pkg/apis/apps/validation`.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};
 use k8s_openapi::api::core::v1::{PodTemplate, PodTemplateSpec, ReplicationController};
 
-use super::{SPEC, STATUS, each, not_empty, not_negative, pod_spec};
+use super::{SPEC, STATUS, for_each_item, forbid_empty, not_negative, pod_spec};
 use crate::groups::apps::daemon_set::TEMPLATE_GENERATION;
 use crate::groups::batch::job::GENERATED_LABELS;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 
-const TEMPLATE: At = At::Member(&SPEC, "template");
-const COLLISIONS: At = At::Member(&STATUS, "collisionCount");
-const OBSERVED: At = At::Member(&STATUS, "observedGeneration");
-const TERMINATING: At = At::Member(&STATUS, "terminatingReplicas");
+const TEMPLATE: FieldPath = FieldPath::Member(&SPEC, "template");
+const COLLISIONS: FieldPath = FieldPath::Member(&STATUS, "collisionCount");
+const OBSERVED: FieldPath = FieldPath::Member(&STATUS, "observedGeneration");
+const TERMINATING: FieldPath = FieldPath::Member(&STATUS, "terminatingReplicas");
 
-fn template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &At) {
+fn template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &FieldPath) {
     if let Some(spec) = template.and_then(|template| template.spec.as_ref()) {
         pod_spec::check(errors, spec, &at.child("spec"));
         crate::groups::core::pod::references::validate(errors, spec, &at.child("spec"));
@@ -23,7 +23,11 @@ fn template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &At)
 }
 
 pub(super) fn pod_template(errors: &mut ErrorList, new: &PodTemplate, _: Option<&PodTemplate>) {
-    template(errors, new.template.as_ref(), &At::Root.child("template"));
+    template(
+        errors,
+        new.template.as_ref(),
+        &FieldPath::Root.child("template"),
+    );
 }
 
 pub(super) fn job(errors: &mut ErrorList, new: &Job, old: Option<&Job>) {
@@ -83,7 +87,7 @@ pub(super) fn daemon_set(errors: &mut ErrorList, new: &DaemonSet, _: Option<&Dae
     template(errors, Some(&new.spec.template), &TEMPLATE);
     let generation = caravel_api::storage::annotation(&new.metadata, TEMPLATE_GENERATION);
     if generation.is_some_and(|text| text.parse::<i64>().is_err()) {
-        let at = At::Root.child("metadata.annotations");
+        let at = FieldPath::Root.child("metadata.annotations");
         errors.forbidden(&at.key(TEMPLATE_GENERATION), "ignored when not a number");
     }
 }
@@ -91,12 +95,12 @@ pub(super) fn daemon_set(errors: &mut ErrorList, new: &DaemonSet, _: Option<&Dae
 pub(super) fn stateful_set(errors: &mut ErrorList, new: &StatefulSet, old: Option<&StatefulSet>) {
     template(errors, Some(&new.spec.template), &TEMPLATE);
     let at = SPEC.child("volumeClaimTemplates");
-    each(&at, &new.spec.volume_claim_templates, |claim, at| {
-        if old.is_none() && text(&claim.metadata.name).is_none() {
+    for_each_item(&at, &new.spec.volume_claim_templates, |claim, at| {
+        if old.is_none() && non_empty(&claim.metadata.name).is_none() {
             errors.required(&at.child("metadata.name"), "");
         }
         if let Some(spec) = &claim.spec {
-            not_empty(errors, &at.child("spec.volumeMode"), &spec.volume_mode);
+            forbid_empty(errors, &at.child("spec.volumeMode"), &spec.volume_mode);
         }
     });
 }

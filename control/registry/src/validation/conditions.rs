@@ -3,14 +3,19 @@
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Condition;
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 /// Go's zero time, in seconds since 1970. The decoder uses it for a required time that is missing.
 pub const ZERO_TIME: i64 = -62_135_596_800;
 const INVALID_REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";
 
-pub fn validate(errors: &mut ErrorList, conditions: &Option<Vec<Condition>>, max: usize, at: &At) {
+pub fn validate(
+    errors: &mut ErrorList,
+    conditions: &Option<Vec<Condition>>,
+    max: usize,
+    at: &FieldPath,
+) {
     errors.no_duplicates(
         at,
         conditions
@@ -18,9 +23,8 @@ pub fn validate(errors: &mut ErrorList, conditions: &Option<Vec<Condition>>, max
             .flatten()
             .map(|condition| &condition.type_),
     );
-    // Reject a list of more than `max` conditions, and otherwise check each one.
-    errors.bounded(at, conditions, max, |errors, condition, at| {
-        errors.faults(
+    errors.validate_bounded_list(at, conditions, max, |errors, condition, at| {
+        errors.report_problems(
             &at.child("type"),
             &condition.type_,
             names::qualified_name(&condition.type_),

@@ -2,20 +2,19 @@
 
 use serde_json::Value;
 
-/// The maximum number of lines in a diff.
-const LINES: usize = 20;
+const MAX_DIFF_LINES: usize = 20;
 
 /// Returns a diff with a `-` line for each old value and a `+` line for each new one.
 pub fn difference(path: &str, old: &Value, new: &Value) -> String {
     let mut lines = Vec::new();
     compare(path, old, new, &mut lines);
-    lines.truncate(LINES);
+    lines.truncate(MAX_DIFF_LINES);
     lines.join("\n")
 }
 
 fn compare(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
     match (old, new) {
-        _ if lines.len() >= LINES || old == new => {}
+        _ if lines.len() >= MAX_DIFF_LINES || old == new => {}
         (Value::Object(a), Value::Object(b)) => {
             let mut names: Vec<&String> = a.keys().chain(b.keys()).collect();
             names.sort();

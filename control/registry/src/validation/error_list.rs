@@ -7,33 +7,33 @@ use serde_json::Value;
 
 /// A field path, as a chain of borrowed steps. It is formatted only for an error.
 #[derive(Clone, Copy, Debug)]
-pub enum At<'a> {
+pub enum FieldPath<'a> {
     Root,
-    Member(&'a At<'a>, &'a str),
-    Item(&'a At<'a>, usize),
-    Key(&'a At<'a>, &'a str),
+    Member(&'a FieldPath<'a>, &'a str),
+    Item(&'a FieldPath<'a>, usize),
+    Key(&'a FieldPath<'a>, &'a str),
 }
 
-impl<'a> At<'a> {
-    pub fn child<'b>(&'b self, name: &'b str) -> At<'b> {
-        At::Member(self, name)
+impl<'a> FieldPath<'a> {
+    pub fn child<'b>(&'b self, name: &'b str) -> FieldPath<'b> {
+        FieldPath::Member(self, name)
     }
 
     /// Returns the path of a list item.
-    pub fn index(&self, index: usize) -> At<'_> {
-        At::Item(self, index)
+    pub fn index(&self, index: usize) -> FieldPath<'_> {
+        FieldPath::Item(self, index)
     }
 
-    pub fn key<'b>(&'b self, key: &'b str) -> At<'b> {
-        At::Key(self, key)
+    pub fn key<'b>(&'b self, key: &'b str) -> FieldPath<'b> {
+        FieldPath::Key(self, key)
     }
 
     pub fn path(&self) -> Path {
         match self {
-            At::Root => Path::root(),
-            At::Member(parent, name) => parent.path().child(name),
-            At::Item(parent, at) => parent.path().index(*at),
-            At::Key(parent, key) => parent.path().key(key),
+            FieldPath::Root => Path::root(),
+            FieldPath::Member(parent, name) => parent.path().child(name),
+            FieldPath::Item(parent, at) => parent.path().index(*at),
+            FieldPath::Key(parent, key) => parent.path().key(key),
         }
     }
 }
@@ -59,60 +59,60 @@ impl ErrorList {
         self.0.len()
     }
 
-    pub fn required(&mut self, at: &At, detail: impl Into<String>) {
+    pub fn required(&mut self, at: &FieldPath, detail: impl Into<String>) {
         self.0.push(FieldError::required(&at.path(), detail));
     }
 
-    pub fn invalid(&mut self, at: &At, value: impl Into<Value>, detail: impl Into<String>) {
+    pub fn invalid(&mut self, at: &FieldPath, value: impl Into<Value>, detail: impl Into<String>) {
         if !self.0.is_full() {
             self.0.push(FieldError::invalid(&at.path(), value, detail));
         }
     }
 
     /// Like [`invalid`](Self::invalid), but omits the value from the message.
-    pub fn wrong(&mut self, at: &At, detail: impl Into<String>) {
+    pub fn invalid_without_value(&mut self, at: &FieldPath, detail: impl Into<String>) {
         self.0.push(FieldError {
             value: None,
             ..FieldError::invalid(&at.path(), Value::Null, detail)
         });
     }
 
-    /// Reports `value` as invalid once for each message in `faults`.
-    pub fn faults(&mut self, at: &At, value: &str, faults: Vec<String>) {
-        for fault in faults {
-            self.invalid(at, value, fault);
+    /// Reports `value` as invalid once for each message in `problems`.
+    pub fn report_problems(&mut self, at: &FieldPath, value: &str, problems: Vec<String>) {
+        for problem in problems {
+            self.invalid(at, value, problem);
         }
     }
 
-    /// As [`faults`](Self::faults), for a number.
-    pub fn number_faults(&mut self, at: &At, value: i64, faults: Vec<String>) {
-        for fault in faults {
-            self.invalid(at, value, fault);
+    /// As [`report_problems`](Self::report_problems), for a number.
+    pub fn report_number_problems(&mut self, at: &FieldPath, value: i64, problems: Vec<String>) {
+        for problem in problems {
+            self.invalid(at, value, problem);
         }
     }
 
-    pub fn forbidden(&mut self, at: &At, detail: impl Into<String>) {
+    pub fn forbidden(&mut self, at: &FieldPath, detail: impl Into<String>) {
         self.0.push(FieldError::forbidden(&at.path(), detail));
     }
 
-    pub fn not_supported(&mut self, at: &At, value: impl Into<Value>, supported: &[&str]) {
+    pub fn not_supported(&mut self, at: &FieldPath, value: impl Into<Value>, supported: &[&str]) {
         self.0
             .push(FieldError::not_supported(&at.path(), value, supported));
     }
 
-    pub fn duplicate(&mut self, at: &At, value: impl Into<Value>) {
+    pub fn duplicate(&mut self, at: &FieldPath, value: impl Into<Value>) {
         self.0.push(FieldError::duplicate(&at.path(), value));
     }
 
-    pub fn not_found(&mut self, at: &At, value: impl Into<Value>) {
+    pub fn not_found(&mut self, at: &FieldPath, value: impl Into<Value>) {
         self.0.push(FieldError::not_found(&at.path(), value));
     }
 
-    pub fn too_long(&mut self, at: &At, max: usize) {
+    pub fn too_long(&mut self, at: &FieldPath, max: usize) {
         self.0.push(FieldError::too_long(&at.path(), max));
     }
 
-    pub fn too_many(&mut self, at: &At, actual: usize, max: usize) {
+    pub fn too_many(&mut self, at: &FieldPath, actual: usize, max: usize) {
         self.0.push(FieldError::too_many(&at.path(), actual, max));
     }
 
@@ -121,7 +121,7 @@ impl ErrorList {
     }
 
     /// Reports an error if `new` differs from `old`.
-    pub fn immutable<T: PartialEq + serde::Serialize>(&mut self, at: &At, new: &T, old: &T) {
+    pub fn immutable<T: PartialEq + serde::Serialize>(&mut self, at: &FieldPath, new: &T, old: &T) {
         if new != old {
             self.0
                 .push(FieldError::immutable(&at.path(), serde_json::json!(new)));
@@ -129,7 +129,7 @@ impl ErrorList {
     }
 
     /// Reports an error unless the value is set and is one of `supported`.
-    pub fn one_of(&mut self, at: &At, value: Option<&str>, supported: &[&str]) {
+    pub fn one_of(&mut self, at: &FieldPath, value: Option<&str>, supported: &[&str]) {
         match value {
             None | Some("") => self.required(at, ""),
             Some(value) if supported.contains(&value) => {}
@@ -137,7 +137,7 @@ impl ErrorList {
         }
     }
 
-    pub fn not_negative(&mut self, at: &At, value: i64) {
+    pub fn not_negative(&mut self, at: &FieldPath, value: i64) {
         if value < 0 {
             self.invalid(at, value, NOT_NEGATIVE);
         }
@@ -153,19 +153,19 @@ impl From<ErrorList> for FieldErrors {
 }
 
 /// Returns the string, unless it is absent or empty.
-pub fn text(value: &Option<String>) -> Option<&str> {
+pub fn non_empty(value: &Option<String>) -> Option<&str> {
     value.as_deref().filter(|value| !value.is_empty())
 }
 
 /// Clears a field that has its zero value, as Go's `omitempty` does for non-pointer fields.
-pub fn drop_zero<T: Default + PartialEq>(member: &mut Option<T>) {
+pub fn omit_empty<T: Default + PartialEq>(member: &mut Option<T>) {
     if member.as_ref().is_some_and(|value| *value == T::default()) {
         *member = None;
     }
 }
 
 /// Sets a field to `value` if it is absent or empty.
-pub fn default_text(member: &mut Option<String>, value: &str) {
+pub fn default_if_empty(member: &mut Option<String>, value: &str) {
     if member.as_deref().unwrap_or_default().is_empty() {
         *member = Some(value.to_owned());
     }

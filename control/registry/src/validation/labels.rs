@@ -1,31 +1,30 @@
 //! Validates labels and label selectors, and matches a selector against labels.
 //!
-//! Follows `k8s.io/apimachinery/pkg/apis/meta/v1/validation`. `At` is a field path. `errors.faults`
-//! adds an error for each message that a syntax check of `names` returns.
+//! Follows `k8s.io/apimachinery/pkg/apis/meta/v1/validation`.
 
 use std::collections::BTreeMap;
 
 use caravel_api::selector::Selector;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 /// Validates the keys and values of labels.
-pub fn validate(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At) {
+pub fn validate(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &FieldPath) {
     for (key, value) in set {
         validate_key(errors, key, at);
-        errors.faults(at, value, names::label_value(value));
+        errors.report_problems(at, value, names::label_value(value));
     }
 }
 
 /// Validates a label key.
-pub fn validate_key(errors: &mut ErrorList, key: &str, at: &At) {
-    errors.faults(at, key, names::qualified_name(key));
+pub fn validate_key(errors: &mut ErrorList, key: &str, at: &FieldPath) {
+    errors.report_problems(at, key, names::qualified_name(key));
 }
 
 /// Validates a label selector.
-pub fn validate_selector(errors: &mut ErrorList, selector: &LabelSelector, at: &At) {
+pub fn validate_selector(errors: &mut ErrorList, selector: &LabelSelector, at: &FieldPath) {
     if let Some(set) = &selector.match_labels {
         validate(errors, set, &at.child("matchLabels"));
     }
@@ -61,7 +60,7 @@ pub fn validate_selector(errors: &mut ErrorList, selector: &LabelSelector, at: &
         }
         validate_key(errors, &rule.key, &at.child("key"));
         for (index, value) in values.iter().enumerate() {
-            errors.faults(&values_at.index(index), value, names::label_value(value));
+            errors.report_problems(&values_at.index(index), value, names::label_value(value));
         }
     }
 }

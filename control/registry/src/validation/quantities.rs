@@ -6,18 +6,17 @@ use std::collections::BTreeMap;
 
 use caravel_api::quantity::{self, Quantity};
 use caravel_schema::tree::{Scalar, Shape, TypeRef};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityString;
 use serde_json::Value;
 
-use crate::validation::error_list::{At, ErrorList, NOT_NEGATIVE};
+use crate::validation::error_list::{ErrorList, FieldPath, NOT_NEGATIVE};
 use crate::validation::names;
 
-/// A resource list. An `Amount` is a quantity as the API's string, and a [`Quantity`] is the parsed
-/// number.
-pub type Amounts = BTreeMap<String, Amount>;
+/// A resource list whose quantities have not been parsed.
+pub type QuantityMap = BTreeMap<String, QuantityString>;
 
 /// Makes each quantity canonical, and replaces an empty list by `None`.
-pub fn normalise(list: &mut Option<Amounts>) {
+pub fn normalise(list: &mut Option<QuantityMap>) {
     if list.as_ref().is_some_and(BTreeMap::is_empty) {
         *list = None;
     }
@@ -26,7 +25,7 @@ pub fn normalise(list: &mut Option<Amounts>) {
         .for_each(|(_, amount)| normalise_one(amount));
 }
 
-pub fn normalise_one(amount: &mut Amount) {
+pub fn normalise_one(amount: &mut QuantityString) {
     if let Ok(canonical) = quantity::canonical(&amount.0) {
         amount.0 = canonical;
     }
@@ -56,7 +55,7 @@ pub fn canonicalise(value: &mut Value, ty: TypeRef<'_>) -> Result<(), quantity::
 }
 
 /// Rounds each quantity up to a thousandth, as upstream does.
-pub fn round_up(list: &mut Option<Amounts>) {
+pub fn round_up(list: &mut Option<QuantityMap>) {
     for amount in list.iter_mut().flatten().map(|(_, amount)| amount) {
         if let Ok(parsed) = Quantity::parse(&amount.0)
             && parsed.nanos() % 1_000_000 != 0
@@ -67,12 +66,17 @@ pub fn round_up(list: &mut Option<Amounts>) {
 }
 
 /// Parses a quantity. An invalid one gives zero, since validation reports it separately.
-pub fn parsed(amount: &Amount) -> Quantity {
+pub fn parsed(amount: &QuantityString) -> Quantity {
     Quantity::parse(&amount.0).unwrap_or(Quantity::ZERO)
 }
 
 /// Validates the quantity of a resource.
-pub fn validate_amount(errors: &mut ErrorList, resource: &str, amount: &Amount, at: &At) {
+pub fn validate_amount(
+    errors: &mut ErrorList,
+    resource: &str,
+    amount: &QuantityString,
+    at: &FieldPath,
+) {
     match Quantity::parse(&amount.0) {
         Err(cause) => errors.invalid(at, amount.0.as_str(), cause.to_string()),
         Ok(parsed) => {
@@ -120,10 +124,10 @@ pub fn may_overcommit(resource: &str) -> bool {
 }
 
 /// Validates a resource name in a container's requests or limits.
-pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &At) {
+pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &FieldPath) {
     let faults = names::qualified_name(resource);
     if !faults.is_empty() {
-        return errors.faults(at, resource, faults);
+        return errors.report_problems(at, resource, faults);
     }
     if resource.contains('/') {
         if !is_native(resource)
@@ -169,13 +173,13 @@ pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &
 /// Validates the requests and limits of a container, or of a pod if `pod_level` is set.
 pub fn validate_requirements(
     errors: &mut ErrorList,
-    limits: Option<&Amounts>,
-    requests: Option<&Amounts>,
+    limits: Option<&QuantityMap>,
+    requests: Option<&QuantityMap>,
     pod_level: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     let (limits_at, requests_at) = (at.child("limits"), at.child("requests"));
-    let validate_name = |errors: &mut ErrorList, resource: &str, at: &At| {
+    let validate_name = |errors: &mut ErrorList, resource: &str, at: &FieldPath| {
         validate_container_resource(errors, resource, at);
         if pod_level && !matches!(resource, "cpu" | "memory") && !is_huge_page(resource) {
             errors.not_supported(at, resource, &["cpu", "hugepages-", "memory"]);
@@ -231,7 +235,12 @@ pub fn validate_requirements(
     }
 }
 
-fn validate_huge_page(errors: &mut ErrorList, resource: &str, amount: &Amount, at: &At) {
+fn validate_huge_page(
+    errors: &mut ErrorList,
+    resource: &str,
+    amount: &QuantityString,
+    at: &FieldPath,
+) {
     let Some(size) = resource.strip_prefix("hugepages-") else {
         return;
     };
@@ -256,7 +265,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn amounts(value: Value) -> Option<Amounts> {
+    fn amounts(value: Value) -> Option<QuantityMap> {
         serde_json::from_value(value).unwrap()
     }
 
@@ -317,7 +326,7 @@ mod tests {
                 limits.as_ref(),
                 requests.as_ref(),
                 false,
-                &At::Root.child("r"),
+                &FieldPath::Root.child("r"),
             );
             assert_eq!(errors.into_errors().message(), want);
         }

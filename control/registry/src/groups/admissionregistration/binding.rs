@@ -1,8 +1,5 @@
 //! Defaults and validation of ValidatingAdmissionPolicyBindings and
 //! MutatingAdmissionPolicyBindings.
-//!
-//! `At` is the field path of an error. `errors.faults` reports a value as invalid once for each
-//! problem that a check, such as `names::dns_subdomain`, has returned.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::admissionregistration::v1::{
@@ -11,10 +8,10 @@ use k8s_openapi::api::admissionregistration::v1::{
 
 use super::matching;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::{validation::labels, validation::names};
 
-const SPEC: At<'static> = At::Member(&At::Root, "spec");
+const SPEC: FieldPath<'static> = FieldPath::Member(&FieldPath::Root, "spec");
 
 impl Strategy for ValidatingAdmissionPolicyBinding {
     const TRACKS_GENERATION: bool = true;
@@ -94,7 +91,7 @@ fn validate(
     let mut errors = ErrorList::new();
     match policy {
         "" => errors.required(&SPEC.child("policyName"), ""),
-        _ => errors.faults(
+        _ => errors.report_problems(
             &SPEC.child("policyName"),
             policy,
             names::dns_subdomain(policy),
@@ -111,9 +108,10 @@ fn validate(
     }
     let Some(param) = param else { return errors };
     let at = SPEC.child("paramRef");
-    // `text` treats an empty string as absent.
-    match (text(&param.name), &param.selector) {
-        (Some(name), None) => errors.faults(&at.child("name"), name, names::path_segment(name)),
+    match (non_empty(&param.name), &param.selector) {
+        (Some(name), None) => {
+            errors.report_problems(&at.child("name"), name, names::path_segment(name))
+        }
         (None, Some(selector)) => {
             labels::validate_selector(&mut errors, selector, &at.child("selector"))
         }

@@ -4,7 +4,7 @@
 use k8s_openapi::api::admissionregistration::v1::{ServiceReference, WebhookClientConfig};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as apiextensions;
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 /// The versions of AdmissionReview and of ConversionReview that the server sends.
@@ -24,7 +24,7 @@ pub fn of_conversion(config: &apiextensions::WebhookClientConfig) -> WebhookClie
     }
 }
 
-pub(crate) fn validate(errors: &mut ErrorList, config: &WebhookClientConfig, at: &At) {
+pub(crate) fn validate(errors: &mut ErrorList, config: &WebhookClientConfig, at: &FieldPath) {
     match (&config.url, &config.service) {
         (Some(text), None) => validate_url(errors, text, &at.child("url")),
         (None, Some(reference)) => validate_service(errors, reference, &at.child("service")),
@@ -32,7 +32,7 @@ pub(crate) fn validate(errors: &mut ErrorList, config: &WebhookClientConfig, at:
     }
 }
 
-fn validate_url(errors: &mut ErrorList, text: &str, at: &At) {
+fn validate_url(errors: &mut ErrorList, text: &str, at: &FieldPath) {
     const FORM: &str = "; desired format: https://host[/path]";
     let url = match url::Url::parse(text) {
         Ok(url) => url,
@@ -67,7 +67,7 @@ fn validate_url(errors: &mut ErrorList, text: &str, at: &At) {
     }
 }
 
-fn validate_service(errors: &mut ErrorList, service: &ServiceReference, at: &At) {
+fn validate_service(errors: &mut ErrorList, service: &ServiceReference, at: &FieldPath) {
     for (field, value) in [("name", &service.name), ("namespace", &service.namespace)] {
         if value.is_empty() {
             errors.required(&at.child(field), "");
@@ -107,7 +107,7 @@ fn validate_service(errors: &mut ErrorList, service: &ServiceReference, at: &At)
     }
 }
 
-pub(crate) fn review_versions(errors: &mut ErrorList, versions: &[String], at: &At) {
+pub(crate) fn review_versions(errors: &mut ErrorList, versions: &[String], at: &FieldPath) {
     let known = REVIEW_VERSIONS.join(", ");
     if versions.is_empty() {
         return errors.required(at, format!("must specify one of {known}"));
@@ -117,7 +117,7 @@ pub(crate) fn review_versions(errors: &mut ErrorList, versions: &[String], at: &
         if !seen.insert(version.as_str()) {
             errors.invalid(&at.index(index), version.as_str(), "duplicate version");
         }
-        errors.faults(&at.index(index), version, names::dns_1035_label(version));
+        errors.report_problems(&at.index(index), version, names::dns_1035_label(version));
     }
     if !REVIEW_VERSIONS.iter().any(|version| seen.contains(version)) {
         errors.invalid(

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use caravel_cel::{AUTHORIZER, CompileError, Patterns, Program, Type};
 use k8s_openapi::api::admissionregistration::v1::Variable;
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 const STRING: Type = Type::named("string");
 
@@ -168,7 +168,7 @@ impl Environment {
         errors: &mut ErrorList,
         source: &str,
         purpose: Purpose,
-        at: &At,
+        at: &FieldPath,
     ) {
         if source.trim().is_empty() {
             errors.required(at, "expression is not specified");

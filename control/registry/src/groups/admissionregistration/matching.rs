@@ -8,7 +8,7 @@ use k8s_openapi::api::admissionregistration::v1::{
 };
 
 use super::expression::{Environment, Purpose};
-use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty};
 use crate::{validation::labels, validation::names};
 
 pub(super) const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
@@ -18,7 +18,7 @@ pub(super) const MUTATING_OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "UPD
 const MAX_CONDITIONS: usize = 64;
 
 pub(super) fn apply_defaults(resources: &mut MatchResources) {
-    default_text(&mut resources.match_policy, "Equivalent");
+    default_if_empty(&mut resources.match_policy, "Equivalent");
     resources.namespace_selector.get_or_insert_default();
     resources.object_selector.get_or_insert_default();
     let lists = [
@@ -26,7 +26,7 @@ pub(super) fn apply_defaults(resources: &mut MatchResources) {
         &mut resources.exclude_resource_rules,
     ];
     for rule in lists.into_iter().flatten().flatten() {
-        default_text(&mut rule.scope, "*");
+        default_if_empty(&mut rule.scope, "*");
     }
 }
 
@@ -38,7 +38,7 @@ pub(super) fn validate(
     resources: &MatchResources,
     rules_field: &str,
     operations: &[&str],
-    at: &At,
+    at: &FieldPath,
 ) {
     errors.one_of(
         &at.child("matchPolicy"),
@@ -71,7 +71,7 @@ fn validate_rule(
     errors: &mut ErrorList,
     rule: &NamedRuleWithOperations,
     operations: &[&str],
-    at: &At,
+    at: &FieldPath,
 ) {
     for (field, values, description) in [
         ("operations", &rule.operations, "operations"),
@@ -108,7 +108,7 @@ fn validate_rule(
     );
     let (mut seen, at) = (BTreeSet::new(), at.child("resourceNames"));
     for (index, name) in rule.resource_names.iter().flatten().enumerate() {
-        errors.faults(&at.index(index), name, names::path_segment(name));
+        errors.report_problems(&at.index(index), name, names::path_segment(name));
         if !seen.insert(name) {
             errors.duplicate(&at.index(index), name.as_str());
         }
@@ -117,7 +117,7 @@ fn validate_rule(
 
 /// Validates the `resources` of a rule. An entry may not come after a wildcard that covers it, such
 /// as `pods/exec` after `pods/*`.
-fn validate_resources(errors: &mut ErrorList, resources: &[String], at: &At) {
+fn validate_resources(errors: &mut ErrorList, resources: &[String], at: &FieldPath) {
     if resources.is_empty() {
         errors.required(at, "");
     }
@@ -160,7 +160,7 @@ pub(super) fn conditions(
     errors: &mut ErrorList,
     conditions: Option<&[MatchCondition]>,
     has_params: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     let (conditions, at) = (conditions.unwrap_or_default(), at.child("matchConditions"));
     if conditions.len() > MAX_CONDITIONS {
@@ -179,7 +179,7 @@ pub(super) fn conditions(
         if name.is_empty() {
             errors.required(&at, "");
         } else if seen.insert(name) {
-            errors.faults(&at, name, names::qualified_name(name));
+            errors.report_problems(&at, name, names::qualified_name(name));
         } else {
             errors.duplicate(&at, name);
         }

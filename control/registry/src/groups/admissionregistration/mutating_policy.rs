@@ -7,10 +7,10 @@ use k8s_openapi::api::admissionregistration::v1::{
 
 use super::expression::{Environment, Purpose};
 use super::matching;
-use super::policy::Shared;
+use super::policy::CommonFields;
 use crate::groups::extension::blocking::blocking;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty};
 
 impl Strategy for MutatingAdmissionPolicy {
     const TRACKS_GENERATION: bool = true;
@@ -18,7 +18,7 @@ impl Strategy for MutatingAdmissionPolicy {
 
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
-        default_text(&mut spec.failure_policy, "Fail");
+        default_if_empty(&mut spec.failure_policy, "Fail");
         spec.match_constraints
             .iter_mut()
             .for_each(matching::apply_defaults);
@@ -33,9 +33,8 @@ impl Strategy for MutatingAdmissionPolicy {
 }
 
 fn validate(spec: &MutatingAdmissionPolicySpec) -> FieldErrors {
-    let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
-    // These are the fields that mutating and validating policies have in common.
-    let shared = Shared {
+    let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
+    let shared = CommonFields {
         failure_policy: spec.failure_policy.as_deref(),
         param_kind: spec.param_kind.as_ref(),
         constraints: spec.match_constraints.as_ref(),
@@ -66,7 +65,7 @@ fn validate_mutation(
     errors: &mut ErrorList,
     environment: &mut Environment,
     mutation: &Mutation,
-    at: &At,
+    at: &FieldPath,
 ) {
     let chosen = mutation.patch_type.as_str();
     let apply = mutation
@@ -101,7 +100,7 @@ fn validate_mutation(
             (None, true) => {
                 errors.required(&at, format!("must be specified when patchType is {chosen}"))
             }
-            (Some(_), false) => errors.wrong(
+            (Some(_), false) => errors.invalid_without_value(
                 &at,
                 format!("must not be specified when patchType is {chosen}"),
             ),

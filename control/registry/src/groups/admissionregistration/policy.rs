@@ -1,7 +1,4 @@
 //! Validates the fields that validating and mutating admission policies have in common.
-//!
-//! An `At` is the path of a field. `errors.faults` reports a value as invalid once for each message
-//! in a list. `text` returns an optional string unless it is empty.
 
 use caravel_api::kinds::split_api_version;
 use k8s_openapi::api::admissionregistration::v1::{
@@ -10,10 +7,10 @@ use k8s_openapi::api::admissionregistration::v1::{
 
 use super::expression::Environment;
 use super::matching;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
-pub(super) struct Shared<'a> {
+pub(super) struct CommonFields<'a> {
     pub failure_policy: Option<&'a str>,
     pub param_kind: Option<&'a ParamKind>,
     pub constraints: Option<&'a MatchResources>,
@@ -21,14 +18,14 @@ pub(super) struct Shared<'a> {
     pub variables: &'a [Variable],
 }
 
-impl Shared<'_> {
+impl CommonFields<'_> {
     /// Validates the shared fields, and returns the CEL environment for the policy's other
     /// expressions. `operations` lists the operations that this kind of policy may match.
     pub(super) fn validate(
         &self,
         errors: &mut ErrorList,
         operations: &[&str],
-        spec: &At,
+        spec: &FieldPath,
     ) -> Environment {
         errors.one_of(
             &spec.child("failurePolicy"),
@@ -85,18 +82,18 @@ fn is_identifier(name: &str) -> bool {
         && !matches!(name, "true" | "false" | "null" | "in")
 }
 
-fn validate_param_kind(errors: &mut ErrorList, kind: &ParamKind, at: &At) {
+fn validate_param_kind(errors: &mut ErrorList, kind: &ParamKind, at: &FieldPath) {
     let version_at = at.child("apiVersion");
-    match text(&kind.api_version).map(split_api_version) {
+    match non_empty(&kind.api_version).map(split_api_version) {
         None => errors.required(&version_at, ""),
         Some((group, version)) => {
             if !group.is_empty() {
-                errors.faults(&version_at, group, names::dns_subdomain(group));
+                errors.report_problems(&version_at, group, names::dns_subdomain(group));
             }
-            errors.faults(&version_at, version, names::dns_1035_label(version));
+            errors.report_problems(&version_at, version, names::dns_1035_label(version));
         }
     }
-    let Some(name) = text(&kind.kind) else {
+    let Some(name) = non_empty(&kind.kind) else {
         return errors.required(&at.child("kind"), "");
     };
     for fault in names::dns_1035_label(&name.to_lowercase()) {

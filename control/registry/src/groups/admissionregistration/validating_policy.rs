@@ -9,10 +9,12 @@ use k8s_openapi::api::admissionregistration::v1::{
 
 use super::expression::{Environment, Purpose};
 use super::matching;
-use super::policy::Shared;
+use super::policy::CommonFields;
 use crate::groups::extension::blocking::blocking;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::error_list::{
+    ErrorList, FieldPath, default_if_empty, non_empty, omit_empty,
+};
 use crate::validation::names;
 
 const MAX_ANNOTATIONS: usize = 20;
@@ -25,14 +27,14 @@ impl Strategy for ValidatingAdmissionPolicy {
     fn normalise(&mut self) {
         let validations = self.spec.iter_mut().flat_map(|spec| &mut spec.validations);
         for validation in validations.flatten() {
-            drop_zero(&mut validation.message);
-            drop_zero(&mut validation.message_expression);
+            omit_empty(&mut validation.message);
+            omit_empty(&mut validation.message_expression);
         }
     }
 
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
-        default_text(&mut spec.failure_policy, "Fail");
+        default_if_empty(&mut spec.failure_policy, "Fail");
         spec.match_constraints
             .iter_mut()
             .for_each(matching::apply_defaults);
@@ -54,7 +56,7 @@ impl Strategy for ValidatingAdmissionPolicy {
     fn validate_status(&self, _: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
         let checking = self.status.iter().flat_map(|status| &status.type_checking);
-        let list = At::Root.child("status.typeChecking.expressionWarnings");
+        let list = FieldPath::Root.child("status.typeChecking.expressionWarnings");
         for (index, warning) in checking
             .flat_map(|checking| &checking.expression_warnings)
             .flatten()
@@ -74,10 +76,10 @@ impl Strategy for ValidatingAdmissionPolicy {
 }
 
 fn validate(name: &str, spec: &ValidatingAdmissionPolicySpec) -> FieldErrors {
-    let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+    let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
     // Validate the fields that mutating policies have too. The result is the CEL environment for
     // this policy's expressions.
-    let shared = Shared {
+    let shared = CommonFields {
         failure_policy: spec.failure_policy.as_deref(),
         param_kind: spec.param_kind.as_ref(),
         constraints: spec.match_constraints.as_ref(),
@@ -118,7 +120,7 @@ fn validate_validation(
     errors: &mut ErrorList,
     environment: &mut Environment,
     validation: &Validation,
-    at: &At,
+    at: &FieldPath,
 ) {
     environment.validate(
         errors,
@@ -126,7 +128,7 @@ fn validate_validation(
         Purpose::Condition,
         &at.child("expression"),
     );
-    if let Some(source) = text(&validation.message_expression) {
+    if let Some(source) = non_empty(&validation.message_expression) {
         environment.validate(
             errors,
             source,
@@ -134,7 +136,7 @@ fn validate_validation(
             &at.child("messageExpression"),
         );
     }
-    if let Some(message) = text(&validation.message) {
+    if let Some(message) = non_empty(&validation.message) {
         if message.trim().is_empty() {
             errors.invalid(
                 &at.child("message"),
@@ -163,7 +165,7 @@ fn validate_audit_annotations(
     environment: &mut Environment,
     policy: &str,
     annotations: &[AuditAnnotation],
-    at: &At,
+    at: &FieldPath,
 ) {
     if annotations.len() > MAX_ANNOTATIONS {
         return errors.too_many(at, annotations.len(), MAX_ANNOTATIONS);
@@ -171,7 +173,7 @@ fn validate_audit_annotations(
     let mut seen = BTreeSet::new();
     for (index, annotation) in annotations.iter().enumerate() {
         let (at, key) = (at.index(index), format!("{policy}/{}", annotation.key));
-        errors.faults(&at.child("key"), &key, names::qualified_name(&key));
+        errors.report_problems(&at.child("key"), &key, names::qualified_name(&key));
         if !seen.insert(key) {
             errors.duplicate(&at.child("key"), annotation.key.as_str());
         }

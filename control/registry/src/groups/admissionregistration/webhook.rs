@@ -11,23 +11,23 @@ use k8s_openapi::api::admissionregistration::v1::{
 use super::{client_config, matching};
 use crate::groups::extension::blocking::blocking;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, omit_empty};
 use crate::validation::names;
 
 /// The defaults of the fields that both types of webhook have.
 macro_rules! apply_defaults {
     ($hook:expr) => {
-        default_text(&mut $hook.failure_policy, "Fail");
-        default_text(&mut $hook.match_policy, "Equivalent");
+        default_if_empty(&mut $hook.failure_policy, "Fail");
+        default_if_empty(&mut $hook.match_policy, "Equivalent");
         $hook.namespace_selector.get_or_insert_default();
         $hook.object_selector.get_or_insert_default();
         $hook.timeout_seconds.get_or_insert(10);
-        drop_zero(&mut $hook.client_config.ca_bundle);
+        omit_empty(&mut $hook.client_config.ca_bundle);
         if let Some(service) = &mut $hook.client_config.service {
             service.port.get_or_insert(443);
         }
         for rule in $hook.rules.iter_mut().flatten() {
-            default_text(&mut rule.scope, "*");
+            default_if_empty(&mut rule.scope, "*");
         }
     };
 }
@@ -39,7 +39,7 @@ impl Strategy for MutatingWebhookConfiguration {
     fn apply_defaults(&mut self) {
         for hook in self.webhooks.iter_mut().flatten() {
             apply_defaults!(hook);
-            default_text(&mut hook.reinvocation_policy, "Never");
+            default_if_empty(&mut hook.reinvocation_policy, "Never");
         }
     }
 
@@ -115,7 +115,7 @@ pub fn match_resources(hook: &MutatingWebhook) -> MatchResources {
 
 fn validate(hooks: &[MutatingWebhook]) -> FieldErrors {
     let (mut errors, mut seen) = (ErrorList::new(), BTreeSet::new());
-    let list = At::Root.child("webhooks");
+    let list = FieldPath::Root.child("webhooks");
     for (index, hook) in hooks.iter().enumerate() {
         let (at, name) = (list.index(index), hook.name.as_str());
         let name_at = at.child("name");
@@ -130,14 +130,14 @@ fn validate(hooks: &[MutatingWebhook]) -> FieldErrors {
                 "should be a domain with at least three segments separated by dots",
             );
         } else {
-            errors.faults(&name_at, name, names::dns_subdomain(name));
+            errors.report_problems(&name_at, name, names::dns_subdomain(name));
         }
         validate_webhook(&mut errors, hook, &at);
     }
     errors.into_errors()
 }
 
-fn validate_webhook(errors: &mut ErrorList, hook: &MutatingWebhook, at: &At) {
+fn validate_webhook(errors: &mut ErrorList, hook: &MutatingWebhook, at: &FieldPath) {
     matching::validate(
         errors,
         &match_resources(hook),

@@ -6,7 +6,7 @@
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 /// Returns the number in `3` or `"25%"`, or `None` for a malformed percentage.
 pub fn amount(value: &IntOrString) -> Option<i32> {
@@ -23,8 +23,8 @@ pub fn amount(value: &IntOrString) -> Option<i32> {
     }
 }
 
-/// Reports a negative number or a malformed percentage. `at` is the field's path.
-pub fn count_or_percent(errors: &mut ErrorList, value: &IntOrString, at: &At) {
+/// Reports a negative number or a malformed percentage.
+pub fn count_or_percent(errors: &mut ErrorList, value: &IntOrString, at: &FieldPath) {
     match (value, amount(value)) {
         (IntOrString::Int(number), _) => errors.not_negative(at, i64::from(*number)),
         (IntOrString::String(text), None) => errors.invalid(
@@ -36,7 +36,7 @@ pub fn count_or_percent(errors: &mut ErrorList, value: &IntOrString, at: &At) {
     }
 }
 
-pub fn at_most_100_percent(errors: &mut ErrorList, value: &IntOrString, at: &At) {
+pub fn at_most_100_percent(errors: &mut ErrorList, value: &IntOrString, at: &FieldPath) {
     if matches!(value, IntOrString::String(_)) && amount(value).is_some_and(|percent| percent > 100)
     {
         errors.invalid(at, json!(value), "must not be greater than 100%");

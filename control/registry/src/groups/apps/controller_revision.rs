@@ -7,7 +7,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::ControllerRevision;
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 impl Strategy for ControllerRevision {
     fn normalise(&mut self) {
@@ -17,15 +17,18 @@ impl Strategy for ControllerRevision {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         if self.data.0.is_null() {
-            errors.required(&At::Root.child("data"), "data is mandatory");
+            errors.required(&FieldPath::Root.child("data"), "data is mandatory");
         }
-        errors.not_negative(&At::Root.child("revision"), self.revision.unwrap_or(0));
+        errors.not_negative(
+            &FieldPath::Root.child("revision"),
+            self.revision.unwrap_or(0),
+        );
         errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut error_list = ErrorList::new();
-        error_list.immutable(&At::Root.child("data"), &self.data, &old.data);
+        error_list.immutable(&FieldPath::Root.child("data"), &self.data, &old.data);
         let mut errors = self.validate();
         errors.extend(error_list.into_errors());
         errors

@@ -7,14 +7,14 @@ use caravel_api::storage::annotation;
 use k8s_openapi::api::apps::v1::{
     DaemonSet, DaemonSetSpec, DaemonSetStatus, DaemonSetUpdateStrategy, RollingUpdateDaemonSet,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
 use super::amount::{amount, at_most_100_percent, count_or_percent};
 use crate::groups::core::pod;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, omit_empty};
 use crate::validation::labels;
 
 /// The annotation that counts changes of the template, for clients that predate
@@ -24,17 +24,15 @@ pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.gene
 impl Strategy for DaemonSet {
     const TRACKS_GENERATION: bool = true;
 
-    /// Returns the resource quantities, which the decoder checks.
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let spec = self.spec.template.spec.as_ref();
-        spec.map(pod::normalise::amounts).unwrap_or_default()
+        spec.map(pod::normalise::quantities).unwrap_or_default()
     }
 
     fn normalise(&mut self) {
         let spec = &mut self.spec;
-        // `drop_zero` clears a field that has its zero value, as Go's `omitempty` does.
-        drop_zero(&mut spec.min_ready_seconds);
-        drop_zero(&mut spec.update_strategy.get_or_insert_default().type_);
+        omit_empty(&mut spec.min_ready_seconds);
+        omit_empty(&mut spec.update_strategy.get_or_insert_default().type_);
         pod::normalise::template(&mut spec.template);
         if let Some(status) = &mut self.status {
             for count in [
@@ -42,16 +40,16 @@ impl Strategy for DaemonSet {
                 &mut status.number_available,
                 &mut status.number_unavailable,
             ] {
-                drop_zero(count);
+                omit_empty(count);
             }
-            drop_zero(&mut status.observed_generation);
+            omit_empty(&mut status.observed_generation);
         }
     }
 
     fn apply_defaults(&mut self) {
         let spec = &mut self.spec;
         let strategy = spec.update_strategy.get_or_insert_default();
-        default_text(&mut strategy.type_, "RollingUpdate");
+        default_if_empty(&mut strategy.type_, "RollingUpdate");
         if strategy.type_.as_deref() == Some("RollingUpdate") {
             let rolling = strategy.rolling_update.get_or_insert_default();
             rolling.max_unavailable.get_or_insert(IntOrString::Int(1));
@@ -92,13 +90,13 @@ impl Strategy for DaemonSet {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        validate_spec(&mut errors, &self.spec, &At::Root.child("spec"));
+        validate_spec(&mut errors, &self.spec, &FieldPath::Root.child("spec"));
         errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         validate_spec(&mut errors, &self.spec, &at);
         errors.immutable(
             &at.child("selector"),
@@ -110,7 +108,7 @@ impl Strategy for DaemonSet {
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         for (name, count) in [
             ("currentNumberScheduled", status.current_number_scheduled),
@@ -145,7 +143,7 @@ impl Strategy for DaemonSet {
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let at = at.child("template");
         let spec = self.spec.template.spec.as_ref();
         spec.map(|spec| pod::warnings::of_spec(spec, &at.child("spec")))
@@ -163,7 +161,7 @@ fn set_template_generation(set: &mut DaemonSet, generation: i64) {
     annotations.insert(TEMPLATE_GENERATION.to_owned(), generation.to_string());
 }
 
-fn validate_spec(errors: &mut ErrorList, spec: &DaemonSetSpec, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: &DaemonSetSpec, at: &FieldPath) {
     let selector_at = at.child("selector");
     labels::validate_selector(errors, &spec.selector, &selector_at);
     let template_labels = spec.template.metadata.as_ref();
@@ -209,7 +207,7 @@ fn validate_spec(errors: &mut ErrorList, spec: &DaemonSetSpec, at: &At) {
     validate_strategy(errors, &strategy, &at.child("updateStrategy"));
 }
 
-fn validate_strategy(errors: &mut ErrorList, strategy: &DaemonSetUpdateStrategy, at: &At) {
+fn validate_strategy(errors: &mut ErrorList, strategy: &DaemonSetUpdateStrategy, at: &FieldPath) {
     match strategy.type_.as_deref() {
         Some("OnDelete") => {}
         Some("RollingUpdate") => match &strategy.rolling_update {
@@ -220,7 +218,7 @@ fn validate_strategy(errors: &mut ErrorList, strategy: &DaemonSetUpdateStrategy,
     }
 }
 
-fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDaemonSet, at: &At) {
+fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDaemonSet, at: &FieldPath) {
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);
     let surge = rolling.max_surge.as_ref().unwrap_or(&zero);

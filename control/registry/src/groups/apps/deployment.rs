@@ -1,14 +1,11 @@
 //! Defaults and validation of Deployments.
 //!
-//! `At` is the field path for an error. `drop_zero` clears a field that has its zero value, as Go's
-//! `omitempty` does.
-//!
 //! Follows `pkg/registry/apps/deployment/strategy.go`, `pkg/apis/apps/v1/defaults.go` and
 //! `pkg/apis/apps/validation`.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::{Deployment, DeploymentSpec, RollingUpdateDeployment};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
@@ -16,22 +13,21 @@ use super::amount::{amount, at_most_100_percent, count_or_percent};
 use super::template;
 use crate::groups::core::pod;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, omit_empty};
 
 impl Strategy for Deployment {
     const TRACKS_GENERATION: bool = true;
 
-    /// Returns the resource quantities, which the decoder checks.
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let spec = self.spec.template.spec.as_ref();
-        spec.map(pod::normalise::amounts).unwrap_or_default()
+        spec.map(pod::normalise::quantities).unwrap_or_default()
     }
 
     fn normalise(&mut self) {
         let spec = &mut self.spec;
-        drop_zero(&mut spec.min_ready_seconds);
-        drop_zero(&mut spec.paused);
-        drop_zero(&mut spec.strategy.get_or_insert_default().type_);
+        omit_empty(&mut spec.min_ready_seconds);
+        omit_empty(&mut spec.paused);
+        omit_empty(&mut spec.strategy.get_or_insert_default().type_);
         pod::normalise::template(&mut spec.template);
         if let Some(status) = &mut self.status {
             for count in [
@@ -41,9 +37,9 @@ impl Strategy for Deployment {
                 &mut status.available_replicas,
                 &mut status.unavailable_replicas,
             ] {
-                drop_zero(count);
+                omit_empty(count);
             }
-            drop_zero(&mut status.observed_generation);
+            omit_empty(&mut status.observed_generation);
         }
     }
 
@@ -51,7 +47,7 @@ impl Strategy for Deployment {
         let spec = &mut self.spec;
         spec.replicas.get_or_insert(1);
         let strategy = spec.strategy.get_or_insert_default();
-        default_text(&mut strategy.type_, "RollingUpdate");
+        default_if_empty(&mut strategy.type_, "RollingUpdate");
         if strategy.type_.as_deref() == Some("RollingUpdate") {
             let rolling = strategy
                 .rolling_update
@@ -84,13 +80,13 @@ impl Strategy for Deployment {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        validate_spec(&mut errors, &self.spec, &At::Root.child("spec"));
+        validate_spec(&mut errors, &self.spec, &FieldPath::Root.child("spec"));
         errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         validate_spec(&mut errors, &self.spec, &at);
         errors.immutable(
             &at.child("selector"),
@@ -102,7 +98,7 @@ impl Strategy for Deployment {
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         let replicas = status.replicas.unwrap_or(0);
         for (name, count) in [
@@ -157,7 +153,10 @@ impl Strategy for Deployment {
         spec.map(|spec| {
             pod::warnings::of_spec(
                 spec,
-                &At::Root.child("spec").child("template").child("spec"),
+                &FieldPath::Root
+                    .child("spec")
+                    .child("template")
+                    .child("spec"),
             )
         })
         .unwrap_or_default()
@@ -168,7 +167,7 @@ fn twenty_five_percent() -> IntOrString {
     IntOrString::String("25%".to_owned())
 }
 
-fn validate_spec(errors: &mut ErrorList, spec: &DeploymentSpec, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: &DeploymentSpec, at: &FieldPath) {
     errors.not_negative(&at.child("replicas"), i64::from(spec.replicas.unwrap_or(0)));
     template::validate(errors, &spec.selector, Some(&spec.template), at);
     validate_strategy(errors, spec, &at.child("strategy"));
@@ -186,7 +185,7 @@ fn validate_spec(errors: &mut ErrorList, spec: &DeploymentSpec, at: &At) {
     }
 }
 
-fn validate_strategy(errors: &mut ErrorList, spec: &DeploymentSpec, at: &At) {
+fn validate_strategy(errors: &mut ErrorList, spec: &DeploymentSpec, at: &FieldPath) {
     let strategy = spec.strategy.clone().unwrap_or_default();
     let rolling_at = at.child("rollingUpdate");
     match strategy.type_.as_deref().unwrap_or_default() {
@@ -206,7 +205,7 @@ fn validate_strategy(errors: &mut ErrorList, spec: &DeploymentSpec, at: &At) {
     }
 }
 
-fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDeployment, at: &At) {
+fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDeployment, at: &FieldPath) {
     let zero = IntOrString::Int(0);
     let unavailable = rolling.max_unavailable.as_ref().unwrap_or(&zero);
     let surge = rolling.max_surge.as_ref().unwrap_or(&zero);

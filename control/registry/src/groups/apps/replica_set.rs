@@ -1,36 +1,34 @@
 //! Defaults and validation of ReplicaSets.
 //!
-//! Follows `pkg/registry/apps/replicaset/strategy.go` and `pkg/apis/apps/{v1,validation}`. An `At`
-//! is the path of a field.
+//! Follows `pkg/registry/apps/replicaset/strategy.go` and `pkg/apis/apps/{v1,validation}`.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::ReplicaSet;
 
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::template;
 use crate::groups::core::pod;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, omit_empty};
 
 impl Strategy for ReplicaSet {
     const TRACKS_GENERATION: bool = true;
     const SELECTABLE_FIELDS: &'static [&'static str] = &["status.replicas"];
 
-    /// Returns the resource quantities, so that the decoder can reject a malformed one.
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let spec = self
             .spec
             .template
             .as_ref()
             .and_then(|template| template.spec.as_ref());
-        spec.map(pod::normalise::amounts).unwrap_or_default()
+        spec.map(pod::normalise::quantities).unwrap_or_default()
     }
 
     /// Clears the fields that have their zero value, as Go's `omitempty` does.
     fn normalise(&mut self) {
         let spec = &mut self.spec;
-        drop_zero(&mut spec.min_ready_seconds);
+        omit_empty(&mut spec.min_ready_seconds);
         pod::normalise::template(spec.template.get_or_insert_default());
         if let Some(status) = &mut self.status {
             for count in [
@@ -38,9 +36,9 @@ impl Strategy for ReplicaSet {
                 &mut status.ready_replicas,
                 &mut status.available_replicas,
             ] {
-                drop_zero(count);
+                omit_empty(count);
             }
-            drop_zero(&mut status.observed_generation);
+            omit_empty(&mut status.observed_generation);
         }
     }
 
@@ -60,7 +58,7 @@ impl Strategy for ReplicaSet {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let (spec, at) = (&self.spec, At::Root.child("spec"));
+        let (spec, at) = (&self.spec, FieldPath::Root.child("spec"));
         errors.not_negative(&at.child("replicas"), i64::from(spec.replicas.unwrap_or(0)));
         errors.not_negative(
             &at.child("minReadySeconds"),
@@ -74,7 +72,7 @@ impl Strategy for ReplicaSet {
         let mut errors = self.validate();
         let mut error_list = ErrorList::new();
         error_list.immutable(
-            &At::Root.child("spec").child("selector"),
+            &FieldPath::Root.child("spec").child("selector"),
             &self.spec.selector,
             &old.spec.selector,
         );
@@ -84,7 +82,7 @@ impl Strategy for ReplicaSet {
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         errors.not_negative(&at.child("replicas"), i64::from(status.replicas));
         for (name, count) in [
@@ -121,7 +119,10 @@ impl Strategy for ReplicaSet {
         spec.map(|spec| {
             pod::warnings::of_spec(
                 spec,
-                &At::Root.child("spec").child("template").child("spec"),
+                &FieldPath::Root
+                    .child("spec")
+                    .child("template")
+                    .child("spec"),
             )
         })
         .unwrap_or_default()

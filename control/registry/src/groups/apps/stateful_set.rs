@@ -2,16 +2,13 @@
 //!
 //! Follows `pkg/registry/apps/statefulset/strategy.go`, `pkg/apis/apps/v1/defaults.go` and
 //! `pkg/apis/apps/validation`.
-//!
-//! `At` is the field path of an error, and `text` treats an empty string as absent. `errors.faults`
-//! reports a value as invalid once for each problem that a name check has returned.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::{
     RollingUpdateStatefulSetStrategy, StatefulSet, StatefulSetSpec, StatefulSetStatus,
 };
 use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, PodTemplateSpec, Volume};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
@@ -19,7 +16,9 @@ use super::amount::{amount, at_most_100_percent, count_or_percent};
 use crate::groups::core::pod;
 use crate::groups::storage::claim;
 use crate::strategy::{NameRule, Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::error_list::{
+    ErrorList, FieldPath, default_if_empty, non_empty, omit_empty,
+};
 use crate::validation::labels;
 use crate::validation::names;
 
@@ -28,22 +27,24 @@ impl Strategy for StatefulSet {
     const NAME: NameRule = NameRule::DnsLabel;
     const TRACKS_GENERATION: bool = true;
 
-    /// Returns the resource quantities, so that the decoder can reject a malformed one.
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let spec = &self.spec;
-        let pod = spec.template.spec.iter().flat_map(pod::normalise::amounts);
+        let pod = spec
+            .template
+            .spec
+            .iter()
+            .flat_map(pod::normalise::quantities);
         let claims = spec.volume_claim_templates.iter().flatten();
         let claims = claims.filter_map(|template| template.spec.as_ref());
-        pod.chain(claims.flat_map(claim::amounts)).collect()
+        pod.chain(claims.flat_map(claim::quantities)).collect()
     }
 
-    /// Converts the object to the form that upstream stores. `drop_zero` clears a field that has
-    /// its zero value, as Go's `omitempty` does.
+    /// Converts the object to the form that upstream stores.
     fn normalise(&mut self) {
         let spec = &mut self.spec;
-        drop_zero(&mut spec.min_ready_seconds);
-        drop_zero(&mut spec.pod_management_policy);
-        drop_zero(&mut spec.update_strategy.get_or_insert_default().type_);
+        omit_empty(&mut spec.min_ready_seconds);
+        omit_empty(&mut spec.pod_management_policy);
+        omit_empty(&mut spec.update_strategy.get_or_insert_default().type_);
         spec.service_name.get_or_insert_default();
         pod::normalise::template(&mut spec.template);
         for template in spec.volume_claim_templates.iter_mut().flatten() {
@@ -55,18 +56,18 @@ impl Strategy for StatefulSet {
             &mut status.current_replicas,
             &mut status.updated_replicas,
         ] {
-            drop_zero(count);
+            omit_empty(count);
         }
-        drop_zero(&mut status.observed_generation);
+        omit_empty(&mut status.observed_generation);
         status.available_replicas.get_or_insert(0);
     }
 
     fn apply_defaults(&mut self) {
         let spec = &mut self.spec;
-        default_text(&mut spec.pod_management_policy, "OrderedReady");
+        default_if_empty(&mut spec.pod_management_policy, "OrderedReady");
         let strategy = spec.update_strategy.get_or_insert_default();
-        if text(&strategy.type_).is_none() {
-            default_text(&mut strategy.type_, "RollingUpdate");
+        if non_empty(&strategy.type_).is_none() {
+            default_if_empty(&mut strategy.type_, "RollingUpdate");
             strategy.rolling_update.get_or_insert_default();
         }
         if strategy.type_.as_deref() == Some("RollingUpdate")
@@ -78,8 +79,8 @@ impl Strategy for StatefulSet {
         let retention = spec
             .persistent_volume_claim_retention_policy
             .get_or_insert_default();
-        default_text(&mut retention.when_deleted, "Retain");
-        default_text(&mut retention.when_scaled, "Retain");
+        default_if_empty(&mut retention.when_deleted, "Retain");
+        default_if_empty(&mut retention.when_scaled, "Retain");
         spec.replicas.get_or_insert(1);
         spec.revision_history_limit.get_or_insert(10);
         pod::defaults::template(&mut spec.template);
@@ -101,7 +102,7 @@ impl Strategy for StatefulSet {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let (spec, at) = (&self.spec, At::Root.child("spec"));
+        let (spec, at) = (&self.spec, FieldPath::Root.child("spec"));
         validate_immutable_fields(&mut errors, spec, &at);
         validate_spec(&mut errors, spec, true, &at);
         errors.into_errors()
@@ -109,7 +110,7 @@ impl Strategy for StatefulSet {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let (spec, before, at) = (&self.spec, &old.spec, At::Root.child("spec"));
+        let (spec, before, at) = (&self.spec, &old.spec, FieldPath::Root.child("spec"));
         // The template is validated only if the old spec was valid, so that a stored invalid
         // StatefulSet can still be updated.
         let mut old_errors = ErrorList::new();
@@ -137,7 +138,7 @@ impl Strategy for StatefulSet {
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         errors.not_negative(&at.child("replicas"), i64::from(status.replicas));
         let ready = status.ready_replicas.unwrap_or(0);
@@ -182,7 +183,7 @@ impl Strategy for StatefulSet {
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
         let spec = &self.spec;
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let template = at.child("template");
         let pod = spec.template.spec.as_ref();
         let pod = pod.map(|pod| pod::warnings::of_spec(pod, &template.child("spec")));
@@ -205,9 +206,9 @@ impl Strategy for StatefulSet {
 
 /// Validates `serviceName` and the claim templates. They are immutable, so this runs only on
 /// create.
-fn validate_immutable_fields(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &At) {
-    if let Some(service) = text(&spec.service_name) {
-        errors.faults(&at.child("serviceName"), service, names::dns_label(service));
+fn validate_immutable_fields(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &FieldPath) {
+    if let Some(service) = non_empty(&spec.service_name) {
+        errors.report_problems(&at.child("serviceName"), service, names::dns_label(service));
     }
     let at = at.child("volumeClaimTemplates");
     for (index, template) in spec.volume_claim_templates.iter().flatten().enumerate() {
@@ -216,7 +217,12 @@ fn validate_immutable_fields(errors: &mut ErrorList, spec: &StatefulSetSpec, at:
     }
 }
 
-fn validate_spec(errors: &mut ErrorList, spec: &StatefulSetSpec, with_template: bool, at: &At) {
+fn validate_spec(
+    errors: &mut ErrorList,
+    spec: &StatefulSetSpec,
+    with_template: bool,
+    at: &FieldPath,
+) {
     let policy = spec.pod_management_policy.as_deref().unwrap_or_default();
     if !["OrderedReady", "Parallel"].contains(&policy) {
         errors.invalid(
@@ -283,7 +289,7 @@ fn validate_spec(errors: &mut ErrorList, spec: &StatefulSetSpec, with_template: 
     }
 }
 
-fn validate_strategy(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &At) {
+fn validate_strategy(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &FieldPath) {
     let strategy = spec.update_strategy.clone().unwrap_or_default();
     let at = at.child("updateStrategy");
     let rolling_at = at.child("rollingUpdate");
@@ -303,7 +309,11 @@ fn validate_strategy(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &At) {
     }
 }
 
-fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateStatefulSetStrategy, at: &At) {
+fn validate_rolling(
+    errors: &mut ErrorList,
+    rolling: &RollingUpdateStatefulSetStrategy,
+    at: &FieldPath,
+) {
     errors.not_negative(
         &at.child("partition"),
         i64::from(rolling.partition.unwrap_or(0)),

@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::json;
 
 use crate::groups::core::pod::spec;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::labels;
 
 /// Whether two templates have semantically equal pod specs. For example, the quantities `1Gi` and
@@ -38,7 +38,7 @@ pub fn validate(
     errors: &mut ErrorList,
     selector: &LabelSelector,
     template: Option<&PodTemplateSpec>,
-    at: &At,
+    at: &FieldPath,
 ) {
     let selector_at = at.child("selector");
     // Upstream distinguishes a missing selector from an empty one. The Rust type cannot, so both

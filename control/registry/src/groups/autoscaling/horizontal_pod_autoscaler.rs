@@ -8,25 +8,22 @@ use k8s_openapi::api::autoscaling::v2::{
     CrossVersionObjectReference, HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscaler,
     MetricSpec, MetricTarget, ResourceMetricSource,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::metric;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, NOT_NEGATIVE, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, NOT_NEGATIVE, omit_empty};
 use crate::validation::quantities;
 
 /// The default target, as a percentage of the requested CPU.
 const DEFAULT_UTILIZATION: i32 = 80;
-/// The maximum stabilization window, in seconds.
-const MAX_WINDOW: i32 = 3600;
-/// The maximum period of a scaling policy, in seconds.
-const MAX_PERIOD: i32 = 1800;
+const MAX_STABILIZATION_WINDOW_SECONDS: i32 = 3600;
+const MAX_POLICY_PERIOD_SECONDS: i32 = 1800;
 
 impl Strategy for HorizontalPodAutoscaler {
     const TRACKS_GENERATION: bool = true;
 
-    /// Returns the quantities, which the decoder checks.
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let targets = self.spec.metrics.iter().flatten().flat_map(metric::targets);
         let targets = targets.flat_map(|target| [&target.value, &target.average_value]);
         let rules = self.spec.behavior.iter();
@@ -61,16 +58,16 @@ impl Strategy for HorizontalPodAutoscaler {
             }
         }
         if let Some(status) = &mut self.status {
-            drop_zero(&mut status.current_replicas);
+            omit_empty(&mut status.current_replicas);
             status
                 .current_metrics
                 .iter_mut()
                 .flatten()
                 .for_each(metric::normalise_status);
             for condition in status.conditions.iter_mut().flatten() {
-                drop_zero(&mut condition.reason);
-                drop_zero(&mut condition.message);
-                drop_zero(&mut condition.observed_generation);
+                omit_empty(&mut condition.reason);
+                omit_empty(&mut condition.message);
+                omit_empty(&mut condition.observed_generation);
             }
         }
     }
@@ -112,7 +109,7 @@ impl Strategy for HorizontalPodAutoscaler {
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         let current = status.current_replicas.unwrap_or(0);
         errors.not_negative(&at.child("currentReplicas"), i64::from(current));
@@ -156,7 +153,7 @@ fn default_rules(rules: &mut HPAScalingRules, policies: &[(&str, i32)]) {
 
 fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>) -> FieldErrors {
     let mut errors = ErrorList::new();
-    let (spec, at) = (&hpa.spec, At::Root.child("spec"));
+    let (spec, at) = (&hpa.spec, FieldPath::Root.child("spec"));
     let (min, max) = (spec.min_replicas, spec.max_replicas);
     if min.is_some_and(|min| min < 0) {
         let why = "must be greater than or equal to 0";
@@ -177,18 +174,20 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
     }
     let target = &spec.scale_target_ref;
     let group = match old.map(|old| &old.spec.scale_target_ref) {
-        Some(old) if old.api_version == target.api_version && old.kind == target.kind => Group::Any,
+        Some(old) if old.api_version == target.api_version && old.kind == target.kind => {
+            GroupRule::Unchecked
+        }
         // A ReplicationController is the only scalable kind in the core group.
-        _ if target.kind == "ReplicationController" => Group::MayBeCore,
-        _ => Group::Named,
+        _ if target.kind == "ReplicationController" => GroupRule::AnyGroup,
+        _ => GroupRule::NonCore,
     };
     reference(&mut errors, target, &at.child("scaleTargetRef"), group);
     let metrics_unchanged = old.and_then(|old| old.spec.metrics.as_ref()) == spec.metrics.as_ref();
     for (index, metric) in spec.metrics.iter().flatten().enumerate() {
         let group = if metrics_unchanged {
-            Group::Any
+            GroupRule::Unchecked
         } else {
-            Group::MayBeCore
+            GroupRule::AnyGroup
         };
         metric::validate(
             &mut errors,
@@ -218,34 +217,34 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
 
 /// Which API groups a reference's `apiVersion` may have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Group {
+pub(super) enum GroupRule {
     /// Any group except the core group.
-    Named,
+    NonCore,
     /// Any group, including the core group.
-    MayBeCore,
+    AnyGroup,
     /// The reference is unchanged by an update, so its `apiVersion` is not checked.
-    Any,
+    Unchecked,
 }
 
-/// Validates a reference to an object. `at` is the field path for errors.
+/// Validates a reference to an object.
 pub(super) fn reference(
     errors: &mut ErrorList,
     reference: &CrossVersionObjectReference,
-    at: &At,
-    group: Group,
+    at: &FieldPath,
+    group: GroupRule,
 ) {
     for (name, value) in [("kind", &reference.kind), ("name", &reference.name)] {
         if value.is_empty() {
             errors.required(&at.child(name), "");
         } else {
-            errors.faults(&at.child(name), value, names::path_segment(value));
+            errors.report_problems(&at.child(name), value, names::path_segment(value));
         }
     }
     let version = reference.api_version.as_deref().unwrap_or_default();
     let at = at.child("apiVersion");
     match version.matches('/').count() {
-        _ if group == Group::Any => {}
-        0 if group == Group::Named => {
+        _ if group == GroupRule::Unchecked => {}
+        0 if group == GroupRule::NonCore => {
             errors.invalid(&at, version, "apiVersion must specify API group")
         }
         0 | 1 => {}
@@ -257,14 +256,14 @@ pub(super) fn reference(
     }
 }
 
-fn validate_rules(errors: &mut ErrorList, rules: &HPAScalingRules, at: &At) {
+fn validate_rules(errors: &mut ErrorList, rules: &HPAScalingRules, at: &FieldPath) {
     let window = rules.stabilization_window_seconds.unwrap_or(0);
     let at_window = at.child("stabilizationWindowSeconds");
     if window < 0 {
         errors.invalid(&at_window, window, "must be greater than or equal to zero");
     }
-    if window > MAX_WINDOW {
-        let why = format!("must be less than or equal to {MAX_WINDOW}");
+    if window > MAX_STABILIZATION_WINDOW_SECONDS {
+        let why = format!("must be less than or equal to {MAX_STABILIZATION_WINDOW_SECONDS}");
         errors.invalid(&at_window, window, why);
     }
     let choices = ["Disabled", "Max", "Min"];
@@ -292,8 +291,8 @@ fn validate_rules(errors: &mut ErrorList, rules: &HPAScalingRules, at: &At) {
                 errors.invalid(&at.child(name), value, "must be greater than zero");
             }
         }
-        if policy.period_seconds > MAX_PERIOD {
-            let why = format!("must be less than or equal to {MAX_PERIOD}");
+        if policy.period_seconds > MAX_POLICY_PERIOD_SECONDS {
+            let why = format!("must be less than or equal to {MAX_POLICY_PERIOD_SECONDS}");
             errors.invalid(&at.child("periodSeconds"), policy.period_seconds, why);
         }
     }

@@ -1,14 +1,13 @@
 //! Validates one metric of a HorizontalPodAutoscaler, and normalises its quantities. A metric must
-//! set exactly the source field that its `type` names, with a target that suits that source. In
-//! each function, `at` is the field path for errors.
+//! set exactly the source field that its `type` names, with a target that suits that source.
 //!
 //! Follows `pkg/apis/autoscaling/validation/validation.go` (`validateMetricSpec`).
 
 use caravel_api::names;
 use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, MetricStatus, MetricTarget};
 
-use super::horizontal_pod_autoscaler::{Group, reference};
-use crate::validation::error_list::{At, ErrorList};
+use super::horizontal_pod_autoscaler::{GroupRule, reference};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::quantities;
 
 const TYPES: [&str; 5] = [
@@ -73,7 +72,12 @@ pub(super) fn normalise(spec: &mut MetricSpec) {
 
 /// Validates a metric. `group` says which API groups the `describedObject` of an Object metric may
 /// have.
-pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group: Group) {
+pub(super) fn validate(
+    errors: &mut ErrorList,
+    spec: &MetricSpec,
+    at: &FieldPath,
+    group: GroupRule,
+) {
     let kind = spec.type_.as_str();
     if kind.is_empty() {
         errors.required(&at.child("type"), "must specify a metric source type");
@@ -155,7 +159,7 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
                     errors.required(&at.child("container"), "must specify a container");
                 } else {
                     let faults = names::dns_label(&source.container);
-                    errors.faults(&at.child("container"), &source.container, faults);
+                    errors.report_problems(&at.child("container"), &source.container, faults);
                 }
             }
         }
@@ -163,20 +167,20 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
     }
 }
 
-fn validate_identifier(errors: &mut ErrorList, metric: &MetricIdentifier, at: &At) {
+fn validate_identifier(errors: &mut ErrorList, metric: &MetricIdentifier, at: &FieldPath) {
     let at = at.child("metric");
     let at = at.child("name");
     if metric.name.is_empty() {
         errors.required(&at, "must specify a metric name");
     } else {
-        errors.faults(&at, &metric.name, names::path_segment(&metric.name));
+        errors.report_problems(&at, &metric.name, names::path_segment(&metric.name));
     }
 }
 
 fn validate_value_or_average(
     errors: &mut ErrorList,
     metric_target: &MetricTarget,
-    at: &At,
+    at: &FieldPath,
     missing_message: &str,
 ) {
     validate_target(errors, metric_target, at);
@@ -185,7 +189,12 @@ fn validate_value_or_average(
     }
 }
 
-fn validate_resource(errors: &mut ErrorList, name: &str, metric_target: &MetricTarget, at: &At) {
+fn validate_resource(
+    errors: &mut ErrorList,
+    name: &str,
+    metric_target: &MetricTarget,
+    at: &FieldPath,
+) {
     if name.is_empty() {
         errors.required(&at.child("name"), "must specify a resource name");
     }
@@ -206,7 +215,7 @@ fn validate_resource(errors: &mut ErrorList, name: &str, metric_target: &MetricT
     }
 }
 
-fn validate_target(errors: &mut ErrorList, target: &MetricTarget, at: &At) {
+fn validate_target(errors: &mut ErrorList, target: &MetricTarget, at: &FieldPath) {
     let at = at.child("target");
     let kind = target.type_.as_str();
     if kind.is_empty() {

@@ -5,13 +5,13 @@
 use caravel_api::FieldErrors;
 use caravel_api::cron::{self, Schedule};
 use k8s_openapi::api::batch::v1::{CronJob, JobSpec};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::json;
 
 use super::job_spec;
 use crate::groups::core::pod;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, non_empty};
 
 /// The maximum length of a CronJob's name. A Job's name may have 63 characters, and the controller
 /// forms that name by appending 11 characters for the scheduled time.
@@ -25,9 +25,9 @@ impl Strategy for CronJob {
     const TRACKS_GENERATION: bool = true;
 
     /// Returns the resource quantities in the pod template.
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let pod = job_of(self).and_then(|job| job.template.spec.as_ref());
-        pod.map(pod::normalise::amounts).unwrap_or_default()
+        pod.map(pod::normalise::quantities).unwrap_or_default()
     }
 
     fn normalise(&mut self) {
@@ -38,7 +38,7 @@ impl Strategy for CronJob {
 
     fn apply_defaults(&mut self) {
         let spec = &mut self.spec;
-        default_text(&mut spec.concurrency_policy, "Allow");
+        default_if_empty(&mut spec.concurrency_policy, "Allow");
         spec.suspend.get_or_insert(false);
         spec.successful_jobs_history_limit.get_or_insert(3);
         spec.failed_jobs_history_limit.get_or_insert(1);
@@ -55,10 +55,10 @@ impl Strategy for CronJob {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         validate_spec(&mut errors, self, None);
-        let name = text(&self.metadata.name).unwrap_or_default();
+        let name = non_empty(&self.metadata.name).unwrap_or_default();
         if name.len() > NAME_MAX {
             errors.invalid(
-                &At::Root.child("metadata").child("name"),
+                &FieldPath::Root.child("metadata").child("name"),
                 name,
                 format!("must be no more than {NAME_MAX} characters"),
             );
@@ -73,7 +73,7 @@ impl Strategy for CronJob {
     }
 
     fn warnings(&self, old: Option<&Self>) -> Vec<String> {
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let at = at.child("jobTemplate");
         let job_warnings = || {
             let job = job_of(self);
@@ -81,7 +81,7 @@ impl Strategy for CronJob {
                 .unwrap_or_default()
         };
         match old {
-            None => job_spec::name_warning(text(&self.metadata.name).unwrap_or_default())
+            None => job_spec::name_warning(non_empty(&self.metadata.name).unwrap_or_default())
                 .into_iter()
                 .chain(job_warnings())
                 .collect(),
@@ -92,7 +92,7 @@ impl Strategy for CronJob {
 }
 
 fn validate_spec(errors: &mut ErrorList, cron: &CronJob, old: Option<&CronJob>) {
-    let (spec, at) = (&cron.spec, At::Root.child("spec"));
+    let (spec, at) = (&cron.spec, FieldPath::Root.child("spec"));
     schedule(errors, &spec.schedule, &at.child("schedule"));
     errors.not_negative(
         &at.child("startingDeadlineSeconds"),
@@ -134,7 +134,7 @@ fn validate_spec(errors: &mut ErrorList, cron: &CronJob, old: Option<&CronJob>) 
     }
 }
 
-fn schedule(errors: &mut ErrorList, schedule: &str, at: &At) {
+fn schedule(errors: &mut ErrorList, schedule: &str, at: &FieldPath) {
     if schedule.is_empty() {
         errors.required(at, "");
     } else if schedule.contains("TZ") {
@@ -145,7 +145,7 @@ fn schedule(errors: &mut ErrorList, schedule: &str, at: &At) {
     }
 }
 
-fn time_zone(errors: &mut ErrorList, zone: &str, at: &At) {
+fn time_zone(errors: &mut ErrorList, zone: &str, at: &FieldPath) {
     if zone.is_empty() {
         errors.invalid(at, zone, "timeZone must be nil or non-empty string");
     } else if zone.eq_ignore_ascii_case("Local") {

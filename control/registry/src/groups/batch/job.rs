@@ -1,18 +1,18 @@
-//! Defaults and validation of Jobs. An `At` is the path of a field, for error messages.
+//! Defaults and validation of Jobs.
 //!
 //! Follows `pkg/registry/batch/job/strategy.go`, `pkg/apis/batch/v1/defaults.go` and `pkg/apis/batch/validation`.
 
 use caravel_api::{FieldErrors, ObjectMetaExt, Selector};
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use k8s_openapi::api::core::v1::{Affinity, PodTemplateSpec};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde_json::json;
 
 use super::{job_spec, job_status};
 use crate::groups::core::pod;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::{validation::labels, validation::names};
 
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
@@ -35,9 +35,9 @@ impl Strategy for Job {
     const ORPHANS_BY_DEFAULT: bool = true;
     const DELETION_WARNING: &'static str = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them or set propagationPolicy=Orphan to suppress this warning";
 
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let pod = spec_of(self).template.spec.as_ref();
-        pod.map(pod::normalise::amounts).unwrap_or_default()
+        pod.map(pod::normalise::quantities).unwrap_or_default()
     }
 
     fn normalise(&mut self) {
@@ -104,7 +104,7 @@ impl Strategy for Job {
         if spec_of(self).selector.as_ref().is_some_and(|selector| {
             Selector::from_label_selector(Some(selector)).is_ok_and(|parsed| parsed.is_empty())
         }) {
-            let at = At::Root.child("spec");
+            let at = FieldPath::Root.child("spec");
             errors.invalid(
                 &at.child("selector"),
                 json!({}),
@@ -128,10 +128,10 @@ impl Strategy for Job {
     }
 
     fn warnings(&self, old: Option<&Self>) -> Vec<String> {
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let spec_warnings = job_spec::warnings(spec_of(self), &at);
         match old {
-            None => job_spec::name_warning(text(&self.metadata.name).unwrap_or_default())
+            None => job_spec::name_warning(non_empty(&self.metadata.name).unwrap_or_default())
                 .into_iter()
                 .chain(spec_warnings)
                 .collect(),
@@ -194,9 +194,9 @@ fn validate_generated_selector(errors: &mut ErrorList, job: &Job) {
     else {
         return;
     };
-    let name = text(&job.metadata.name).unwrap_or_default();
-    let uid = text(&job.metadata.uid).unwrap_or_default();
-    let spec_at = At::Root.child("spec");
+    let name = non_empty(&job.metadata.name).unwrap_or_default();
+    let uid = non_empty(&job.metadata.uid).unwrap_or_default();
+    let spec_at = FieldPath::Root.child("spec");
     let at = spec_at.child("template");
     let at = at.child("metadata");
     let at = at.child("labels");
@@ -231,7 +231,7 @@ fn validate_generated_selector(errors: &mut ErrorList, job: &Job) {
 /// Runs the checks that apply to both create and update.
 fn validate_job(errors: &mut ErrorList, job: &Job) {
     let spec = spec_of(job);
-    let at = At::Root.child("spec");
+    let at = FieldPath::Root.child("spec");
     job_spec::validate(errors, spec, &at);
     let selector_at = at.child("selector");
     match &spec.selector {
@@ -248,14 +248,14 @@ fn validate_job(errors: &mut ErrorList, job: &Job) {
             }
         }
     }
-    let name = text(&job.metadata.name).unwrap_or_default();
+    let name = non_empty(&job.metadata.name).unwrap_or_default();
     if let Some(completions) = spec.completions.filter(|count| *count > 0)
         && job_spec::is_indexed(spec)
     {
         let host = format!("{name}-{}", completions - 1);
         if !names::dns_label(&host).is_empty() {
             errors.invalid(
-                &At::Root.child("metadata").child("name"),
+                &FieldPath::Root.child("metadata").child("name"),
                 name,
                 format!("will not able to create pod with invalid DNS label: {host}"),
             );
@@ -266,7 +266,7 @@ fn validate_job(errors: &mut ErrorList, job: &Job) {
 /// Checks that an update changes no immutable field.
 fn validate_changes(errors: &mut ErrorList, job: &Job, old: &Job) {
     let (new, before) = (spec_of(job), spec_of(old));
-    let at = At::Root.child("spec");
+    let at = FieldPath::Root.child("spec");
     let completions_at = at.child("completions");
     if !job_spec::is_indexed(new) {
         errors.immutable(&completions_at, &new.completions, &before.completions);
@@ -308,9 +308,14 @@ fn validate_changes(errors: &mut ErrorList, job: &Job, old: &Job) {
 /// The template is immutable, except while the Job is suspended and either has never started or has
 /// no active pods. A job queueing controller, such as Kueue, may then change the scheduling
 /// constraints and the resources.
-fn validate_template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old: &Job, at: &At) {
+fn validate_template_changes(
+    errors: &mut ErrorList,
+    new: &PodTemplateSpec,
+    old: &Job,
+    at: &FieldPath,
+) {
     let status = old.status.clone().unwrap_or_default();
-    let has_suspended_condition = job_status::is(&status, "Suspended");
+    let has_suspended_condition = job_status::is_true(&status, "Suspended");
     let idle =
         status.start_time.is_none() || (status.active.unwrap_or(0) == 0 && has_suspended_condition);
     let old = spec_of(old);

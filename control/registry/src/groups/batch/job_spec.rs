@@ -6,7 +6,7 @@ use k8s_openapi::api::batch::v1::JobSpec;
 
 use super::policies;
 use crate::groups::core::pod;
-use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty};
 use crate::validation::names;
 
 /// The maximum `parallelism` and `maxFailedIndexes` of an Indexed Job.
@@ -16,7 +16,7 @@ const INDEXED_MAX: i32 = 100_000;
 const LARGE_INDEXED_MAX: i32 = 10_000;
 const MANAGED_BY_MAX: usize = 63;
 /// The characters that a URL path may contain besides letters and digits (RFC 3986).
-const PATH: &str = "/-._~%!$&'()*+,;=:";
+const PATH_PUNCTUATION: &str = "/-._~%!$&'()*+,;=:";
 const PATH_AS_REGEX: &str = "/\\-._~%!$&'()*+,;=:";
 
 pub fn is_indexed(spec: &JobSpec) -> bool {
@@ -35,13 +35,13 @@ pub fn apply_defaults(spec: &mut JobSpec) {
         .iter_mut()
         .flat_map(|policy| &mut policy.rules);
     for pattern in rules.flat_map(|rule| rule.on_pod_conditions.iter_mut().flatten()) {
-        default_text(&mut pattern.status, "True");
+        default_if_empty(&mut pattern.status, "True");
     }
     pod::defaults::template(&mut spec.template);
 }
 
 /// Validates everything except the selector. `at` is the spec's field path, for the errors.
-pub fn validate(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
+pub fn validate(errors: &mut ErrorList, spec: &JobSpec, at: &FieldPath) {
     for (name, value) in [
         ("parallelism", spec.parallelism.map(i64::from)),
         ("completions", spec.completions.map(i64::from)),
@@ -98,11 +98,12 @@ pub fn validate(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     restart_policy(errors, spec, at);
 }
 
-fn managed_by(errors: &mut ErrorList, manager: &str, at: &At) {
+fn managed_by(errors: &mut ErrorList, manager: &str, at: &FieldPath) {
     match manager.split_once('/') {
         Some((domain, path)) if !domain.is_empty() && !path.is_empty() => {
-            errors.faults(at, domain, names::dns_subdomain(domain));
-            let is_path_character = |c: char| c.is_ascii_alphanumeric() || PATH.contains(c);
+            errors.report_problems(at, domain, names::dns_subdomain(domain));
+            let is_path_character =
+                |c: char| c.is_ascii_alphanumeric() || PATH_PUNCTUATION.contains(c);
             if !path.chars().all(is_path_character) {
                 let why = format!(
                     "Invalid path (regex used for validation is '[A-Za-z0-9{PATH_AS_REGEX}]+')"
@@ -121,11 +122,11 @@ fn managed_by(errors: &mut ErrorList, manager: &str, at: &At) {
     }
 }
 
-fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
+fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &FieldPath) {
     let (parallelism_at, max_failed_at) = (at.child("parallelism"), at.child("maxFailedIndexes"));
     let parallelism = spec.parallelism.unwrap_or(1);
     let failed = spec.max_failed_indexes;
-    let mut at_most = |at: &At, value: i32, max: i32, when: &str| {
+    let mut at_most = |at: &FieldPath, value: i32, max: i32, when: &str| {
         if value > max {
             errors.invalid(
                 at,
@@ -171,7 +172,7 @@ fn indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     }
 }
 
-fn not_indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
+fn not_indexed(errors: &mut ErrorList, spec: &JobSpec, at: &FieldPath) {
     const WHY: &str = "requires indexed completion mode";
     for (name, value) in [
         ("backoffLimitPerIndex", spec.backoff_limit_per_index),
@@ -186,7 +187,7 @@ fn not_indexed(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     }
 }
 
-fn restart_policy(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
+fn restart_policy(errors: &mut ErrorList, spec: &JobSpec, at: &FieldPath) {
     let pod = spec.template.spec.as_ref();
     let policy = pod.and_then(|pod| pod.restart_policy.as_deref());
     let at = at.child("template");
@@ -205,7 +206,7 @@ fn restart_policy(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     }
 }
 
-pub fn warnings(spec: &JobSpec, at: &At) -> Vec<String> {
+pub fn warnings(spec: &JobSpec, at: &FieldPath) -> Vec<String> {
     let mut warnings = Vec::new();
     if is_indexed(spec)
         && spec.completions.unwrap_or(0) > INDEXED_MAX

@@ -3,28 +3,25 @@
 //! Most rules are checked only if their fields changed, so an existing violation does not block
 //! other updates. Follows `validateJobStatus` and `ValidateJobStatusUpdate` of
 //! `pkg/apis/batch/validation`.
-//!
-//! Each function adds its findings to `errors`, and `at` is the field path that they refer to.
-//! `errors.wrong` reports an invalid field without quoting its value.
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use serde_json::json;
 
 use super::{indexes, job_spec};
-use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty, omit_empty};
 
 /// Whether the condition of this type is `True`.
-pub fn is(status: &JobStatus, kind: &str) -> bool {
-    has(status, kind, "True")
+pub fn is_true(status: &JobStatus, kind: &str) -> bool {
+    has_condition(status, kind, "True")
 }
 
-fn has(status: &JobStatus, kind: &str, value: &str) -> bool {
+fn has_condition(status: &JobStatus, kind: &str, value: &str) -> bool {
     let mut conditions = status.conditions.iter().flatten();
     conditions.any(|condition| condition.type_ == kind && condition.status == value)
 }
 
 fn is_finished(status: &JobStatus) -> bool {
-    is(status, "Complete") || is(status, "Failed")
+    is_true(status, "Complete") || is_true(status, "Failed")
 }
 
 /// Clears the fields that have their zero value, as Go's `omitempty` does.
@@ -34,9 +31,9 @@ pub fn normalise(status: &mut JobStatus) {
         &mut status.succeeded,
         &mut status.failed,
     ] {
-        drop_zero(count);
+        omit_empty(count);
     }
-    drop_zero(&mut status.completed_indexes);
+    omit_empty(&mut status.completed_indexes);
 }
 
 pub fn validate(errors: &mut ErrorList, new: &Job, old: &Job) {
@@ -45,7 +42,7 @@ pub fn validate(errors: &mut ErrorList, new: &Job, old: &Job) {
         new.status.clone().unwrap_or_default(),
     );
     let spec = new.spec.clone().unwrap_or_default();
-    let at = At::Root.child("status");
+    let at = FieldPath::Root.child("status");
     validate_counts(errors, &after, &at);
     validate_conditions(errors, &before, &after, &spec, &at);
     validate_times(errors, &before, &after, &spec, &at);
@@ -64,7 +61,7 @@ pub fn validate(errors: &mut ErrorList, new: &Job, old: &Job) {
     }
 }
 
-fn validate_counts(errors: &mut ErrorList, status: &JobStatus, at: &At) {
+fn validate_counts(errors: &mut ErrorList, status: &JobStatus, at: &FieldPath) {
     for (name, count) in [
         ("active", status.active),
         ("succeeded", status.succeeded),
@@ -100,11 +97,11 @@ fn validate_conditions(
     before: &JobStatus,
     after: &JobStatus,
     spec: &JobSpec,
-    at: &At,
+    at: &FieldPath,
 ) {
     let at = at.child("conditions");
-    let is = |kind: &str| is(after, kind);
-    let was = |kind: &str| self::is(before, kind);
+    let is = |kind: &str| is_true(after, kind);
+    let was = |kind: &str| is_true(before, kind);
     // Whether either of two conditions has changed. To check one condition, name it twice.
     let changed = |kinds: [&str; 2]| kinds.iter().any(|kind| is(kind) != was(kind));
     let indexes_changed = before.failed_indexes != after.failed_indexes;
@@ -145,19 +142,19 @@ fn validate_conditions(
         ),
     ] {
         if broken {
-            errors.wrong(&at, why);
+            errors.invalid_without_value(&at, why);
         }
     }
     for kind in ["Failed", "Complete", "FailureTarget"] {
         if was(kind) && !is(kind) {
-            errors.wrong(
+            errors.invalid_without_value(
                 &at,
                 format!("cannot disable the terminal {kind}=True condition"),
             );
         }
     }
     if was("SuccessCriteriaMet") && !is("SuccessCriteriaMet") {
-        errors.wrong(&at, "cannot disable the SuccessCriteriaMet=True condition");
+        errors.invalid_without_value(&at, "cannot disable the SuccessCriteriaMet=True condition");
     }
 }
 
@@ -166,13 +163,13 @@ fn validate_times(
     before: &JobStatus,
     after: &JobStatus,
     spec: &JobSpec,
-    at: &At,
+    at: &FieldPath,
 ) {
     let (start_at, end_at) = (at.child("startTime"), at.child("completionTime"));
     let start_time_changed = before.start_time != after.start_time;
     let completion_time_changed = before.completion_time != after.completion_time;
-    let complete = is(after, "Complete");
-    if complete != is(before, "Complete") || completion_time_changed {
+    let complete = is_true(after, "Complete");
+    if complete != is_true(before, "Complete") || completion_time_changed {
         match (&after.completion_time, complete) {
             (Some(time), false) => errors.invalid(
                 &end_at,
@@ -200,7 +197,7 @@ fn validate_times(
     if before.completion_time.is_some() && after.completion_time.is_some() {
         errors.immutable(&end_at, &after.completion_time, &before.completion_time);
     }
-    let resumes = is(before, "Suspended") && has(after, "Suspended", "False");
+    let resumes = is_true(before, "Suspended") && has_condition(after, "Suspended", "False");
     if before.start_time.is_some() && start_time_changed && !resumes && spec.suspend != Some(true) {
         errors.invalid(
             &start_at,
@@ -220,7 +217,12 @@ fn validate_times(
 
 /// Checks that `ready` does not exceed `active`, and that a finished Job has no active, terminating
 /// or uncounted pods.
-fn validate_remaining_pods(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, at: &At) {
+fn validate_remaining_pods(
+    errors: &mut ErrorList,
+    before: &JobStatus,
+    after: &JobStatus,
+    at: &FieldPath,
+) {
     let finished_changed = is_finished(before) != is_finished(after);
     let (active, ready) = (after.active.unwrap_or(0), after.ready.unwrap_or(0));
     if ready > active && (before.ready != after.ready || before.active != after.active) {
@@ -258,12 +260,12 @@ fn validate_index_sets(
     before: &JobStatus,
     after: &JobStatus,
     spec: &JobSpec,
-    at: &At,
+    at: &FieldPath,
 ) {
     let completed_changed = before.completed_indexes != after.completed_indexes;
     let failed_changed = before.failed_indexes != after.failed_indexes;
     let (completed_at, failed_at) = (at.child("completedIndexes"), at.child("failedIndexes"));
-    let completed = text(&after.completed_indexes).unwrap_or_default();
+    let completed = non_empty(&after.completed_indexes).unwrap_or_default();
     let failed = after.failed_indexes.as_deref();
     if completed_changed && !completed.is_empty() && !job_spec::is_indexed(spec) {
         let why = "cannot set non-empty completedIndexes when non-indexed completion mode";

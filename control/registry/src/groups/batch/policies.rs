@@ -1,7 +1,6 @@
 //! Validates a Job's podFailurePolicy and successPolicy.
 //!
 //! Follows `validatePodFailurePolicy` and `validateSuccessPolicy` of `pkg/apis/batch/validation`.
-//! An `At` is the path of a field.
 
 use k8s_openapi::api::batch::v1::{
     JobSpec, PodFailurePolicy, PodFailurePolicyOnExitCodesRequirement, PodFailurePolicyRule,
@@ -10,14 +9,13 @@ use k8s_openapi::api::batch::v1::{
 use serde_json::json;
 
 use super::indexes;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 const RULES_MAX: usize = 20;
 const PATTERNS_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
-/// The maximum length of `succeededIndexes`.
-const INDEXES_MAX: usize = 64 * 1024;
+const MAX_INDEXES_BYTES: usize = 64 * 1024;
 
 const ACTIONS: &[&str] = &["Count", "FailIndex", "FailJob", "Ignore"];
 const OPERATORS: &[&str] = &["In", "NotIn"];
@@ -25,7 +23,7 @@ const STATUSES: &[&str] = &["False", "True", "Unknown"];
 
 /// Requires one of the `supported` values. As in upstream, the error for a missing value also lists
 /// the supported values.
-fn one_of(errors: &mut ErrorList, at: &At, value: &str, supported: &[&str]) {
+fn one_of(errors: &mut ErrorList, at: &FieldPath, value: &str, supported: &[&str]) {
     if value.is_empty() {
         errors.required(at, format!("valid values: [{}]", quoted(supported)));
     } else if !supported.contains(&value) {
@@ -39,7 +37,7 @@ fn quoted(values: &[&str]) -> String {
 }
 
 /// Validates a `podFailurePolicy`.
-pub fn failure(errors: &mut ErrorList, policy: &PodFailurePolicy, spec: &JobSpec, at: &At) {
+pub fn failure(errors: &mut ErrorList, policy: &PodFailurePolicy, spec: &JobSpec, at: &FieldPath) {
     let at = at.child("rules");
     if policy.rules.len() > RULES_MAX {
         errors.too_many(&at, policy.rules.len(), RULES_MAX);
@@ -49,7 +47,12 @@ pub fn failure(errors: &mut ErrorList, policy: &PodFailurePolicy, spec: &JobSpec
     }
 }
 
-fn failure_rule(errors: &mut ErrorList, rule: &PodFailurePolicyRule, spec: &JobSpec, at: &At) {
+fn failure_rule(
+    errors: &mut ErrorList,
+    rule: &PodFailurePolicyRule,
+    spec: &JobSpec,
+    at: &FieldPath,
+) {
     let action_at = at.child("action");
     if rule.action == "FailIndex" && spec.backoff_limit_per_index.is_none() {
         let why = "requires the backoffLimitPerIndex to be set";
@@ -67,16 +70,16 @@ fn failure_rule(errors: &mut ErrorList, rule: &PodFailurePolicyRule, spec: &JobS
     for (index, pattern) in patterns.iter().enumerate() {
         let at = patterns_at.index(index);
         let kind = pattern.type_.as_str();
-        errors.faults(&at.child("type"), kind, names::qualified_name(kind));
+        errors.report_problems(&at.child("type"), kind, names::qualified_name(kind));
         let status = pattern.status.as_deref().unwrap_or_default();
         one_of(errors, &at.child("status"), status, STATUSES);
     }
     match (rule.on_exit_codes.is_some(), !patterns.is_empty()) {
-        (true, true) => errors.wrong(
+        (true, true) => errors.invalid_without_value(
             at,
             "specifying both OnExitCodes and OnPodConditions is not supported",
         ),
-        (false, false) => errors.wrong(
+        (false, false) => errors.invalid_without_value(
             at,
             "specifying one of OnExitCodes and OnPodConditions is required",
         ),
@@ -88,7 +91,7 @@ fn exit_codes(
     errors: &mut ErrorList,
     codes: &PodFailurePolicyOnExitCodesRequirement,
     spec: &JobSpec,
-    at: &At,
+    at: &FieldPath,
 ) {
     one_of(errors, &at.child("operator"), &codes.operator, OPERATORS);
     if let Some(name) = &codes.container_name {
@@ -123,7 +126,7 @@ fn exit_codes(
 }
 
 /// Validates a `successPolicy`.
-pub fn success(errors: &mut ErrorList, policy: &SuccessPolicy, spec: &JobSpec, at: &At) {
+pub fn success(errors: &mut ErrorList, policy: &SuccessPolicy, spec: &JobSpec, at: &FieldPath) {
     let at = at.child("rules");
     if policy.rules.is_empty() {
         let why = "at least one rules must be specified when the successPolicy is specified";
@@ -141,7 +144,12 @@ pub fn success(errors: &mut ErrorList, policy: &SuccessPolicy, spec: &JobSpec, a
     }
 }
 
-fn success_rule(errors: &mut ErrorList, rule: &SuccessPolicyRule, completions: i32, at: &At) {
+fn success_rule(
+    errors: &mut ErrorList,
+    rule: &SuccessPolicyRule,
+    completions: i32,
+    at: &FieldPath,
+) {
     if rule.succeeded_count.is_none() && rule.succeeded_indexes.is_none() {
         let why = "at least one of succeededCount or succeededIndexes must be specified";
         errors.required(at, why);
@@ -149,8 +157,8 @@ fn success_rule(errors: &mut ErrorList, rule: &SuccessPolicyRule, completions: i
     let mut index_count = None;
     if let Some(text) = &rule.succeeded_indexes {
         let at = at.child("succeededIndexes");
-        if text.len() > INDEXES_MAX {
-            errors.too_long(&at, INDEXES_MAX);
+        if text.len() > MAX_INDEXES_BYTES {
+            errors.too_long(&at, MAX_INDEXES_BYTES);
         }
         match indexes::parse(text, completions) {
             Ok(intervals) => index_count = Some(indexes::count(&intervals)),

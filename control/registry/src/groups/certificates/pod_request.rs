@@ -7,12 +7,12 @@ use k8s_openapi::api::certificates::v1::{
 
 use super::{signers, x509};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::{meta, validation::conditions, validation::names};
 
-const HOUR: i32 = 3600;
-const REQUEST_MAX: usize = 10 * 1024;
-const CHAIN_MAX: usize = 100 * 1024;
+const HOUR_SECONDS: i32 = 3600;
+const MAX_REQUEST_BYTES: usize = 10 * 1024;
+const MAX_CHAIN_BYTES: usize = 100 * 1024;
 
 impl Strategy for PodCertificateRequest {
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
@@ -20,7 +20,9 @@ impl Strategy for PodCertificateRequest {
         &["spec.nodeName", "spec.podName", "spec.signerName"];
 
     fn apply_defaults(&mut self) {
-        self.spec.max_expiration_seconds.get_or_insert(24 * HOUR);
+        self.spec
+            .max_expiration_seconds
+            .get_or_insert(24 * HOUR_SECONDS);
     }
 
     standard_methods!(prepare_create, prepare_update);
@@ -31,7 +33,7 @@ impl Strategy for PodCertificateRequest {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
         signers::validate_name(&mut errors, &spec.signer_name, &at.child("signerName"));
         for (field, name, uid) in [
             ("pod", &spec.pod_name, &spec.pod_uid),
@@ -43,7 +45,7 @@ impl Strategy for PodCertificateRequest {
             ("node", &spec.node_name, &spec.node_uid),
         ] {
             let (name_field, uid_field) = (format!("{field}Name"), format!("{field}UID"));
-            errors.faults(&at.child(&name_field), name, names::dns_subdomain(name));
+            errors.report_problems(&at.child(&name_field), name, names::dns_subdomain(name));
             // A UID is required, but may have any format.
             errors.required_name(&at.child(&uid_field), uid, |_| Vec::new());
             errors.at_most_bytes(&at.child(&uid_field), uid, 128);
@@ -67,34 +69,34 @@ impl Strategy for PodCertificateRequest {
         };
         let (seconds, max) = (
             spec.max_expiration_seconds.unwrap_or(0),
-            max_days * 24 * HOUR,
+            max_days * 24 * HOUR_SECONDS,
         );
-        if !(HOUR..=max).contains(&seconds) {
+        if !(HOUR_SECONDS..=max).contains(&seconds) {
             errors.invalid(
                 &at.child("maxExpirationSeconds"),
                 seconds,
-                format!("must be in the range [{HOUR}, {max}]"),
+                format!("must be in the range [{HOUR_SECONDS}, {max}]"),
             );
         }
         if let Err(why) = requested_key(spec) {
-            errors.wrong(&at.child("stubPKCS10Request"), why);
+            errors.invalid_without_value(&at.child("stubPKCS10Request"), why);
         }
         errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.immutable(&FieldPath::Root.child("spec"), &self.spec, &old.spec);
         errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("status"));
         let [new, old] = [self, old].map(|request| request.status.clone().unwrap_or_default());
         let list = at.child("conditions");
         // At most one condition is allowed.
         conditions::validate(&mut errors, &new.conditions, 1, &list);
-        errors.bounded(&list, &new.conditions, 1, |errors, condition, at| {
+        errors.validate_bounded_list(&list, &new.conditions, 1, |errors, condition, at| {
             errors.one_of(
                 &at.child("type"),
                 Some(&condition.type_),
@@ -108,17 +110,17 @@ impl Strategy for PodCertificateRequest {
         };
         if old.conditions.is_some() {
             if new != old {
-                errors.wrong(
+                errors.invalid_without_value(
                     &at,
                     "immutable after PodCertificateRequest is issued, denied, or failed",
                 );
             }
         } else if conditions::is_true(&new.conditions, "Issued") {
             if let Err((field, why)) = validate_issued(&self.spec, &new) {
-                errors.wrong(&at.child(field), why);
+                errors.invalid_without_value(&at.child(field), why);
             }
         } else if new != only_conditions {
-            errors.wrong(&at, "non-condition status fields must be empty unless the PodCertificateRequest is issued");
+            errors.invalid_without_value(&at, "non-condition status fields must be empty unless the PodCertificateRequest is issued");
         }
         errors.into_errors()
     }
@@ -136,8 +138,8 @@ impl Strategy for PodCertificateRequest {
 /// Returns the public key in the spec's PKCS#10 request, or the reason why that request is invalid.
 fn requested_key(spec: &PodCertificateRequestSpec) -> Result<Vec<u8>, String> {
     let der = &spec.stub_pkc_s10_request.0;
-    if der.len() > REQUEST_MAX {
-        return Err(format!("may not be more than {REQUEST_MAX} bytes"));
+    if der.len() > MAX_REQUEST_BYTES {
+        return Err(format!("may not be more than {MAX_REQUEST_BYTES} bytes"));
     }
     let request = x509::Request::from_der(der).map_err(|error| error.to_string())?;
     match request.rsa_bits {
@@ -154,8 +156,11 @@ fn validate_issued(
 ) -> Result<(), (&'static str, String)> {
     const CHAIN: &str = "certificateChain";
     let chain = status.certificate_chain.as_deref().unwrap_or_default();
-    if chain.len() > CHAIN_MAX {
-        return Err((CHAIN, format!("may not be more than {CHAIN_MAX} bytes")));
+    if chain.len() > MAX_CHAIN_BYTES {
+        return Err((
+            CHAIN,
+            format!("may not be more than {MAX_CHAIN_BYTES} bytes"),
+        ));
     }
     let leaf = x509::certificates(chain.as_bytes())
         .map_err(|why| (CHAIN, why.to_string()))?
@@ -166,7 +171,7 @@ fn validate_issued(
         &status.begin_refresh_at,
     ]
     .map(|at| at.as_ref().map(|at| at.0.as_second()));
-    let lifetimes = i64::from(HOUR)..=spec.max_expiration_seconds.unwrap_or(0).into();
+    let lifetimes = i64::from(HOUR_SECONDS)..=spec.max_expiration_seconds.unwrap_or(0).into();
     let refreshes = leaf.not_before + 600..=leaf.not_after - 600;
     // Each row has a condition that must hold, and the field and message of the error if it does
     // not.

@@ -6,7 +6,7 @@
 //! certificate with a server's user name or group, whoever approves it.
 
 use super::x509::Request;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 pub const CLIENT: &str = "kubernetes.io/kube-apiserver-client";
@@ -106,7 +106,7 @@ pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), R
     Err(Refusal(problem.to_owned()))
 }
 
-pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &At) {
+pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &FieldPath) {
     let Some((domain, path)) = signer
         .split_once('/')
         .filter(|(_, path)| !path.contains('/'))
@@ -123,7 +123,7 @@ pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &At) {
     if signer.len() > 571 {
         return errors.too_long(at, 571);
     }
-    errors.faults(at, domain, names::dns_subdomain(domain));
+    errors.report_problems(at, domain, names::dns_subdomain(domain));
     if !domain.contains('.') {
         errors.invalid(
             at,
@@ -131,7 +131,7 @@ pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &At) {
             "should be a domain with at least two segments separated by dots",
         );
     }
-    errors.faults(
+    errors.report_problems(
         at,
         path,
         path.split('.')

@@ -1,9 +1,6 @@
 //! Validation of CertificateSigningRequests. The subresources `status` and `approval` are both
 //! validated by `validate_status`. An admission plugin restricts which fields each subresource may
 //! change.
-//!
-//! An `At` is the path of a field. `errors.bounded` validates each item of a list that has a
-//! maximum length, and `errors.wrong` reports a field as invalid without showing its value.
 
 use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::certificates::v1::{
@@ -12,7 +9,7 @@ use k8s_openapi::api::certificates::v1::{
 
 use super::{signers, x509};
 use crate::strategy::{NameRule, Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, omit_empty};
 
 const USAGES: &[&str] = &[
     "any",
@@ -62,12 +59,12 @@ impl Strategy for CertificateSigningRequest {
     /// Clears the fields that have their zero value, as Go's `omitempty` does.
     fn normalise(&mut self) {
         let status = self.status.get_or_insert_default();
-        drop_zero(&mut status.certificate);
+        omit_empty(&mut status.certificate);
         // The API server's generic code removes empty strings only from fields that have an owner
         // in managedFields. The conditions may have no owner, so this method handles them.
         for condition in status.conditions.iter_mut().flatten() {
-            drop_zero(&mut condition.reason);
-            drop_zero(&mut condition.message);
+            omit_empty(&mut condition.reason);
+            omit_empty(&mut condition.message);
         }
     }
 
@@ -101,16 +98,16 @@ impl Strategy for CertificateSigningRequest {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
         if let Err(why) = x509::Request::from_pem(&spec.request.0) {
-            errors.wrong(&at.child("request"), why.to_string());
+            errors.invalid_without_value(&at.child("request"), why.to_string());
         }
         let list = at.child("usages");
         if spec.usages.is_none() {
             errors.required(&list, "");
         }
         errors.no_duplicates(&list, spec.usages.iter().flatten());
-        errors.bounded(&list, &spec.usages, USAGES.len(), |errors, usage, at| {
+        errors.validate_bounded_list(&list, &spec.usages, USAGES.len(), |errors, usage, at| {
             errors.one_of(at, Some(usage), USAGES)
         });
         match spec.signer_name.as_str() {
@@ -137,13 +134,13 @@ impl Strategy for CertificateSigningRequest {
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("status"));
         let (conditions, list) = (
             self.status.clone().unwrap_or_default().conditions,
             at.child("conditions"),
         );
         errors.no_duplicates(&list, conditions.iter().flatten().map(|entry| &entry.type_));
-        errors.bounded(&list, &conditions, usize::MAX, |errors, entry, at| {
+        errors.validate_bounded_list(&list, &conditions, usize::MAX, |errors, entry, at| {
             errors.required_name(&at.child("type"), &entry.type_, |_| Vec::new());
             let allowed: &[&str] = if FINAL_CONDITIONS.contains(&entry.type_.as_str()) {
                 &["True"]
@@ -156,7 +153,7 @@ impl Strategy for CertificateSigningRequest {
             .and(condition(self, "Denied"))
             .is_some()
         {
-            errors.wrong(
+            errors.invalid_without_value(
                 &list,
                 "Approved and Denied conditions are mutually exclusive",
             );

@@ -7,7 +7,7 @@ use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
 
 use super::{signers, x509};
 use crate::strategy::{NameRule, Strategy};
-use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, omit_empty};
 use crate::validation::names;
 
 const BUNDLE_MAX: usize = 1024 * 1024;
@@ -18,14 +18,14 @@ impl Strategy for ClusterTrustBundle {
     const SELECTABLE_FIELDS: &'static [&'static str] = &["spec.signerName"];
 
     fn normalise(&mut self) {
-        drop_zero(&mut self.spec.signer_name);
+        omit_empty(&mut self.spec.signer_name);
     }
 
     fn validate(&self) -> FieldErrors {
         let (mut errors, at, metadata) = (
             ErrorList::new(),
-            At::Root.child("spec"),
-            At::Root.child("metadata"),
+            FieldPath::Root.child("spec"),
+            FieldPath::Root.child("metadata"),
         );
         let name = self.metadata.name();
         let problems = match &self.spec.signer_name {
@@ -42,7 +42,7 @@ impl Strategy for ClusterTrustBundle {
                     .map_or_else(unprefixed, names::dns_subdomain)
             }
         };
-        errors.faults(&metadata.child("name"), name, problems);
+        errors.report_problems(&metadata.child("name"), name, problems);
         let at = at.child("trustBundle");
         if self.spec.trust_bundle.len() > BUNDLE_MAX {
             errors.too_long(&at, BUNDLE_MAX);
@@ -55,7 +55,7 @@ impl Strategy for ClusterTrustBundle {
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
         errors.immutable(
-            &At::Root.child("spec").child("signerName"),
+            &FieldPath::Root.child("spec").child("signerName"),
             &self.spec.signer_name,
             &old.spec.signer_name,
         );

@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::coordination::v1::Lease;
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 impl Strategy for Lease {
@@ -20,7 +20,7 @@ impl Strategy for Lease {
         let Some(spec) = &self.spec else {
             return errors.into_errors();
         };
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         if let Some(seconds) = spec.lease_duration_seconds.filter(|seconds| *seconds <= 0) {
             errors.invalid(
                 &at.child("leaseDurationSeconds"),
@@ -43,9 +43,9 @@ impl Strategy for Lease {
                 );
             }
             None | Some("OldestEmulationVersion") => {}
-            // A custom strategy must be a qualified name. `faults` reports each problem with it.
+            // A custom strategy must be a qualified name.
             Some(strategy) if strategy.contains('/') => {
-                errors.faults(
+                errors.report_problems(
                     &at.child("strategy"),
                     strategy,
                     names::qualified_name(strategy),

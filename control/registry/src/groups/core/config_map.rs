@@ -1,6 +1,5 @@
 //! Validation of ConfigMaps. The keys must be valid file names, the total size is limited, and a
-//! ConfigMap can be marked immutable. An `At` is the path of a field, and `errors.faults` adds one
-//! error for each message.
+//! ConfigMap can be marked immutable.
 //!
 //! Follows `ValidateConfigMap` and `ValidateConfigMapUpdate` of `pkg/apis/core/validation`.
 
@@ -8,7 +7,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::ConfigMap;
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 /// The maximum total size of the values of a ConfigMap or Secret, in bytes.
@@ -18,10 +17,13 @@ pub const IMMUTABLE_MESSAGE: &str = "field is immutable when `immutable` is set"
 impl Strategy for ConfigMap {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let (data_at, binary_at) = (At::Root.child("data"), At::Root.child("binaryData"));
+        let (data_at, binary_at) = (
+            FieldPath::Root.child("data"),
+            FieldPath::Root.child("binaryData"),
+        );
         let mut size = 0;
         for (key, value) in self.data.iter().flatten() {
-            errors.faults(&data_at.key(key), key, names::config_key(key));
+            errors.report_problems(&data_at.key(key), key, names::config_key(key));
             if self
                 .binary_data
                 .as_ref()
@@ -36,11 +38,11 @@ impl Strategy for ConfigMap {
             size += value.len();
         }
         for (key, value) in self.binary_data.iter().flatten() {
-            errors.faults(&binary_at.key(key), key, names::config_key(key));
+            errors.report_problems(&binary_at.key(key), key, names::config_key(key));
             size += value.0.len();
         }
         if size > DATA_MAX {
-            errors.too_long(&At::Root.child(""), DATA_MAX);
+            errors.too_long(&FieldPath::Root.child(""), DATA_MAX);
         }
         errors.into_errors()
     }
@@ -54,7 +56,7 @@ impl Strategy for ConfigMap {
                 ("binaryData", self.binary_data != old.binary_data),
             ] {
                 if changed {
-                    error_list.forbidden(&At::Root.child(name), IMMUTABLE_MESSAGE);
+                    error_list.forbidden(&FieldPath::Root.child(name), IMMUTABLE_MESSAGE);
                 }
             }
         }

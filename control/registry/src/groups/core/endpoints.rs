@@ -7,7 +7,9 @@ use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints};
 
 use super::pod::container::PROTOCOLS;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::error_list::{
+    ErrorList, FieldPath, default_if_empty, non_empty, omit_empty,
+};
 use crate::validation::names;
 
 impl Strategy for Endpoints {
@@ -22,11 +24,11 @@ impl Strategy for Endpoints {
                 .flatten()
                 .chain(subset.not_ready_addresses.iter_mut().flatten())
             {
-                drop_zero(&mut address.hostname);
+                omit_empty(&mut address.hostname);
             }
             for port in subset.ports.iter_mut().flatten() {
-                drop_zero(&mut port.name);
-                drop_zero(&mut port.protocol);
+                omit_empty(&mut port.name);
+                omit_empty(&mut port.protocol);
             }
         }
     }
@@ -38,13 +40,13 @@ impl Strategy for Endpoints {
             .flatten()
             .flat_map(|subset| subset.ports.iter_mut().flatten())
         {
-            default_text(&mut port.protocol, "TCP");
+            default_if_empty(&mut port.protocol, "TCP");
         }
     }
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("subsets");
+        let at = FieldPath::Root.child("subsets");
         for (index, subset) in self.subsets.iter().flatten().enumerate() {
             let at = at.index(index);
             let is_empty =
@@ -65,19 +67,21 @@ impl Strategy for Endpoints {
             for (index, port) in ports.iter().enumerate() {
                 let at = at.child("ports");
                 let at = at.index(index);
-                match text(&port.name) {
-                    Some(name) => errors.faults(&at.child("name"), name, names::dns_label(name)),
+                match non_empty(&port.name) {
+                    Some(name) => {
+                        errors.report_problems(&at.child("name"), name, names::dns_label(name))
+                    }
                     None if ports.len() > 1 => errors.required(&at.child("name"), ""),
                     None => {}
                 }
-                errors.number_faults(
+                errors.report_number_problems(
                     &at.child("port"),
                     i64::from(port.port),
                     names::port_number(port.port),
                 );
                 errors.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
                 if let Some(protocol) = &port.app_protocol {
-                    errors.faults(
+                    errors.report_problems(
                         &at.child("appProtocol"),
                         protocol,
                         names::qualified_name(protocol),
@@ -96,20 +100,20 @@ impl Strategy for Endpoints {
     }
 }
 
-fn validate_address(errors: &mut ErrorList, address: &EndpointAddress, at: &At) {
-    if let Some(name) = text(&address.hostname) {
-        errors.faults(&at.child("hostname"), name, names::dns_label(name));
+fn validate_address(errors: &mut ErrorList, address: &EndpointAddress, at: &FieldPath) {
+    if let Some(name) = non_empty(&address.hostname) {
+        errors.report_problems(&at.child("hostname"), name, names::dns_label(name));
     }
     if let Some(node) = &address.node_name {
-        errors.faults(&at.child("nodeName"), node, names::dns_subdomain(node));
+        errors.report_problems(&at.child("nodeName"), node, names::dns_subdomain(node));
     }
     non_special_ip(errors, &address.ip, &at.child("ip"));
 }
 
 /// Validates an endpoint's address, which must not be unspecified, loopback or link-local.
-pub fn non_special_ip(errors: &mut ErrorList, text: &str, at: &At) {
+pub fn non_special_ip(errors: &mut ErrorList, text: &str, at: &FieldPath) {
     let Ok(ip) = text.parse::<std::net::IpAddr>() else {
-        return errors.faults(at, text, names::ip(text));
+        return errors.report_problems(at, text, names::ip(text));
     };
     let (link_local, link_local_multicast) = match ip {
         std::net::IpAddr::V4(ip) => (ip.is_link_local(), ip.octets()[..3] == [224, 0, 0]),

@@ -7,7 +7,7 @@ use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::core::v1::Event;
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty, omit_empty};
 use crate::validation::names;
 
 const TEXT_MAX: usize = 128;
@@ -32,20 +32,19 @@ impl Strategy for Event {
     ];
 
     fn normalise(&mut self) {
-        // `drop_zero` unsets a field that is 0 or empty, as Go's `omitempty` does.
-        drop_zero(&mut self.count);
+        omit_empty(&mut self.count);
         for text_field in [
             &mut self.message,
             &mut self.reason,
             &mut self.type_,
             &mut self.action,
         ] {
-            drop_zero(text_field);
+            omit_empty(text_field);
         }
     }
 
     fn validate(&self) -> FieldErrors {
-        validate(self, Names::CORE)
+        validate(self, FieldNames::CORE)
     }
 
     fn field(&self, path: &str) -> Option<String> {
@@ -55,19 +54,19 @@ impl Strategy for Event {
 
 /// The names of an Event's fields in the request's API group, for error messages.
 #[derive(Clone, Copy)]
-pub struct Names {
+pub struct FieldNames {
     pub object: &'static str,
     pub controller: &'static str,
     pub note: &'static str,
 }
 
-impl Names {
-    pub const CORE: Names = Names {
+impl FieldNames {
+    pub const CORE: FieldNames = FieldNames {
         object: "involvedObject",
         controller: "reportingComponent",
         note: "message",
     };
-    pub const EVENTS: Names = Names {
+    pub const EVENTS: FieldNames = FieldNames {
         object: "regarding",
         controller: "reportingController",
         note: "note",
@@ -107,7 +106,7 @@ pub fn field(event: &Event, path: &str) -> Option<String> {
 }
 
 /// Validates an Event. Only new-style Events, which have an `eventTime`, are checked in full.
-pub fn validate(event: &Event, field_names: Names) -> FieldErrors {
+pub fn validate(event: &Event, field_names: FieldNames) -> FieldErrors {
     let mut errors = ErrorList::new();
     let namespace = event.metadata.namespace();
     let object_namespace = event
@@ -115,7 +114,7 @@ pub fn validate(event: &Event, field_names: Names) -> FieldErrors {
         .namespace
         .as_deref()
         .unwrap_or_default();
-    let object_at = At::Root.child(field_names.object);
+    let object_at = FieldPath::Root.child(field_names.object);
     let at = object_at.child("namespace");
     if object_namespace.is_empty() {
         // An Event about a cluster-scoped object must be in `default` or `kube-system`.
@@ -128,19 +127,18 @@ pub fn validate(event: &Event, field_names: Names) -> FieldErrors {
     if event.event_time.is_none() {
         return errors.into_errors();
     }
-    let controller_at = At::Root.child(field_names.controller);
-    match text(&event.reporting_component) {
+    let controller_at = FieldPath::Root.child(field_names.controller);
+    match non_empty(&event.reporting_component) {
         None => errors.required(&controller_at, ""),
-        // `faults` adds one error for each syntax problem in the name.
-        Some(name) => errors.faults(&controller_at, name, names::qualified_name(name)),
+        Some(name) => errors.report_problems(&controller_at, name, names::qualified_name(name)),
     }
     for (name, value) in [
         ("reportingInstance", &event.reporting_instance),
         ("action", &event.action),
         ("reason", &event.reason),
     ] {
-        let at = At::Root.child(name);
-        match text(value) {
+        let at = FieldPath::Root.child(name);
+        match non_empty(value) {
             None => errors.required(&at, ""),
             Some(value) if value.len() > TEXT_MAX => errors.invalid(
                 &at,
@@ -156,7 +154,7 @@ pub fn validate(event: &Event, field_names: Names) -> FieldErrors {
         .is_some_and(|message| message.len() > NOTE_MAX)
     {
         errors.invalid(
-            &At::Root.child(field_names.note),
+            &FieldPath::Root.child(field_names.note),
             "",
             format!("can have at most {NOTE_MAX} characters"),
         );

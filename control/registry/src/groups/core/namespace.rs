@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 
 use crate::meta::{self, NameRule};
 use crate::strategy::{Grace, Strategy, Subresource, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 const FINALIZER: &str = "kubernetes";
@@ -34,7 +34,7 @@ impl Strategy for Namespace {
                 .insert(NAME_LABEL.to_owned(), name);
         }
         let status = self.status.get_or_insert_with(NamespaceStatus::default);
-        default_text(&mut status.phase, "Active");
+        default_if_empty(&mut status.phase, "Active");
     }
 
     fn prepare_create(&mut self) {
@@ -78,7 +78,7 @@ impl Strategy for Namespace {
             .as_ref()
             .and_then(|status| status.phase.as_deref())
             .unwrap_or_default();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         // Upstream capitalizes this field in its errors.
         let at = at.child("Phase");
         match self.metadata.deletion_timestamp {
@@ -129,7 +129,7 @@ impl Strategy for Namespace {
 }
 
 fn validate_finalizers(errors: &mut ErrorList, namespace: &Namespace) {
-    let at = At::Root.child("spec");
+    let at = FieldPath::Root.child("spec");
     let at = at.child("finalizers");
     let names = namespace
         .spec

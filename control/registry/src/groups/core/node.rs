@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::pod::placement::EFFECTS;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty, omit_empty};
 use crate::validation::labels;
 use crate::validation::names;
 use crate::validation::quantities;
@@ -20,19 +20,18 @@ impl Strategy for Node {
 
     fn normalise(&mut self) {
         let spec = self.spec.get_or_insert_default();
-        // `drop_zero` clears a field that is `false` or empty, like Go's `omitempty`.
-        drop_zero(&mut spec.unschedulable);
+        omit_empty(&mut spec.unschedulable);
         for member in [
             &mut spec.pod_cidr,
             &mut spec.provider_id,
             &mut spec.external_id,
         ] {
-            drop_zero(member);
+            omit_empty(member);
         }
         spec.taints
             .iter_mut()
             .flatten()
-            .for_each(|taint| drop_zero(&mut taint.value));
+            .for_each(|taint| omit_empty(&mut taint.value));
         // `podCIDR` must equal the first of `podCIDRs`. If they disagree, `podCIDR` wins.
         let first = spec
             .pod_cidrs
@@ -97,11 +96,11 @@ impl Strategy for Node {
         let spec = self.spec.clone().unwrap_or_default();
         taints(&mut errors, &spec);
         resources(&mut errors, self);
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let at = at.child("podCIDRs");
         let cidrs = spec.pod_cidrs.as_deref().unwrap_or_default();
         for (index, cidr) in cidrs.iter().enumerate() {
-            errors.faults(&at.index(index), cidr, names::cidr(cidr));
+            errors.report_problems(&at.index(index), cidr, names::cidr(cidr));
             if cidrs[..index].contains(cidr) {
                 errors.duplicate(&at.index(index), cidr.as_str());
             }
@@ -151,7 +150,10 @@ fn validate_changes(errors: &mut ErrorList, new: &Node, old: &Node) {
     for (index, address) in addresses.iter().enumerate() {
         if addresses[..index].contains(address) {
             errors.duplicate(
-                &At::Root.child("status").child("addresses").index(index),
+                &FieldPath::Root
+                    .child("status")
+                    .child("addresses")
+                    .index(index),
                 json!(address),
             );
         }
@@ -160,7 +162,7 @@ fn validate_changes(errors: &mut ErrorList, new: &Node, old: &Node) {
         old.spec.clone().unwrap_or_default(),
         new.spec.clone().unwrap_or_default(),
     );
-    let at = At::Root.child("spec");
+    let at = FieldPath::Root.child("spec");
     if before
         .pod_cidrs
         .as_ref()
@@ -172,8 +174,7 @@ fn validate_changes(errors: &mut ErrorList, new: &Node, old: &Node) {
             "node updates may not change podCIDR except from \"\" to valid",
         );
     }
-    // `text` returns `None` for an absent or empty string.
-    if text(&before.provider_id).is_some() && before.provider_id != after.provider_id {
+    if non_empty(&before.provider_id).is_some() && before.provider_id != after.provider_id {
         errors.forbidden(
             &at.child("providerID"),
             "node updates may not change providerID except from \"\" to valid",
@@ -187,7 +188,7 @@ fn validate_changes(errors: &mut ErrorList, new: &Node, old: &Node) {
 
 fn resources(errors: &mut ErrorList, node: &Node) {
     let Some(status) = &node.status else { return };
-    let at = At::Root.child("status");
+    let at = FieldPath::Root.child("status");
     for (name, list) in [
         ("capacity", &status.capacity),
         ("allocatable", &status.allocatable),
@@ -200,7 +201,7 @@ fn resources(errors: &mut ErrorList, node: &Node) {
 
 /// Validates `spec.taints`. The errors have the path `metadata.taints`, as upstream's do.
 fn taints(errors: &mut ErrorList, spec: &NodeSpec) {
-    let at = At::Root.child("metadata");
+    let at = FieldPath::Root.child("metadata");
     let at = at.child("taints");
     let mut seen: BTreeSet<(&str, &str)> = BTreeSet::new();
     for (index, taint) in spec.taints.iter().flatten().enumerate() {

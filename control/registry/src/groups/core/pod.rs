@@ -26,10 +26,10 @@ use caravel_api::FieldErrors;
 use caravel_pod::qos;
 use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec, PodStatus};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::strategy::{Grace, Strategy, Subresource, standard_methods};
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 
 impl Strategy for Pod {
     const RETURN_DELETED_OBJECT: bool = true;
@@ -67,10 +67,10 @@ impl Strategy for Pod {
         normalise::pod(self);
     }
 
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         self.spec
             .as_ref()
-            .map(normalise::amounts)
+            .map(normalise::quantities)
             .unwrap_or_default()
     }
 
@@ -125,7 +125,7 @@ impl Strategy for Pod {
             .clone_from(&old.metadata.owner_references);
         let status = self.status.get_or_insert_default();
         status::keep_observed_generations(status, old);
-        if text(&status.qos_class).is_none() {
+        if non_empty(&status.qos_class).is_none() {
             status.qos_class = old
                 .status
                 .as_ref()
@@ -139,7 +139,7 @@ impl Strategy for Pod {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         validate_pod(&mut errors, self);
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let spec = spec_of(self);
         if spec
             .ephemeral_containers
@@ -149,7 +149,7 @@ impl Strategy for Pod {
             errors.forbidden(&at.child("ephemeralContainers"), "cannot be set on create");
         }
         references::validate(&mut errors, spec, &at);
-        if text(&spec.node_name).is_some()
+        if non_empty(&spec.node_name).is_some()
             && spec
                 .scheduling_gates
                 .as_ref()
@@ -178,13 +178,13 @@ impl Strategy for Pod {
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
-        warnings::of_spec(spec_of(self), &At::Root.child("spec"))
+        warnings::of_spec(spec_of(self), &FieldPath::Root.child("spec"))
     }
 
     /// A pod that is unscheduled or has terminated is deleted without a grace period.
     fn grace(&self, requested: Option<i64>) -> Grace {
         let spec = spec_of(self);
-        if text(&spec.node_name).is_none() || is_terminal(self) {
+        if non_empty(&spec.node_name).is_none() || is_terminal(self) {
             return Grace::Immediate;
         }
         match requested
@@ -231,16 +231,16 @@ fn validate_pod(errors: &mut ErrorList, pod: &Pod) {
             errors,
             annotations,
             spec,
-            &At::Root.child("metadata").child("annotations"),
+            &FieldPath::Root.child("metadata").child("annotations"),
         );
     }
-    let at = At::Root.child("spec");
+    let at = FieldPath::Root.child("spec");
     spec::validate(errors, spec, spec::Holder::Pod, &at);
     for (index, volume) in spec.volumes.iter().flatten().enumerate() {
         if volume
             .image
             .as_ref()
-            .is_some_and(|image| text(&image.reference).is_none())
+            .is_some_and(|image| non_empty(&image.reference).is_none())
         {
             errors.required(
                 &at.child("volumes").index(index).child("image.reference"),
@@ -248,7 +248,7 @@ fn validate_pod(errors: &mut ErrorList, pod: &Pod) {
             );
         }
     }
-    if text(&spec.service_account_name).is_none() {
+    if non_empty(&spec.service_account_name).is_none() {
         for (index, volume) in spec.volumes.iter().flatten().enumerate() {
             let sources = volume
                 .projected

@@ -4,22 +4,22 @@
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::PodTemplate;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::pod;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 impl Strategy for PodTemplate {
     const RETURN_DELETED_OBJECT: bool = true;
     const TRACKS_GENERATION: bool = true;
 
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let pod = self
             .template
             .as_ref()
             .and_then(|template| template.spec.as_ref());
-        pod.map(pod::normalise::amounts).unwrap_or_default()
+        pod.map(pod::normalise::quantities).unwrap_or_default()
     }
 
     fn normalise(&mut self) {
@@ -37,12 +37,12 @@ impl Strategy for PodTemplate {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         let template = self.template.clone().unwrap_or_default();
-        pod::spec::validate_template(&mut errors, &template, &At::Root.child("template"));
+        pod::spec::validate_template(&mut errors, &template, &FieldPath::Root.child("template"));
         errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
-        let at = At::Root.child("template");
+        let at = FieldPath::Root.child("template");
         let pod = self
             .template
             .as_ref()

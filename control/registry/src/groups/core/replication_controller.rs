@@ -10,12 +10,12 @@ use caravel_api::{FieldErrors, Selector};
 use k8s_openapi::api::core::v1::{
     PodTemplateSpec, ReplicationController, ReplicationControllerSpec,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::json;
 
 use super::pod;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, omit_empty};
 
 fn spec_of(controller: &ReplicationController) -> &ReplicationControllerSpec {
     static NONE: std::sync::LazyLock<ReplicationControllerSpec> =
@@ -33,15 +33,15 @@ impl Strategy for ReplicationController {
     const ORPHANS_BY_DEFAULT: bool = true;
     const SELECTABLE_FIELDS: &'static [&'static str] = &["status.replicas"];
 
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let template = spec_of(self).template.as_ref();
         let pod = template.and_then(|template| template.spec.as_ref());
-        pod.map(pod::normalise::amounts).unwrap_or_default()
+        pod.map(pod::normalise::quantities).unwrap_or_default()
     }
 
     fn normalise(&mut self) {
         let spec = self.spec.get_or_insert_default();
-        drop_zero(&mut spec.min_ready_seconds);
+        omit_empty(&mut spec.min_ready_seconds);
         if let Some(template) = &mut spec.template {
             pod::normalise::template(template);
         }
@@ -51,9 +51,9 @@ impl Strategy for ReplicationController {
                 &mut status.ready_replicas,
                 &mut status.available_replicas,
             ] {
-                drop_zero(count);
+                omit_empty(count);
             }
-            drop_zero(&mut status.observed_generation);
+            omit_empty(&mut status.observed_generation);
         }
     }
 
@@ -87,7 +87,7 @@ impl Strategy for ReplicationController {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let (spec, at) = (spec_of(self), At::Root.child("spec"));
+        let (spec, at) = (spec_of(self), FieldPath::Root.child("spec"));
         for (name, value) in [
             ("minReadySeconds", spec.min_ready_seconds),
             ("replicas", spec.replicas),
@@ -109,7 +109,7 @@ impl Strategy for ReplicationController {
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
         errors.not_negative(&at.child("replicas"), i64::from(status.replicas));
         for (name, count) in [
@@ -128,7 +128,7 @@ impl Strategy for ReplicationController {
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let at = at.child("template");
         let template = spec_of(self).template.as_ref();
         let pod = template.and_then(|template| template.spec.as_ref());
@@ -146,7 +146,7 @@ fn validate_template(
     errors: &mut ErrorList,
     template: &PodTemplateSpec,
     selector: &BTreeMap<String, String>,
-    at: &At,
+    at: &FieldPath,
 ) {
     let template_labels = labels_of(template).cloned().unwrap_or_default();
     if !Selector::from_map(selector).matches(&template_labels) {

@@ -2,8 +2,7 @@
 //! write-only `stringData` is merged into `data`. Like ConfigMaps, Secrets have a size limit and
 //! can be marked immutable.
 //!
-//! Follows `ValidateSecret` of `pkg/apis/core/validation` and the conversion of `stringData`. An
-//! [`At`] is the path of a field, for error messages.
+//! Follows `ValidateSecret` of `pkg/apis/core/validation` and the conversion of `stringData`.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::ByteString;
@@ -11,7 +10,7 @@ use k8s_openapi::api::core::v1::Secret;
 
 use super::config_map::{DATA_MAX, IMMUTABLE_MESSAGE};
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty};
 use crate::validation::names;
 
 const SERVICE_ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
@@ -31,7 +30,7 @@ impl Strategy for Secret {
     }
 
     fn apply_defaults(&mut self) {
-        default_text(&mut self.type_, "Opaque");
+        default_if_empty(&mut self.type_, "Opaque");
     }
 
     fn prepare_update(&mut self, old: &Self) {
@@ -42,10 +41,10 @@ impl Strategy for Secret {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("data");
+        let at = FieldPath::Root.child("data");
         let mut size = 0;
         for (key, value) in self.data.iter().flatten() {
-            errors.faults(&at.key(key), key, names::config_key(key));
+            errors.report_problems(&at.key(key), key, names::config_key(key));
             size += value.0.len();
         }
         if size > DATA_MAX {
@@ -71,7 +70,7 @@ impl Strategy for Secret {
                     .and_then(|set| set.get(SERVICE_ACCOUNT_ANNOTATION));
                 if name.is_none_or(String::is_empty) {
                     errors.required(
-                        &At::Root
+                        &FieldPath::Root
                             .child("metadata")
                             .child("annotations")
                             .key(SERVICE_ACCOUNT_ANNOTATION),
@@ -107,14 +106,14 @@ impl Strategy for Secret {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut error_list = ErrorList::new();
-        error_list.immutable(&At::Root.child("type"), &self.type_, &old.type_);
+        error_list.immutable(&FieldPath::Root.child("type"), &self.type_, &old.type_);
         if old.immutable == Some(true) {
             for (name, changed) in [
                 ("immutable", self.immutable != Some(true)),
                 ("data", self.data != old.data),
             ] {
                 if changed {
-                    error_list.forbidden(&At::Root.child(name), IMMUTABLE_MESSAGE);
+                    error_list.forbidden(&FieldPath::Root.child(name), IMMUTABLE_MESSAGE);
                 }
             }
         }
@@ -128,7 +127,7 @@ impl Strategy for Secret {
     }
 }
 
-fn validate_docker_config(errors: &mut ErrorList, value: Option<&[u8]>, at: &At) {
+fn validate_docker_config(errors: &mut ErrorList, value: Option<&[u8]>, at: &FieldPath) {
     match value.map(serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>) {
         None => errors.required(at, ""),
         Some(Err(cause)) => errors.invalid(at, "<secret contents redacted>", cause.to_string()),

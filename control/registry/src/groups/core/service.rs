@@ -1,8 +1,5 @@
 //! Defaults and validation of Services. The API server allocates cluster IPs and node ports during
 //! admission, before validation.
-//! Each validation function adds its findings to `errors`, under the field path `at`. The functions
-//! in `names` return a message for each rule that a value breaks, and `errors.faults` reports these
-//! messages. `text` returns a string field unless it is absent or empty.
 //!
 //! Follows `pkg/registry/core/service/strategy.go`, `pkg/apis/core/v1/defaults.go` and `ValidateService*` of
 //! `pkg/apis/core/validation`.
@@ -24,12 +21,14 @@ use super::pod::container::PROTOCOLS;
 use super::pod::probe;
 use crate::meta::NameRule;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::error_list::{
+    ErrorList, FieldPath, default_if_empty, non_empty, omit_empty,
+};
 use crate::validation::labels;
 use crate::validation::names;
 
 /// The default timeout of `ClientIP` session affinity: three hours.
-const AFFINITY_SECONDS: i32 = 10_800;
+const DEFAULT_AFFINITY_SECONDS: i32 = 10_800;
 const AFFINITY_SECONDS_MAX: i32 = 86_400;
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
 const POLICIES: &[&str] = &["Cluster", "Local"];
@@ -53,21 +52,21 @@ impl Strategy for Service {
             &mut spec.session_affinity,
             &mut spec.type_,
         ] {
-            drop_zero(member);
+            omit_empty(member);
         }
-        drop_zero(&mut spec.publish_not_ready_addresses);
-        drop_zero(&mut spec.health_check_node_port);
+        omit_empty(&mut spec.publish_not_ready_addresses);
+        omit_empty(&mut spec.health_check_node_port);
         for port in spec.ports.iter_mut().flatten() {
-            drop_zero(&mut port.name);
-            drop_zero(&mut port.protocol);
-            drop_zero(&mut port.node_port);
+            omit_empty(&mut port.name);
+            omit_empty(&mut port.protocol);
+            omit_empty(&mut port.node_port);
         }
         spec.selector = spec.selector.take().filter(|selector| !selector.is_empty());
     }
 
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
-        default_text(&mut spec.session_affinity, "None");
+        default_if_empty(&mut spec.session_affinity, "None");
         match spec.session_affinity.as_deref() {
             Some("None") => spec.session_affinity_config = None,
             Some("ClientIP") => {
@@ -75,13 +74,15 @@ impl Strategy for Service {
                     .session_affinity_config
                     .get_or_insert_with(SessionAffinityConfig::default);
                 let client = client.client_ip.get_or_insert_with(ClientIPConfig::default);
-                client.timeout_seconds.get_or_insert(AFFINITY_SECONDS);
+                client
+                    .timeout_seconds
+                    .get_or_insert(DEFAULT_AFFINITY_SECONDS);
             }
             _ => {}
         }
-        default_text(&mut spec.type_, "ClusterIP");
+        default_if_empty(&mut spec.type_, "ClusterIP");
         for port in spec.ports.iter_mut().flatten() {
-            default_text(&mut port.protocol, "TCP");
+            default_if_empty(&mut port.protocol, "TCP");
             let unset = match &port.target_port {
                 None | Some(IntOrString::Int(0)) => true,
                 Some(IntOrString::String(name)) => name.is_empty(),
@@ -92,10 +93,10 @@ impl Strategy for Service {
             }
         }
         if externally_accessible(spec) {
-            default_text(&mut spec.external_traffic_policy, "Cluster");
+            default_if_empty(&mut spec.external_traffic_policy, "Cluster");
         }
         if spec.type_.as_deref() != Some("ExternalName") {
-            default_text(&mut spec.internal_traffic_policy, "Cluster");
+            default_if_empty(&mut spec.internal_traffic_policy, "Cluster");
         }
         if is_load_balancer(spec) {
             spec.allocate_load_balancer_node_ports.get_or_insert(true);
@@ -107,8 +108,8 @@ impl Strategy for Service {
                 .flat_map(|balancer| &mut balancer.ingress)
                 .flatten()
             {
-                if text(&ingress.ip).is_some() {
-                    default_text(&mut ingress.ip_mode, "VIP");
+                if non_empty(&ingress.ip).is_some() {
+                    default_if_empty(&mut ingress.ip_mode, "VIP");
                 }
             }
         }
@@ -145,7 +146,7 @@ impl Strategy for Service {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         if let Some(spec) = &self.spec {
-            validate_spec(&mut errors, spec, &At::Root.child("spec"));
+            validate_spec(&mut errors, spec, &FieldPath::Root.child("spec"));
         }
         errors.into_errors()
     }
@@ -153,7 +154,7 @@ impl Strategy for Service {
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut error_list = ErrorList::new();
         if let (Some(new), Some(old)) = (&self.spec, &old.spec) {
-            let at = At::Root.child("spec");
+            let at = FieldPath::Root.child("spec");
             addresses::validate_change(&mut error_list, new, old, &at);
             if is_load_balancer(new)
                 && is_load_balancer(old)
@@ -180,7 +181,7 @@ impl Strategy for Service {
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         let at = at.child("loadBalancer");
         let status = self
             .status
@@ -198,14 +199,14 @@ impl Strategy for Service {
         for (index, ingress) in ingress.iter().enumerate() {
             let at = at.child("ingress");
             let at = at.index(index);
-            if let Some(ip) = text(&ingress.ip) {
-                errors.faults(&at.child("ip"), ip, names::ip(ip));
+            if let Some(ip) = non_empty(&ingress.ip) {
+                errors.report_problems(&at.child("ip"), ip, names::ip(ip));
             }
-            if let Some(mode) = text(&ingress.ip_mode) {
+            if let Some(mode) = non_empty(&ingress.ip_mode) {
                 errors.one_of(&at.child("ipMode"), Some(mode), &["Proxy", "VIP"]);
             }
-            if let Some(name) = text(&ingress.hostname) {
-                errors.faults(&at.child("hostname"), name, names::dns_subdomain(name));
+            if let Some(name) = non_empty(&ingress.hostname) {
+                errors.report_problems(&at.child("hostname"), name, names::dns_subdomain(name));
             }
         }
         errors.into_errors()
@@ -289,7 +290,7 @@ fn drop_type_dependent_fields(new: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
     let kind = spec.type_.as_deref().unwrap_or_default();
     let headless = addresses::is_headless(spec);
     let ports = spec.ports.as_deref().unwrap_or_default();
@@ -326,7 +327,7 @@ fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
         errors.forbidden(&ranges_at, LOAD_BALANCER_ONLY);
     }
     for (index, range) in ranges.iter().enumerate() {
-        errors.faults(&ranges_at.index(index), range, names::cidr(range.trim()));
+        errors.report_problems(&ranges_at.index(index), range, names::cidr(range.trim()));
     }
     if spec.allocate_load_balancer_node_ports.is_some() && !is_load_balancer(spec) {
         errors.forbidden(
@@ -337,7 +338,7 @@ fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     if let Some(class) = &spec.load_balancer_class {
         let at = at.child("loadBalancerClass");
         if is_load_balancer(spec) {
-            errors.faults(&at, class, names::qualified_name(class));
+            errors.report_problems(&at, class, names::qualified_name(class));
         } else {
             errors.forbidden(&at, LOAD_BALANCER_ONLY);
         }
@@ -345,7 +346,7 @@ fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     traffic(errors, spec, kind, at);
 }
 
-fn external_name(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
+fn external_name(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
     for (name, is_set) in [
         (
             "clusterIPs",
@@ -369,27 +370,27 @@ fn external_name(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     if name.is_empty() {
         errors.required(&at, "");
     } else {
-        errors.faults(&at, name, names::dns_subdomain(name));
+        errors.report_problems(&at, name, names::dns_subdomain(name));
     }
 }
 
-fn validate_ports(errors: &mut ErrorList, ports: &[ServicePort], kind: &str, at: &At) {
+fn validate_ports(errors: &mut ErrorList, ports: &[ServicePort], kind: &str, at: &FieldPath) {
     let (mut seen_names, mut seen_ports, mut seen_node_ports) =
         (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in ports.iter().enumerate() {
         let at = at.index(index);
         let protocol = port.protocol.as_deref().unwrap_or_default();
-        match text(&port.name) {
+        match non_empty(&port.name) {
             None if ports.len() > 1 => errors.required(&at.child("name"), ""),
             None => {}
             Some(name) => {
-                errors.faults(&at.child("name"), name, names::dns_label(name));
+                errors.report_problems(&at.child("name"), name, names::dns_label(name));
                 if !seen_names.insert(name) {
                     errors.duplicate(&at.child("name"), name);
                 }
             }
         }
-        errors.number_faults(
+        errors.report_number_problems(
             &at.child("port"),
             i64::from(port.port),
             names::port_number(port.port),
@@ -399,7 +400,7 @@ fn validate_ports(errors: &mut ErrorList, ports: &[ServicePort], kind: &str, at:
             probe::port(errors, target, &at.child("targetPort"));
         }
         if let Some(name) = &port.app_protocol {
-            errors.faults(&at.child("appProtocol"), name, names::qualified_name(name));
+            errors.report_problems(&at.child("appProtocol"), name, names::qualified_name(name));
         }
         if let Some(number) = port.node_port.filter(|number| *number != 0) {
             let at = at.child("nodePort");
@@ -416,7 +417,7 @@ fn validate_ports(errors: &mut ErrorList, ports: &[ServicePort], kind: &str, at:
     }
 }
 
-fn session_affinity(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
+fn session_affinity(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
     let affinity = spec.session_affinity.as_deref();
     errors.one_of(
         &at.child("sessionAffinity"),
@@ -455,11 +456,11 @@ fn session_affinity(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     }
 }
 
-fn traffic(errors: &mut ErrorList, spec: &ServiceSpec, kind: &str, at: &At) {
+fn traffic(errors: &mut ErrorList, spec: &ServiceSpec, kind: &str, at: &FieldPath) {
     let external_at = at.child("externalTrafficPolicy");
     match (
         externally_accessible(spec),
-        text(&spec.external_traffic_policy),
+        non_empty(&spec.external_traffic_policy),
     ) {
         (false, Some(policy)) => errors.invalid(
             &external_at,
@@ -472,12 +473,12 @@ fn traffic(errors: &mut ErrorList, spec: &ServiceSpec, kind: &str, at: &At) {
     if let Some(port) = spec.health_check_node_port.filter(|port| *port != 0) {
         let at = at.child("healthCheckNodePort");
         if needs_health_check(spec) {
-            errors.number_faults(&at, i64::from(port), names::port_number(port));
+            errors.report_number_problems(&at, i64::from(port), names::port_number(port));
         } else {
             errors.invalid(&at, port, "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'");
         }
     }
-    let internal = text(&spec.internal_traffic_policy);
+    let internal = non_empty(&spec.internal_traffic_policy);
     if internal.is_some() || matches!(kind, "ClusterIP" | "LoadBalancer" | "NodePort") {
         errors.one_of(&at.child("internalTrafficPolicy"), internal, POLICIES);
     }

@@ -1,9 +1,5 @@
 //! Validates a ResourceClaim's status: the allocated devices, their state, and the pods that
 //! reserved them.
-//!
-//! An `At` is the path of a field. `errors.bounded` validates each item of a list that has the
-//! given maximum length. `errors.faults` reports a value as invalid once for each message in a
-//! list.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +10,7 @@ use k8s_openapi::api::resource::v1::{
 
 use super::fields::{self, LIST_MAX};
 use crate::groups::core::pod::placement::validate_node_selector;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::{validation::conditions, validation::names};
 
 /// Identifies an allocated device by its driver, pool and name, and by its `shareID` if several
@@ -69,7 +65,7 @@ pub fn validate(
     old: &ResourceClaim,
     requests: &BTreeSet<String>,
 ) -> FieldErrors {
-    let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
+    let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("status"));
     let [new, old] = [claim, old].map(|claim| claim.status.clone().unwrap_or_default());
     let list = at.child("reservedFor");
     errors.no_duplicates(
@@ -79,7 +75,7 @@ pub fn validate(
             .flatten()
             .map(|consumer| &consumer.uid),
     );
-    errors.bounded(&list, &new.reserved_for, 256, |errors, consumer, at| {
+    errors.validate_bounded_list(&list, &new.reserved_for, 256, |errors, consumer, at| {
         for (field, value) in [("resource", &consumer.resource), ("name", &consumer.name), ("uid", &consumer.uid)] {
             errors.required_name(&at.child(field), value, |_| Vec::new());
         }
@@ -118,7 +114,7 @@ fn validate_allocation(
     errors: &mut ErrorList,
     allocation: &AllocationResult,
     requests: &BTreeSet<String>,
-    at: &At,
+    at: &FieldPath,
 ) {
     if let Some(selector) = &allocation.node_selector {
         validate_node_selector(errors, selector, &at.child("nodeSelector"));
@@ -126,7 +122,7 @@ fn validate_allocation(
     let (Some(devices), at) = (&allocation.devices, at.child("devices")) else {
         return;
     };
-    errors.bounded(
+    errors.validate_bounded_list(
         &at.child("results"),
         &devices.results,
         LIST_MAX,
@@ -134,7 +130,7 @@ fn validate_allocation(
             validate_request_name(errors, &result.request, requests, &at.child("request"));
             errors.driver_name(&at.child("driver"), &result.driver);
             fields::pool_name(errors, &result.pool, &at.child("pool"));
-            errors.faults(
+            errors.report_problems(
                 &at.child("device"),
                 &result.device,
                 names::dns_label(&result.device),
@@ -157,7 +153,7 @@ fn validate_allocation(
             }
         },
     );
-    errors.bounded(
+    errors.validate_bounded_list(
         &at.child("config"),
         &devices.config,
         2 * LIST_MAX,
@@ -174,7 +170,7 @@ fn validate_allocation(
     );
 }
 
-fn validate_device_status(errors: &mut ErrorList, device: &AllocatedDeviceStatus, at: &At) {
+fn validate_device_status(errors: &mut ErrorList, device: &AllocatedDeviceStatus, at: &FieldPath) {
     conditions::validate(errors, &device.conditions, 8, &at.child("conditions"));
     if let Some(data) = &device.data {
         fields::driver_data(errors, &data.0, &at.child("data"));
@@ -194,8 +190,8 @@ fn validate_device_status(errors: &mut ErrorList, device: &AllocatedDeviceStatus
         128,
     );
     errors.no_duplicates(&at.child("ips"), network.ips.iter().flatten());
-    errors.bounded(&at.child("ips"), &network.ips, 16, |errors, ip, at| {
-        errors.faults(at, ip, names::cidr(ip))
+    errors.validate_bounded_list(&at.child("ips"), &network.ips, 16, |errors, ip, at| {
+        errors.report_problems(at, ip, names::cidr(ip))
     });
 }
 
@@ -204,16 +200,21 @@ pub fn references(
     errors: &mut ErrorList,
     names: &Option<Vec<String>>,
     known: &BTreeSet<String>,
-    at: &At,
+    at: &FieldPath,
 ) {
     let at = at.child("requests");
     errors.no_duplicates(&at, names.iter().flatten());
-    errors.bounded(&at, names, LIST_MAX, |errors, name, at| {
+    errors.validate_bounded_list(&at, names, LIST_MAX, |errors, name, at| {
         validate_request_name(errors, name, known, at)
     });
 }
 
-fn validate_request_name(errors: &mut ErrorList, name: &str, known: &BTreeSet<String>, at: &At) {
+fn validate_request_name(
+    errors: &mut ErrorList,
+    name: &str,
+    known: &BTreeSet<String>,
+    at: &FieldPath,
+) {
     if !known.contains(name) {
         errors.invalid(at, name, "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'");
     }

@@ -2,9 +2,9 @@
 //! consume.
 
 use k8s_openapi::api::resource::v1::DeviceCapacity;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::quantities::parsed;
 
 /// `at` is the field path of `capacity`.
@@ -12,7 +12,7 @@ pub fn validate(
     errors: &mut ErrorList,
     capacity: &DeviceCapacity,
     allows_multiple_allocations: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     let (Some(policy), at) = (&capacity.request_policy, at.child("requestPolicy")) else {
         return;
@@ -21,7 +21,7 @@ pub fn validate(
         return errors.forbidden(&at, "allowMultipleAllocations must be true");
     }
     // Amounts are compared as integers, in billionths of a unit.
-    let nanos = |amount: &Amount| parsed(amount).nanos();
+    let nanos = |amount: &Quantity| parsed(amount).nanos();
     let (total, default) = (nanos(&capacity.value), policy.default.as_ref().map(nanos));
     match (&policy.valid_values, &policy.valid_range, default) {
         (None, None, _) => {}
@@ -52,8 +52,8 @@ pub fn validate(
 }
 
 /// Reports the message of each rule whose condition is false.
-fn require(errors: &mut ErrorList, rules: &[(bool, &str)], at: &At) {
+fn require(errors: &mut ErrorList, rules: &[(bool, &str)], at: &FieldPath) {
     for (_, why) in rules.iter().filter(|(holds, _)| !holds) {
-        errors.wrong(at, *why);
+        errors.invalid_without_value(at, *why);
     }
 }

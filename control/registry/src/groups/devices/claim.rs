@@ -1,8 +1,5 @@
 //! Defaults and validation of ResourceClaims and ResourceClaimTemplates. The module `allocation`
 //! validates a claim's status.
-//!
-//! `At` is a field path for error messages. `errors.bounded` checks the length of a list, and then
-//! validates each item.
 
 use std::collections::BTreeSet;
 
@@ -15,7 +12,7 @@ use k8s_openapi::api::resource::v1::{
 use super::fields::{self, LIST_MAX};
 use super::{allocation, taint};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, omit_empty};
 use crate::{meta, validation::labels, validation::names};
 
 const EXACTLY_OR_FIRST_AVAILABLE: &str = "exactly one of `exactly` or `firstAvailable` is required";
@@ -34,7 +31,7 @@ impl Strategy for ResourceClaim {
                 .iter_mut();
             let tolerations = results.flatten().flat_map(|result| &mut result.tolerations);
             for toleration in tolerations.flatten() {
-                default_text(&mut toleration.operator, "Equal");
+                default_if_empty(&mut toleration.operator, "Equal");
             }
         }
     }
@@ -50,13 +47,17 @@ impl Strategy for ResourceClaim {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        validate_spec(&mut errors, self.spec.as_ref(), &At::Root.child("spec"));
+        validate_spec(
+            &mut errors,
+            self.spec.as_ref(),
+            &FieldPath::Root.child("spec"),
+        );
         errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.immutable(&FieldPath::Root.child("spec"), &self.spec, &old.spec);
         errors.into_errors()
     }
 
@@ -77,7 +78,7 @@ impl Strategy for ResourceClaimTemplate {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let template = self.spec.clone().unwrap_or_default();
         validate_spec(&mut errors, template.spec.as_ref(), &at.child("spec"));
         let (mut metadata, at) = (template.metadata.unwrap_or_default(), at.child("metadata"));
@@ -99,7 +100,7 @@ impl Strategy for ResourceClaimTemplate {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.immutable(&FieldPath::Root.child("spec"), &self.spec, &old.spec);
         errors.into_errors()
     }
 }
@@ -129,13 +130,13 @@ fn default_spec(spec: &mut ResourceClaimSpec) {
             )
         });
         for (mode, count, tolerations) in exact.chain(subrequests) {
-            default_text(mode, "ExactCount");
-            drop_zero(count);
+            default_if_empty(mode, "ExactCount");
+            omit_empty(count);
             if mode.as_deref() == Some("ExactCount") {
                 count.get_or_insert(1);
             }
             for toleration in tolerations.iter_mut().flatten() {
-                default_text(&mut toleration.operator, "Equal");
+                default_if_empty(&mut toleration.operator, "Equal");
             }
         }
     }
@@ -158,7 +159,7 @@ fn request_names(spec: Option<&ResourceClaimSpec>) -> BTreeSet<String> {
     names
 }
 
-fn validate_spec(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &FieldPath) {
     let Some(devices) = spec.and_then(|spec| spec.devices.as_ref()) else {
         return;
     };
@@ -171,13 +172,13 @@ fn validate_spec(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &
             .flatten()
             .map(|request| &request.name),
     );
-    errors.bounded(
+    errors.validate_bounded_list(
         &at.child("requests"),
         &devices.requests,
         LIST_MAX,
         validate_request,
     );
-    errors.bounded(
+    errors.validate_bounded_list(
         &at.child("constraints"),
         &devices.constraints,
         LIST_MAX,
@@ -204,7 +205,7 @@ fn validate_spec(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &
             }
         },
     );
-    errors.bounded(
+    errors.validate_bounded_list(
         &at.child("config"),
         &devices.config,
         LIST_MAX,
@@ -215,15 +216,15 @@ fn validate_spec(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &
     );
 }
 
-fn validate_request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
-    errors.faults(
+fn validate_request(errors: &mut ErrorList, request: &DeviceRequest, at: &FieldPath) {
+    errors.report_problems(
         &at.child("name"),
         &request.name,
         names::dns_label(&request.name),
     );
     match (&request.exactly, &request.first_available) {
         (None, None) => errors.required(at, EXACTLY_OR_FIRST_AVAILABLE),
-        (Some(_), Some(_)) => errors.wrong(
+        (Some(_), Some(_)) => errors.invalid_without_value(
             at,
             format!("{EXACTLY_OR_FIRST_AVAILABLE}, but multiple fields are set"),
         ),
@@ -247,8 +248,8 @@ fn validate_request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
                     .flatten()
                     .map(|subrequest| &subrequest.name),
             );
-            errors.bounded(&at, subrequests, 8, |errors, subrequest, at| {
-                errors.faults(
+            errors.validate_bounded_list(&at, subrequests, 8, |errors, subrequest, at| {
+                errors.report_problems(
                     &at.child("name"),
                     &subrequest.name,
                     names::dns_label(&subrequest.name),
@@ -276,14 +277,14 @@ fn validate_device_selection(
     class: &str,
     selectors: &Option<Vec<DeviceSelector>>,
     tolerations: &Option<Vec<DeviceToleration>>,
-    at: &At,
+    at: &FieldPath,
 ) {
     errors.required_name(&at.child("deviceClassName"), class, names::dns_subdomain);
     fields::selectors(errors, selectors, at);
-    errors.bounded(&at.child("tolerations"), tolerations, 16, taint::toleration);
+    errors.validate_bounded_list(&at.child("tolerations"), tolerations, 16, taint::toleration);
 }
 
-fn validate_count(errors: &mut ErrorList, mode: Option<&str>, count: Option<i64>, at: &At) {
+fn validate_count(errors: &mut ErrorList, mode: Option<&str>, count: Option<i64>, at: &FieldPath) {
     errors.one_of(&at.child("allocationMode"), mode, &["All", "ExactCount"]);
     match (mode, count) {
         (Some("All"), Some(count)) => errors.invalid(

@@ -5,7 +5,7 @@ use k8s_openapi::api::resource::v1::DeviceClass;
 
 use super::fields::{self, LIST_MAX};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::quantities;
 
 impl Strategy for DeviceClass {
@@ -20,11 +20,10 @@ impl Strategy for DeviceClass {
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
         fields::selectors(&mut errors, &spec.selectors, &at);
-        // Check that the list has at most `LIST_MAX` items, and then check each item.
-        errors.bounded(
+        errors.validate_bounded_list(
             &at.child("config"),
             &spec.config,
             LIST_MAX,

@@ -1,21 +1,20 @@
 //! Validates the fields that DeviceClasses, ResourceClaims and ResourceSlices share: names, CEL
-//! selectors, driver configuration and binding conditions. An `At` is the path of a field, for
-//! error messages.
+//! selectors, driver configuration and binding conditions.
 
 use caravel_api::names::c_identifier;
 use caravel_cel::Program;
 use k8s_openapi::api::resource::v1::{DeviceSelector, OpaqueDeviceConfiguration};
 use serde_json::Value;
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::{validation::labels, validation::names};
 
 /// The maximum length of most lists: requests, selectors, constraints and configurations.
 pub const LIST_MAX: usize = 32;
 /// The maximum size of a CEL expression and of a driver's JSON, in bytes.
-const TEXT_MAX: usize = 10 * 1024;
+const MAX_TEXT_BYTES: usize = 10 * 1024;
 
-pub fn pool_name(errors: &mut ErrorList, name: &str, at: &At) {
+pub fn pool_name(errors: &mut ErrorList, name: &str, at: &FieldPath) {
     errors.at_most_bytes(at, name, 253);
     errors.required_name(at, name, |name| {
         name.split('/')
@@ -26,7 +25,7 @@ pub fn pool_name(errors: &mut ErrorList, name: &str, at: &At) {
 }
 
 /// Validates the name of an attribute or a capacity: `name` or `domain/name`.
-pub fn attribute_name(errors: &mut ErrorList, name: &str, at: &At) {
+pub fn attribute_name(errors: &mut ErrorList, name: &str, at: &FieldPath) {
     let id = match name.split_once('/') {
         Some((domain, id)) => {
             errors.driver_name(at, domain);
@@ -36,13 +35,13 @@ pub fn attribute_name(errors: &mut ErrorList, name: &str, at: &At) {
     };
     errors.at_most_bytes(at, id, 32);
     let problems = c_identifier(id);
-    errors.faults(at, id, problems);
+    errors.report_problems(at, id, problems);
 }
 
 /// Validates a list of at most `LIST_MAX` CEL selectors. Only their syntax is checked, because
 /// earlier releases accepted expressions with type errors. The scheduler reports type errors.
-pub fn selectors(errors: &mut ErrorList, selectors: &Option<Vec<DeviceSelector>>, at: &At) {
-    errors.bounded(
+pub fn selectors(errors: &mut ErrorList, selectors: &Option<Vec<DeviceSelector>>, at: &FieldPath) {
+    errors.validate_bounded_list(
         &at.child("selectors"),
         selectors,
         LIST_MAX,
@@ -52,8 +51,8 @@ pub fn selectors(errors: &mut ErrorList, selectors: &Option<Vec<DeviceSelector>>
                 return errors.required(&at, "");
             };
             let at = at.child("expression");
-            if cel.expression.len() > TEXT_MAX {
-                errors.too_long(&at, TEXT_MAX);
+            if cel.expression.len() > MAX_TEXT_BYTES {
+                errors.too_long(&at, MAX_TEXT_BYTES);
             } else if let Err(error) = Program::parse(&cel.expression) {
                 errors.invalid(
                     &at,
@@ -65,7 +64,7 @@ pub fn selectors(errors: &mut ErrorList, selectors: &Option<Vec<DeviceSelector>>
     );
 }
 
-pub fn opaque(errors: &mut ErrorList, config: Option<&OpaqueDeviceConfiguration>, at: &At) {
+pub fn opaque(errors: &mut ErrorList, config: Option<&OpaqueDeviceConfiguration>, at: &FieldPath) {
     let at = at.child("opaque");
     let Some(config) = config else {
         return errors.required(&at, "");
@@ -75,10 +74,10 @@ pub fn opaque(errors: &mut ErrorList, config: Option<&OpaqueDeviceConfiguration>
 }
 
 /// Validates a driver's opaque JSON, which must be an object of limited size.
-pub fn driver_data(errors: &mut ErrorList, data: &Value, at: &At) {
+pub fn driver_data(errors: &mut ErrorList, data: &Value, at: &FieldPath) {
     match data {
         Value::Null => errors.required(at, ""),
-        Value::Object(_) => errors.at_most_bytes(at, &data.to_string(), TEXT_MAX),
+        Value::Object(_) => errors.at_most_bytes(at, &data.to_string(), MAX_TEXT_BYTES),
         _ => errors.invalid(at, "<value omitted>", "must be a valid JSON object"),
     }
 }
@@ -89,7 +88,7 @@ pub fn binding_conditions(
     errors: &mut ErrorList,
     ready: &Option<Vec<String>>,
     failed: &Option<Vec<String>>,
-    at: &At,
+    at: &FieldPath,
 ) {
     let lists = [
         ("bindingConditions", ready),
@@ -98,11 +97,11 @@ pub fn binding_conditions(
     for [(field, list), (other_field, other)] in [lists, [lists[1], lists[0]]] {
         let at = at.child(field);
         errors.no_duplicates(&at, list.iter().flatten());
-        errors.bounded(&at, list, 4, |errors, name, at| {
+        errors.validate_bounded_list(&at, list, 4, |errors, name, at| {
             labels::validate_key(errors, name, at)
         });
         if list.is_none() && other.is_some() {
-            errors.wrong(&at, format!("{field} are required to use {other_field}"));
+            errors.invalid_without_value(&at, format!("{field} are required to use {other_field}"));
         }
     }
     let mut failures = failed.iter().flatten().take(4);

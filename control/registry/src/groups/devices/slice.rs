@@ -1,7 +1,4 @@
 //! Defaults and validation of ResourceSlices, in which a driver publishes its devices.
-//!
-//! `At` is the field path for an error. `errors.bounded` checks a list's maximum length, and then
-//! validates each item. `errors.wrong` reports an invalid field without quoting its value.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +10,7 @@ use super::fields::{self, LIST_MAX};
 use super::{capacity, taint};
 use crate::groups::core::pod::placement::validate_node_selector;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 impl Strategy for ResourceSlice {
@@ -33,7 +30,7 @@ impl Strategy for ResourceSlice {
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
         errors.driver_name(&at.child("driver"), &spec.driver);
         let pool = at.child("pool");
         fields::pool_name(&mut errors, &spec.pool.name, &pool.child("name"));
@@ -65,13 +62,14 @@ impl Strategy for ResourceSlice {
             .as_ref()
             .is_some_and(|selector| selector.node_selector_terms.len() != 1)
         {
-            errors.wrong(
+            errors.invalid_without_value(
                 &at.child("nodeSelector").child("nodeSelectorTerms"),
                 "must have exactly one node selector term",
             );
         }
         if spec.shared_counters.is_some() && spec.devices.is_some() {
-            errors.wrong(&at, "only one of `sharedCounters` or `devices` is allowed");
+            errors
+                .invalid_without_value(&at, "only one of `sharedCounters` or `devices` is allowed");
         }
         let has_taints_or_counters = spec
             .devices
@@ -83,7 +81,7 @@ impl Strategy for ResourceSlice {
             &list,
             spec.devices.iter().flatten().map(|device| &device.name),
         );
-        errors.bounded(
+        errors.validate_bounded_list(
             &list,
             &spec.devices,
             if has_taints_or_counters { 64 } else { 128 },
@@ -94,7 +92,7 @@ impl Strategy for ResourceSlice {
             &list,
             spec.shared_counters.iter().flatten().map(|set| &set.name),
         );
-        errors.bounded(&list, &spec.shared_counters, 8, |errors, set, at| {
+        errors.validate_bounded_list(&list, &spec.shared_counters, 8, |errors, set, at| {
             errors.required_name(&at.child("name"), &set.name, names::dns_label);
             validate_counters(errors, &set.counters, at);
         });
@@ -102,7 +100,7 @@ impl Strategy for ResourceSlice {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         errors.immutable(&at.child("driver"), &self.spec.driver, &old.spec.driver);
         errors.immutable(
             &at.child("nodeName"),
@@ -132,7 +130,7 @@ impl Strategy for ResourceSlice {
 }
 
 /// Rejects an explicit `false`, and returns whether the flag is `true`.
-fn only_true(errors: &mut ErrorList, flag: Option<bool>, at: &At) -> bool {
+fn only_true(errors: &mut ErrorList, flag: Option<bool>, at: &FieldPath) -> bool {
     if flag == Some(false) {
         errors.invalid(at, false, "must be either unset or set to true");
     }
@@ -145,7 +143,7 @@ fn validate_node_fields(
     name: &Option<String>,
     selector: &Option<NodeSelector>,
     all: Option<bool>,
-    at: &At,
+    at: &FieldPath,
 ) -> usize {
     if let Some(name) = name {
         errors.required_name(&at.child("nodeName"), name, names::dns_subdomain);
@@ -157,8 +155,8 @@ fn validate_node_fields(
     usize::from(name.is_some()) + usize::from(selector.is_some()) + usize::from(all)
 }
 
-fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
-    errors.faults(
+fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &FieldPath) {
+    errors.report_problems(
         &at.child("name"),
         &device.name,
         names::dns_label(&device.name),
@@ -185,7 +183,7 @@ fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at
             &at.child("capacity").key(name),
         );
     }
-    errors.bounded(&at.child("taints"), &device.taints, 16, taint::taint);
+    errors.validate_bounded_list(&at.child("taints"), &device.taints, 16, taint::taint);
     let list = at.child("consumesCounters");
     errors.no_duplicates(
         &list,
@@ -195,7 +193,7 @@ fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at
             .flatten()
             .map(|used| &used.counter_set),
     );
-    errors.bounded(&list, &device.consumes_counters, 2, |errors, used, at| {
+    errors.validate_bounded_list(&list, &device.consumes_counters, 2, |errors, used, at| {
         errors.required_name(&at.child("counterSet"), &used.counter_set, names::dns_label);
         validate_counters(errors, &used.counters, at);
     });
@@ -207,7 +205,7 @@ fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at
         at,
     ) != usize::from(per_device)
     {
-        errors.wrong(at, "exactly one of `nodeName`, `nodeSelector` or `allNodes` must be set if `perDeviceNodeSelection` is true in the ResourceSlice spec, and none otherwise");
+        errors.invalid_without_value(at, "exactly one of `nodeName`, `nodeSelector` or `allNodes` must be set if `perDeviceNodeSelection` is true in the ResourceSlice spec, and none otherwise");
     }
     fields::binding_conditions(
         errors,
@@ -217,7 +215,7 @@ fn validate_device(errors: &mut ErrorList, device: &Device, per_device: bool, at
     );
 }
 
-fn validate_attribute(errors: &mut ErrorList, value: &DeviceAttribute, at: &At) {
+fn validate_attribute(errors: &mut ErrorList, value: &DeviceAttribute, at: &FieldPath) {
     let set = [
         value.bool.is_some(),
         value.int.is_some(),
@@ -229,7 +227,7 @@ fn validate_attribute(errors: &mut ErrorList, value: &DeviceAttribute, at: &At) 
         value.versions.is_some(),
     ];
     if set.into_iter().filter(|set| *set).count() != 1 {
-        errors.wrong(at, "exactly one value must be specified");
+        errors.invalid_without_value(at, "exactly one value must be specified");
     }
     for text in value.string.iter().chain(value.strings.iter().flatten()) {
         errors.at_most_bytes(&at.child("string"), text, 64);
@@ -246,13 +244,13 @@ fn validate_attribute(errors: &mut ErrorList, value: &DeviceAttribute, at: &At) 
     }
 }
 
-fn validate_counters(errors: &mut ErrorList, counters: &BTreeMap<String, Counter>, at: &At) {
+fn validate_counters(errors: &mut ErrorList, counters: &BTreeMap<String, Counter>, at: &FieldPath) {
     let at = at.child("counters");
     match counters.len() {
         0 => errors.required(&at, ""),
         1..=LIST_MAX => counters
             .keys()
-            .for_each(|name| errors.faults(&at, name, names::dns_label(name))),
+            .for_each(|name| errors.report_problems(&at, name, names::dns_label(name))),
         count => errors.too_many(&at, count, LIST_MAX),
     }
 }

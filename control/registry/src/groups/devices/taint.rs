@@ -1,14 +1,11 @@
 //! Defaults and validates DeviceTaintRules, and the taints and tolerations of devices.
-//!
-//! `At` is a field path, and `text` returns a string unless it is absent or empty. `errors.faults`
-//! adds an error for each message of a syntax check.
 
 use caravel_api::{FieldErrors, time};
 use k8s_openapi::api::resource::v1::{DeviceTaint, DeviceTaintRule, DeviceToleration};
 
 use super::fields;
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::{validation::conditions, validation::labels, validation::names};
 
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
@@ -38,7 +35,7 @@ impl Strategy for DeviceTaintRule {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         taint(&mut errors, &self.spec.taint, &at.child("taint"));
         let (selector, at) = (
             self.spec.device_selector.clone().unwrap_or_default(),
@@ -51,7 +48,7 @@ impl Strategy for DeviceTaintRule {
             fields::pool_name(&mut errors, pool, &at.child("pool"));
         }
         if let Some(device) = &selector.device {
-            errors.faults(&at.child("device"), device, names::dns_label(device));
+            errors.report_problems(&at.child("device"), device, names::dns_label(device));
         }
         errors.into_errors()
     }
@@ -63,7 +60,7 @@ impl Strategy for DeviceTaintRule {
             &mut errors,
             &status.conditions,
             max_conditions,
-            &At::Root.child("status").child("conditions"),
+            &FieldPath::Root.child("status").child("conditions"),
         );
         errors.into_errors()
     }
@@ -75,15 +72,15 @@ pub fn default_time_added(taint: &mut DeviceTaint) {
         .get_or_insert_with(|| time::time(time::now()));
 }
 
-pub fn taint(errors: &mut ErrorList, taint: &DeviceTaint, at: &At) {
+pub fn taint(errors: &mut ErrorList, taint: &DeviceTaint, at: &FieldPath) {
     labels::validate_key(errors, &taint.key, &at.child("key"));
     let value = taint.value.as_deref().unwrap_or_default();
-    errors.faults(&at.child("value"), value, names::label_value(value));
+    errors.report_problems(&at.child("value"), value, names::label_value(value));
     errors.one_of(&at.child("effect"), Some(&taint.effect), EFFECTS);
 }
 
-pub fn toleration(errors: &mut ErrorList, toleration: &DeviceToleration, at: &At) {
-    if let Some(key) = text(&toleration.key) {
+pub fn toleration(errors: &mut ErrorList, toleration: &DeviceToleration, at: &FieldPath) {
+    if let Some(key) = non_empty(&toleration.key) {
         labels::validate_key(errors, key, &at.child("key"));
     }
     errors.one_of(
@@ -91,16 +88,18 @@ pub fn toleration(errors: &mut ErrorList, toleration: &DeviceToleration, at: &At
         toleration.operator.as_deref(),
         &["Equal", "Exists"],
     );
-    match (text(&toleration.value), toleration.operator.as_deref()) {
+    match (non_empty(&toleration.value), toleration.operator.as_deref()) {
         (Some(value), Some("Exists")) => errors.invalid(
             &at.child("value"),
             value,
             "must be empty for operator `Exists`",
         ),
-        (Some(value), _) => errors.faults(&at.child("value"), value, names::label_value(value)),
+        (Some(value), _) => {
+            errors.report_problems(&at.child("value"), value, names::label_value(value))
+        }
         (None, _) => {}
     }
-    if let Some(effect) = text(&toleration.effect) {
+    if let Some(effect) = non_empty(&toleration.effect) {
         errors.one_of(&at.child("effect"), Some(effect), EFFECTS);
     }
 }

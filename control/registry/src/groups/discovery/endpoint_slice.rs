@@ -1,7 +1,4 @@
-//! Defaults and validation of EndpointSlices.
-//! Follows `pkg/apis/discovery/{v1,validation}`. An [`At`] is the path of a field, for error
-//! messages. A check in `names` returns its *faults*, a list of messages that is empty for a valid
-//! value.
+//! Defaults and validation of EndpointSlices. Follows `pkg/apis/discovery/{v1,validation}`.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +8,7 @@ use k8s_openapi::api::discovery::v1::{Endpoint, EndpointPort, EndpointSlice};
 use crate::groups::core::endpoints::non_special_ip;
 use crate::groups::core::pod::container::PROTOCOLS;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, default_text, text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, non_empty};
 use crate::validation::names;
 
 const ENDPOINTS_MAX: usize = 1000;
@@ -24,7 +21,7 @@ impl Strategy for EndpointSlice {
 
     fn apply_defaults(&mut self) {
         for port in self.ports.iter_mut().flatten() {
-            default_text(&mut port.protocol, "TCP");
+            default_if_empty(&mut port.protocol, "TCP");
             port.name.get_or_insert_with(String::new);
         }
     }
@@ -54,11 +51,11 @@ impl Strategy for EndpointSlice {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         errors.one_of(
-            &At::Root.child("addressType"),
+            &FieldPath::Root.child("addressType"),
             Some(&self.address_type),
             FAMILIES,
         );
-        let at = At::Root.child("endpoints");
+        let at = FieldPath::Root.child("endpoints");
         let endpoints = self.endpoints.as_deref().unwrap_or_default();
         if endpoints.len() > ENDPOINTS_MAX {
             errors.too_many(&at, endpoints.len(), ENDPOINTS_MAX);
@@ -70,7 +67,7 @@ impl Strategy for EndpointSlice {
         validate_ports(
             &mut errors,
             self.ports.as_deref().unwrap_or_default(),
-            &At::Root.child("ports"),
+            &FieldPath::Root.child("ports"),
         );
         errors.into_errors()
     }
@@ -79,7 +76,7 @@ impl Strategy for EndpointSlice {
         let mut errors = self.validate();
         let mut error_list = ErrorList::new();
         error_list.immutable(
-            &At::Root.child("addressType"),
+            &FieldPath::Root.child("addressType"),
             &self.address_type,
             &old.address_type,
         );
@@ -88,7 +85,7 @@ impl Strategy for EndpointSlice {
     }
 }
 
-fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, at: &At) {
+fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, at: &FieldPath) {
     let addresses_at = at.child("addresses");
     if endpoint.addresses.is_empty() {
         errors.required(&addresses_at, "must contain at least 1 address");
@@ -108,15 +105,15 @@ fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, 
             "IPv4" | "IPv6" => non_special_ip(errors, address, &at),
             _ => {
                 let name = address.strip_suffix('.').unwrap_or(address);
-                errors.faults(&at, address, names::dns_subdomain(name));
+                errors.report_problems(&at, address, names::dns_subdomain(name));
             }
         }
     }
     if let Some(node) = &endpoint.node_name {
-        errors.faults(&at.child("nodeName"), node, names::dns_subdomain(node));
+        errors.report_problems(&at.child("nodeName"), node, names::dns_subdomain(node));
     }
     if let Some(name) = &endpoint.hostname {
-        errors.faults(&at.child("hostname"), name, names::dns_label(name));
+        errors.report_problems(&at.child("hostname"), name, names::dns_label(name));
     }
     let mut seen = BTreeSet::new();
     let zones = endpoint
@@ -131,7 +128,7 @@ fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, 
         if !seen.insert(zone.name.as_str()) {
             errors.duplicate(&at.child("name"), zone.name.as_str());
         }
-        errors.faults(
+        errors.report_problems(
             &at.child("name"),
             &zone.name,
             names::label_value(&zone.name),
@@ -139,7 +136,7 @@ fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, 
     }
 }
 
-fn validate_ports(errors: &mut ErrorList, ports: &[EndpointPort], at: &At) {
+fn validate_ports(errors: &mut ErrorList, ports: &[EndpointPort], at: &FieldPath) {
     if ports.len() > PORTS_MAX {
         return errors.too_many(at, ports.len(), PORTS_MAX);
     }
@@ -147,15 +144,15 @@ fn validate_ports(errors: &mut ErrorList, ports: &[EndpointPort], at: &At) {
     for (index, port) in ports.iter().enumerate() {
         let at = at.index(index);
         let name = port.name.as_deref().unwrap_or_default();
-        if let Some(name) = text(&port.name) {
-            errors.faults(&at.child("name"), name, names::dns_label(name));
+        if let Some(name) = non_empty(&port.name) {
+            errors.report_problems(&at.child("name"), name, names::dns_label(name));
         }
         if !seen.insert(name) {
             errors.duplicate(&at.child("name"), name);
         }
         errors.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
         if let Some(protocol) = &port.app_protocol {
-            errors.faults(
+            errors.report_problems(
                 &at.child("appProtocol"),
                 protocol,
                 names::qualified_name(protocol),

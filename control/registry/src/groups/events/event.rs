@@ -7,9 +7,9 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::events::v1::{Event, EventSeries};
 
-use crate::groups::core::event::{self, Names};
+use crate::groups::core::event::{self, FieldNames};
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty, omit_empty};
 
 impl Strategy for Event {
     const ALLOW_CREATE_ON_UPDATE: bool = true;
@@ -28,7 +28,7 @@ impl Strategy for Event {
     ];
 
     fn normalise(&mut self) {
-        drop_zero(&mut self.deprecated_count);
+        omit_empty(&mut self.deprecated_count);
         for member in [
             &mut self.note,
             &mut self.reason,
@@ -36,28 +36,28 @@ impl Strategy for Event {
             &mut self.action,
             &mut self.reporting_controller,
         ] {
-            drop_zero(member);
+            omit_empty(member);
         }
     }
 
     fn validate(&self) -> FieldErrors {
         let mut error_list = ErrorList::new();
         if self.event_time.is_none() {
-            error_list.required(&At::Root.child("eventTime"), "");
+            error_list.required(&FieldPath::Root.child("eventTime"), "");
         }
         if let Some(series) = &self.series
             && series.count < 2
         {
             error_list.invalid(
-                &At::Root.child("series").child("count"),
+                &FieldPath::Root.child("series").child("count"),
                 series.count,
                 "should be at least 2",
             );
         }
-        let kind = text(&self.type_).unwrap_or_default();
+        let kind = non_empty(&self.type_).unwrap_or_default();
         if !matches!(kind, "Normal" | "Warning") {
             error_list.invalid(
-                &At::Root.child("type"),
+                &FieldPath::Root.child("type"),
                 "",
                 format!("has invalid value: {kind}"),
             );
@@ -74,17 +74,19 @@ impl Strategy for Event {
             ("deprecatedCount", self.deprecated_count.is_some()),
             (
                 "deprecatedSource",
-                self.deprecated_source
-                    .as_ref()
-                    .is_some_and(|source| text(&source.component).or(text(&source.host)).is_some()),
+                self.deprecated_source.as_ref().is_some_and(|source| {
+                    non_empty(&source.component)
+                        .or(non_empty(&source.host))
+                        .is_some()
+                }),
             ),
         ] {
             if set {
-                error_list.invalid(&At::Root.child(name), "", "needs to be unset");
+                error_list.invalid(&FieldPath::Root.child(name), "", "needs to be unset");
             }
         }
         // Also apply the rules for core Events, with this version's field names in the errors.
-        let mut errors = event::validate(&to_core(self.clone()), Names::EVENTS);
+        let mut errors = event::validate(&to_core(self.clone()), FieldNames::EVENTS);
         errors.extend(error_list.into_errors());
         errors
     }
@@ -112,7 +114,7 @@ impl Strategy for Event {
         ] {
             if !same {
                 errors.invalid(
-                    &At::Root.child(name),
+                    &FieldPath::Root.child(name),
                     serde_json::Value::Null,
                     "field is immutable",
                 );

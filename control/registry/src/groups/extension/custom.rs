@@ -39,7 +39,7 @@ impl Custom {
     }
 
     /// Returns a top-level string field, or `""` if there is none.
-    pub fn text(&self, name: &str) -> &str {
+    pub fn string_field(&self, name: &str) -> &str {
         self.members
             .get(name)
             .and_then(Value::as_str)

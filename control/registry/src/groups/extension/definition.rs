@@ -11,7 +11,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, omit_empty};
 
 mod approval;
 mod defaults;
@@ -34,14 +34,13 @@ impl Strategy for CustomResourceDefinition {
     const KEEPS_EMPTY_COLLECTIONS: bool = true;
 
     fn normalise(&mut self) {
-        // `drop_zero` clears a field that has its zero value, as Go's `omitempty` does.
-        drop_zero(&mut self.spec.preserve_unknown_fields);
-        drop_zero(&mut self.spec.names.categories);
-        drop_zero(&mut self.spec.names.short_names);
+        omit_empty(&mut self.spec.preserve_unknown_fields);
+        omit_empty(&mut self.spec.names.categories);
+        omit_empty(&mut self.spec.names.short_names);
         for version in &mut self.spec.versions {
-            drop_zero(&mut version.deprecated);
-            drop_zero(&mut version.additional_printer_columns);
-            drop_zero(&mut version.selectable_fields);
+            omit_empty(&mut version.deprecated);
+            omit_empty(&mut version.additional_printer_columns);
+            omit_empty(&mut version.selectable_fields);
             // In Go, `subresources.status` is a struct without fields, so decoding drops any
             // content. The Rust type holds arbitrary JSON, so the content is dropped here.
             let subresources = version.subresources.iter_mut();
@@ -50,16 +49,16 @@ impl Strategy for CustomResourceDefinition {
             }
         }
         if let Some(status) = &mut self.status {
-            drop_zero(&mut status.conditions);
-            drop_zero(&mut status.stored_versions);
+            omit_empty(&mut status.conditions);
+            omit_empty(&mut status.stored_versions);
         }
     }
 
     fn apply_defaults(&mut self) {
         let names = &mut self.spec.names;
-        default_text(&mut names.singular, &names.kind.to_lowercase());
+        default_if_empty(&mut names.singular, &names.kind.to_lowercase());
         if !names.kind.is_empty() {
-            default_text(&mut names.list_kind, &format!("{}List", names.kind));
+            default_if_empty(&mut names.list_kind, &format!("{}List", names.kind));
         }
         let conversion = self
             .spec
@@ -112,7 +111,7 @@ impl Strategy for CustomResourceDefinition {
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
         spec::validate(&mut errors, &self.spec, Some(&old.spec));
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let names_at = at.child("names");
         if condition(old, "Established") {
             errors.immutable(&at.child("scope"), &self.spec.scope, &old.spec.scope);
@@ -134,7 +133,7 @@ impl Strategy for CustomResourceDefinition {
             .as_ref()
             .and_then(|status| status.accepted_names.as_ref())
         {
-            let at = At::Root.child("status");
+            let at = FieldPath::Root.child("status");
             names::validate(&mut errors, accepted, &at.child("acceptedNames"));
         }
         errors.into_errors()
@@ -232,7 +231,7 @@ fn validate_name(errors: &mut ErrorList, definition: &CustomResourceDefinition) 
     let spec = &definition.spec;
     let name = definition.metadata.name();
     if name != format!("{}.{}", spec.names.plural, spec.group) {
-        let at = At::Root.child("metadata");
+        let at = FieldPath::Root.child("metadata");
         errors.invalid(
             &at.child("name"),
             name,
@@ -242,7 +241,7 @@ fn validate_name(errors: &mut ErrorList, definition: &CustomResourceDefinition) 
 }
 
 fn validate_status_fields(errors: &mut ErrorList, definition: &CustomResourceDefinition) {
-    let at = At::Root.child("status");
+    let at = FieldPath::Root.child("status");
     let status = definition.status.clone().unwrap_or_default();
     if let Some(accepted) = &status.accepted_names {
         names::validate(errors, accepted, &at.child("acceptedNames"));
@@ -286,8 +285,7 @@ fn schema_warnings(spec: &CustomResourceDefinitionSpec) -> Vec<String> {
         let Some(schema) = schema.and_then(|schema| schema.open_api_v3_schema.as_ref()) else {
             continue;
         };
-        // Visit the schema and all schemas nested in it.
-        schema::each(schema, &mut |schema: &JSONSchemaProps| {
+        schema::visit_all(schema, &mut |schema: &JSONSchemaProps| {
             let format = schema.format.as_deref().unwrap_or_default();
             let known = match schema.type_.as_deref().unwrap_or_default() {
                 "" | "string" => caravel_schema::structural::is_known_format(format),

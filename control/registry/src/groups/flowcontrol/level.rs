@@ -7,7 +7,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 
 use super::defaults::{CATCH_ALL, EXEMPT, LEVELS};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, omit_empty};
 use crate::validation::names::inclusive_range;
 
 const QUEUES_MAX: i32 = 10_000_000;
@@ -34,7 +34,7 @@ impl Strategy for PriorityLevelConfiguration {
                 (&mut queuing.queue_length_limit, 50),
             ] {
                 // A zero counts as unset, as in Go.
-                drop_zero(field);
+                omit_empty(field);
                 field.get_or_insert(default);
             }
         }
@@ -48,7 +48,7 @@ impl Strategy for PriorityLevelConfiguration {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
         let name = self.metadata.name();
         errors.one_of(&at.child("type"), Some(&spec.type_), &["Exempt", "Limited"]);
         let is_exempt = spec.type_ == "Exempt";
@@ -88,7 +88,7 @@ impl Strategy for PriorityLevelConfiguration {
                 .any(|level| level.metadata.name == self.metadata.name && level.spec == *spec)
         };
         if name == CATCH_ALL && !is_default() {
-            errors.wrong(&at, "spec of 'catch-all' must equal the fixed value");
+            errors.invalid_without_value(&at, "spec of 'catch-all' must equal the fixed value");
         }
         errors.into_errors()
     }
@@ -102,7 +102,12 @@ impl Strategy for PriorityLevelConfiguration {
     }
 }
 
-fn validate_shares(errors: &mut ErrorList, shares: Option<i32>, lendable: Option<i32>, at: &At) {
+fn validate_shares(
+    errors: &mut ErrorList,
+    shares: Option<i32>,
+    lendable: Option<i32>,
+    at: &FieldPath,
+) {
     errors.not_negative(
         &at.child("nominalConcurrencyShares"),
         shares.unwrap_or(0).into(),
@@ -110,13 +115,17 @@ fn validate_shares(errors: &mut ErrorList, shares: Option<i32>, lendable: Option
     validate_range(errors, lendable, 0, 100, &at.child("lendablePercent"));
 }
 
-fn validate_range(errors: &mut ErrorList, value: Option<i32>, min: i32, max: i32, at: &At) {
+fn validate_range(errors: &mut ErrorList, value: Option<i32>, min: i32, max: i32, at: &FieldPath) {
     if let Some(value) = value.filter(|value| !(min..=max).contains(value)) {
         errors.invalid(at, value, inclusive_range(min.into(), max.into()));
     }
 }
 
-fn validate_limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfiguration, at: &At) {
+fn validate_limited(
+    errors: &mut ErrorList,
+    level: &LimitedPriorityLevelConfiguration,
+    at: &FieldPath,
+) {
     validate_shares(
         errors,
         level.nominal_concurrency_shares,
@@ -147,7 +156,7 @@ fn validate_limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfigur
     }
 }
 
-fn validate_queuing(errors: &mut ErrorList, config: &QueuingConfiguration, at: &At) {
+fn validate_queuing(errors: &mut ErrorList, config: &QueuingConfiguration, at: &FieldPath) {
     let (queues, hand) = (config.queues.unwrap_or(1), config.hand_size.unwrap_or(1));
     validate_range(
         errors,

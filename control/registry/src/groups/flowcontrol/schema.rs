@@ -1,7 +1,4 @@
 //! Defaults and validation of FlowSchemas.
-//!
-//! An `At` is the path of a field. `errors.bounded` validates each item of a list that has a
-//! maximum length, and `errors.wrong` reports a field as invalid without showing its value.
 
 use caravel_api::{FieldErrors, ObjectMetaExt};
 use k8s_openapi::api::flowcontrol::v1::{
@@ -10,7 +7,7 @@ use k8s_openapi::api::flowcontrol::v1::{
 
 use super::defaults::{CATCH_ALL, EXEMPT, SCHEMAS};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, omit_empty};
 use crate::validation::names::{self, Problems};
 
 const VERBS: &[&str] = &[
@@ -30,10 +27,10 @@ impl Strategy for FlowSchema {
 
     /// Clears the fields that have their zero value, as Go's `omitempty` does.
     fn normalise(&mut self) {
-        drop_zero(&mut self.spec.matching_precedence);
+        omit_empty(&mut self.spec.matching_precedence);
         let rules = self.spec.rules.iter_mut().flatten();
         for rule in rules.flat_map(|rule| rule.resource_rules.iter_mut().flatten()) {
-            drop_zero(&mut rule.cluster_scope);
+            omit_empty(&mut rule.cluster_scope);
         }
     }
 
@@ -50,7 +47,7 @@ impl Strategy for FlowSchema {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
         let name = self.metadata.name();
         let precedence_at = at.child("matchingPrecedence");
         match spec.matching_precedence.unwrap_or(0) {
@@ -74,14 +71,15 @@ impl Strategy for FlowSchema {
             &spec.priority_level_configuration.name,
             names::dns_subdomain,
         );
-        errors.bounded(&at.child("rules"), &spec.rules, usize::MAX, validate_rule);
+        errors.validate_bounded_list(&at.child("rules"), &spec.rules, usize::MAX, validate_rule);
         let is_default = || {
             SCHEMAS
                 .iter()
                 .any(|schema| schema.metadata.name == self.metadata.name && schema.spec == *spec)
         };
         if matches!(name, EXEMPT | CATCH_ALL) && !is_default() {
-            errors.wrong(&at, format!("spec of '{name}' must equal the fixed value"));
+            errors
+                .invalid_without_value(&at, format!("spec of '{name}' must equal the fixed value"));
         }
         errors.into_errors()
     }
@@ -97,7 +95,7 @@ impl Strategy for FlowSchema {
 
 /// Checks that the types of a status's conditions are set and unique.
 pub(super) fn condition_types(types: Vec<&String>) -> FieldErrors {
-    let (mut errors, status) = (ErrorList::new(), At::Root.child("status"));
+    let (mut errors, status) = (ErrorList::new(), FieldPath::Root.child("status"));
     let at = status.child("conditions");
     if let Some(index) = types.iter().position(|kind| kind.is_empty()) {
         errors.required(&at.index(index).child("type"), "");
@@ -106,7 +104,7 @@ pub(super) fn condition_types(types: Vec<&String>) -> FieldErrors {
     errors.into_errors()
 }
 
-fn validate_rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &At) {
+fn validate_rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &FieldPath) {
     if rule.subjects.is_empty() {
         errors.required(
             &at.child("subjects"),
@@ -122,13 +120,13 @@ fn validate_rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &At
             "at least one of resourceRules and nonResourceRules has to be non-empty",
         );
     }
-    errors.bounded(
+    errors.validate_bounded_list(
         &at.child("resourceRules"),
         &rule.resource_rules,
         usize::MAX,
         validate_resource_rule,
     );
-    errors.bounded(
+    errors.validate_bounded_list(
         &at.child("nonResourceRules"),
         &rule.non_resource_rules,
         usize::MAX,
@@ -145,7 +143,7 @@ fn validate_rule(errors: &mut ErrorList, rule: &PolicyRulesWithSubjects, at: &At
     );
 }
 
-fn validate_subject(errors: &mut ErrorList, subject: &Subject, at: &At) {
+fn validate_subject(errors: &mut ErrorList, subject: &Subject, at: &FieldPath) {
     errors.one_of(
         &at.child("kind"),
         Some(&subject.kind),
@@ -192,7 +190,7 @@ fn validate_subject(errors: &mut ErrorList, subject: &Subject, at: &At) {
     }
 }
 
-fn validate_resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at: &At) {
+fn validate_resource_rule(errors: &mut ErrorList, rule: &ResourcePolicyRule, at: &FieldPath) {
     values(errors, "verbs", &rule.verbs, verb_problems, at);
     values(errors, "apiGroups", &rule.api_groups, |_| Vec::new(), at);
     values(errors, "resources", &rule.resources, |_| Vec::new(), at);
@@ -214,7 +212,7 @@ fn values(
     field: &str,
     values: &[String],
     check: fn(&str) -> Problems,
-    at: &At,
+    at: &FieldPath,
 ) {
     let at = at.child(field);
     if values.is_empty() {
@@ -223,13 +221,13 @@ fn values(
     for (index, value) in values.iter().enumerate() {
         match value.as_str() {
             "*" if values.len() > 1 => {
-                return errors.wrong(
+                return errors.invalid_without_value(
                     &at,
                     format!("if '*' is present, must not specify other {field}"),
                 );
             }
             "*" => {}
-            value => errors.faults(&at.index(index), value, check(value)),
+            value => errors.report_problems(&at.index(index), value, check(value)),
         }
     }
 }

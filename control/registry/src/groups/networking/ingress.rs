@@ -1,8 +1,4 @@
 //! Validation of Ingresses. Follows `pkg/apis/networking/validation`.
-//!
-//! An `At` is the path of a field. `errors.faults` reports a value as invalid once for each message
-//! in a list, which is empty for a valid value. `text` returns an optional string unless it is
-//! empty.
 
 use std::net::IpAddr;
 
@@ -12,7 +8,7 @@ use k8s_openapi::api::networking::v1::{
 };
 
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, drop_zero, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty, omit_empty};
 
 const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
 const NOT_AN_ADDRESS: &str = "must be a DNS name, not an IP address";
@@ -23,7 +19,7 @@ impl Strategy for Ingress {
     /// Clears an empty `host`, as Go's `omitempty` does.
     fn normalise(&mut self) {
         let rules = self.spec.get_or_insert_default().rules.iter_mut().flatten();
-        rules.for_each(|rule| drop_zero(&mut rule.host));
+        rules.for_each(|rule| omit_empty(&mut rule.host));
     }
 
     fn prepare_create(&mut self) {
@@ -36,18 +32,17 @@ impl Strategy for Ingress {
     standard_methods!(prepare_update, prepare_status, increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
         let rules = spec.rules.unwrap_or_default();
         match &spec.default_backend {
             Some(default) => validate_backend(&mut errors, default, &at.child("defaultBackend")),
-            None if rules.is_empty() => {
-                errors.wrong(&at, "either `defaultBackend` or `rules` must be specified")
-            }
+            None if rules.is_empty() => errors
+                .invalid_without_value(&at, "either `defaultBackend` or `rules` must be specified"),
             None => {}
         }
         if let Some(class) = &spec.ingress_class_name {
-            errors.faults(
+            errors.report_problems(
                 &at.child("ingressClassName"),
                 class,
                 names::dns_subdomain(class),
@@ -73,10 +68,10 @@ impl Strategy for Ingress {
             let tls_at = at.child("tls");
             let at = tls_at.index(index);
             for (index, name) in tls.hosts.iter().flatten().enumerate() {
-                errors.faults(&at.child("hosts").index(index), name, host_faults(name));
+                errors.report_problems(&at.child("hosts").index(index), name, host_problems(name));
             }
-            if let Some(secret) = text(&tls.secret_name) {
-                errors.faults(
+            if let Some(secret) = non_empty(&tls.secret_name) {
+                errors.report_problems(
                     &at.child("secretName"),
                     secret,
                     names::dns_subdomain(secret),
@@ -89,17 +84,17 @@ impl Strategy for Ingress {
     fn validate_status(&self, _: &Self) -> FieldErrors {
         let (mut errors, at) = (
             ErrorList::new(),
-            At::Root.child("status.loadBalancer.ingress"),
+            FieldPath::Root.child("status.loadBalancer.ingress"),
         );
         let balancer = self.status.iter().flat_map(|status| &status.load_balancer);
         for (index, entry) in balancer
             .flat_map(|balancer| balancer.ingress.iter().flatten())
             .enumerate()
         {
-            if let Some(ip) = text(&entry.ip) {
-                errors.faults(&at.index(index).child("ip"), ip, names::ip(ip));
+            if let Some(ip) = non_empty(&entry.ip) {
+                errors.report_problems(&at.index(index).child("ip"), ip, names::ip(ip));
             }
-            if let Some(name) = text(&entry.hostname) {
+            if let Some(name) = non_empty(&entry.hostname) {
                 validate_host(&mut errors, name, &at.index(index).child("hostname"));
             }
         }
@@ -107,18 +102,18 @@ impl Strategy for Ingress {
     }
 }
 
-fn host_faults(name: &str) -> Vec<String> {
+fn host_problems(name: &str) -> Vec<String> {
     names::dns_subdomain(name.strip_prefix("*.").unwrap_or(name))
 }
 
-fn validate_host(errors: &mut ErrorList, name: &str, at: &At) {
+fn validate_host(errors: &mut ErrorList, name: &str, at: &FieldPath) {
     if name.parse::<IpAddr>().is_ok() {
         errors.invalid(at, name, NOT_AN_ADDRESS);
     }
-    errors.faults(at, name, host_faults(name));
+    errors.report_problems(at, name, host_problems(name));
 }
 
-fn validate_path(errors: &mut ErrorList, path: &HTTPIngressPath, at: &At) {
+fn validate_path(errors: &mut ErrorList, path: &HTTPIngressPath, at: &FieldPath) {
     let (text, text_at) = (path.path.as_deref().unwrap_or_default(), at.child("path"));
     match path.path_type.as_str() {
         "" => errors.required(&at.child("pathType"), "pathType must be specified"),
@@ -142,7 +137,7 @@ fn validate_path(errors: &mut ErrorList, path: &HTTPIngressPath, at: &At) {
     validate_backend(errors, &path.backend, &at.child("backend"));
 }
 
-fn validate_backend(errors: &mut ErrorList, backend: &IngressBackend, at: &At) {
+fn validate_backend(errors: &mut ErrorList, backend: &IngressBackend, at: &FieldPath) {
     let service = match (&backend.service, &backend.resource) {
         (Some(_), Some(_)) => {
             return errors.invalid(at, "", "cannot set both resource and service backends");
@@ -162,17 +157,22 @@ fn validate_backend(errors: &mut ErrorList, backend: &IngressBackend, at: &At) {
     let service_at = at.child("service");
     match service.name.as_str() {
         "" => errors.required(&service_at.child("name"), ""),
-        name => errors.faults(&service_at.child("name"), name, names::dns_label(name)),
+        name => errors.report_problems(&service_at.child("name"), name, names::dns_label(name)),
     }
     let (port, port_at) = (
         service.port.clone().unwrap_or_default(),
         service_at.child("port"),
     );
-    match (text(&port.name), port.number.filter(|number| *number != 0)) {
+    match (
+        non_empty(&port.name),
+        port.number.filter(|number| *number != 0),
+    ) {
         (Some(_), Some(_)) => errors.invalid(at, "", "cannot set both port name & port number"),
         (None, None) => errors.required(at, "port name or number is required"),
-        (Some(name), None) => errors.faults(&port_at.child("name"), name, names::port_name(name)),
-        (None, Some(number)) => errors.number_faults(
+        (Some(name), None) => {
+            errors.report_problems(&port_at.child("name"), name, names::port_name(name))
+        }
+        (None, Some(number)) => errors.report_number_problems(
             &port_at.child("number"),
             number.into(),
             names::port_number(number),

@@ -4,13 +4,13 @@ use caravel_api::{FieldErrors, names};
 use k8s_openapi::api::networking::v1::IngressClass;
 
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text, text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, non_empty};
 
 const MAX_CONTROLLER_LENGTH: usize = 250;
 
 fn controller(class: &IngressClass) -> &str {
     let spec = class.spec.as_ref();
-    spec.and_then(|spec| text(&spec.controller))
+    spec.and_then(|spec| non_empty(&spec.controller))
         .unwrap_or_default()
 }
 
@@ -19,7 +19,7 @@ impl Strategy for IngressClass {
 
     fn apply_defaults(&mut self) {
         if let Some(parameters) = &mut self.spec.get_or_insert_default().parameters {
-            default_text(&mut parameters.scope, "Cluster");
+            default_if_empty(&mut parameters.scope, "Cluster");
         }
     }
 
@@ -27,8 +27,7 @@ impl Strategy for IngressClass {
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        // An `At` is the field path for an error.
-        let (mut errors, spec) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, spec) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let (controller, at) = (controller(self), spec.child("controller"));
         match controller.split_once('/') {
             _ if controller.is_empty() => errors.required(&at, ""),
@@ -36,8 +35,7 @@ impl Strategy for IngressClass {
                 errors.too_long(&at, MAX_CONTROLLER_LENGTH)
             }
             Some((domain, path)) if !path.is_empty() => {
-                // Each message from the name check becomes one error.
-                errors.faults(&at, domain, names::dns_subdomain(domain))
+                errors.report_problems(&at, domain, names::dns_subdomain(domain))
             }
             _ => errors.invalid(
                 &at,
@@ -75,7 +73,7 @@ impl Strategy for IngressClass {
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut error_list = ErrorList::new();
         error_list.immutable(
-            &At::Root.child("spec").child("controller"),
+            &FieldPath::Root.child("spec").child("controller"),
             &controller(self),
             &controller(old),
         );

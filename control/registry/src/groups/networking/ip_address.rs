@@ -8,7 +8,7 @@ use k8s_openapi::api::networking::v1::IPAddress;
 
 use crate::meta::NameRule;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 impl Strategy for IPAddress {
@@ -16,25 +16,24 @@ impl Strategy for IPAddress {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         let parent = &self.spec.parent_ref;
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let at = at.child("parentRef");
         if *parent == Default::default() {
             errors.required(&at, "");
             return errors.into_errors();
         }
-        // `faults` reports the value as invalid for each message that the name check returns.
-        if let Some(group) = text(&parent.group) {
-            errors.faults(&at.child("group"), group, names::dns_subdomain(group));
+        if let Some(group) = non_empty(&parent.group) {
+            errors.report_problems(&at.child("group"), group, names::dns_subdomain(group));
         }
         for (name, value) in [("resource", &parent.resource), ("name", &parent.name)] {
             if value.is_empty() {
                 errors.required(&at.child(name), "");
             } else {
-                errors.faults(&at.child(name), value, names::path_segment(value));
+                errors.report_problems(&at.child(name), value, names::path_segment(value));
             }
         }
-        if let Some(namespace) = text(&parent.namespace) {
-            errors.faults(
+        if let Some(namespace) = non_empty(&parent.namespace) {
+            errors.report_problems(
                 &at.child("namespace"),
                 namespace,
                 names::path_segment(namespace),
@@ -47,7 +46,7 @@ impl Strategy for IPAddress {
         let mut errors = self.validate();
         let mut error_list = ErrorList::new();
         error_list.immutable(
-            &At::Root.child("spec").child("parentRef"),
+            &FieldPath::Root.child("spec").child("parentRef"),
             &self.spec.parent_ref,
             &old.spec.parent_ref,
         );

@@ -1,8 +1,7 @@
 //! Defaults and validation of NetworkPolicies. Nodes enforce the policies
 //! (`node/network/src/policy`).
 //!
-//! Follows `pkg/apis/networking/validation`. An [`At`] is the path of a field, for error messages.
-//! A check in `names` returns its *faults*, a list of messages that is empty for a valid value.
+//! Follows `pkg/apis/networking/validation`.
 
 use caravel_api::FieldErrors;
 use ipnet::IpNet;
@@ -12,7 +11,7 @@ use k8s_openapi::api::networking::v1::{
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::{validation::labels, validation::names};
 
 const TYPES: &[&str] = &["Ingress", "Egress"];
@@ -44,7 +43,7 @@ impl Strategy for NetworkPolicy {
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let Some(spec) = &self.spec else {
             return errors.into_errors();
         };
@@ -81,15 +80,15 @@ impl Strategy for NetworkPolicy {
     }
 }
 
-fn validate_port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &At) {
+fn validate_port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &FieldPath) {
     let protocols = ["TCP", "UDP", "SCTP"];
     if let Some(other) = (port.protocol.as_deref()).filter(|protocol| !protocols.contains(protocol))
     {
         errors.not_supported(&at.child("protocol"), other, &protocols);
     }
     let (first_at, end_at) = (at.child("port"), at.child("endPort"));
-    let number = |errors: &mut ErrorList, at: &At, port: i32| {
-        errors.number_faults(at, port.into(), names::port_number(port));
+    let number = |errors: &mut ErrorList, at: &FieldPath, port: i32| {
+        errors.report_number_problems(at, port.into(), names::port_number(port));
     };
     match (&port.port, port.end_port) {
         (None, None) => {}
@@ -102,7 +101,7 @@ fn validate_port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &At) {
                 let why = "may not be specified when `port` is non-numeric";
                 errors.invalid(&end_at, end, why);
             }
-            errors.faults(&first_at, name, names::port_name(name));
+            errors.report_problems(&first_at, name, names::port_name(name));
         }
         (Some(IntOrString::Int(first)), end) => {
             number(errors, &first_at, *first);
@@ -116,7 +115,7 @@ fn validate_port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &At) {
     }
 }
 
-fn validate_peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &At) {
+fn validate_peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &FieldPath) {
     for (name, selector) in [
         ("podSelector", &peer.pod_selector),
         ("namespaceSelector", &peer.namespace_selector),
@@ -138,18 +137,18 @@ fn validate_peer(errors: &mut ErrorList, peer: &NetworkPolicyPeer, at: &At) {
     }
 }
 
-fn validate_ip_block(errors: &mut ErrorList, block: &IPBlock, at: &At) {
+fn validate_ip_block(errors: &mut ErrorList, block: &IPBlock, at: &FieldPath) {
     if block.cidr.is_empty() {
         return errors.required(&at.child("cidr"), "");
     }
-    errors.faults(&at.child("cidr"), &block.cidr, names::cidr(&block.cidr));
+    errors.report_problems(&at.child("cidr"), &block.cidr, names::cidr(&block.cidr));
     let Ok(cidr) = block.cidr.parse::<IpNet>() else {
         return;
     };
     let list = at.child("except");
     for (index, text) in block.except.iter().flatten().enumerate() {
         let at = list.index(index);
-        errors.faults(&at, text, names::cidr(text));
+        errors.report_problems(&at, text, names::cidr(text));
         if let Ok(except) = text.parse::<IpNet>()
             && (!cidr.contains(&except) || cidr.prefix_len() >= except.prefix_len())
         {

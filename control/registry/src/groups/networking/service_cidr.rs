@@ -7,7 +7,7 @@ use k8s_openapi::api::networking::v1::ServiceCIDR;
 use serde_json::json;
 
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 impl Strategy for ServiceCIDR {
@@ -21,7 +21,7 @@ impl Strategy for ServiceCIDR {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let at = at.child("cidrs");
         let cidrs = cidrs(self);
         if cidrs.is_empty() {
@@ -30,7 +30,7 @@ impl Strategy for ServiceCIDR {
         for (index, cidr) in cidrs.iter().enumerate() {
             let at = at.index(index);
             match cidr.parse::<ipnet::IpNet>() {
-                Err(_) => errors.faults(&at, cidr, names::cidr(cidr)),
+                Err(_) => errors.report_problems(&at, cidr, names::cidr(cidr)),
                 Ok(net) if net.trunc().to_string() != *cidr => {
                     errors.invalid(
                         &at,
@@ -55,7 +55,7 @@ impl Strategy for ServiceCIDR {
             return self.validate();
         }
         let mut errors = ErrorList::new();
-        errors.immutable(&At::Root.child("spec").child("cidrs"), &new, &old);
+        errors.immutable(&FieldPath::Root.child("spec").child("cidrs"), &new, &old);
         errors.into_errors()
     }
 }

@@ -5,7 +5,7 @@ use k8s_openapi::api::policy::v1::{PodDisruptionBudget, PodDisruptionBudgetStatu
 
 use crate::groups::apps::amount::{at_most_100_percent, count_or_percent};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::labels;
 
 impl Strategy for PodDisruptionBudget {
@@ -26,10 +26,10 @@ impl Strategy for PodDisruptionBudget {
     standard_methods!(prepare_update, prepare_status, increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let spec = self.spec.clone().unwrap_or_default();
         if spec.min_available.is_some() && spec.max_unavailable.is_some() {
-            errors.wrong(&at, "minAvailable and maxUnavailable cannot be both set");
+            errors.invalid_without_value(&at, "minAvailable and maxUnavailable cannot be both set");
         }
         for (name, amount) in [
             ("minAvailable", &spec.min_available),

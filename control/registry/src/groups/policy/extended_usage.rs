@@ -42,8 +42,8 @@ pub fn of_claim(
 ) -> ResourceList {
     let mut used = ResourceList::new();
     for (name, count) in usage::devices(claim) {
-        // Removing this suffix from the quota's resource name leaves the DeviceClass's name.
-        let name = name.trim_end_matches(usage::DEVICES);
+        // The quota's resource name is the DeviceClass's name plus this suffix.
+        let name = name.trim_end_matches(usage::DEVICES_SUFFIX);
         let explicit =
             class(name).and_then(|class| class.spec.as_ref()?.extended_resource_name.clone());
         let names = explicit.into_iter().chain([format!("{IMPLICIT}{name}")]);

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use caravel_api::{FieldErrors, Quantity};
 use caravel_pod::resources::read;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityString;
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
-use crate::validation::quantities::{self, Amounts};
+use crate::validation::quantities::{self, QuantityMap};
 
 impl Strategy for LimitRange {
     const ALLOW_CREATE_ON_UPDATE: bool = true;
@@ -30,8 +30,7 @@ impl Strategy for LimitRange {
         }
     }
 
-    /// Returns the resource quantities, which the decoder checks.
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&QuantityString> {
         let items = self.spec.iter().flat_map(|spec| &spec.limits);
         items
             .flat_map(|item| {
@@ -44,12 +43,12 @@ impl Strategy for LimitRange {
                 ]
             })
             .flatten()
-            .flat_map(Amounts::values)
+            .flat_map(QuantityMap::values)
             .collect()
     }
 
     fn apply_defaults(&mut self) {
-        let fill_missing = |list: &mut Option<Amounts>, from: &Option<Amounts>| {
+        let fill_missing = |list: &mut Option<QuantityMap>, from: &Option<QuantityMap>| {
             for (name, amount) in from.clone().into_iter().flatten() {
                 list.get_or_insert_default().entry(name).or_insert(amount);
             }
@@ -67,14 +66,17 @@ impl Strategy for LimitRange {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, mut types) =
-            (ErrorList::new(), At::Root.child("spec"), BTreeSet::new());
+        let (mut errors, spec, mut types) = (
+            ErrorList::new(),
+            FieldPath::Root.child("spec"),
+            BTreeSet::new(),
+        );
         let limits = spec.child("limits");
         for (index, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
             let at = limits.index(index);
             // A type with a slash is a custom type, and only has to be a qualified name.
             if item.type_.contains('/') {
-                errors.faults(
+                errors.report_problems(
                     &at.child("type"),
                     &item.type_,
                     names::qualified_name(&item.type_),
@@ -92,7 +94,7 @@ impl Strategy for LimitRange {
     }
 }
 
-fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
+fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &FieldPath) {
     // Each row has a field, its name in messages, and its amounts. The rows are in ascending order:
     // no amount may exceed the same resource's amount in a later row.
     let lists = [

@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
 
 use crate::groups::core::pod::{env, volume};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::labels;
 
 impl Strategy for PodPreset {
@@ -44,7 +44,7 @@ impl Strategy for PodPreset {
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at, spec) = (ErrorList::new(), At::Root.child("spec"), &self.spec);
+        let (mut errors, at, spec) = (ErrorList::new(), FieldPath::Root.child("spec"), &self.spec);
         labels::validate_selector(&mut errors, &spec.selector, &at.child("selector"));
         if spec.env.is_empty() && spec.env_from.is_empty() && spec.volumes.is_empty() {
             errors.required(&at, "must specify at least one of env, envFrom and volumes");

@@ -5,7 +5,7 @@ use caravel_pod::spec::CRITICAL;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty, omit_empty};
 
 /// The classes that every cluster has.
 pub const SYSTEM: [(&str, i32); 2] = [
@@ -18,13 +18,13 @@ impl Strategy for PriorityClass {
     const TRACKS_GENERATION: bool = true;
 
     fn normalise(&mut self) {
-        drop_zero(&mut self.global_default);
-        drop_zero(&mut self.description);
+        omit_empty(&mut self.global_default);
+        omit_empty(&mut self.description);
     }
 
     fn apply_defaults(&mut self) {
         self.value.get_or_insert(0);
-        default_text(&mut self.preemption_policy, "PreemptLowerPriority");
+        default_if_empty(&mut self.preemption_policy, "PreemptLowerPriority");
     }
 
     fn validate(&self) -> FieldErrors {
@@ -33,18 +33,18 @@ impl Strategy for PriorityClass {
         if name.starts_with("system-") {
             if !SYSTEM.contains(&(name, value)) || self.global_default == Some(true) {
                 errors.forbidden(
-                    &At::Root.child("metadata").child("name"),
+                    &FieldPath::Root.child("metadata").child("name"),
                     "priority class names with 'system-' prefix are reserved for system use only",
                 );
             }
         } else if value > MAX_USER_PRIORITY {
             errors.forbidden(
-                &At::Root.child("value"),
+                &FieldPath::Root.child("value"),
                 format!("maximum allowed value of a user defined priority is {MAX_USER_PRIORITY}"),
             );
         }
         errors.one_of(
-            &At::Root.child("preemptionPolicy"),
+            &FieldPath::Root.child("preemptionPolicy"),
             self.preemption_policy.as_deref(),
             &["Never", "PreemptLowerPriority"],
         );
@@ -54,10 +54,13 @@ impl Strategy for PriorityClass {
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
         if self.value != old.value {
-            errors.forbidden(&At::Root.child("value"), "may not be changed in an update.");
+            errors.forbidden(
+                &FieldPath::Root.child("value"),
+                "may not be changed in an update.",
+            );
         }
         errors.immutable(
-            &At::Root.child("preemptionPolicy"),
+            &FieldPath::Root.child("preemptionPolicy"),
             &self.preemption_policy,
             &old.preemption_policy,
         );

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequirement};
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::usage::{COMPUTE, COUNTED, scopes};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::{validation::names, validation::quantities};
 
 const SCOPES: &[&str] = &[
@@ -45,7 +45,7 @@ impl Strategy for ResourceQuota {
         }
     }
 
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let status = self
             .status
             .iter()
@@ -62,7 +62,7 @@ impl Strategy for ResourceQuota {
     standard_methods!(prepare_create, prepare_update, prepare_status);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let hard = self.spec.iter().map(|spec| &spec.hard);
         let standard: Vec<&str> = hard
             .flat_map(|hard| validate_amounts(&mut errors, hard, &at.child("hard")))
@@ -103,7 +103,7 @@ impl Strategy for ResourceQuota {
             lists.flatten().cloned().collect()
         };
         error_list.immutable(
-            &At::Root.child("spec").child("scopes"),
+            &FieldPath::Root.child("spec").child("scopes"),
             &scopes(self),
             &scopes(old),
         );
@@ -117,13 +117,13 @@ impl Strategy for ResourceQuota {
 /// among them.
 pub(crate) fn validate_amounts<'a>(
     errors: &mut ErrorList,
-    list: &'a Option<quantities::Amounts>,
-    at: &At,
+    list: &'a Option<quantities::QuantityMap>,
+    at: &FieldPath,
 ) -> Vec<&'a str> {
     let mut standard = Vec::new();
     for (name, amount) in list.iter().flatten() {
         let (at, name) = (at.key(name), name.as_str());
-        errors.faults(&at, name, names::qualified_name(name));
+        errors.report_problems(&at, name, names::qualified_name(name));
         quantities::validate_amount(errors, name, amount, &at);
         if [COMPUTE, COUNTED, OTHER_STANDARD_RESOURCES]
             .iter()
@@ -145,7 +145,7 @@ fn validate_scope(
     errors: &mut ErrorList,
     scope: &ScopedResourceSelectorRequirement,
     resources: &[&str],
-    at: &At,
+    at: &FieldPath,
 ) {
     let name = scope.scope_name.as_str();
     if !SCOPES.contains(&name) {
@@ -177,7 +177,7 @@ fn validate_scope(
         .as_ref()
         .is_some_and(|values| !values.is_empty());
     if needs_values != has_values {
-        errors.wrong(
+        errors.invalid_without_value(
             &at.child("values"),
             "must be given for the operators In and NotIn, and for no other",
         );

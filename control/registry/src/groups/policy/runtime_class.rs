@@ -2,11 +2,11 @@
 
 use caravel_api::{FieldErrors, names};
 use k8s_openapi::api::node::v1::RuntimeClass;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::groups::core::pod::placement;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::node_labels;
 use crate::{validation::labels, validation::quantities};
 
@@ -19,7 +19,7 @@ impl Strategy for RuntimeClass {
         }
     }
 
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let fixed = self
             .overhead
             .iter()
@@ -43,10 +43,14 @@ impl Strategy for RuntimeClass {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         for why in names::dns_label(&self.handler) {
-            errors.invalid(&At::Root.child("handler"), self.handler.as_str(), why);
+            errors.invalid(
+                &FieldPath::Root.child("handler"),
+                self.handler.as_str(),
+                why,
+            );
         }
         if let Some(overhead) = &self.overhead {
-            let at = At::Root.child("overhead");
+            let at = FieldPath::Root.child("overhead");
             // The overhead is validated like a container's limits.
             let (requests, is_pod_level) = (None, false);
             quantities::validate_requirements(
@@ -58,7 +62,7 @@ impl Strategy for RuntimeClass {
             );
         }
         if let Some(scheduling) = &self.scheduling {
-            let at = At::Root.child("scheduling");
+            let at = FieldPath::Root.child("scheduling");
             if let Some(selector) = &scheduling.node_selector {
                 labels::validate(&mut errors, selector, &at.child("nodeSelector"));
             }
@@ -70,7 +74,11 @@ impl Strategy for RuntimeClass {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut error_list = ErrorList::new();
-        error_list.immutable(&At::Root.child("handler"), &self.handler, &old.handler);
+        error_list.immutable(
+            &FieldPath::Root.child("handler"),
+            &self.handler,
+            &old.handler,
+        );
         let mut errors = error_list.into_errors();
         errors.extend(self.validate());
         errors

@@ -36,7 +36,7 @@ pub const COUNTED: &[&str] = &[
 ];
 
 /// Appended to a DeviceClass's name, this gives the quota name for its requested devices.
-pub(super) const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
+pub(super) const DEVICES_SUFFIX: &str = ".deviceclass.resource.k8s.io/devices";
 
 /// Returns the quota's `scopes` and `scopeSelector` as one list.
 pub fn scopes(quota: &ResourceQuota) -> Vec<Scope> {
@@ -255,7 +255,7 @@ pub fn of_object(resource_type: &ResourceType, object: &dyn Any, now: Timestamp)
 pub(super) fn devices(claim: &ResourceClaim) -> ResourceList {
     /// The maximum number of devices in an allocation. A request for all devices is charged this
     /// many.
-    const ALL: i64 = 32;
+    const MAX_DEVICES: i64 = 32;
     let requests = claim
         .spec
         .as_ref()
@@ -271,8 +271,10 @@ pub(super) fn devices(claim: &ResourceClaim) -> ResourceList {
         for (class, count) in
             exact.chain(choices.map(|choice| (&choice.device_class_name, choice.count)))
         {
-            let count = Quantity::from_value(count.unwrap_or(ALL));
-            let known = largest.entry(format!("{class}{DEVICES}")).or_insert(count);
+            let count = Quantity::from_value(count.unwrap_or(MAX_DEVICES));
+            let known = largest
+                .entry(format!("{class}{DEVICES_SUFFIX}"))
+                .or_insert(count);
             if count > *known {
                 *known = count;
             }

@@ -1,8 +1,5 @@
 //! Defaults and validation of RoleBindings and ClusterRoleBindings. Their `roleRef` is immutable.
 //!
-//! `At` is the field path of an error, and `text` treats an empty string as absent. `errors.faults`
-//! reports a value as invalid once for each problem that a name check has returned.
-//!
 //! Follows `pkg/apis/rbac/{v1,validation}`.
 
 use caravel_api::FieldErrors;
@@ -11,7 +8,7 @@ use serde_json::json;
 
 use crate::meta::NameRule;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 const GROUP: &str = "rbac.authorization.k8s.io";
@@ -64,12 +61,12 @@ impl Strategy for ClusterRoleBinding {
 }
 
 fn defaults(role: &mut RoleRef, subjects: Option<&mut [Subject]>) {
-    if text(&role.api_group).is_none() {
+    if non_empty(&role.api_group).is_none() {
         role.api_group = Some(GROUP.to_owned());
     }
     for subject in subjects.unwrap_or_default() {
         match subject.kind.as_str() {
-            "User" | "Group" if text(&subject.api_group).is_none() => {
+            "User" | "Group" if non_empty(&subject.api_group).is_none() => {
                 subject.api_group = Some(GROUP.to_owned())
             }
             "ServiceAccount" if subject.api_group.as_deref() == Some("") => {
@@ -84,7 +81,7 @@ fn forbid_role_ref_change(new: &RoleRef, old: &RoleRef, mut errors: FieldErrors)
     let mut error_list = ErrorList::new();
     if new != old {
         error_list.invalid(
-            &At::Root.child("roleRef"),
+            &FieldPath::Root.child("roleRef"),
             json!(new),
             "cannot change roleRef",
         );
@@ -102,7 +99,7 @@ fn validate(
     namespaced: bool,
 ) -> FieldErrors {
     let mut errors = ErrorList::new();
-    let at = At::Root.child("roleRef");
+    let at = FieldPath::Root.child("roleRef");
     if role.api_group.as_deref() != Some(GROUP) {
         errors.not_supported(
             &at.child("apiGroup"),
@@ -116,20 +113,20 @@ fn validate(
     if role.name.is_empty() {
         errors.required(&at.child("name"), "");
     } else {
-        errors.faults(
+        errors.report_problems(
             &at.child("name"),
             &role.name,
             names::path_segment(&role.name),
         );
     }
-    let at = At::Root.child("subjects");
+    let at = FieldPath::Root.child("subjects");
     for (index, subject) in subjects.unwrap_or_default().iter().enumerate() {
         validate_subject(&mut errors, subject, namespaced, &at.index(index));
     }
     errors.into_errors()
 }
 
-fn validate_subject(errors: &mut ErrorList, subject: &Subject, namespaced: bool, at: &At) {
+fn validate_subject(errors: &mut ErrorList, subject: &Subject, namespaced: bool, at: &FieldPath) {
     if subject.name.is_empty() {
         errors.required(&at.child("name"), "");
     }
@@ -137,7 +134,7 @@ fn validate_subject(errors: &mut ErrorList, subject: &Subject, namespaced: bool,
     match subject.kind.as_str() {
         "ServiceAccount" => {
             if !subject.name.is_empty() {
-                errors.faults(
+                errors.report_problems(
                     &at.child("name"),
                     &subject.name,
                     names::dns_subdomain(&subject.name),
@@ -146,7 +143,7 @@ fn validate_subject(errors: &mut ErrorList, subject: &Subject, namespaced: bool,
             if !group.is_empty() {
                 errors.not_supported(&at.child("apiGroup"), group, &[""]);
             }
-            if !namespaced && text(&subject.namespace).is_none() {
+            if !namespaced && non_empty(&subject.namespace).is_none() {
                 errors.required(&at.child("namespace"), "");
             }
         }

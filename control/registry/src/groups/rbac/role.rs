@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::meta::NameRule;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::labels;
 
 // For both kinds, `GRANTS_ACCESS` keeps a PUT of a stale copy from recreating a deleted role.
@@ -36,7 +36,7 @@ impl Strategy for ClusterRole {
         let namespaced = false;
         validate_rules(&mut errors, self.rules.as_deref(), namespaced);
         if let Some(aggregation) = &self.aggregation_rule {
-            let at = At::Root.child("aggregationRule");
+            let at = FieldPath::Root.child("aggregationRule");
             let at = at.child("clusterRoleSelectors");
             let selectors = aggregation
                 .cluster_role_selectors
@@ -57,13 +57,13 @@ impl Strategy for ClusterRole {
 }
 
 fn validate_rules(errors: &mut ErrorList, rules: Option<&[PolicyRule]>, namespaced: bool) {
-    let at = At::Root.child("rules");
+    let at = FieldPath::Root.child("rules");
     for (index, rule) in rules.unwrap_or_default().iter().enumerate() {
         validate_rule(errors, rule, namespaced, &at.index(index));
     }
 }
 
-fn validate_rule(errors: &mut ErrorList, rule: &PolicyRule, namespaced: bool, at: &At) {
+fn validate_rule(errors: &mut ErrorList, rule: &PolicyRule, namespaced: bool, at: &FieldPath) {
     let empty = |list: &Option<Vec<String>>| list.as_ref().is_none_or(Vec::is_empty);
     if rule.verbs.is_empty() {
         errors.required(&at.child("verbs"), "verbs must contain at least one value");

@@ -1,7 +1,4 @@
 //! Prepares and validates VolumeAttachments. Follows Kubernetes' `pkg/apis/storage/validation`.
-//!
-//! `At` is a field path. `errors.faults` reports a value as invalid once for each message in a
-//! list.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::PersistentVolumeSpec;
@@ -9,7 +6,7 @@ use k8s_openapi::api::storage::v1::VolumeAttachment;
 
 use super::{claim, volume};
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
@@ -28,9 +25,9 @@ impl Strategy for VolumeAttachment {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
         errors.driver_name(&at.child("attacher"), &spec.attacher);
-        errors.faults(
+        errors.report_problems(
             &at.child("nodeName"),
             &spec.node_name,
             names::dns_subdomain(&spec.node_name),
@@ -56,12 +53,12 @@ impl Strategy for VolumeAttachment {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.immutable(&FieldPath::Root.child("spec"), &self.spec, &old.spec);
         errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("status"));
         let status = self.status.clone().unwrap_or_default();
         let metadata = status.attachment_metadata.iter().flatten();
         if metadata
@@ -87,7 +84,7 @@ impl Strategy for VolumeAttachment {
     }
 }
 
-fn inline_volume(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
+fn inline_volume(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &FieldPath) {
     claim::access_modes(
         errors,
         spec.access_modes.as_deref(),
@@ -107,7 +104,7 @@ fn inline_volume(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
         ("nodeAffinity", spec.node_affinity.is_some()),
         (
             "storageClassName",
-            crate::validation::error_list::text(&spec.storage_class_name).is_some(),
+            crate::validation::error_list::non_empty(&spec.storage_class_name).is_some(),
         ),
     ] {
         if set {

@@ -5,7 +5,7 @@ use k8s_openapi::api::storage::v1::VolumeAttributesClass;
 
 use super::class;
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 impl Strategy for VolumeAttributesClass {
     const RETURN_DELETED_OBJECT: bool = true;
@@ -16,12 +16,12 @@ impl Strategy for VolumeAttributesClass {
         class::provisioner(
             &mut errors,
             &self.driver_name,
-            &At::Root.child("driverName"),
+            &FieldPath::Root.child("driverName"),
         );
         class::parameters(&mut errors, self.parameters.as_ref());
         if self.parameters.is_none() {
             errors.required(
-                &At::Root.child("parameters"),
+                &FieldPath::Root.child("parameters"),
                 "must contain at least one key/value pair",
             );
         }
@@ -36,7 +36,7 @@ impl Strategy for VolumeAttributesClass {
         ] {
             if changed {
                 errors.forbidden(
-                    &At::Root.child(field),
+                    &FieldPath::Root.child(field),
                     format!("updates to {field} are forbidden."),
                 );
             }

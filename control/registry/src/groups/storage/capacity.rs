@@ -4,7 +4,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::node_labels;
 use crate::{validation::labels, validation::names, validation::quantities};
 
@@ -33,11 +33,15 @@ impl Strategy for CSIStorageCapacity {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         if let Some(selector) = &self.node_topology {
-            labels::validate_selector(&mut errors, selector, &At::Root.child("nodeTopology"));
+            labels::validate_selector(
+                &mut errors,
+                selector,
+                &FieldPath::Root.child("nodeTopology"),
+            );
         }
         let class = &self.storage_class_name;
-        errors.faults(
-            &At::Root.child("storageClassName"),
+        errors.report_problems(
+            &FieldPath::Root.child("storageClassName"),
             class,
             names::dns_subdomain(class),
         );
@@ -46,7 +50,7 @@ impl Strategy for CSIStorageCapacity {
                 &mut errors,
                 "storage",
                 capacity,
-                &At::Root.child("capacity"),
+                &FieldPath::Root.child("capacity"),
             );
         }
         errors.into_errors()
@@ -55,12 +59,12 @@ impl Strategy for CSIStorageCapacity {
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
         errors.immutable(
-            &At::Root.child("nodeTopology"),
+            &FieldPath::Root.child("nodeTopology"),
             &self.node_topology,
             &old.node_topology,
         );
         errors.immutable(
-            &At::Root.child("storageClassName"),
+            &FieldPath::Root.child("storageClassName"),
             &self.storage_class_name,
             &old.storage_class_name,
         );

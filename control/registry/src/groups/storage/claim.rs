@@ -1,9 +1,7 @@
 //! Defaults and validates PersistentVolumeClaims, and the claim templates of StatefulSets and
 //! ephemeral volumes.
 //!
-//! `At` is a field path, and `OLD_CLASS` is the deprecated storage class annotation. `text` returns
-//! a string unless it is absent or empty. `errors.faults` adds an error for each message of a
-//! syntax check.
+//! `OLD_CLASS` is the deprecated storage class annotation.
 //!
 //! Follows `pkg/registry/core/persistentvolumeclaim`, `ValidatePersistentVolumeClaim*` of
 //! `pkg/apis/core/validation` and `pkg/api/persistentvolumeclaim`.
@@ -14,12 +12,14 @@ use k8s_openapi::api::core::v1::{
     PersistentVolumeClaim, PersistentVolumeClaimSpec, PersistentVolumeClaimStatus,
     TypedLocalObjectReference, TypedObjectReference,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as QuantityString;
 use serde_json::json;
 
 use crate::strategy::{Strategy, standard_methods};
 use crate::validation::difference::difference;
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::error_list::{
+    ErrorList, FieldPath, default_if_empty, non_empty, omit_empty,
+};
 use crate::validation::labels;
 use crate::validation::names;
 use crate::validation::quantities;
@@ -39,8 +39,8 @@ impl Strategy for PersistentVolumeClaim {
         normalise(self);
     }
 
-    fn amounts(&self) -> Vec<&Amount> {
-        self.spec.as_ref().map(amounts).unwrap_or_default()
+    fn quantities(&self) -> Vec<&QuantityString> {
+        self.spec.as_ref().map(quantities).unwrap_or_default()
     }
 
     fn apply_defaults(&mut self) {
@@ -75,20 +75,20 @@ impl Strategy for PersistentVolumeClaim {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        validate_spec(&mut errors, &spec_of(self), &At::Root.child("spec"));
+        validate_spec(&mut errors, &spec_of(self), &FieldPath::Root.child("spec"));
         errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        validate_spec(&mut errors, &spec_of(self), &At::Root.child("spec"));
+        validate_spec(&mut errors, &spec_of(self), &FieldPath::Root.child("spec"));
         validate_change(&mut errors, self, old);
         errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let at = At::Root.child("status");
+        let at = FieldPath::Root.child("status");
         let at = at.child("capacity");
         let status = self.status.clone().unwrap_or_default();
         for (resource, amount) in status.capacity.iter().flatten() {
@@ -129,11 +129,11 @@ fn spec_of(claim: &PersistentVolumeClaim) -> PersistentVolumeClaimSpec {
     claim.spec.clone().unwrap_or_default()
 }
 
-pub fn requested(spec: &PersistentVolumeClaimSpec) -> Option<&Amount> {
+pub fn requested(spec: &PersistentVolumeClaimSpec) -> Option<&QuantityString> {
     spec.resources.as_ref()?.requests.as_ref()?.get("storage")
 }
 
-pub fn amounts(spec: &PersistentVolumeClaimSpec) -> Vec<&Amount> {
+pub fn quantities(spec: &PersistentVolumeClaimSpec) -> Vec<&QuantityString> {
     let resources = spec.resources.iter();
     resources
         .flat_map(|resources| [&resources.limits, &resources.requests])
@@ -148,14 +148,14 @@ pub fn normalise(claim: &mut PersistentVolumeClaim) {
         normalise_spec(spec);
     }
     if let Some(status) = &mut claim.status {
-        drop_zero(&mut status.phase);
+        omit_empty(&mut status.phase);
         quantities::normalise(&mut status.capacity);
         quantities::normalise(&mut status.allocated_resources);
     }
 }
 
 pub fn normalise_spec(spec: &mut PersistentVolumeClaimSpec) {
-    drop_zero(&mut spec.volume_name);
+    omit_empty(&mut spec.volume_name);
     let resources = spec.resources.get_or_insert_default();
     quantities::normalise(&mut resources.limits);
     quantities::normalise(&mut resources.requests);
@@ -164,12 +164,12 @@ pub fn normalise_spec(spec: &mut PersistentVolumeClaimSpec) {
 /// Defaults a claim or a claim template. As upstream, a template also gets `status.phase`.
 pub fn apply_defaults(claim: &mut PersistentVolumeClaim) {
     default_spec(claim.spec.get_or_insert_default());
-    default_text(&mut claim.status.get_or_insert_default().phase, "Pending");
+    default_if_empty(&mut claim.status.get_or_insert_default().phase, "Pending");
 }
 
 pub fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     spec.resources.get_or_insert_default();
-    default_text(&mut spec.volume_mode, "Filesystem");
+    default_if_empty(&mut spec.volume_mode, "Filesystem");
 }
 
 /// Drops a `dataSource` that cannot name a source, unless `dataSourceRef` is set. Kubernetes drops
@@ -178,7 +178,7 @@ pub fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
 fn drop_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
     if spec.data_source_ref.is_none() {
         spec.data_source
-            .take_if(|source| match text(&source.api_group) {
+            .take_if(|source| match non_empty(&source.api_group) {
                 None => source.kind != "PersistentVolumeClaim",
                 Some(_) => source.kind.is_empty(),
             });
@@ -197,7 +197,7 @@ fn sync_data_sources(spec: &mut PersistentVolumeClaimSpec) {
                 namespace: None,
             });
     } else if let Some(reference) = &spec.data_source_ref
-        && text(&reference.namespace).is_none()
+        && non_empty(&reference.namespace).is_none()
     {
         spec.data_source = Some(TypedLocalObjectReference {
             api_group: reference.api_group.clone(),
@@ -213,7 +213,7 @@ pub(super) fn access_modes(
     errors: &mut ErrorList,
     modes: Option<&[String]>,
     missing: &str,
-    at: &At,
+    at: &FieldPath,
 ) {
     let modes = modes.unwrap_or_default();
     if modes.is_empty() {
@@ -233,7 +233,7 @@ pub(super) fn access_modes(
     }
 }
 
-pub(crate) fn not_negative(errors: &mut ErrorList, amount: &Amount, at: &At) {
+pub(crate) fn not_negative(errors: &mut ErrorList, amount: &QuantityString, at: &FieldPath) {
     if quantities::parsed(amount).is_negative() {
         errors.invalid(
             at,
@@ -243,14 +243,14 @@ pub(crate) fn not_negative(errors: &mut ErrorList, amount: &Amount, at: &At) {
     }
 }
 
-pub(super) fn positive(errors: &mut ErrorList, amount: &Amount, at: &At) {
+pub(super) fn positive(errors: &mut ErrorList, amount: &QuantityString, at: &FieldPath) {
     if quantities::parsed(amount).nanos() <= 0 {
         errors.invalid(at, amount.0.as_str(), "must be greater than zero");
     }
 }
 
 /// Validates the spec of a claim or a claim template.
-pub fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &At) {
+pub fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &FieldPath) {
     access_modes(
         errors,
         spec.access_modes.as_deref(),
@@ -272,8 +272,8 @@ pub fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, a
             &spec.volume_attributes_class_name,
         ),
     ] {
-        if let Some(class) = text(class) {
-            errors.faults(&at.child(name), class, names::dns_subdomain(class));
+        if let Some(class) = non_empty(class) {
+            errors.report_problems(&at.child(name), class, names::dns_subdomain(class));
         }
     }
     if let Some(mode) = spec.volume_mode.as_deref()
@@ -284,21 +284,23 @@ pub fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, a
     data_sources(errors, spec, at);
 }
 
-fn data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &At) {
-    let mut check = |at: &At, group: &Option<String>, kind: &str, name: &str| {
+fn data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &FieldPath) {
+    let mut check = |at: &FieldPath, group: &Option<String>, kind: &str, name: &str| {
         for (member, value) in [("name", name), ("kind", kind)] {
             if value.is_empty() {
                 errors.required(&at.child(member), "");
             }
         }
-        match text(group) {
+        match non_empty(group) {
             None if kind != "PersistentVolumeClaim" => errors.invalid(
                 at,
                 kind,
                 "must be 'PersistentVolumeClaim' when referencing the default apiGroup",
             ),
             None => {}
-            Some(group) => errors.faults(&at.child("apiGroup"), group, names::dns_subdomain(group)),
+            Some(group) => {
+                errors.report_problems(&at.child("apiGroup"), group, names::dns_subdomain(group))
+            }
         }
     };
     if let Some(source) = &spec.data_source {
@@ -308,8 +310,8 @@ fn data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &A
     if let Some(source) = &spec.data_source_ref {
         let at = at.child("dataSourceRef");
         check(&at, &source.api_group, &source.kind, &source.name);
-        if let Some(namespace) = text(&source.namespace) {
-            errors.faults(
+        if let Some(namespace) = non_empty(&source.namespace) {
+            errors.report_problems(
                 &at.child("namespace"),
                 namespace,
                 names::dns_label(namespace),
@@ -319,7 +321,7 @@ fn data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &A
     let (Some(source), Some(reference)) = (&spec.data_source, &spec.data_source_ref) else {
         return;
     };
-    let detail = if text(&reference.namespace).is_some() {
+    let detail = if non_empty(&reference.namespace).is_some() {
         "may not be specified when dataSourceRef.namespace is specified"
     } else if (&source.api_group, &source.kind, &source.name)
         != (&reference.api_group, &reference.kind, &reference.name)
@@ -347,7 +349,7 @@ fn validate_change(
     // Each change that is allowed is reverted in this copy of the new spec. Any difference that
     // then remains between the copy and the old spec is forbidden.
     let mut reverted = wanted.clone();
-    if text(&before.volume_name).is_none() {
+    if non_empty(&before.volume_name).is_none() {
         reverted.volume_name.clone_from(&before.volume_name);
     }
     let class = annotation(&old.metadata, OLD_CLASS);
@@ -358,7 +360,7 @@ fn validate_change(
         && !is_moved_to_field
     {
         errors.invalid(
-            &At::Root
+            &FieldPath::Root
                 .child("metadata")
                 .child("annotations")
                 .key(OLD_CLASS),
@@ -389,9 +391,10 @@ fn validate_change(
             "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{}",
             difference("spec", &json!(before), &json!(reverted))
         );
-        errors.forbidden(&At::Root.child("spec"), detail);
+        errors.forbidden(&FieldPath::Root.child("spec"), detail);
     }
-    let size = |amount: Option<&Amount>| amount.map_or(Quantity::ZERO, quantities::parsed).nanos();
+    let size =
+        |amount: Option<&QuantityString>| amount.map_or(Quantity::ZERO, quantities::parsed).nanos();
     let (new_size, old_size) = (size(requested(&wanted)), size(requested(&before)));
     let capacity = old
         .status
@@ -399,7 +402,7 @@ fn validate_change(
         .and_then(|status| status.capacity.as_ref()?.get("storage"));
     // The request may shrink only while it stays above the volume's current capacity.
     if new_size < old_size && new_size <= size(capacity) {
-        let at = At::Root.child("spec");
+        let at = FieldPath::Root.child("spec");
         let at = at.child("resources");
         let at = at.child("requests");
         errors.forbidden(
@@ -408,7 +411,7 @@ fn validate_change(
         );
     }
     errors.immutable(
-        &At::Root.child("volumeMode"),
+        &FieldPath::Root.child("volumeMode"),
         &wanted.volume_mode,
         &before.volume_mode,
     );

@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::TopologySelectorTerm;
 use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty};
 use crate::validation::labels;
 use crate::validation::names;
 use crate::validation::node_labels;
@@ -28,7 +28,7 @@ impl Strategy for StorageClass {
         // `Retain`.
         self.reclaim_policy
             .get_or_insert_with(|| "Delete".to_owned());
-        default_text(&mut self.volume_binding_mode, "Immediate");
+        default_if_empty(&mut self.volume_binding_mode, "Immediate");
     }
 
     /// Keeps the stored `reclaimPolicy` if an update changes it between `""` and `Delete`. Releases
@@ -64,18 +64,18 @@ impl Strategy for StorageClass {
         provisioner(
             &mut errors,
             &self.provisioner,
-            &At::Root.child("provisioner"),
+            &FieldPath::Root.child("provisioner"),
         );
         parameters(&mut errors, self.parameters.as_ref());
         if self.reclaim_policy.as_deref() != Some("") {
             errors.one_of(
-                &At::Root.child("reclaimPolicy"),
+                &FieldPath::Root.child("reclaimPolicy"),
                 self.reclaim_policy.as_deref(),
                 POLICIES,
             );
         }
         errors.one_of(
-            &At::Root.child("volumeBindingMode"),
+            &FieldPath::Root.child("volumeBindingMode"),
             self.volume_binding_mode.as_deref(),
             BINDING_MODES,
         );
@@ -90,22 +90,22 @@ impl Strategy for StorageClass {
         let mut errors = self.validate();
         let mut immutable_errors = ErrorList::new();
         immutable_errors.immutable(
-            &At::Root.child("parameters"),
+            &FieldPath::Root.child("parameters"),
             &self.parameters,
             &old.parameters,
         );
         immutable_errors.immutable(
-            &At::Root.child("provisioner"),
+            &FieldPath::Root.child("provisioner"),
             &self.provisioner,
             &old.provisioner,
         );
         immutable_errors.immutable(
-            &At::Root.child("reclaimPolicy"),
+            &FieldPath::Root.child("reclaimPolicy"),
             &self.reclaim_policy,
             &old.reclaim_policy,
         );
         immutable_errors.immutable(
-            &At::Root.child("volumeBindingMode"),
+            &FieldPath::Root.child("volumeBindingMode"),
             &self.volume_binding_mode,
             &old.volume_binding_mode,
         );
@@ -114,14 +114,14 @@ impl Strategy for StorageClass {
     }
 }
 
-/// Validates the name of a provisioner. `at` is the field path for errors.
-pub(super) fn provisioner(errors: &mut ErrorList, name: &str, at: &At) {
+/// Validates the name of a provisioner.
+pub(super) fn provisioner(errors: &mut ErrorList, name: &str, at: &FieldPath) {
     errors.required_name(at, &name.to_lowercase(), names::qualified_name);
 }
 
 /// Validates the number, the names and the total size of the parameters.
 pub(super) fn parameters(errors: &mut ErrorList, parameters: Option<&BTreeMap<String, String>>) {
-    let at = At::Root.child("parameters");
+    let at = FieldPath::Root.child("parameters");
     let Some(parameters) = parameters else {
         return;
     };
@@ -142,7 +142,7 @@ pub(super) fn parameters(errors: &mut ErrorList, parameters: Option<&BTreeMap<St
 
 /// Validates `allowedTopologies`.
 fn topologies(errors: &mut ErrorList, terms: &[TopologySelectorTerm]) {
-    let list = At::Root.child("allowedTopologies");
+    let list = FieldPath::Root.child("allowedTopologies");
     for (index, term) in terms.iter().enumerate() {
         let at = list.index(index);
         let rules_at = at.child("matchLabelExpressions");

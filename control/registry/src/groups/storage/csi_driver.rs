@@ -4,7 +4,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::CSIDriver;
 
 use crate::strategy::{Strategy, standard_methods};
-use crate::validation::error_list::{At, ErrorList, default_text};
+use crate::validation::error_list::{ErrorList, FieldPath, default_if_empty};
 
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
 
@@ -23,7 +23,7 @@ impl Strategy for CSIDriver {
         ] {
             flag.get_or_insert(false);
         }
-        default_text(&mut spec.fs_group_policy, DEFAULT_FS_GROUP_POLICY);
+        default_if_empty(&mut spec.fs_group_policy, DEFAULT_FS_GROUP_POLICY);
         spec.volume_lifecycle_modes
             .get_or_insert_with(|| vec!["Persistent".to_owned()]);
     }
@@ -31,7 +31,7 @@ impl Strategy for CSIDriver {
     standard_methods!(increments_generation);
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
+        let (mut errors, spec, at) = (ErrorList::new(), &self.spec, FieldPath::Root.child("spec"));
         errors.one_of(
             &at.child("fsGroupPolicy"),
             spec.fs_group_policy.as_deref(),
@@ -52,8 +52,8 @@ impl Strategy for CSIDriver {
                 .flatten()
                 .map(|token| &token.audience),
         );
-        // `bounded` validates each item. `usize::MAX` means that their number is not limited.
-        errors.bounded(
+        // The number of token requests is not limited.
+        errors.validate_bounded_list(
             &tokens_at,
             &spec.token_requests,
             usize::MAX,
@@ -91,7 +91,7 @@ impl Strategy for CSIDriver {
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
         errors.immutable(
             &at.child("attachRequired"),
             &self.spec.attach_required,

@@ -1,5 +1,4 @@
-//! Validation of CSINodes. An `At` is the path of a field, for error messages. Follows
-//! `pkg/apis/storage/validation`.
+//! Validation of CSINodes. Follows `pkg/apis/storage/validation`.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::storage::v1::{CSINode, CSINodeDriver};
 
 use crate::strategy::Strategy;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 impl Strategy for CSINode {
@@ -20,7 +19,7 @@ impl Strategy for CSINode {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, spec) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let list = spec.child("drivers");
         errors.no_duplicates(&list, self.spec.drivers.iter().map(|driver| &driver.name));
         for (index, driver) in self.spec.drivers.iter().enumerate() {
@@ -40,7 +39,7 @@ impl Strategy for CSINode {
             let keys = at.child("topologyKeys");
             errors.no_duplicates(&keys, driver.topology_keys.iter().flatten());
             // Validate each key. The list has no length limit.
-            errors.bounded(
+            errors.validate_bounded_list(
                 &keys,
                 &driver.topology_keys,
                 usize::MAX,
@@ -67,7 +66,7 @@ impl Strategy for CSINode {
         for driver in &self.spec.drivers {
             if let Some(before) = before.get(&driver.name) {
                 errors.immutable(
-                    &At::Root.child("spec").child("drivers"),
+                    &FieldPath::Root.child("spec").child("drivers"),
                     &immutable_part(driver),
                     before,
                 );

@@ -5,7 +5,7 @@ use k8s_openapi::api::storagemigration::v1::StorageVersionMigration;
 
 use crate::strategy::{Strategy, standard_methods};
 use crate::validation::conditions::{self, is_true};
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 impl Strategy for StorageVersionMigration {
@@ -20,7 +20,7 @@ impl Strategy for StorageVersionMigration {
     }
 
     fn validate(&self) -> FieldErrors {
-        let (mut errors, spec) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, spec) = (ErrorList::new(), FieldPath::Root.child("spec"));
         let (target, at) = (
             self.spec.clone().unwrap_or_default().resource,
             spec.child("resource"),
@@ -31,8 +31,7 @@ impl Strategy for StorageVersionMigration {
             names::dns_1035_label,
         );
         if !target.group.is_empty() {
-            // `dns_subdomain` returns a list of problems, and `faults` adds one error for each.
-            errors.faults(
+            errors.report_problems(
                 &at.child("group"),
                 &target.group,
                 names::dns_subdomain(&target.group),
@@ -43,18 +42,18 @@ impl Strategy for StorageVersionMigration {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        errors.immutable(&At::Root.child("spec"), &self.spec, &old.spec);
+        errors.immutable(&FieldPath::Root.child("spec"), &self.spec, &old.spec);
         errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
-        let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
+        let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("status"));
         let [new, old] = [self, old].map(|migration| migration.status.clone().unwrap_or_default());
         let version_at = at.child("resourceVersion");
-        if text(&old.resource_version).is_some() {
+        if non_empty(&old.resource_version).is_some() {
             errors.immutable(&version_at, &new.resource_version, &old.resource_version);
         } else if let Some(version) =
-            text(&new.resource_version).filter(|version| version.parse::<u64>().is_err())
+            non_empty(&new.resource_version).filter(|version| version.parse::<u64>().is_err())
         {
             errors.invalid(&version_at, version, "must be a resource version");
         }
@@ -62,14 +61,14 @@ impl Strategy for StorageVersionMigration {
         let max_conditions = usize::MAX;
         conditions::validate(&mut errors, &new.conditions, max_conditions, &at);
         if is_true(&new.conditions, "Succeeded") && is_true(&new.conditions, "Failed") {
-            errors.wrong(
+            errors.invalid_without_value(
                 &at,
                 "Both success and failed conditions cannot be true at the same time",
             );
         }
         for (kind, name) in [("Succeeded", "Success"), ("Failed", "Failed")] {
             if is_true(&old.conditions, kind) && !is_true(&new.conditions, kind) {
-                errors.wrong(
+                errors.invalid_without_value(
                     &at,
                     format!("{name} condition cannot be set to false once it is true"),
                 );

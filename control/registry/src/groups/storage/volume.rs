@@ -3,8 +3,6 @@
 //! The fields of provider-specific sources are not validated; the only check is that the volume has
 //! exactly one source. Follows `pkg/registry/core/persistentvolume`, `ValidatePersistentVolume*` of
 //! `pkg/apis/core/validation` and `pkg/api/persistentvolume`.
-//!
-//! An [`At`] is the path of a field, for error messages.
 
 use std::path::Path as FilePath;
 
@@ -13,14 +11,16 @@ use caravel_api::storage::{OLD_CLASS, annotation};
 use k8s_openapi::api::core::v1::{
     NodeSelector, PersistentVolume, PersistentVolumeSpec, PersistentVolumeStatus,
 };
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use serde_json::json;
 
 use super::claim::{self, VOLUME_MODES};
 use crate::groups::core::pod::{placement, volume as pod_volume};
 use crate::strategy::{Strategy, standard_methods};
 use crate::validation::difference::difference;
-use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
+use crate::validation::error_list::{
+    ErrorList, FieldPath, default_if_empty, non_empty, omit_empty,
+};
 use crate::validation::names;
 use crate::validation::{node_labels, quantities};
 
@@ -41,28 +41,28 @@ impl Strategy for PersistentVolume {
         }) = &mut self.status
         {
             for member in [message, phase, reason] {
-                drop_zero(member);
+                omit_empty(member);
             }
         }
     }
 
-    fn amounts(&self) -> Vec<&Amount> {
+    fn quantities(&self) -> Vec<&Quantity> {
         let capacity = self.spec.iter().filter_map(|spec| spec.capacity.as_ref());
         capacity.flat_map(|list| list.values()).collect()
     }
 
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
-        default_text(&mut spec.persistent_volume_reclaim_policy, "Retain");
+        default_if_empty(&mut spec.persistent_volume_reclaim_policy, "Retain");
         spec.volume_mode
             .get_or_insert_with(|| "Filesystem".to_owned());
         if let Some(source) = &mut spec.host_path {
             source.type_.get_or_insert_with(String::new);
         }
         if let Some(source) = &mut spec.iscsi {
-            default_text(&mut source.iscsi_interface, "default");
+            default_if_empty(&mut source.iscsi_interface, "default");
         }
-        default_text(&mut self.status.get_or_insert_default().phase, "Pending");
+        default_if_empty(&mut self.status.get_or_insert_default().phase, "Pending");
     }
 
     fn prepare_create(&mut self) {
@@ -76,17 +76,17 @@ impl Strategy for PersistentVolume {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        validate_spec(&mut errors, &spec_of(self), &At::Root.child("spec"));
+        validate_spec(&mut errors, &spec_of(self), &FieldPath::Root.child("spec"));
         errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
         let (new, mut old) = (spec_of(self), spec_of(old));
-        validate_spec(&mut errors, &new, &At::Root.child("spec"));
+        validate_spec(&mut errors, &new, &FieldPath::Root.child("spec"));
         let (source, before) = (only_source(&new), only_source(&old));
         if source != before {
-            let at = At::Root.child("spec");
+            let at = FieldPath::Root.child("spec");
             let detail = format!(
                 "spec.persistentvolumesource is immutable after creation\n{}",
                 difference("spec", &json!(before), &json!(source))
@@ -94,7 +94,7 @@ impl Strategy for PersistentVolume {
             errors.forbidden(&at.child("persistentvolumesource"), detail);
         }
         errors.immutable(
-            &At::Root.child("volumeMode"),
+            &FieldPath::Root.child("volumeMode"),
             &new.volume_mode,
             &old.volume_mode,
         );
@@ -105,7 +105,7 @@ impl Strategy for PersistentVolume {
                 node_labels::rename_beta_labels(old, new);
             }
             errors.immutable(
-                &At::Root.child("nodeAffinity"),
+                &FieldPath::Root.child("nodeAffinity"),
                 &new.node_affinity,
                 &old.node_affinity,
             );
@@ -148,8 +148,8 @@ fn spec_of(volume: &PersistentVolume) -> PersistentVolumeSpec {
 
 /// Makes quantities canonical, and clears fields with a zero value, as Go's `omitempty` does.
 fn normalise(spec: &mut PersistentVolumeSpec) {
-    drop_zero(&mut spec.storage_class_name);
-    drop_zero(&mut spec.persistent_volume_reclaim_policy);
+    omit_empty(&mut spec.storage_class_name);
+    omit_empty(&mut spec.persistent_volume_reclaim_policy);
     quantities::normalise(&mut spec.capacity);
     if let Some(claim) = &mut spec.claim_ref {
         for member in [
@@ -161,11 +161,11 @@ fn normalise(spec: &mut PersistentVolumeSpec) {
             &mut claim.resource_version,
             &mut claim.uid,
         ] {
-            drop_zero(member);
+            omit_empty(member);
         }
     }
     if let Some(source) = &mut spec.nfs {
-        drop_zero(&mut source.read_only);
+        omit_empty(&mut source.read_only);
     }
 }
 
@@ -226,7 +226,7 @@ fn only_source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     source
 }
 
-fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &FieldPath) {
     // The empty string is the detail of the error for missing access modes.
     claim::access_modes(
         errors,
@@ -283,8 +283,8 @@ fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
             &spec.volume_attributes_class_name,
         ),
     ] {
-        if let Some(class) = text(class) {
-            errors.faults(&at.child(name), class, names::dns_subdomain(class));
+        if let Some(class) = non_empty(class) {
+            errors.report_problems(&at.child(name), class, names::dns_subdomain(class));
         }
     }
     if let Some(mode) = spec.volume_mode.as_deref()
@@ -294,7 +294,7 @@ fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
     }
 }
 
-pub(super) fn validate_source(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
+pub(super) fn validate_source(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &FieldPath) {
     let mut set_sources = sources(spec);
     if set_sources.next().is_none() {
         errors.required(at, "must specify a volume type");
@@ -329,7 +329,7 @@ pub(super) fn validate_source(errors: &mut ErrorList, spec: &PersistentVolumeSpe
             errors.required(&at.child("driver"), "");
         } else {
             let name = source.driver.to_lowercase();
-            errors.faults(
+            errors.report_problems(
                 &at.child("driver"),
                 &source.driver,
                 names::dns_subdomain(&name),

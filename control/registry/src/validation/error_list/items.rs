@@ -3,18 +3,18 @@
 
 use std::collections::BTreeSet;
 
-use super::{At, ErrorList};
+use super::{ErrorList, FieldPath};
 use crate::validation::names::{self, Problems};
 
 impl ErrorList {
     /// Checks each item of a list. A list with more than `max` items is rejected as a whole, and
     /// its items are not checked.
-    pub fn bounded<T>(
+    pub fn validate_bounded_list<T>(
         &mut self,
-        at: &At,
+        at: &FieldPath,
         list: &Option<Vec<T>>,
         max: usize,
-        mut check: impl FnMut(&mut ErrorList, &T, &At),
+        mut check: impl FnMut(&mut ErrorList, &T, &FieldPath),
     ) {
         let list = list.as_deref().unwrap_or_default();
         if list.len() > max {
@@ -26,7 +26,7 @@ impl ErrorList {
     }
 
     /// Reports each list item that has the same key as an earlier item.
-    pub fn no_duplicates<'a>(&mut self, at: &At, keys: impl Iterator<Item = &'a String>) {
+    pub fn no_duplicates<'a>(&mut self, at: &FieldPath, keys: impl Iterator<Item = &'a String>) {
         let mut seen = BTreeSet::new();
         for (index, key) in keys.enumerate() {
             if !seen.insert(key) {
@@ -36,21 +36,21 @@ impl ErrorList {
     }
 
     /// Reports an error unless the name is set and valid. `rule` returns one message for each
-    /// problem of a name, and `faults` reports each message as an error.
-    pub fn required_name(&mut self, at: &At, name: &str, rule: fn(&str) -> Problems) {
+    /// problem of a name.
+    pub fn required_name(&mut self, at: &FieldPath, name: &str, rule: fn(&str) -> Problems) {
         match name {
             "" => self.required(at, ""),
-            _ => self.faults(at, name, rule(name)),
+            _ => self.report_problems(at, name, rule(name)),
         }
     }
 
     /// Validates the name of a CSI or DRA driver.
-    pub fn driver_name(&mut self, at: &At, name: &str) {
+    pub fn driver_name(&mut self, at: &FieldPath, name: &str) {
         self.at_most_bytes(at, name, 63);
         self.required_name(at, name, |name| names::dns_subdomain(&name.to_lowercase()));
     }
 
-    pub fn at_most_bytes(&mut self, at: &At, text: &str, max: usize) {
+    pub fn at_most_bytes(&mut self, at: &FieldPath, text: &str, max: usize) {
         if text.len() > max {
             self.too_long(at, max);
         }

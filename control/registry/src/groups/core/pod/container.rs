@@ -2,10 +2,6 @@
 //!
 //! Follows `validateContainers`, `validateInitContainers` and `validateEphemeralContainers` of
 //! `pkg/apis/core/validation`.
-//!
-//! Each function adds its findings to `errors`, and `at` is the field path of the value that it
-//! validates. `text` returns a string field unless the field is absent or empty. The functions in
-//! `names` return error messages, which `errors.faults` reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 use serde_json::json;
 
 use super::{env, probe, security, volume};
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 use crate::validation::quantities;
 
@@ -37,7 +33,7 @@ impl PodContext<'_> {
     }
 }
 
-pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &At) {
+pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &FieldPath) {
     let spec = pod_context.spec;
     let regular_at = at.child("containers");
     if spec.containers.is_empty() {
@@ -102,7 +98,7 @@ pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &At) {
     }
 }
 
-fn container_restart_policy(errors: &mut ErrorList, container: &Container, at: &At) {
+fn container_restart_policy(errors: &mut ErrorList, container: &Container, at: &FieldPath) {
     if let Some(policy) = container
         .restart_policy
         .as_deref()
@@ -121,7 +117,7 @@ fn validate_hooks_and_probes(
     errors: &mut ErrorList,
     container: &Container,
     pod_context: &PodContext,
-    at: &At,
+    at: &FieldPath,
 ) {
     if let Some(lifecycle) = &container.lifecycle {
         probe::validate_lifecycle(
@@ -165,15 +161,15 @@ fn validate_common(
     errors: &mut ErrorList,
     container: &Container,
     pod_context: &PodContext,
-    at: &At,
+    at: &FieldPath,
 ) {
     let name_at = at.child("name");
     if container.name.is_empty() {
         errors.required(&name_at, "");
     } else {
-        errors.faults(&name_at, &container.name, names::dns_label(&container.name));
+        errors.report_problems(&name_at, &container.name, names::dns_label(&container.name));
     }
-    if text(&container.image).is_none() {
+    if non_empty(&container.image).is_none() {
         errors.required(&at.child("image"), "");
     }
     errors.one_of(
@@ -234,7 +230,7 @@ fn resize_policies(
     errors: &mut ErrorList,
     container: &Container,
     pod_context: &PodContext,
-    at: &At,
+    at: &FieldPath,
 ) {
     let mut seen = BTreeSet::new();
     for (index, policy) in container.resize_policy.iter().flatten().enumerate() {
@@ -259,14 +255,14 @@ fn resize_policies(
     }
 }
 
-fn ports(errors: &mut ErrorList, ports: &[ContainerPort], at: &At) {
+fn ports(errors: &mut ErrorList, ports: &[ContainerPort], at: &FieldPath) {
     let mut seen = BTreeSet::new();
     for (index, port) in ports.iter().enumerate() {
         let at = at.index(index);
-        if let Some(name) = text(&port.name) {
+        if let Some(name) = non_empty(&port.name) {
             let faults = names::port_name(name);
             if !faults.is_empty() {
-                errors.faults(&at.child("name"), name, faults);
+                errors.report_problems(&at.child("name"), name, faults);
             } else if !seen.insert(name) {
                 errors.duplicate(&at.child("name"), name);
             }
@@ -274,14 +270,14 @@ fn ports(errors: &mut ErrorList, ports: &[ContainerPort], at: &At) {
         if port.container_port == 0 {
             errors.required(&at.child("containerPort"), "");
         } else {
-            errors.number_faults(
+            errors.report_number_problems(
                 &at.child("containerPort"),
                 i64::from(port.container_port),
                 names::port_number(port.container_port),
             );
         }
         if let Some(host) = port.host_port.filter(|host| *host != 0) {
-            errors.number_faults(
+            errors.report_number_problems(
                 &at.child("hostPort"),
                 i64::from(host),
                 names::port_number(host),
@@ -291,7 +287,7 @@ fn ports(errors: &mut ErrorList, ports: &[ContainerPort], at: &At) {
     }
 }
 
-fn host_port_conflicts(errors: &mut ErrorList, containers: &[Container], at: &At) {
+fn host_port_conflicts(errors: &mut ErrorList, containers: &[Container], at: &FieldPath) {
     let mut seen = BTreeSet::new();
     for (index, container) in containers.iter().enumerate() {
         for (port_index, port) in container.ports.iter().flatten().enumerate() {
@@ -316,7 +312,7 @@ fn host_port_conflicts(errors: &mut ErrorList, containers: &[Container], at: &At
     }
 }
 
-fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContext, at: &At) {
+fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContext, at: &FieldPath) {
     let devices = container.volume_devices.iter().flatten();
     let (device_names, device_paths): (BTreeSet<_>, BTreeSet<_>) = devices
         .map(|device| (&device.name, &device.device_path))
@@ -379,12 +375,12 @@ fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContex
 
 /// Validates `subPath` and `subPathExpr`. `at` is the path of the list of mounts, and `item` is the
 /// path of this mount. Like upstream, most errors omit the mount's index.
-fn sub_paths(errors: &mut ErrorList, mount: &VolumeMount, at: &At, item: &At) {
-    if let Some(path) = text(&mount.sub_path) {
+fn sub_paths(errors: &mut ErrorList, mount: &VolumeMount, at: &FieldPath, item: &FieldPath) {
+    if let Some(path) = non_empty(&mount.sub_path) {
         volume::relative_path_without_parent(errors, path, &at.child("subPath"));
     }
-    if let Some(expression) = text(&mount.sub_path_expr) {
-        if text(&mount.sub_path).is_some() {
+    if let Some(expression) = non_empty(&mount.sub_path_expr) {
+        if non_empty(&mount.sub_path).is_some() {
             errors.invalid(
                 &item.child("subPathExpr"),
                 expression,
@@ -395,7 +391,7 @@ fn sub_paths(errors: &mut ErrorList, mount: &VolumeMount, at: &At, item: &At) {
     }
 }
 
-fn recursive_read_only(errors: &mut ErrorList, mount: &VolumeMount, at: &At) {
+fn recursive_read_only(errors: &mut ErrorList, mount: &VolumeMount, at: &FieldPath) {
     match mount.recursive_read_only.as_deref() {
         None | Some("Disabled") => {}
         Some("Enabled" | "IfPossible") => {
@@ -413,7 +409,12 @@ fn recursive_read_only(errors: &mut ErrorList, mount: &VolumeMount, at: &At) {
     }
 }
 
-fn devices(errors: &mut ErrorList, container: &Container, pod_context: &PodContext, at: &At) {
+fn devices(
+    errors: &mut ErrorList,
+    container: &Container,
+    pod_context: &PodContext,
+    at: &FieldPath,
+) {
     let (mut seen_names, mut seen_paths) = (BTreeSet::new(), BTreeSet::new());
     for (index, device) in container.volume_devices.iter().flatten().enumerate() {
         let at = at.index(index);
@@ -451,7 +452,7 @@ fn validate_ephemeral(
     container: &EphemeralContainer,
     pod_context: &PodContext,
     non_ephemeral_names: &BTreeSet<&str>,
-    at: &At,
+    at: &FieldPath,
 ) {
     validate_common(
         errors,
@@ -460,7 +461,7 @@ fn validate_ephemeral(
         at,
     );
     forbid_image_whitespace(errors, container.image.as_deref(), at);
-    if let Some(target) = text(&container.target_container_name)
+    if let Some(target) = non_empty(&container.target_container_name)
         .filter(|target| !non_ephemeral_names.contains(target))
     {
         errors.not_found(&at.child("targetContainerName"), target);
@@ -498,7 +499,7 @@ fn validate_ephemeral(
             ("subPath", &mount.sub_path),
             ("subPathExpr", &mount.sub_path_expr),
         ] {
-            if text(value).is_some() {
+            if non_empty(value).is_some() {
                 errors.forbidden(
                     &at.child("volumeMounts").index(index).child(name),
                     "cannot be set for an Ephemeral Container",
@@ -510,7 +511,7 @@ fn validate_ephemeral(
 
 /// Rejects whitespace around an image name. This check is not applied to pod templates, because
 /// upstream has always accepted such whitespace in them.
-pub fn forbid_image_whitespace(errors: &mut ErrorList, image: Option<&str>, at: &At) {
+pub fn forbid_image_whitespace(errors: &mut ErrorList, image: Option<&str>, at: &FieldPath) {
     if let Some(image) = image.filter(|image| image.trim().len() != image.len()) {
         errors.invalid(
             &at.child("image"),

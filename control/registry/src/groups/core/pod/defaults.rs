@@ -3,8 +3,7 @@
 //! Some defaults apply only to pods, because a new default in templates would trigger a rollout of
 //! every Deployment. Follows `pkg/apis/core/v1/defaults.go` and the generated code that calls it.
 //!
-//! Most functions are named for the part of a pod whose defaults they set. `default_text` sets a
-//! string that is absent or empty.
+//! Most functions are named for the part of a pod whose defaults they set.
 
 use k8s_openapi::api::core::v1::{
     ConfigMapVolumeSource, Container, EnvVar, EphemeralContainer, HTTPGetAction, Lifecycle,
@@ -13,7 +12,7 @@ use k8s_openapi::api::core::v1::{
 };
 
 use super::image;
-use crate::validation::error_list::default_text;
+use crate::validation::error_list::default_if_empty;
 use crate::validation::quantities;
 
 /// The default mode of files in Secret, ConfigMap, downward API and projected volumes.
@@ -69,12 +68,12 @@ fn requests_from_limits(container: &mut Container) {
 }
 
 fn spec(spec: &mut PodSpec) {
-    default_text(&mut spec.dns_policy, "ClusterFirst");
-    default_text(&mut spec.restart_policy, "Always");
+    default_if_empty(&mut spec.dns_policy, "ClusterFirst");
+    default_if_empty(&mut spec.restart_policy, "Always");
     spec.security_context
         .get_or_insert_with(PodSecurityContext::default);
     spec.termination_grace_period_seconds.get_or_insert(30);
-    default_text(&mut spec.scheduler_name, "default-scheduler");
+    default_if_empty(&mut spec.scheduler_name, "default-scheduler");
     // Admission may have set `serviceAccountName` after the pod was decoded. The deprecated
     // `serviceAccount` must have the same value.
     spec.service_account.clone_from(&spec.service_account_name);
@@ -109,16 +108,16 @@ fn container(container: &mut Container) {
         &mut container.image_pull_policy,
         container.image.as_deref().unwrap_or_default(),
     );
-    default_text(
+    default_if_empty(
         &mut container.termination_message_path,
         "/dev/termination-log",
     );
-    default_text(&mut container.termination_message_policy, "File");
+    default_if_empty(&mut container.termination_message_policy, "File");
     let resources = container.resources.get_or_insert_default();
     quantities::round_up(&mut resources.limits);
     quantities::round_up(&mut resources.requests);
     for port in container.ports.iter_mut().flatten() {
-        default_text(&mut port.protocol, "TCP");
+        default_if_empty(&mut port.protocol, "TCP");
     }
     container.env.iter_mut().flatten().for_each(env);
     for probe in [
@@ -153,11 +152,11 @@ fn ephemeral(container: &mut EphemeralContainer) {
         &mut container.image_pull_policy,
         container.image.as_deref().unwrap_or_default(),
     );
-    default_text(
+    default_if_empty(
         &mut container.termination_message_path,
         "/dev/termination-log",
     );
-    default_text(&mut container.termination_message_policy, "File");
+    default_if_empty(&mut container.termination_message_policy, "File");
     container.resources.get_or_insert_default();
     container.env.iter_mut().flatten().for_each(env);
 }
@@ -184,7 +183,7 @@ fn default_divisor() -> k8s_openapi::apimachinery::pkg::api::resource::Quantity 
 }
 
 fn field_ref(reference: &mut ObjectFieldSelector) {
-    default_text(&mut reference.api_version, "v1");
+    default_if_empty(&mut reference.api_version, "v1");
 }
 
 fn probe(probe: &mut Probe) {
@@ -205,8 +204,8 @@ fn probe(probe: &mut Probe) {
 }
 
 fn http(action: &mut HTTPGetAction) {
-    default_text(&mut action.path, "/");
-    default_text(&mut action.scheme, "HTTP");
+    default_if_empty(&mut action.path, "/");
+    default_if_empty(&mut action.scheme, "HTTP");
 }
 
 fn volume(volume: &mut Volume) {
@@ -237,7 +236,7 @@ fn volume(volume: &mut Volume) {
         );
     }
     if let Some(source) = &mut volume.iscsi {
-        default_text(&mut source.iscsi_interface, "default");
+        default_if_empty(&mut source.iscsi_interface, "default");
     }
     if let Some(claim) = volume
         .ephemeral

@@ -2,15 +2,12 @@
 //!
 //! Follows `ValidateEnv`, `ValidateEnvFrom` and the downward API checks in Kubernetes'
 //! `pkg/apis/core/{validation,pods}`.
-//!
-//! `At` is a field path. `errors.faults` reports a value as invalid once for each message in a
-//! list. `text` returns a string unless it is absent or empty.
 
 use k8s_openapi::api::core::v1::{
     EnvFromSource, EnvVar, ObjectFieldSelector, ResourceFieldSelector,
 };
 
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 /// Fields that an environment variable may take its value from.
@@ -62,19 +59,19 @@ const BYTE_DIVISORS: &[&str] = &[
     "1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei",
 ];
 
-pub fn validate(errors: &mut ErrorList, vars: &[EnvVar], at: &At) {
+pub fn validate(errors: &mut ErrorList, vars: &[EnvVar], at: &FieldPath) {
     for (index, var) in vars.iter().enumerate() {
         let at = at.index(index);
         if var.name.is_empty() {
             errors.required(&at.child("name"), "");
         } else {
-            errors.faults(&at.child("name"), &var.name, names::env_name(&var.name));
+            errors.report_problems(&at.child("name"), &var.name, names::env_name(&var.name));
         }
         value_from(errors, var, &at.child("valueFrom"));
     }
 }
 
-fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &At) {
+fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &FieldPath) {
     let Some(from) = &var.value_from else { return };
     let mut count = 0;
     if let Some(reference) = &from.field_ref {
@@ -118,7 +115,7 @@ fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &At) {
     }
     if count == 0 {
         errors.invalid(at, "", "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`");
-    } else if text(&var.value).is_some() {
+    } else if non_empty(&var.value).is_some() {
         errors.invalid(at, "", "may not be specified when `value` is not empty");
     } else if count > 1 {
         errors.invalid(
@@ -129,12 +126,12 @@ fn value_from(errors: &mut ErrorList, var: &EnvVar, at: &At) {
     }
 }
 
-fn key_ref(errors: &mut ErrorList, name: &str, key: &str, at: &At) {
-    errors.faults(&at.child("name"), name, names::dns_subdomain(name));
+fn key_ref(errors: &mut ErrorList, name: &str, key: &str, at: &FieldPath) {
+    errors.report_problems(&at.child("name"), name, names::dns_subdomain(name));
     if key.is_empty() {
         errors.required(&at.child("key"), "");
     } else {
-        errors.faults(&at.child("key"), key, names::config_key(key));
+        errors.report_problems(&at.child("key"), key, names::config_key(key));
     }
 }
 
@@ -147,9 +144,9 @@ pub fn field_ref(
     errors: &mut ErrorList,
     reference: &ObjectFieldSelector,
     allowed: &[&str],
-    at: &At,
+    at: &FieldPath,
 ) {
-    if text(&reference.api_version).is_none() {
+    if non_empty(&reference.api_version).is_none() {
         return errors.required(&at.child("apiVersion"), "");
     }
     let path = reference.field_path.as_str();
@@ -160,9 +157,9 @@ pub fn field_ref(
     if let Some((map, key)) = subscript(path) {
         return match map {
             "metadata.annotations" => {
-                errors.faults(at, key, names::qualified_name(&key.to_lowercase()))
+                errors.report_problems(at, key, names::qualified_name(&key.to_lowercase()))
             }
-            "metadata.labels" => errors.faults(at, key, names::qualified_name(key)),
+            "metadata.labels" => errors.report_problems(at, key, names::qualified_name(key)),
             _ => errors.invalid(
                 &path_at,
                 path,
@@ -187,12 +184,12 @@ pub fn resource_ref(
     errors: &mut ErrorList,
     reference: &ResourceFieldSelector,
     in_volume: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     let resource = reference.resource.as_str();
     let is_huge_pages =
         resource.starts_with("limits.hugepages-") || resource.starts_with("requests.hugepages-");
-    if in_volume && text(&reference.container_name).is_none() {
+    if in_volume && non_empty(&reference.container_name).is_none() {
         errors.required(&at.child("containerName"), "");
     } else if resource.is_empty() {
         errors.required(&at.child("resource"), "");
@@ -236,11 +233,11 @@ pub fn resource_ref(
 }
 
 /// Validates `envFrom`.
-pub fn validate_from(errors: &mut ErrorList, sources: &[EnvFromSource], at: &At) {
+pub fn validate_from(errors: &mut ErrorList, sources: &[EnvFromSource], at: &FieldPath) {
     for (index, source) in sources.iter().enumerate() {
         let item = at.index(index);
-        if let Some(prefix) = text(&source.prefix) {
-            errors.faults(&item.child("prefix"), prefix, names::env_name(prefix));
+        if let Some(prefix) = non_empty(&source.prefix) {
+            errors.report_problems(&item.child("prefix"), prefix, names::env_name(prefix));
         }
         let named = [
             (
@@ -264,7 +261,7 @@ pub fn validate_from(errors: &mut ErrorList, sources: &[EnvFromSource], at: &At)
             if name.is_empty() {
                 errors.required(&name_at, "");
             } else {
-                errors.faults(&name_at, name, names::dns_subdomain(name));
+                errors.report_problems(&name_at, name, names::dns_subdomain(name));
             }
         }
         match named.iter().filter(|(_, name)| name.is_some()).count() {
@@ -329,7 +326,7 @@ mod tests {
         ] {
             let vars: Vec<EnvVar> = serde_json::from_value(json!([given])).unwrap();
             let mut errors = ErrorList::new();
-            validate(&mut errors, &vars, &At::Root.child("e"));
+            validate(&mut errors, &vars, &FieldPath::Root.child("e"));
             let message = errors.into_errors().message();
             assert!(message.contains(want), "{given}: {message}");
         }

@@ -7,7 +7,7 @@ use caravel_api::storage::annotation;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{spec_of, validate_pod};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 /// Resets `new` to the old pod, except for its ephemeral containers.
 pub fn prepare(new: &mut Pod, old: &Pod) {
@@ -21,7 +21,7 @@ pub fn prepare(new: &mut Pod, old: &Pod) {
 
 pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
     let mut errors = ErrorList::new();
-    let spec = At::Root.child("spec");
+    let spec = FieldPath::Root.child("spec");
     let at = spec.child("ephemeralContainers");
     if annotation(&old.metadata, "kubernetes.io/config.mirror").is_some() {
         errors.forbidden(&at, "static pods do not support ephemeral containers");

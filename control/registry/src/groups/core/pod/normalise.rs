@@ -12,10 +12,10 @@ use k8s_openapi::api::core::v1::{
     Volume, VolumeMount,
 };
 
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use crate::groups::storage::claim;
-use crate::validation::error_list::{drop_zero, text};
+use crate::validation::error_list::{non_empty, omit_empty};
 use crate::validation::quantities;
 
 pub fn pod(pod: &mut Pod) {
@@ -35,7 +35,7 @@ pub fn template(template: &mut PodTemplateSpec) {
         &mut meta.uid,
         &mut meta.resource_version,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
     spec(template.spec.get_or_insert_default());
 }
@@ -52,16 +52,16 @@ fn spec(spec: &mut PodSpec) {
         &mut spec.service_account,
         &mut spec.service_account_name,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
     for member in [
         &mut spec.host_ipc,
         &mut spec.host_network,
         &mut spec.host_pid,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
-    if text(&spec.service_account_name).is_none() {
+    if non_empty(&spec.service_account_name).is_none() {
         spec.service_account_name.clone_from(&spec.service_account);
     }
     spec.service_account.clone_from(&spec.service_account_name);
@@ -86,13 +86,13 @@ fn spec(spec: &mut PodSpec) {
             &mut toleration.value,
             &mut toleration.effect,
         ] {
-            drop_zero(member);
+            omit_empty(member);
         }
     }
 }
 
 /// Returns the quantities in a pod spec, so that the decoder can check their syntax.
-pub fn amounts(spec: &PodSpec) -> Vec<&Amount> {
+pub fn quantities(spec: &PodSpec) -> Vec<&Quantity> {
     let containers = spec
         .containers
         .iter()
@@ -104,7 +104,7 @@ pub fn amounts(spec: &PodSpec) -> Vec<&Amount> {
     let sizes = volumes().filter_map(|volume| volume.empty_dir.as_ref()?.size_limit.as_ref());
     let of_claims = volumes()
         .filter_map(|volume| volume.ephemeral.as_ref()?.volume_claim_template.as_ref())
-        .flat_map(|template| claim::amounts(&template.spec));
+        .flat_map(|template| claim::quantities(&template.spec));
     of_containers
         .chain([&spec.overhead])
         .flatten()
@@ -127,20 +127,20 @@ fn container(container: &mut Container) {
         &mut container.termination_message_path,
         &mut container.termination_message_policy,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
     for member in [
         &mut container.stdin,
         &mut container.stdin_once,
         &mut container.tty,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
     resources(container.resources.get_or_insert_default());
     for port in container.ports.iter_mut().flatten() {
-        drop_zero(&mut port.host_port);
+        omit_empty(&mut port.host_port);
         for member in [&mut port.name, &mut port.protocol, &mut port.host_ip] {
-            drop_zero(member);
+            omit_empty(member);
         }
     }
     env(&mut container.env, &mut container.env_from);
@@ -170,7 +170,7 @@ fn container(container: &mut Container) {
             http_get.iter_mut().for_each(http);
             tcp_socket
                 .iter_mut()
-                .for_each(|action| drop_zero(&mut action.host));
+                .for_each(|action| omit_empty(&mut action.host));
         }
     }
 }
@@ -184,14 +184,14 @@ fn ephemeral(container: &mut EphemeralContainer) {
         &mut container.termination_message_policy,
         &mut container.target_container_name,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
     for member in [
         &mut container.stdin,
         &mut container.stdin_once,
         &mut container.tty,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
     resources(container.resources.get_or_insert_default());
     env(&mut container.env, &mut container.env_from);
@@ -200,13 +200,13 @@ fn ephemeral(container: &mut EphemeralContainer) {
 
 fn env(vars: &mut Option<Vec<EnvVar>>, from: &mut Option<Vec<EnvFromSource>>) {
     for var in vars.iter_mut().flatten() {
-        drop_zero(&mut var.value);
+        omit_empty(&mut var.value);
         if let Some(reference) = var
             .value_from
             .as_mut()
             .and_then(|from| from.resource_field_ref.as_mut())
         {
-            drop_zero(&mut reference.container_name);
+            omit_empty(&mut reference.container_name);
             reference
                 .divisor
                 .iter_mut()
@@ -214,15 +214,15 @@ fn env(vars: &mut Option<Vec<EnvVar>>, from: &mut Option<Vec<EnvFromSource>>) {
         }
     }
     for source in from.iter_mut().flatten() {
-        drop_zero(&mut source.prefix);
+        omit_empty(&mut source.prefix);
     }
 }
 
 fn mounts(mounts: &mut Option<Vec<VolumeMount>>) {
     for mount in mounts.iter_mut().flatten() {
-        drop_zero(&mut mount.read_only);
-        drop_zero(&mut mount.sub_path);
-        drop_zero(&mut mount.sub_path_expr);
+        omit_empty(&mut mount.read_only);
+        omit_empty(&mut mount.sub_path);
+        omit_empty(&mut mount.sub_path_expr);
     }
 }
 
@@ -234,37 +234,37 @@ fn probe(probe: &mut Probe) {
         &mut probe.success_threshold,
         &mut probe.failure_threshold,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
     probe.http_get.iter_mut().for_each(http);
     probe
         .tcp_socket
         .iter_mut()
-        .for_each(|action| drop_zero(&mut action.host));
+        .for_each(|action| omit_empty(&mut action.host));
 }
 
 fn http(action: &mut HTTPGetAction) {
     for member in [&mut action.host, &mut action.path, &mut action.scheme] {
-        drop_zero(member);
+        omit_empty(member);
     }
 }
 
 fn volume(volume: &mut Volume) {
     if let Some(source) = &mut volume.empty_dir {
-        drop_zero(&mut source.medium);
+        omit_empty(&mut source.medium);
         source
             .size_limit
             .iter_mut()
             .for_each(quantities::normalise_one);
     }
     if let Some(source) = &mut volume.secret {
-        drop_zero(&mut source.secret_name);
+        omit_empty(&mut source.secret_name);
     }
     if let Some(source) = &mut volume.persistent_volume_claim {
-        drop_zero(&mut source.read_only);
+        omit_empty(&mut source.read_only);
     }
     if let Some(source) = &mut volume.nfs {
-        drop_zero(&mut source.read_only);
+        omit_empty(&mut source.read_only);
     }
     if let Some(template) = volume
         .ephemeral
@@ -306,7 +306,7 @@ fn status(status: &mut PodStatus) {
         &mut status.qos_class,
         &mut status.nominated_node_name,
     ] {
-        drop_zero(member);
+        omit_empty(member);
     }
     // Upstream always writes `state` and `lastState`, and dynamically typed clients rely on that,
     // so both fields are filled in.

@@ -2,9 +2,6 @@
 //!
 //! Follows `validateAffinity`, `ValidateTolerations`, `validateTopologySpreadConstraints` of
 //! `pkg/apis/core/validation`.
-//!
-//! An `At` is the field path at which an error is reported. The functions in `names` return a list
-//! of syntax problems, and `ErrorList::faults` adds one error for each problem.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +11,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::labels;
 use crate::validation::names;
 
@@ -22,7 +19,7 @@ pub const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "PreferNoSchedule"];
 const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
 const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
-pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &At) {
+pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &FieldPath) {
     if let Some(node) = &affinity.node_affinity {
         let at = at.child("nodeAffinity");
         if let Some(selector) = &node.required_during_scheduling_ignored_during_execution {
@@ -72,13 +69,13 @@ pub fn validate_affinity(errors: &mut ErrorList, affinity: &Affinity, at: &At) {
     }
 }
 
-fn validate_weight(errors: &mut ErrorList, weight: i32, at: &At) {
+fn validate_weight(errors: &mut ErrorList, weight: i32, at: &FieldPath) {
     if !(1..=100).contains(&weight) {
         errors.invalid(&at.child("weight"), weight, "must be in the range 1-100");
     }
 }
 
-pub fn validate_node_selector(errors: &mut ErrorList, selector: &NodeSelector, at: &At) {
+pub fn validate_node_selector(errors: &mut ErrorList, selector: &NodeSelector, at: &FieldPath) {
     let at = at.child("nodeSelectorTerms");
     if selector.node_selector_terms.is_empty() {
         errors.required(&at, "must have at least one node selector term");
@@ -94,7 +91,7 @@ fn validate_node_term(
     errors: &mut ErrorList,
     term: &NodeSelectorTerm,
     check_values: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     for (index, rule) in term.match_expressions.iter().flatten().enumerate() {
         validate_node_requirement(
@@ -122,7 +119,7 @@ fn validate_node_term(
         }
         if rule.key == "metadata.name" {
             for (index, value) in values.iter().enumerate() {
-                errors.faults(
+                errors.report_problems(
                     &at.child("values").index(index),
                     value,
                     names::dns_subdomain(value),
@@ -142,7 +139,7 @@ fn validate_node_requirement(
     errors: &mut ErrorList,
     rule: &NodeSelectorRequirement,
     check_values: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     let values = rule.values.as_deref().unwrap_or_default();
     let values_at = at.child("values");
@@ -175,12 +172,12 @@ fn validate_node_requirement(
     labels::validate_key(errors, &rule.key, &at.child("key"));
     if check_values {
         for (index, value) in values.iter().enumerate() {
-            errors.faults(&values_at.index(index), value, names::label_value(value));
+            errors.report_problems(&values_at.index(index), value, names::label_value(value));
         }
     }
 }
 
-fn validate_pod_terms(errors: &mut ErrorList, terms: Option<&[PodAffinityTerm]>, at: &At) {
+fn validate_pod_terms(errors: &mut ErrorList, terms: Option<&[PodAffinityTerm]>, at: &FieldPath) {
     for (index, term) in terms.unwrap_or_default().iter().enumerate() {
         validate_pod_term(errors, term, &at.index(index));
     }
@@ -189,7 +186,7 @@ fn validate_pod_terms(errors: &mut ErrorList, terms: Option<&[PodAffinityTerm]>,
 fn validate_weighted_terms(
     errors: &mut ErrorList,
     terms: Option<&[WeightedPodAffinityTerm]>,
-    at: &At,
+    at: &FieldPath,
 ) {
     for (index, term) in terms.unwrap_or_default().iter().enumerate() {
         let at = at.index(index);
@@ -202,7 +199,7 @@ fn validate_weighted_terms(
     }
 }
 
-fn validate_pod_term(errors: &mut ErrorList, term: &PodAffinityTerm, at: &At) {
+fn validate_pod_term(errors: &mut ErrorList, term: &PodAffinityTerm, at: &FieldPath) {
     for (name, selector) in [
         ("labelSelector", &term.label_selector),
         ("namespaceSelector", &term.namespace_selector),
@@ -212,7 +209,7 @@ fn validate_pod_term(errors: &mut ErrorList, term: &PodAffinityTerm, at: &At) {
         }
     }
     for namespace in term.namespaces.iter().flatten() {
-        errors.faults(
+        errors.report_problems(
             &at.child("namespace"),
             namespace,
             names::dns_label(namespace),
@@ -250,7 +247,7 @@ fn validate_label_keys(
     errors: &mut ErrorList,
     keys: Option<&[String]>,
     selector: Option<&LabelSelector>,
-    at: &At,
+    at: &FieldPath,
 ) {
     let keys = keys.unwrap_or_default();
     if keys.is_empty() {
@@ -264,10 +261,10 @@ fn validate_label_keys(
     }
 }
 
-pub fn validate_tolerations(errors: &mut ErrorList, tolerations: &[Toleration], at: &At) {
+pub fn validate_tolerations(errors: &mut ErrorList, tolerations: &[Toleration], at: &FieldPath) {
     for (index, toleration) in tolerations.iter().enumerate() {
         let at = at.index(index);
-        let key = text(&toleration.key);
+        let key = non_empty(&toleration.key);
         let operator = toleration.operator.as_deref().unwrap_or_default();
         let value = toleration.value.as_deref().unwrap_or_default();
         let operator_at = at.child("operator");
@@ -312,18 +309,22 @@ pub fn validate_tolerations(errors: &mut ErrorList, tolerations: &[Toleration], 
     }
 }
 
-pub fn validate_gates(errors: &mut ErrorList, gates: &[PodSchedulingGate], at: &At) {
+pub fn validate_gates(errors: &mut ErrorList, gates: &[PodSchedulingGate], at: &FieldPath) {
     let mut seen = BTreeSet::new();
     for (index, gate) in gates.iter().enumerate() {
         let at = at.index(index);
-        errors.faults(&at, &gate.name, names::qualified_name(&gate.name));
+        errors.report_problems(&at, &gate.name, names::qualified_name(&gate.name));
         if !seen.insert(gate.name.as_str()) {
             errors.duplicate(&at, gate.name.as_str());
         }
     }
 }
 
-pub fn validate_spread(errors: &mut ErrorList, constraints: &[TopologySpreadConstraint], at: &At) {
+pub fn validate_spread(
+    errors: &mut ErrorList,
+    constraints: &[TopologySpreadConstraint],
+    at: &FieldPath,
+) {
     const ACTIONS: &[&str] = &["DoNotSchedule", "ScheduleAnyway"];
     const POLICIES: &[&str] = &["Honor", "Ignore"];
     let keyed = constraints.iter().enumerate();

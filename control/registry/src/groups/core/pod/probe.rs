@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::{
 };
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 /// The type of a container's probe.
@@ -26,7 +26,7 @@ pub fn validate(
     probe: &Probe,
     probe_type: ProbeType,
     grace_seconds: Option<i64>,
-    at: &At,
+    at: &FieldPath,
 ) {
     let handler = Handler {
         exec: probe.exec.as_ref(),
@@ -64,7 +64,7 @@ pub fn validate_lifecycle(
     errors: &mut ErrorList,
     lifecycle: &Lifecycle,
     grace_seconds: Option<i64>,
-    at: &At,
+    at: &FieldPath,
 ) {
     for (name, handler) in [
         ("postStart", &lifecycle.post_start),
@@ -94,7 +94,7 @@ struct Handler<'a> {
 }
 
 impl Handler<'_> {
-    fn validate(&self, errors: &mut ErrorList, grace_seconds: Option<i64>, at: &At) {
+    fn validate(&self, errors: &mut ErrorList, grace_seconds: Option<i64>, at: &FieldPath) {
         let mut set_actions = [
             ("exec", self.exec.is_some()),
             ("httpGet", self.http_get.is_some()),
@@ -126,7 +126,7 @@ impl Handler<'_> {
             }
             Some("grpc") => {
                 let port = self.grpc.unwrap_or_default();
-                errors.number_faults(
+                errors.report_number_problems(
                     &at.child("grpc").child("port"),
                     i64::from(port),
                     names::port_number(port),
@@ -151,8 +151,8 @@ impl Handler<'_> {
     }
 }
 
-fn http_get(errors: &mut ErrorList, action: &HTTPGetAction, at: &At) {
-    if text(&action.path).is_none() {
+fn http_get(errors: &mut ErrorList, action: &HTTPGetAction, at: &FieldPath) {
+    if non_empty(&action.path).is_none() {
         errors.required(&at.child("path"), "");
     }
     port(errors, &action.port, &at.child("port"));
@@ -165,7 +165,7 @@ fn http_get(errors: &mut ErrorList, action: &HTTPGetAction, at: &At) {
         ),
     }
     for header in action.http_headers.iter().flatten() {
-        errors.faults(
+        errors.report_problems(
             &at.child("httpHeaders"),
             &header.name,
             names::header_name(&header.name),
@@ -174,12 +174,12 @@ fn http_get(errors: &mut ErrorList, action: &HTTPGetAction, at: &At) {
 }
 
 /// Validates a port number or port name.
-pub fn port(errors: &mut ErrorList, port: &IntOrString, at: &At) {
+pub fn port(errors: &mut ErrorList, port: &IntOrString, at: &FieldPath) {
     match port {
         IntOrString::Int(number) => {
-            errors.number_faults(at, i64::from(*number), names::port_number(*number))
+            errors.report_number_problems(at, i64::from(*number), names::port_number(*number))
         }
-        IntOrString::String(name) => errors.faults(at, name, names::port_name(name)),
+        IntOrString::String(name) => errors.report_problems(at, name, names::port_name(name)),
     }
 }
 
@@ -246,7 +246,7 @@ mod tests {
                 &probe,
                 probe_type,
                 Some(30),
-                &At::Root.child("p"),
+                &FieldPath::Root.child("p"),
             );
             assert_eq!(errors.into_errors().message(), want, "{given}");
         }

@@ -5,9 +5,9 @@
 use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use k8s_openapi::api::core::v1::{Container, PodSpec};
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
-pub(crate) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+pub(crate) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     let inits = spec.init_containers.as_deref().unwrap_or_default();
     for (list, containers) in [("initContainers", inits), ("containers", &spec.containers)] {
         for (index, container) in containers.iter().enumerate() {
@@ -16,7 +16,12 @@ pub(crate) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     }
 }
 
-fn validate_container(errors: &mut ErrorList, spec: &PodSpec, container: &Container, at: &At) {
+fn validate_container(
+    errors: &mut ErrorList,
+    spec: &PodSpec,
+    container: &Container,
+    at: &FieldPath,
+) {
     for (index, variable) in container.env.iter().flatten().enumerate() {
         let Some(file) =
             (variable.value_from.as_ref()).and_then(|source| source.file_key_ref.as_ref())

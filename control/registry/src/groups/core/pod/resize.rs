@@ -12,7 +12,7 @@ use caravel_pod::spec::{containers, containers_mut, is_sidecar};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 
 use super::{spec_of, validate_pod};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 fn container_lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
     let init = spec.init_containers.as_deref().unwrap_or_default();
@@ -42,7 +42,7 @@ pub fn prepare(new: &mut Pod, old: &Pod) {
 }
 
 pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
-    let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
+    let (mut errors, at) = (ErrorList::new(), FieldPath::Root.child("spec"));
     let (after, before) = (spec_of(new), spec_of(old));
     if annotation(&old.metadata, "kubernetes.io/config.mirror").is_some() {
         errors.forbidden(&at, "static pods cannot be resized");
@@ -112,7 +112,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
 }
 
 fn validate_container_order(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec) {
-    let spec = At::Root.child("spec");
+    let spec = FieldPath::Root.child("spec");
     for ((list, new), (_, old)) in container_lists(new).into_iter().zip(container_lists(old)) {
         let at = spec.child(list);
         if new.len() != old.len() {
@@ -134,7 +134,7 @@ fn forbid_removals(
     new: Resources<'_>,
     old: Resources<'_>,
     what: &str,
-    at: &At,
+    at: &FieldPath,
 ) {
     for (list, new, old) in [
         ("requests", requested(new), requested(old)),

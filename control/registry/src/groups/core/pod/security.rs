@@ -2,20 +2,17 @@
 //!
 //! Follows `ValidateSecurityContext` and `validatePodSpecSecurityContext` of
 //! `pkg/apis/core/validation`.
-//!
-//! An [`At`] is the path of a field, for error messages. A check in `names` returns its *faults*, a
-//! list of messages that is empty for a valid value.
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec, SeccompProfile, SecurityContext};
 use serde_json::json;
 
 use super::volume;
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 use crate::validation::names;
 
 const PROFILES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
 
-pub fn validate_pod(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+pub fn validate_pod(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     let Some(context) = &spec.security_context else {
         return;
     };
@@ -26,11 +23,11 @@ pub fn validate_pod(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
         ("runAsGroup", context.run_as_group),
     ] {
         if let Some(id) = id {
-            errors.number_faults(&context_at.child(name), id, names::unix_id(id));
+            errors.report_number_problems(&context_at.child(name), id, names::unix_id(id));
         }
     }
     for (index, group) in context.supplemental_groups.iter().flatten().enumerate() {
-        errors.number_faults(
+        errors.report_number_problems(
             &context_at.child("supplementalGroups").index(index),
             *group,
             names::unix_id(*group),
@@ -110,7 +107,7 @@ pub fn validate_pod(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
 
 /// A pod with a user namespace (`hostUsers: false`) may not use the host's network, PID or IPC
 /// namespace.
-pub fn validate_host_users(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+pub fn validate_host_users(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     if spec.host_users != Some(false) {
         return;
     }
@@ -126,8 +123,8 @@ pub fn validate_host_users(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
 }
 
 /// Rejects Windows options in a pod whose `spec.os` is Linux. Upstream: `validateLinux`.
-pub fn validate_linux(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
-    let mut refuse = |at: &At| {
+pub fn validate_linux(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
+    let mut refuse = |at: &FieldPath| {
         let context = at.child("securityContext");
         errors.forbidden(
             &context.child("windowsOptions"),
@@ -180,14 +177,14 @@ pub fn validate_container(
     errors: &mut ErrorList,
     context: &SecurityContext,
     host_users: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     for (name, id) in [
         ("runAsUser", context.run_as_user),
         ("runAsGroup", context.run_as_group),
     ] {
         if let Some(id) = id {
-            errors.number_faults(&at.child(name), id, names::unix_id(id));
+            errors.report_number_problems(&at.child(name), id, names::unix_id(id));
         }
     }
     if let Some(mount) = context.proc_mount.as_deref() {
@@ -222,7 +219,7 @@ pub fn validate_container(
     }
 }
 
-fn validate_seccomp(errors: &mut ErrorList, profile: &SeccompProfile, at: &At) {
+fn validate_seccomp(errors: &mut ErrorList, profile: &SeccompProfile, at: &FieldPath) {
     match profile.type_.as_str() {
         "" => errors.required(
             &at.child("type"),
@@ -249,7 +246,7 @@ fn validate_seccomp(errors: &mut ErrorList, profile: &SeccompProfile, at: &At) {
     }
 }
 
-fn validate_app_armor(errors: &mut ErrorList, profile: &AppArmorProfile, at: &At) {
+fn validate_app_armor(errors: &mut ErrorList, profile: &AppArmorProfile, at: &FieldPath) {
     match profile.type_.as_str() {
         "" => errors.required(
             &at.child("type"),

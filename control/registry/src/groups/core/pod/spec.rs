@@ -1,7 +1,4 @@
 //! Validates a `PodSpec`, in a pod or in a template.
-//! Each function adds its findings to `errors`, under the field path `at`. The functions in `names`
-//! return a message for each rule that a value breaks, and `errors.faults` reports these messages.
-//! `text` returns a string field unless it is absent or empty.
 //!
 //! Follows `ValidatePodSpec`, `ValidatePodTemplateSpec` and `ValidatePodSpecificAnnotations` of
 //! `pkg/apis/core/validation`.
@@ -16,7 +13,7 @@ use serde_json::json;
 use super::container::{self, PodContext};
 use super::{placement, security, volume};
 use crate::meta;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::labels;
 use crate::validation::names;
 use crate::validation::quantities;
@@ -34,7 +31,7 @@ pub enum Holder {
 }
 
 /// Validates a pod template's metadata and spec.
-pub fn validate_template(errors: &mut ErrorList, template: &PodTemplateSpec, at: &At) {
+pub fn validate_template(errors: &mut ErrorList, template: &PodTemplateSpec, at: &FieldPath) {
     static NO_SPEC: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
     let spec = template.spec.as_ref().unwrap_or(&NO_SPEC);
     if let Some(template_meta) = &template.metadata {
@@ -66,10 +63,10 @@ pub fn validate_annotations(
     errors: &mut ErrorList,
     annotations: &BTreeMap<String, String>,
     spec: &PodSpec,
-    at: &At,
+    at: &FieldPath,
 ) {
     if let Some(mirror) = annotations.get(MIRROR)
-        && text(&spec.node_name).is_none()
+        && non_empty(&spec.node_name).is_none()
     {
         errors.invalid(
             &at.key(MIRROR),
@@ -92,7 +89,7 @@ pub fn validate_annotations(
 }
 
 /// Validates the spec of a pod or a template. `holder` says which of the two it is.
-pub fn validate(errors: &mut ErrorList, spec: &PodSpec, holder: Holder, at: &At) {
+pub fn validate(errors: &mut ErrorList, spec: &PodSpec, holder: Holder, at: &FieldPath) {
     if spec.termination_grace_period_seconds.is_none() {
         errors.required(&at.child("terminationGracePeriodSeconds"), "");
     }
@@ -186,7 +183,7 @@ pub fn validate(errors: &mut ErrorList, spec: &PodSpec, holder: Holder, at: &At)
     operating_system(errors, spec, at);
 }
 
-fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     if let Some(resources) = &spec.resources {
         let at = at.child("resources");
         if resources.claims.is_some() {
@@ -205,10 +202,10 @@ fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     }
 }
 
-fn readiness_gates(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+fn readiness_gates(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     for (index, gate) in spec.readiness_gates.iter().flatten().enumerate() {
         let kind = gate.condition_type.as_str();
-        errors.faults(
+        errors.report_problems(
             &at.child("readinessGates")
                 .index(index)
                 .child("conditionType"),
@@ -219,32 +216,32 @@ fn readiness_gates(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
 }
 
 /// Validates the fields whose value must be a DNS subdomain or a DNS label.
-fn dns_names(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+fn dns_names(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     for (name, value) in [
         ("serviceAccountName", &spec.service_account_name),
         ("nodeName", &spec.node_name),
         ("priorityClassName", &spec.priority_class_name),
         ("runtimeClassName", &spec.runtime_class_name),
     ] {
-        if let Some(value) = text(value) {
-            errors.faults(&at.child(name), value, names::dns_subdomain(value));
+        if let Some(value) = non_empty(value) {
+            errors.report_problems(&at.child(name), value, names::dns_subdomain(value));
         }
     }
     for (name, value) in [("hostname", &spec.hostname), ("subdomain", &spec.subdomain)] {
-        if let Some(value) = text(value) {
-            errors.faults(&at.child(name), value, names::dns_label(value));
+        if let Some(value) = non_empty(value) {
+            errors.report_problems(&at.child(name), value, names::dns_label(value));
         }
     }
-    if let Some(name) = text(&spec.hostname_override) {
+    if let Some(name) = non_empty(&spec.hostname_override) {
         let at = at.child("hostnameOverride");
-        errors.faults(&at, name, names::dns_subdomain(name));
+        errors.report_problems(&at, name, names::dns_subdomain(name));
         if name.len() > 64 {
             errors.too_long(&at, 64);
         }
     }
 }
 
-fn active_deadline(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+fn active_deadline(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     if let Some(seconds) = spec
         .active_deadline_seconds
         .filter(|seconds| !(1..=i64::from(i32::MAX)).contains(seconds))
@@ -257,7 +254,7 @@ fn active_deadline(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     }
 }
 
-fn operating_system(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+fn operating_system(errors: &mut ErrorList, spec: &PodSpec, at: &FieldPath) {
     if let Some(os) = &spec.os {
         let at = at.child("os");
         if os.name.is_empty() {
@@ -272,7 +269,7 @@ fn operating_system(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
 fn resource_claims<'a>(
     errors: &mut ErrorList,
     claims: &'a [PodResourceClaim],
-    at: &At,
+    at: &FieldPath,
 ) -> BTreeSet<&'a str> {
     let mut seen = BTreeSet::new();
     for (index, claim) in claims.iter().enumerate() {
@@ -283,7 +280,7 @@ fn resource_claims<'a>(
         } else if seen.contains(&claim.name.as_str()) {
             errors.duplicate(&name_at, claim.name.as_str());
         } else {
-            errors.faults(&name_at, &claim.name, names::dns_label(&claim.name));
+            errors.report_problems(&name_at, &claim.name, names::dns_label(&claim.name));
             seen.insert(claim.name.as_str());
         }
         match (
@@ -305,7 +302,7 @@ fn resource_claims<'a>(
 }
 
 /// With `hostNetwork`, `hostPort` must equal `containerPort`. A template may omit `hostPort`.
-fn host_network(errors: &mut ErrorList, spec: &PodSpec, holder: Holder, at: &At) {
+fn host_network(errors: &mut ErrorList, spec: &PodSpec, holder: Holder, at: &FieldPath) {
     if spec.host_network != Some(true) {
         return;
     }
@@ -331,7 +328,7 @@ fn dns_config(
     errors: &mut ErrorList,
     config: Option<&PodDNSConfig>,
     is_policy_none: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     let Some(config) = config else {
         if is_policy_none {
@@ -355,7 +352,7 @@ fn dns_config(
         );
     }
     for (index, server) in servers.iter().enumerate() {
-        errors.faults(&servers_at.index(index), server, names::ip(server));
+        errors.report_problems(&servers_at.index(index), server, names::ip(server));
     }
     let searches = config.searches.as_deref().unwrap_or_default();
     let searches_at = at.child("searches");
@@ -379,25 +376,25 @@ fn dns_config(
         .filter(|(_, search)| *search != ".")
     {
         let search = search.strip_suffix('.').unwrap_or(search);
-        errors.faults(
+        errors.report_problems(
             &searches_at.index(index),
             search,
             names::dns_subdomain_with_underscore(search),
         );
     }
     for (index, option) in config.options.iter().flatten().enumerate() {
-        if text(&option.name).is_none() {
+        if non_empty(&option.name).is_none() {
             errors.required(&at.child("options").index(index), "must not be empty");
         }
     }
 }
 
-fn host_aliases(errors: &mut ErrorList, aliases: &[HostAlias], at: &At) {
+fn host_aliases(errors: &mut ErrorList, aliases: &[HostAlias], at: &FieldPath) {
     for (index, alias) in aliases.iter().enumerate() {
         let at = at.index(index);
-        errors.faults(&at.child("ip"), &alias.ip, names::ip(&alias.ip));
+        errors.report_problems(&at.child("ip"), &alias.ip, names::ip(&alias.ip));
         for (index, name) in alias.hostnames.iter().flatten().enumerate() {
-            errors.faults(
+            errors.report_problems(
                 &at.child("hostnames").index(index),
                 name,
                 names::dns_subdomain(name),

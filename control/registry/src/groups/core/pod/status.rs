@@ -1,7 +1,6 @@
 //! Validates updates of a pod's status.
 //!
-//! Follows `ValidatePodStatusUpdate` of `pkg/apis/core/validation`. `At` is a field path, and
-//! `errors.faults` adds an error for each message of a syntax check.
+//! Follows `ValidatePodStatusUpdate` of `pkg/apis/core/validation`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,12 +10,12 @@ use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodStatus};
 use serde_json::json;
 
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 /// The maximum number of old conditions that are searched for each new condition. Without this
 /// limit, a status with very many conditions would take quadratic time.
-const MAX_SEARCHED: usize = 100;
+const MAX_SEARCHED_CONDITIONS: usize = 100;
 
 /// Keeps the old `observedGeneration` of the status, and of each condition, if the update has none.
 /// A client that predates the field must not clear it.
@@ -31,7 +30,7 @@ pub(super) fn keep_observed_generations(status: &mut PodStatus, old: &Pod) {
         let earlier = old.into_iter().flat_map(|old| &old.conditions);
         let earlier = earlier
             .flatten()
-            .take(MAX_SEARCHED)
+            .take(MAX_SEARCHED_CONDITIONS)
             .find(|earlier| earlier.type_ == condition.type_);
         keep(
             &mut condition.observed_generation,
@@ -41,7 +40,7 @@ pub(super) fn keep_observed_generations(status: &mut PodStatus, old: &Pod) {
 }
 
 pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
-    let at = At::Root.child("status");
+    let at = FieldPath::Root.child("status");
     let Some(status) = &new.status else { return };
     let empty = Default::default();
     let before = old.status.as_ref().unwrap_or(&empty);
@@ -52,7 +51,7 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
         ) {
             // Upstream reports this error under `metadata.conditions`, although the field is in the
             // status.
-            let path = At::Root
+            let path = FieldPath::Root
                 .child("metadata")
                 .child("conditions")
                 .path()
@@ -67,10 +66,10 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
             }
         }
     }
-    if let Some(node) = text(&status.nominated_node_name)
+    if let Some(node) = non_empty(&status.nominated_node_name)
         && status.nominated_node_name != before.nominated_node_name
     {
-        errors.faults(
+        errors.report_problems(
             &at.child("nominatedNodeName"),
             node,
             names::dns_subdomain(node),
@@ -139,7 +138,7 @@ fn transitions(
     new: &[ContainerStatus],
     old: &[ContainerStatus],
     pod: &Pod,
-    at: &At,
+    at: &FieldPath,
 ) {
     let not_terminated = new.iter().filter(|status| {
         status
@@ -187,10 +186,10 @@ fn transitions(
     }
 }
 
-fn addresses(errors: &mut ErrorList, ips: &[&str], at: &At) {
+fn addresses(errors: &mut ErrorList, ips: &[&str], at: &FieldPath) {
     let mut seen = BTreeSet::new();
     for (index, ip) in ips.iter().enumerate() {
-        errors.faults(&at.index(index), ip, names::ip(ip));
+        errors.report_problems(&at.index(index), ip, names::ip(ip));
         if !seen.insert(*ip) {
             errors.duplicate(&at.index(index), json!({"ip": ip}));
         }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::placement;
 use crate::validation::difference::difference;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 const CHANGEABLE: &str = "`spec.containers[*].image`,`spec.initContainers[*].image`,`spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),`spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
@@ -21,7 +21,7 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     let (Some(new), Some(old)) = (&new.spec, &old.spec) else {
         return;
     };
-    let at = At::Root.child("spec");
+    let at = FieldPath::Root.child("spec");
     if !containers(
         errors,
         &new.containers,
@@ -101,7 +101,7 @@ pub(super) fn annotations(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     }
     if !profiles(new).eq(profiles(old)) {
         errors.forbidden(
-            &At::Root.child("metadata").child("annotations"),
+            &FieldPath::Root.child("metadata").child("annotations"),
             "may not add, remove or update AppArmor annotations",
         );
     }
@@ -121,20 +121,28 @@ fn mirror(errors: &mut ErrorList, new: &Pod, old: &Pod) {
         _ => "may not remove or update mirror pod annotation",
     };
     errors.forbidden(
-        &At::Root.child("metadata").child("annotations").key(MIRROR),
+        &FieldPath::Root
+            .child("metadata")
+            .child("annotations")
+            .key(MIRROR),
         detail,
     );
 }
 
 /// Checks that no container was added or removed, and that each has an image. Returns `false` if
 /// the number of containers changed, because they then cannot be compared in pairs.
-fn containers(errors: &mut ErrorList, new: &[Container], old: &[Container], at: &At) -> bool {
+fn containers(
+    errors: &mut ErrorList,
+    new: &[Container],
+    old: &[Container],
+    at: &FieldPath,
+) -> bool {
     if new.len() != old.len() {
         errors.forbidden(at, "pod updates may not add or remove containers");
         return false;
     }
     for (index, container) in new.iter().enumerate() {
-        if text(&container.image).is_none() {
+        if non_empty(&container.image).is_none() {
             errors.required(&at.index(index).child("image"), "");
         }
     }
@@ -143,7 +151,7 @@ fn containers(errors: &mut ErrorList, new: &[Container], old: &[Container], at: 
 
 /// Validates a change of `activeDeadlineSeconds`. Returns `false` if the caller should skip the
 /// remaining checks, as upstream does if the new value is out of range or larger than the old one.
-fn deadline(errors: &mut ErrorList, new: Option<i64>, old: Option<i64>, at: &At) -> bool {
+fn deadline(errors: &mut ErrorList, new: Option<i64>, old: Option<i64>, at: &FieldPath) -> bool {
     match (new, old) {
         (Some(new), _) if !(0..=i64::from(i32::MAX)).contains(&new) => {
             errors.invalid(at, new, names::inclusive_range(0, i64::from(i32::MAX)));
@@ -165,7 +173,7 @@ fn deadline(errors: &mut ErrorList, new: Option<i64>, old: Option<i64>, at: &At)
     }
 }
 
-fn tolerations(errors: &mut ErrorList, new: &[Toleration], old: &[Toleration], at: &At) {
+fn tolerations(errors: &mut ErrorList, new: &[Toleration], old: &[Toleration], at: &FieldPath) {
     let without_seconds = |list: &[Toleration]| {
         let list = list.iter().cloned();
         list.map(|toleration| {
@@ -187,7 +195,7 @@ fn tolerations(errors: &mut ErrorList, new: &[Toleration], old: &[Toleration], a
     placement::validate_tolerations(errors, new, at);
 }
 
-fn gates(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec, at: &At) {
+fn gates(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec, at: &FieldPath) {
     let before: BTreeSet<&String> = old
         .scheduling_gates
         .iter()
@@ -211,7 +219,7 @@ fn validate_and_revert_gated_changes(
     errors: &mut ErrorList,
     reverted: &mut PodSpec,
     old: &PodSpec,
-    at: &At,
+    at: &FieldPath,
 ) {
     if reverted.node_selector != old.node_selector {
         let kept = |(key, value): (&String, &String)| {

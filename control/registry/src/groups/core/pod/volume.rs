@@ -2,9 +2,6 @@
 //!
 //! The fields of provider-specific sources, such as `azureDisk`, are not validated. Follows
 //! `ValidateVolumes` of `pkg/apis/core/validation`.
-//!
-//! An `At` is the field path that an error names. The `names` validators return a list of problems,
-//! and `ErrorList::faults` adds one error for each.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,7 +14,7 @@ use serde_json::json;
 
 use super::env;
 use crate::groups::storage::claim;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 use crate::validation::quantities;
 
@@ -84,7 +81,7 @@ pub fn sources(volume: &Volume) -> impl Iterator<Item = &'static str> {
 pub fn validate<'a>(
     errors: &mut ErrorList,
     volumes: &'a [Volume],
-    at: &At,
+    at: &FieldPath,
 ) -> BTreeMap<&'a str, &'a Volume> {
     let mut valid = BTreeMap::new();
     for (index, volume) in volumes.iter().enumerate() {
@@ -95,7 +92,7 @@ pub fn validate<'a>(
         if volume.name.is_empty() {
             errors.required(&name_at, "");
         } else {
-            errors.faults(&name_at, &volume.name, names::dns_label(&volume.name));
+            errors.report_problems(&name_at, &volume.name, names::dns_label(&volume.name));
         }
         if valid.contains_key(volume.name.as_str()) {
             errors.duplicate(&name_at, volume.name.as_str());
@@ -107,7 +104,7 @@ pub fn validate<'a>(
     valid
 }
 
-fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &At) {
+fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &FieldPath) {
     let mut set_sources = sources(volume);
     if set_sources.next().is_none() {
         errors.required(at, "must specify a volume type");
@@ -131,7 +128,7 @@ fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &At) {
     }
     if let Some(source) = &volume.secret {
         let at = at.child("secret");
-        if text(&source.secret_name).is_none() {
+        if non_empty(&source.secret_name).is_none() {
             errors.required(&at.child("secretName"), "");
         }
         mode(errors, source.default_mode, &at.child("defaultMode"));
@@ -170,7 +167,7 @@ fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &At) {
         if source.driver.is_empty() {
             errors.required(&at.child("driver"), "");
         } else {
-            errors.faults(
+            errors.report_problems(
                 &at.child("driver"),
                 &source.driver,
                 names::dns_subdomain(&source.driver.to_lowercase()),
@@ -197,7 +194,11 @@ fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &At) {
 
 /// Validates the claim template of an ephemeral volume. Its metadata may have only labels and
 /// annotations.
-fn claim_template(errors: &mut ErrorList, template: &PersistentVolumeClaimTemplate, at: &At) {
+fn claim_template(
+    errors: &mut ErrorList,
+    template: &PersistentVolumeClaimTemplate,
+    at: &FieldPath,
+) {
     let meta_at = at.child("metadata");
     let meta = template.metadata.clone().unwrap_or_default();
     if let Some(set) = &meta.annotations {
@@ -220,7 +221,7 @@ fn claim_template(errors: &mut ErrorList, template: &PersistentVolumeClaimTempla
     claim::validate_spec(errors, &template.spec, &at.child("spec"));
 }
 
-pub fn host_path(errors: &mut ErrorList, source: &HostPathVolumeSource, at: &At) {
+pub fn host_path(errors: &mut ErrorList, source: &HostPathVolumeSource, at: &FieldPath) {
     if source.path.is_empty() {
         return errors.required(&at.child("path"), "");
     }
@@ -234,7 +235,7 @@ pub fn host_path(errors: &mut ErrorList, source: &HostPathVolumeSource, at: &At)
     }
 }
 
-pub fn nfs(errors: &mut ErrorList, source: &NFSVolumeSource, at: &At) {
+pub fn nfs(errors: &mut ErrorList, source: &NFSVolumeSource, at: &FieldPath) {
     for (name, value) in [("server", &source.server), ("path", &source.path)] {
         if value.is_empty() {
             errors.required(&at.child(name), "");
@@ -249,19 +250,19 @@ pub fn nfs(errors: &mut ErrorList, source: &NFSVolumeSource, at: &At) {
     }
 }
 
-fn mode(errors: &mut ErrorList, mode: Option<i32>, at: &At) {
+fn mode(errors: &mut ErrorList, mode: Option<i32>, at: &FieldPath) {
     if let Some(mode) = mode.filter(|mode| !(0..=0o777).contains(mode)) {
         errors.invalid(at, mode, INVALID_MODE);
     }
 }
 
-fn items(errors: &mut ErrorList, items: Option<&[KeyToPath]>, at: &At) {
+fn items(errors: &mut ErrorList, items: Option<&[KeyToPath]>, at: &FieldPath) {
     for (index, item) in items.unwrap_or_default().iter().enumerate() {
         key_to_path(errors, item, &at.index(index));
     }
 }
 
-fn key_to_path(errors: &mut ErrorList, item: &KeyToPath, at: &At) {
+fn key_to_path(errors: &mut ErrorList, item: &KeyToPath, at: &FieldPath) {
     if item.key.is_empty() {
         errors.required(&at.child("key"), "");
     }
@@ -272,7 +273,7 @@ fn key_to_path(errors: &mut ErrorList, item: &KeyToPath, at: &At) {
     mode(errors, item.mode, &at.child("mode"));
 }
 
-fn downward_file(errors: &mut ErrorList, file: &DownwardAPIVolumeFile, at: &At) {
+fn downward_file(errors: &mut ErrorList, file: &DownwardAPIVolumeFile, at: &FieldPath) {
     if file.path.is_empty() {
         errors.required(&at.child("path"), "");
     }
@@ -297,7 +298,7 @@ fn downward_file(errors: &mut ErrorList, file: &DownwardAPIVolumeFile, at: &At) 
     mode(errors, file.mode, &at.child("mode"));
 }
 
-fn projected(errors: &mut ErrorList, source: &ProjectedVolumeSource, at: &At) {
+fn projected(errors: &mut ErrorList, source: &ProjectedVolumeSource, at: &FieldPath) {
     let mut paths = BTreeSet::new();
     for (index, source) in source.sources.iter().flatten().enumerate() {
         let list = at.child("sources");
@@ -312,8 +313,8 @@ fn projection<'a>(
     errors: &mut ErrorList,
     source: &'a VolumeProjection,
     paths: &mut BTreeSet<&'a str>,
-    volume_at: &At,
-    at: &At,
+    volume_at: &FieldPath,
+    at: &FieldPath,
 ) {
     let mut add_path = |errors: &mut ErrorList, path: &'a str, reported_value: &str| {
         if !path.is_empty() && !paths.insert(path) {
@@ -403,7 +404,7 @@ fn projection<'a>(
 }
 
 /// Requires a relative path without `..` components.
-pub fn relative_path_without_parent(errors: &mut ErrorList, path: &str, at: &At) {
+pub fn relative_path_without_parent(errors: &mut ErrorList, path: &str, at: &FieldPath) {
     if path.starts_with('/') {
         errors.invalid(at, path, "must be a relative path");
     }
@@ -412,14 +413,14 @@ pub fn relative_path_without_parent(errors: &mut ErrorList, path: &str, at: &At)
 
 /// Like [`relative_path_without_parent`], but also rejects a path that starts with `..`. The node
 /// reserves such names for the atomic updates of a volume.
-fn unreserved_relative_path(errors: &mut ErrorList, path: &str, at: &At) {
+fn unreserved_relative_path(errors: &mut ErrorList, path: &str, at: &FieldPath) {
     relative_path_without_parent(errors, path, at);
     if path.starts_with("..") && !path.starts_with("../") {
         errors.invalid(at, path, "must not start with '..'");
     }
 }
 
-pub fn no_backsteps(errors: &mut ErrorList, path: &str, at: &At) {
+pub fn no_backsteps(errors: &mut ErrorList, path: &str, at: &FieldPath) {
     if path.split('/').any(|part| part == "..") {
         errors.invalid(at, path, "must not contain '..'");
     }
@@ -482,7 +483,7 @@ mod tests {
         ] {
             let volumes: Vec<Volume> = serde_json::from_value(given.clone()).unwrap();
             let mut errors = ErrorList::new();
-            validate(&mut errors, &volumes, &At::Root.child("v"));
+            validate(&mut errors, &volumes, &FieldPath::Root.child("v"));
             let message = errors.into_errors().message();
             assert!(message.contains(want), "{given}: {message}");
         }

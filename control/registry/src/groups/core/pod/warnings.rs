@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{Container, ContainerPort, PodSpec};
 
-use crate::validation::error_list::At;
+use crate::validation::error_list::FieldPath;
 use crate::validation::node_labels;
 
 /// Returns the warnings about `spec`, whose field path is `at`.
-pub fn of_spec(spec: &PodSpec, at: &At) -> Vec<String> {
+pub fn of_spec(spec: &PodSpec, at: &FieldPath) -> Vec<String> {
     let mut warnings = Vec::new();
     for key in spec.node_selector.iter().flatten().map(|(key, _)| key) {
         if let Some(why) = node_labels::deprecation(key) {
@@ -65,7 +65,7 @@ pub fn of_spec(spec: &PodSpec, at: &At) -> Vec<String> {
     warnings
 }
 
-fn containers(spec: &PodSpec, at: &At, warnings: &mut Vec<String>) {
+fn containers(spec: &PodSpec, at: &FieldPath, warnings: &mut Vec<String>) {
     let lists = [
         ("containers", spec.containers.as_slice()),
         (
@@ -121,7 +121,7 @@ fn containers(spec: &PodSpec, at: &At, warnings: &mut Vec<String>) {
 /// Warns about a capability whose name starts with `CAP_`. Caravel and CRI-O strip that prefix and
 /// apply the capability, whereas containerd ignores the entry. An admission policy that lists
 /// forbidden capabilities may also miss the prefixed name.
-fn prefixed_capability(container: &Container, at: &At) -> Option<String> {
+fn prefixed_capability(container: &Container, at: &FieldPath) -> Option<String> {
     let capabilities = container.security_context.as_ref()?.capabilities.as_ref()?;
     let mut names = capabilities.add.iter().chain(&capabilities.drop).flatten();
     let name = names.find(|name| {
@@ -183,7 +183,7 @@ mod tests {
         ] {
             let spec: PodSpec = serde_json::from_value(spec).unwrap();
             assert_eq!(
-                of_spec(&spec, &At::Root.child("spec")),
+                of_spec(&spec, &FieldPath::Root.child("spec")),
                 Vec::from_iter(want.map(str::to_owned))
             );
         }

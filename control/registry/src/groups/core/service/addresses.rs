@@ -2,8 +2,7 @@
 //! first of `clusterIPs`, and is immutable.
 //!
 //! Follows `NormalizeClusterIPs` of `pkg/registry/core/service/storage` and
-//! `ValidateServiceClusterIPsRelatedFields`. An `At` is the path of a field, and `text` returns an
-//! optional string unless it is empty.
+//! `ValidateServiceClusterIPsRelatedFields`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -11,7 +10,7 @@ use std::net::IpAddr;
 use k8s_openapi::api::core::v1::ServiceSpec;
 use serde_json::json;
 
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 pub fn is_headless(spec: &ServiceSpec) -> bool {
@@ -29,7 +28,7 @@ fn cluster_ips(spec: &ServiceSpec) -> &[String] {
 
 /// Sets `clusterIP` from `clusterIPs`, or the reverse, if only one is given.
 pub fn sync_cluster_ip_fields(spec: &mut ServiceSpec) {
-    match (text(&spec.cluster_ip), cluster_ips(spec)) {
+    match (non_empty(&spec.cluster_ip), cluster_ips(spec)) {
         (Some(ip), []) => spec.cluster_ips = Some(vec![ip.to_owned()]),
         (None, [first, ..]) => spec.cluster_ip = Some(first.clone()),
         _ => {}
@@ -57,15 +56,15 @@ pub fn prepare_update(new: &mut ServiceSpec, old: &ServiceSpec) {
         return sync_cluster_ip_fields(new);
     }
     let is_ip_changed = new.cluster_ip != old.cluster_ip;
-    if text(&new.cluster_ip).is_none() && cluster_ips(new).is_empty() {
+    if non_empty(&new.cluster_ip).is_none() && cluster_ips(new).is_empty() {
         new.cluster_ip.clone_from(&old.cluster_ip);
         new.cluster_ips.clone_from(&old.cluster_ips);
     } else if !is_ip_changed && cluster_ips(new).is_empty() {
         new.cluster_ips.clone_from(&old.cluster_ips);
-    } else if text(&new.cluster_ip).is_none() && cluster_ips(new) == cluster_ips(old) {
+    } else if non_empty(&new.cluster_ip).is_none() && cluster_ips(new) == cluster_ips(old) {
         new.cluster_ip.clone_from(&old.cluster_ip);
     } else if is_ip_changed && cluster_ips(new) == cluster_ips(old) {
-        new.cluster_ips = text(&new.cluster_ip).map(|ip| vec![ip.to_owned()]);
+        new.cluster_ips = non_empty(&new.cluster_ip).map(|ip| vec![ip.to_owned()]);
     }
     sync_cluster_ip_fields(new);
     if new.ip_families.is_none() {
@@ -90,13 +89,13 @@ pub fn prepare_update(new: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
+pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &FieldPath) {
     if spec.type_.as_deref() == Some("ExternalName") {
         return;
     }
     let ips = cluster_ips(spec);
     let ips_at = at.child("clusterIPs");
-    match (text(&spec.cluster_ip), ips.first()) {
+    match (non_empty(&spec.cluster_ip), ips.first()) {
         (Some(_), None) => errors.required(&ips_at, ""),
         (Some(ip), Some(first)) if ip != first => {
             errors.invalid(&ips_at, json!(ips), "first value must match `clusterIP`")
@@ -138,7 +137,7 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
             }
             continue;
         }
-        errors.faults(&ips_at.index(index), ip, names::ip(ip));
+        errors.report_problems(&ips_at.index(index), ip, names::ip(ip));
     }
     if ips.len() > 2 {
         errors.invalid(&ips_at, json!(ips), "may only hold up to 2 values");
@@ -172,7 +171,12 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
 
 /// Validates an update. The primary address and family are immutable. A secondary address and
 /// family may be added or removed.
-pub fn validate_change(errors: &mut ErrorList, new: &ServiceSpec, old: &ServiceSpec, at: &At) {
+pub fn validate_change(
+    errors: &mut ErrorList,
+    new: &ServiceSpec,
+    old: &ServiceSpec,
+    at: &FieldPath,
+) {
     let external = |spec: &ServiceSpec| spec.type_.as_deref() == Some("ExternalName");
     if external(new) || external(old) {
         return;
@@ -215,7 +219,7 @@ fn validate_list_change(
     new: &[String],
     old: &[String],
     is_single_stack: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     let list_at = at.child(name);
     if new.is_empty() && !old.is_empty() {

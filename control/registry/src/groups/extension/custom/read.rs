@@ -124,7 +124,7 @@ impl Custom {
     }
 
     /// Applies the schema's defaults, and records whether they exceeded their size limit.
-    pub(super) fn fill(&mut self, schema: &Structural) {
+    pub(super) fn apply_defaults(&mut self, schema: &Structural) {
         let mut value = Value::Object(std::mem::take(&mut self.members));
         let mut remaining_bytes = MAX_DEFAULTED;
         self.defaults_too_large =
@@ -140,14 +140,14 @@ impl Custom {
 /// Converts floats without a fraction to integers, because Go writes the number `1.0` as `1`.
 fn normalise_numbers(value: &mut Value) {
     /// The bound up to which an `f64` represents every integer exactly.
-    const EXACT: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    const MAX_EXACT_INTEGER: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
     match value {
         Value::Array(items) => items.iter_mut().for_each(normalise_numbers),
         Value::Object(members) => members.values_mut().for_each(normalise_numbers),
         Value::Number(number) if number.is_f64() => {
             let float = number
                 .as_f64()
-                .filter(|float| float.fract() == 0.0 && float.abs() <= EXACT);
+                .filter(|float| float.fract() == 0.0 && float.abs() <= MAX_EXACT_INTEGER);
             if let Some(float) = float {
                 *value = (float as i64).into();
             }

@@ -146,8 +146,7 @@ impl Rules {
         if !self.preserves_unknown {
             object.prune(&self.schema);
         }
-        // Apply the schema's defaults.
-        object.fill(&self.schema);
+        object.apply_defaults(&self.schema);
         Ok(object)
     }
 
@@ -175,11 +174,11 @@ impl Rules {
         }
         let (value, before) = (new.value(), old.map(Custom::value));
         let mut error_list = ErrorList::new();
-        if new.text("kind") != self.identity.kind {
+        if new.string_field("kind") != self.identity.kind {
             let detail = format!("must be {}", self.identity.kind);
             error_list.push(FieldError::invalid(
                 &Path::new("kind"),
-                new.text("kind"),
+                new.string_field("kind"),
                 detail,
             ));
             return error_list.into_errors();
@@ -346,7 +345,7 @@ impl Resource for Rules {
     }
 
     fn apply_defaults(&self, object: &mut dyn Object) {
-        downcast_mut(object).fill(&self.schema);
+        downcast_mut(object).apply_defaults(&self.schema);
     }
 
     fn prepare_create(&self, object: &mut dyn Object) {

@@ -5,18 +5,18 @@
 use caravel_api::definition::Scale;
 use serde_json::{Map, Value};
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 /// The parsed field paths of the `scale` subresource.
 #[derive(Clone, Debug)]
 pub struct Replicas {
-    spec: FieldPath,
-    status: FieldPath,
-    selector: Option<FieldPath>,
+    spec: DottedPath,
+    status: DottedPath,
+    selector: Option<DottedPath>,
 }
 
 #[derive(Clone, Debug)]
-struct FieldPath {
+struct DottedPath {
     text: String,
     names: Vec<String>,
 }
@@ -30,10 +30,10 @@ pub struct AccessorError {
     expected: &'static str,
 }
 
-impl FieldPath {
-    fn new(text: &str) -> FieldPath {
+impl DottedPath {
+    fn new(text: &str) -> DottedPath {
         let names = text.trim_start_matches('.').split('.');
-        FieldPath {
+        DottedPath {
             text: text.to_owned(),
             names: names.map(str::to_owned).collect(),
         }
@@ -76,9 +76,11 @@ impl Replicas {
     pub fn new(scale: &Scale) -> Replicas {
         let selector = scale.label_selector_path.as_deref();
         Replicas {
-            spec: FieldPath::new(&scale.spec_replicas_path),
-            status: FieldPath::new(&scale.status_replicas_path),
-            selector: selector.filter(|path| !path.is_empty()).map(FieldPath::new),
+            spec: DottedPath::new(&scale.spec_replicas_path),
+            status: DottedPath::new(&scale.status_replicas_path),
+            selector: selector
+                .filter(|path| !path.is_empty())
+                .map(DottedPath::new),
         }
     }
 
@@ -122,7 +124,7 @@ impl Replicas {
         validate_count(errors, &self.status, object);
         if let Some(field_path) = &self.selector {
             let is_text = |value: Option<&Value>| value.is_none_or(Value::is_string);
-            let at = At::Root.child(&field_path.text);
+            let at = FieldPath::Root.child(&field_path.text);
             match field_path.get(object) {
                 Ok(value) if is_text(value) => {}
                 Ok(_) => errors.invalid(&at, "", "must be a string"),
@@ -132,8 +134,8 @@ impl Replicas {
     }
 }
 
-fn validate_count(errors: &mut ErrorList, field_path: &FieldPath, object: &Value) {
-    let at = At::Root.child(&field_path.text);
+fn validate_count(errors: &mut ErrorList, field_path: &DottedPath, object: &Value) {
+    let at = FieldPath::Root.child(&field_path.text);
     match field_path.number(object) {
         Err(why) => errors.invalid(&at, 0, why.to_string()),
         Ok(Some(number)) if number < 0 => {

@@ -4,7 +4,7 @@
 use caravel_api::approval::{ANNOTATION, Approval, is_protected};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 pub(super) fn validate(
     errors: &mut ErrorList,
@@ -18,7 +18,7 @@ pub(super) fn validate(
     if !is_protected(&new.spec.group) || old.is_some_and(|old| state(old) == new_state) {
         return;
     }
-    let at = At::Root.child("metadata");
+    let at = FieldPath::Root.child("metadata");
     let at = at.child("annotations");
     let at = at.key(ANNOTATION);
     let given = annotation(new);

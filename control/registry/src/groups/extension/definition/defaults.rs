@@ -6,7 +6,7 @@ use caravel_cel::Budget;
 use caravel_schema::Structural;
 use caravel_schema::structural::{MAX_DEFAULTED, META_FIELDS};
 
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{ErrorList, FieldPath};
 
 /// The size limit and the CEL cost budget that all defaults of a schema share. Each field becomes
 /// `None` once the check that uses it has reported an error, and that check is then skipped for the
@@ -18,7 +18,12 @@ struct Allowance {
 
 /// Validates all defaults. The schema's CEL rules are evaluated on them only if `rules_compiled` is
 /// set.
-pub(super) fn validate(errors: &mut ErrorList, schema: &Structural, rules_compiled: bool, at: &At) {
+pub(super) fn validate(
+    errors: &mut ErrorList,
+    schema: &Structural,
+    rules_compiled: bool,
+    at: &FieldPath,
+) {
     let allowance = &mut Allowance {
         remaining_bytes: Some(MAX_DEFAULTED),
         budget: rules_compiled.then(Budget::default),
@@ -36,7 +41,7 @@ fn walk(
     schema: &Structural,
     is_resource: bool,
     in_meta: bool,
-    at: &At,
+    at: &FieldPath,
 ) {
     if let Some(default) = &schema.default {
         let at = at.child("default");

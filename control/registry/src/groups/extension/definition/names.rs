@@ -3,14 +3,18 @@
 use caravel_api::names::Problems;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionNames;
 
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names;
 
 /// Validates the names that are set. The caller checks that the required ones are present. `at` is
 /// the field path of `given`, for errors.
-pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionNames, at: &At) {
+pub(super) fn validate(
+    errors: &mut ErrorList,
+    given: &CustomResourceDefinitionNames,
+    at: &FieldPath,
+) {
     let joined = |problems: Problems| problems.join(",");
-    let mut validate_label = |at: &At, name: &str, allows_mixed_case: bool| {
+    let mut validate_label = |at: &FieldPath, name: &str, allows_mixed_case: bool| {
         let problems = if allows_mixed_case {
             names::dns_1035_label(&name.to_lowercase())
         } else {
@@ -25,9 +29,9 @@ pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionN
         }
         errors.invalid(at, name, detail);
     };
-    let list_kind = text(&given.list_kind).unwrap_or_default();
+    let list_kind = non_empty(&given.list_kind).unwrap_or_default();
     validate_label(&at.child("plural"), &given.plural, false);
-    let singular = text(&given.singular).unwrap_or_default();
+    let singular = non_empty(&given.singular).unwrap_or_default();
     validate_label(&at.child("singular"), singular, false);
     validate_label(&at.child("kind"), &given.kind, true);
     validate_label(&at.child("listKind"), list_kind, true);

@@ -1,6 +1,5 @@
 //! Validates the schema of a CRD version. This module checks unsupported features and list and map
-//! types, and calls `structure`, `validations` and `defaults` for the rest. An `At` is the field
-//! path at which an error is reported.
+//! types, and calls `structure`, `validations` and `defaults` for the rest.
 //!
 //! Follows `ValidateCustomResourceDefinitionOpenAPISchema` of
 //! `pkg/apis/apiextensions/validation/validation.go`.
@@ -14,7 +13,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 use serde_json::json;
 
 use super::{defaults, structure, validations};
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 
 type Schema = JSONSchemaProps;
 
@@ -27,7 +26,7 @@ const REASONS: &[&str] = &[
 ];
 /// The only keywords that the root of the schema may have if the CRD has the status subresource.
 /// Any other keyword would prevent validating the status on its own.
-const AT_THE_ROOT: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
+const ALLOWED_ROOT_KEYWORDS: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
 
 /// Validates one version's schema. `has_status` says whether the version has the status
 /// subresource. `patterns` tracks the compiled size of all regular expressions in the CRD.
@@ -36,12 +35,12 @@ pub(super) fn validate(
     schema: &Schema,
     has_status: bool,
     patterns: &mut Patterns,
-    at: &At,
+    at: &FieldPath,
 ) {
     let at = at.child("openAPIV3Schema");
     // Only the total size of the patterns is checked here. `structure` reports invalid ones.
-    each(schema, &mut |node| {
-        if let Some(pattern) = text(&node.pattern) {
+    visit_all(schema, &mut |node| {
+        if let Some(pattern) = non_empty(&node.pattern) {
             let _ = patterns.add(pattern);
         }
     });
@@ -80,7 +79,7 @@ pub(super) fn validate(
     }
 }
 
-fn validate_root_for_status(errors: &mut ErrorList, schema: &Schema, at: &At) {
+fn validate_root_for_status(errors: &mut ErrorList, schema: &Schema, at: &FieldPath) {
     if schema.type_.as_deref().is_some_and(|kind| kind != "object") {
         let detail = r#"only "object" is allowed as the type at the root of the schema if the status subresource is enabled"#;
         return errors.invalid(&at.child("type"), schema.type_.clone(), detail);
@@ -114,7 +113,7 @@ fn validate_root_for_status(errors: &mut ErrorList, schema: &Schema, at: &At) {
     };
     if allowed != *schema {
         let detail = format!(
-            "only {AT_THE_ROOT} fields are allowed at the root of the schema if the status subresource is enabled"
+            "only {ALLOWED_ROOT_KEYWORDS} fields are allowed at the root of the schema if the status subresource is enabled"
         );
         errors.invalid(at, "", detail);
     }
@@ -130,7 +129,7 @@ struct SchemaContext {
 }
 
 /// Validates `schema` and all schemas below it. `position` describes where `schema` itself is.
-fn walk(errors: &mut ErrorList, schema: &Schema, position: &SchemaContext, at: &At) {
+fn walk(errors: &mut ErrorList, schema: &Schema, position: &SchemaContext, at: &FieldPath) {
     forbid_unsupported(errors, schema, position, at);
     let child_context = |defaults: Result<(), String>, in_meta| SchemaContext {
         defaults,
@@ -198,8 +197,13 @@ fn walk(errors: &mut ErrorList, schema: &Schema, position: &SchemaContext, at: &
     }
 }
 
-fn forbid_unsupported(errors: &mut ErrorList, schema: &Schema, context: &SchemaContext, at: &At) {
-    if let Some(kind) = text(&schema.type_) {
+fn forbid_unsupported(
+    errors: &mut ErrorList,
+    schema: &Schema,
+    context: &SchemaContext,
+    at: &FieldPath,
+) {
+    if let Some(kind) = non_empty(&schema.type_) {
         if kind == "null" {
             let detail = "type cannot be set to null, use nullable as an alternative";
             errors.forbidden(&at.child("type"), detail);
@@ -214,7 +218,7 @@ fn forbid_unsupported(errors: &mut ErrorList, schema: &Schema, context: &SchemaC
         map.iter().flatten().next().is_some()
     };
     for (used, name) in [
-        (text(&schema.id).is_some(), "id"),
+        (non_empty(&schema.id).is_some(), "id"),
         (schema.additional_items.is_some(), "additionalItems"),
         (any(&schema.pattern_properties), "patternProperties"),
         (any(&schema.definitions), "definitions"),
@@ -252,8 +256,8 @@ pub(super) fn items(schema: &Schema) -> Option<&Schema> {
 }
 
 /// Validates `x-kubernetes-list-type`, its map keys, and `x-kubernetes-map-type`.
-fn list_and_map_types(errors: &mut ErrorList, schema: &Schema, at: &At) {
-    let kind = text(&schema.type_);
+fn list_and_map_types(errors: &mut ErrorList, schema: &Schema, at: &FieldPath) {
+    let kind = non_empty(&schema.type_);
     let type_at = at.child("type");
     let must_be = |wanted: &str, because: &str, errors: &mut ErrorList| {
         let detail = format!("must be {wanted} if {because} is specified");
@@ -340,8 +344,8 @@ fn validate_map_keys(
     errors: &mut ErrorList,
     keys: &[String],
     item: &Schema,
-    items_at: &At,
-    keys_at: &At,
+    items_at: &FieldPath,
+    keys_at: &FieldPath,
 ) {
     let list = items_at.child("properties");
     for (index, key) in keys.iter().enumerate() {
@@ -371,7 +375,7 @@ fn validate_map_keys(
 }
 
 /// Validates a CEL rule's message, reason and field path. `validations` compiles the expression.
-fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
+fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &FieldPath) {
     let has_line_break = |text: &str| text.contains(['\n', '\r']);
     let message = rule.message.as_deref().unwrap_or_default();
     let message_at = at.child("message");
@@ -385,7 +389,7 @@ fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
         let detail = "message must be specified if rule contains line breaks";
         errors.required(&message_at, detail);
     }
-    if text(&rule.message_expression).is_some_and(|text| text.trim().is_empty()) {
+    if non_empty(&rule.message_expression).is_some_and(|text| text.trim().is_empty()) {
         let detail = "messageExpression must be non-empty if specified";
         errors.required(&at.child("messageExpression"), detail);
     }
@@ -396,7 +400,7 @@ fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
     {
         errors.not_supported(&at.child("reason"), reason, REASONS);
     }
-    if let Some(path) = text(&rule.field_path) {
+    if let Some(path) = non_empty(&rule.field_path) {
         let at = at.child("fieldPath");
         if path.trim().is_empty() {
             errors.invalid(&at, path, "must be non-empty if specified");
@@ -408,7 +412,7 @@ fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
 }
 
 /// Visits a schema and everything below it.
-pub(super) fn each(schema: &Schema, visit: &mut impl FnMut(&Schema)) {
+pub(super) fn visit_all(schema: &Schema, visit: &mut impl FnMut(&Schema)) {
     visit(schema);
     let combined = [&schema.all_of, &schema.any_of, &schema.one_of];
     let combined = combined.into_iter().flatten().flatten();
@@ -419,26 +423,26 @@ pub(super) fn each(schema: &Schema, visit: &mut impl FnMut(&Schema)) {
     ];
     let mapped = maps.into_iter().flatten().flat_map(|map| map.values());
     for below in combined.chain(mapped) {
-        each(below, visit);
+        visit_all(below, visit);
     }
     match &schema.items {
-        Some(JSONSchemaPropsOrArray::Schema(items)) => each(items, visit),
+        Some(JSONSchemaPropsOrArray::Schema(items)) => visit_all(items, visit),
         Some(JSONSchemaPropsOrArray::Schemas(items)) => {
-            items.iter().for_each(|item| each(item, visit));
+            items.iter().for_each(|item| visit_all(item, visit));
         }
         None => {}
     }
     for additional in [&schema.additional_properties, &schema.additional_items] {
         if let Some(JSONSchemaPropsOrBool::Schema(values)) = additional {
-            each(values, visit);
+            visit_all(values, visit);
         }
     }
     for dependency in schema.dependencies.iter().flat_map(|all| all.values()) {
         if let JSONSchemaPropsOrStringArray::Schema(schema) = dependency {
-            each(schema, visit);
+            visit_all(schema, visit);
         }
     }
     if let Some(not) = &schema.not {
-        each(not, visit);
+        visit_all(not, visit);
     }
 }

@@ -18,7 +18,7 @@ use serde_json::json;
 use super::{names, schema};
 use crate::groups::admissionregistration::client_config;
 use crate::groups::extension::blocking::blocking;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 use crate::validation::names as rules;
 
 const COLUMN_TYPES: &str = "boolean,date,integer,number,string";
@@ -32,14 +32,13 @@ const COLUMN_FORMATS: &[&str] = &[
     "int64",
     "password",
 ];
-/// The maximum number of selectable fields in one version.
-const MAX_SELECTABLE: usize = 8;
+const MAX_SELECTABLE_FIELDS: usize = 8;
 
 type Spec = CustomResourceDefinitionSpec;
 type Version = CustomResourceDefinitionVersion;
 
 pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) {
-    let at = At::Root.child("spec");
+    let at = FieldPath::Root.child("spec");
     group(errors, &spec.group, &at.child("group"));
     errors.one_of(
         &at.child("scope"),
@@ -57,9 +56,9 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) 
     let names_at = at.child("names");
     for (name, value) in [
         ("plural", Some(spec.names.plural.as_str())),
-        ("singular", text(&spec.names.singular)),
+        ("singular", non_empty(&spec.names.singular)),
         ("kind", Some(spec.names.kind.as_str())),
-        ("listKind", text(&spec.names.list_kind)),
+        ("listKind", non_empty(&spec.names.list_kind)),
     ] {
         if value.is_none_or(str::is_empty) {
             errors.required(&names_at.child(name), "");
@@ -71,7 +70,7 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) 
     }
 }
 
-fn group(errors: &mut ErrorList, group: &str, at: &At) {
+fn group(errors: &mut ErrorList, group: &str, at: &FieldPath) {
     let problems = rules::dns_subdomain(group);
     if group.is_empty() {
         errors.required(at, "");
@@ -90,7 +89,7 @@ fn is_same_in_all<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) ->
         .is_some_and(|(first, others)| others.iter().all(|other| part(other) == part(first)))
 }
 
-fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
+fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &FieldPath) {
     let (all, list) = (&spec.versions, at.child("versions"));
     // Tracks the total size of the regular expressions in all versions.
     let mut patterns = Patterns::default();
@@ -186,7 +185,7 @@ fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
     }
 }
 
-fn deprecation(errors: &mut ErrorList, version: &Version, at: &At) {
+fn deprecation(errors: &mut ErrorList, version: &Version, at: &FieldPath) {
     let Some(warning) = version.deprecation_warning.as_deref() else {
         return;
     };
@@ -211,7 +210,7 @@ fn deprecation(errors: &mut ErrorList, version: &Version, at: &At) {
 }
 
 /// Checks only that a JSON path starts with a dot, and returns whether it does.
-fn simple_path(errors: &mut ErrorList, path: &str, at: &At) -> bool {
+fn simple_path(errors: &mut ErrorList, path: &str, at: &FieldPath) -> bool {
     let good = path.starts_with('.');
     if !good {
         errors.invalid(at, path, "must be a simple json path starting with .");
@@ -219,7 +218,11 @@ fn simple_path(errors: &mut ErrorList, path: &str, at: &At) -> bool {
     good
 }
 
-fn subresources(errors: &mut ErrorList, parts: Option<&CustomResourceSubresources>, at: &At) {
+fn subresources(
+    errors: &mut ErrorList,
+    parts: Option<&CustomResourceSubresources>,
+    at: &FieldPath,
+) {
     let Some(scale) = parts.and_then(|parts| parts.scale.as_ref()) else {
         return;
     };
@@ -244,7 +247,7 @@ fn subresources(errors: &mut ErrorList, parts: Option<&CustomResourceSubresource
             errors.invalid(&at, path.as_str(), detail);
         }
     }
-    if let Some(path) = text(&scale.label_selector_path) {
+    if let Some(path) = non_empty(&scale.label_selector_path) {
         let at = at.child("scale.labelSelectorPath");
         let is_under = |part| path.starts_with(part);
         if simple_path(errors, path, &at) && !is_under(".spec.") && !is_under(".status.") {
@@ -257,7 +260,7 @@ fn subresources(errors: &mut ErrorList, parts: Option<&CustomResourceSubresource
     }
 }
 
-fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &At) {
+fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &FieldPath) {
     if column.name.is_empty() {
         errors.required(&at.child("name"), "");
     }
@@ -268,7 +271,9 @@ fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &
     } else if !COLUMN_TYPES.split(',').any(|kind| kind == column.type_) {
         errors.invalid(&kind_at, column.type_.as_str(), detail);
     }
-    if let Some(format) = text(&column.format).filter(|format| !COLUMN_FORMATS.contains(format)) {
+    if let Some(format) =
+        non_empty(&column.format).filter(|format| !COLUMN_FORMATS.contains(format))
+    {
         let detail = format!("must be one of {}", COLUMN_FORMATS.join(","));
         errors.invalid(&at.child("format"), format, detail);
     }
@@ -280,7 +285,12 @@ fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &
     }
 }
 
-fn selectable(errors: &mut ErrorList, fields: &[SelectableField], schema: &Structural, at: &At) {
+fn selectable(
+    errors: &mut ErrorList,
+    fields: &[SelectableField],
+    schema: &Structural,
+    at: &FieldPath,
+) {
     let mut seen: Vec<&str> = Vec::new();
     for (index, field) in fields.iter().enumerate() {
         let path_at = at.index(index);
@@ -311,12 +321,12 @@ fn selectable(errors: &mut ErrorList, fields: &[SelectableField], schema: &Struc
             seen.push(path);
         }
     }
-    if seen.len() > MAX_SELECTABLE {
-        errors.too_many(at, seen.len(), MAX_SELECTABLE);
+    if seen.len() > MAX_SELECTABLE_FIELDS {
+        errors.too_many(at, seen.len(), MAX_SELECTABLE_FIELDS);
     }
 }
 
-fn conversion(errors: &mut ErrorList, settings: &CustomResourceConversion, at: &At) {
+fn conversion(errors: &mut ErrorList, settings: &CustomResourceConversion, at: &FieldPath) {
     let strategy_at = at.child("strategy");
     match settings.strategy.as_str() {
         "Webhook" => {

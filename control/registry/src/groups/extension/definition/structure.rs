@@ -1,6 +1,6 @@
 //! Checks that a CRD's schema is structural: every field has a type, which is declared outside of
 //! `allOf`, `anyOf`, `oneOf` and `not`. A schema within one of those four keywords is called
-//! *nested* here. An [`At`] is the field path that an error refers to.
+//! *nested* here.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema` (`validation.go`, `complete.go`).
 
@@ -11,7 +11,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
 };
 
 use super::schema::items;
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 
 type Schema = JSONSchemaProps;
 
@@ -24,7 +24,7 @@ enum Level {
 }
 
 /// Reports why a schema is not structural. The errors are sorted by their text.
-pub(super) fn validate(error_list: &mut ErrorList, schema: &Schema, at: &At) {
+pub(super) fn validate(error_list: &mut ErrorList, schema: &Schema, at: &FieldPath) {
     let mut unsorted = ErrorList::new();
     invariants(&mut unsorted, schema, Level::Root, at);
     check_declared(&mut unsorted, schema, Some(schema), at, at);
@@ -35,8 +35,8 @@ pub(super) fn validate(error_list: &mut ErrorList, schema: &Schema, at: &At) {
 
 /// Checks a schema that is not nested, and recursively its items and properties. Follows upstream's
 /// `validateStructuralInvariants`.
-fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
-    let kind = text(&schema.type_);
+fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &FieldPath) {
+    let kind = non_empty(&schema.type_);
     let embedded = schema.x_kubernetes_embedded_resource == Some(true);
     let preserve = schema.x_kubernetes_preserve_unknown_fields == Some(true);
     let int_or_string = schema.x_kubernetes_int_or_string == Some(true);
@@ -103,14 +103,14 @@ fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     let is_resource = level == Level::Root || embedded;
     let property = |name: &str| properties.and_then(|properties| properties.get(name));
     for name in ["kind", "apiVersion"] {
-        let kind = property(name).map(|property| text(&property.type_).unwrap_or_default());
+        let kind = property(name).map(|property| non_empty(&property.type_).unwrap_or_default());
         if let Some(kind) = kind.filter(|kind| is_resource && *kind != "string") {
             errors.invalid(&list.key(name).child("type"), kind, "must be string");
         }
     }
     if let Some(metadata) = property("metadata") {
         let at = list.key("metadata");
-        let kind = text(&metadata.type_).unwrap_or_default();
+        let kind = non_empty(&metadata.type_).unwrap_or_default();
         if is_resource && kind != "object" {
             errors.invalid(&at.child("type"), kind, "must be object");
         }
@@ -168,7 +168,7 @@ struct Skip {
 }
 
 /// Validates the keywords that constrain a value: the nested schemas, and `pattern`.
-fn values(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
+fn values(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &FieldPath) {
     if !skip.any_of {
         for (index, one) in schema.any_of.iter().flatten().enumerate() {
             nested(
@@ -199,7 +199,7 @@ fn values(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at:
     if let Some(not) = &schema.not {
         nested(errors, not, Skip::default(), level, &at.child("not"));
     }
-    if let Some(pattern) = text(&schema.pattern)
+    if let Some(pattern) = non_empty(&schema.pattern)
         && let Err(why) = Pattern::check(pattern)
     {
         let detail = format!("must be a valid regular expression, but isn't: {why}");
@@ -209,7 +209,7 @@ fn values(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at:
 
 /// Validates a schema within `allOf`, `anyOf`, `oneOf` or `not`. It may constrain values, but may
 /// not declare types, defaults or extensions.
-fn nested(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
+fn nested(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &FieldPath) {
     values(errors, schema, skip, level, at);
     if let Some(item) = items(schema) {
         nested(errors, item, Skip::default(), level, &at.child("items"));
@@ -232,10 +232,10 @@ fn nested(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at:
 }
 
 /// Reports each keyword that a schema within `allOf`, `anyOf`, `oneOf` or `not` may not use.
-fn forbid_declarations(errors: &mut ErrorList, schema: &Schema, at: &At) {
+fn forbid_declarations(errors: &mut ErrorList, schema: &Schema, at: &FieldPath) {
     for (used, name, detail) in [
         (
-            text(&schema.type_).is_some(),
+            non_empty(&schema.type_).is_some(),
             "type",
             "must be empty to be structural",
         ),
@@ -256,12 +256,12 @@ fn forbid_declarations(errors: &mut ErrorList, schema: &Schema, at: &At) {
             "must be undefined to be structural",
         ),
         (
-            text(&schema.title).is_some(),
+            non_empty(&schema.title).is_some(),
             "title",
             "must be empty to be structural",
         ),
         (
-            text(&schema.description).is_some(),
+            non_empty(&schema.description).is_some(),
             "description",
             "must be empty to be structural",
         ),
@@ -328,8 +328,8 @@ fn check_declared(
     errors: &mut ErrorList,
     constraints: &Schema,
     schema: Option<&Schema>,
-    at: &At,
-    mentioned_at: &At,
+    at: &FieldPath,
+    mentioned_at: &FieldPath,
 ) {
     let Some(schema) = schema else {
         return report_undeclared(errors, at, mentioned_at);
@@ -355,8 +355,8 @@ fn check_declared_in_nested(
     errors: &mut ErrorList,
     constraints: &Schema,
     schema: Option<&Schema>,
-    at: &At,
-    mentioned_at: &At,
+    at: &FieldPath,
+    mentioned_at: &FieldPath,
 ) {
     let Some(schema) = schema else {
         return report_undeclared(errors, at, mentioned_at);
@@ -380,7 +380,7 @@ fn check_declared_in_nested(
     }
 }
 
-fn report_undeclared(errors: &mut ErrorList, at: &At, mentioned_at: &At) {
+fn report_undeclared(errors: &mut ErrorList, at: &FieldPath, mentioned_at: &FieldPath) {
     let detail = format!("because it is defined in {}", mentioned_at.path());
     errors.required(at, detail);
 }

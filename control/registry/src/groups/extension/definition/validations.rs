@@ -8,7 +8,7 @@ use caravel_cel::{CompileError, Patterns, Program, Type};
 use caravel_schema::Structural;
 use caravel_schema::structural::{Additional, List, Rule};
 
-use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::error_list::{ErrorList, FieldPath, non_empty};
 
 const MAX_RULE_COST: u64 = 10_000_000;
 const MAX_SCHEMA_COST: u64 = 100_000_000;
@@ -17,7 +17,7 @@ pub(super) fn validate(
     errors: &mut ErrorList,
     schema: &Structural,
     patterns: &mut Patterns,
-    at: &At,
+    at: &FieldPath,
 ) {
     let mut compiler = Compiler {
         errors,
@@ -46,7 +46,7 @@ struct Position<'a> {
     /// The path of the outermost enclosing list whose `x-kubernetes-list-type` is not `map`. The
     /// items of such a list cannot be matched with those of the old object, so rules below the list
     /// may not use `oldSelf`.
-    uncorrelated: Option<&'a At<'a>>,
+    uncorrelated: Option<&'a FieldPath<'a>>,
 }
 
 struct Compiler<'a> {
@@ -59,7 +59,7 @@ struct Compiler<'a> {
 
 impl Compiler<'_> {
     /// Validates the rules of `schema` and of all schemas below it. `at` is its field path.
-    fn node<'a>(&mut self, schema: &Structural, mut position: Position<'a>, at: &'a At<'a>) {
+    fn node<'a>(&mut self, schema: &Structural, mut position: Position<'a>, at: &'a FieldPath<'a>) {
         if !schema.rules.is_empty() {
             let self_type = schema.cel_type(position.root);
             // Without a bound, assume as many occurrences as fit into one request.
@@ -71,7 +71,7 @@ impl Compiler<'_> {
                 let at = list.index(index);
                 self.rule(rule, &self_type, occurrences, position.uncorrelated, &at);
                 // `true` allows the notation `['a.b']` in the path.
-                if let Some(path) = text(&rule.source.field_path)
+                if let Some(path) = non_empty(&rule.source.field_path)
                     && schema.field(path, true, &Path::root()).is_err()
                 {
                     self.errors
@@ -104,8 +104,8 @@ impl Compiler<'_> {
         rule: &Rule,
         self_type: &Type,
         occurrences: u64,
-        uncorrelated: Option<&At>,
-        at: &At,
+        uncorrelated: Option<&FieldPath>,
+        at: &FieldPath,
     ) {
         let (source, parsed) = (&rule.source, rule.parsed());
         // An empty rule is already reported by the `schema` module.
@@ -194,12 +194,12 @@ impl Compiler<'_> {
         Ok(checked.result.may_be(wanted).then_some(checked.cost))
     }
 
-    fn add_cost(&mut self, description: &str, cost: u64, at: &At) {
+    fn add_cost(&mut self, description: &str, cost: u64, at: &FieldPath) {
         self.total = self.total.saturating_add(cost);
         self.check_limit(description, cost, MAX_RULE_COST, at);
     }
 
-    fn check_limit(&mut self, description: &str, cost: u64, max_cost: u64, at: &At) {
+    fn check_limit(&mut self, description: &str, cost: u64, max_cost: u64, at: &FieldPath) {
         let factor = match cost as f64 / max_cost as f64 {
             ..=1.0 => return,
             factor if factor > 100.0 => "more than 100".to_owned(),
