@@ -24,13 +24,13 @@ mod extenders;
 mod plugin_args;
 mod plugin_sets;
 pub mod profile;
-use check::{unique, within};
+use check::{check_range, check_unique};
 
 const VERSION: &str = "kubescheduler.config.k8s.io/v1";
 const KIND: &str = "KubeSchedulerConfiguration";
-const MAX_FILE: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The longest back-off that may be configured, in seconds.
-const MAX_BACK_OFF: i64 = 86_400;
+const MAX_BACK_OFF_SECONDS: i64 = 86_400;
 
 #[derive(Clone, Debug)]
 pub struct Config {
@@ -85,9 +85,12 @@ impl Config {
         let read = || {
             let mut bytes = Vec::new();
             let length = std::fs::File::open(path)?
-                .take(MAX_FILE + 1)
+                .take(MAX_FILE_BYTES + 1)
                 .read_to_end(&mut bytes)?;
-            ensure!(length as u64 <= MAX_FILE, "longer than {MAX_FILE} bytes");
+            ensure!(
+                length as u64 <= MAX_FILE_BYTES,
+                "longer than {MAX_FILE_BYTES} bytes"
+            );
             Config::parse(&caravel_yaml::decode(&bytes)?)
         };
         read().with_context(|| format!("scheduler-config {}", path.display()))
@@ -123,21 +126,20 @@ impl Config {
                 caravel_exporter::warnings::Warning::notice(message, "remove it").until_restart();
             }
         }
-        // `within` returns the value, or fails if the value is outside the range.
-        within(
+        check_range(
             "percentageOfNodesToScore",
             file.percentage_of_nodes_to_score,
             0..=100,
         )?;
-        let first = within(
+        let first = check_range(
             "podInitialBackoffSeconds",
             file.pod_initial_backoff_seconds.unwrap_or(1),
-            1..=MAX_BACK_OFF,
+            1..=MAX_BACK_OFF_SECONDS,
         )?;
-        let last = within(
+        let last = check_range(
             "podMaxBackoffSeconds",
             file.pod_max_backoff_seconds.unwrap_or(10),
-            first..=MAX_BACK_OFF,
+            first..=MAX_BACK_OFF_SECONDS,
         )?;
         if file.profiles.is_empty() {
             file.profiles.push(ProfileSpec::default());
@@ -152,7 +154,7 @@ impl Config {
                     .with_context(|| format!("profiles[{index}]"))?,
             ));
         }
-        unique(
+        check_unique(
             "profiles: schedulerName",
             profiles.iter().map(|profile| &profile.name),
         )?;
@@ -193,7 +195,7 @@ impl ProfileSpec {
             .extend(extenders::ignored_resources(&file.extenders));
         Ok(Profile {
             name: name.context("schedulerName: required")?,
-            percentage: within("percentageOfNodesToScore", percentage, 0..=100)? as usize,
+            percentage: check_range("percentageOfNodesToScore", percentage, 0..=100)? as usize,
             args: Arc::new(args),
             ..plugin_sets::read(&self.plugins)?
         })

@@ -1,8 +1,8 @@
 //! Filters and scores nodes for one pod, or reports why no node is feasible. This module does no
 //! I/O.
 //!
-//! Upstream: `pkg/scheduler/schedule_one.go`. In large clusters only some of the nodes are evaluated, and each search
-//! starts where the previous one stopped.
+//! Upstream: `pkg/scheduler/schedule_one.go`. In large clusters only some of the nodes are
+//! evaluated, and each search starts where the previous one stopped.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -79,7 +79,7 @@ pub struct Refusal {
     pub verdicts: BTreeMap<String, Unfit>,
     /// The number of nodes that were skipped because the pod's node affinity lists other nodes by
     /// name.
-    pub left_out: usize,
+    pub skipped_by_affinity: usize,
 }
 
 /// The filters that apply to one pod, prepared for it.
@@ -117,8 +117,8 @@ impl<'a> Filters<'a> {
     }
 }
 
-/// Evaluates nodes until enough are feasible. It starts at the pod's nominated node, or else at `start`, which rotates
-/// from pod to pod.
+/// Evaluates nodes until enough are feasible. It starts at the pod's nominated node, or else at
+/// `start`, which rotates from pod to pod.
 pub fn search<'a>(
     profile: &Profile,
     pod: &PodView,
@@ -157,7 +157,7 @@ pub fn search<'a>(
         );
     }
     let count = named.as_ref().map_or(refusal.nodes, Vec::len);
-    refusal.left_out = refusal.nodes - count;
+    refusal.skipped_by_affinity = refusal.nodes - count;
     let candidate =
         |index: usize| cluster.node_at(named.as_ref().map_or(index, |named| named[index]));
     let enough = enough(count, profile.percentage);
@@ -167,10 +167,9 @@ pub fn search<'a>(
         .and_then(|name| (0..count).find(|index| candidate(*index).name == name));
     let first = nominated.unwrap_or(start) % count.max(1);
     let (mut nodes, mut refused) = (Vec::new(), Vec::new());
-    // `limit_nodes` ends the iteration early if the scheduling attempt's deadline passes.
     for node in pod
         .deadline
-        .limit_nodes((first..count).chain(0..first).map(candidate))
+        .batched_until_expired((first..count).chain(0..first).map(candidate))
     {
         // The pod must also fit after the pods that are nominated to the node have been added.
         let unfit = filters
@@ -242,7 +241,7 @@ pub fn best<'a>(
         };
         let mut scores: Vec<i64> = pod
             .deadline
-            .limit_nodes(fitting)
+            .batched_until_expired(fitting)
             .map(|node| score(node))
             .collect();
         (scoring.normalise)(&mut scores);

@@ -1,4 +1,5 @@
-//! Dynamic resource allocation (DRA): whether a node can satisfy a pod's ResourceClaims, and with which devices. Pure.
+//! Dynamic resource allocation (DRA): whether a node can satisfy a pod's ResourceClaims, and with
+//! which devices. This module does no I/O.
 //!
 //! Each scheduling attempt reads the pod's claims into a [`Demand`]. The filter searches each node
 //! for devices that satisfy the demand, and remembers the devices that it has *picked* there. The
@@ -39,7 +40,7 @@ use grant::{Grant, Grants};
 pub use inventory::Inventory;
 use request::ClaimRequests;
 pub use search::NODES_PER_ATTEMPT;
-use search::{Effort, Pick, Stop};
+use search::{Pick, SearchError, SearchState};
 
 pub const PLUGIN: &str = "DynamicResources";
 
@@ -70,7 +71,7 @@ pub struct Demand {
     allocated: Vec<Allocated>,
     /// The claims that are not allocated yet.
     wanted: Vec<Arc<ClaimRequests>>,
-    rules: Vec<Arc<DeviceTaintRule>>,
+    taint_rules: Vec<Arc<DeviceTaintRule>>,
     progress: Mutex<Progress>,
 }
 
@@ -96,7 +97,7 @@ struct Plan {
 #[derive(Debug, Default)]
 struct Progress {
     /// The search budget that this attempt has used, and its cache of selector results.
-    effort: Effort,
+    search_state: SearchState,
     /// The plans, by the set of extended resources that a node does not advertise itself.
     plans: HashMap<Vec<String>, Arc<Plan>>,
     /// The plan and the picked devices of each feasible node.
@@ -141,7 +142,7 @@ impl Devices {
 
     pub fn limit_time(&self, deadline: Deadline) {
         if let Some(demand) = &self.demand {
-            demand.progress.lock().effort = Effort::until(deadline);
+            demand.progress.lock().search_state = SearchState::until(deadline);
         }
     }
 
@@ -168,10 +169,11 @@ impl Demand {
                 {
                     return Err("resourceclaim in use".to_owned());
                 }
-                // `binding::awaited` fails if the driver has reported a failure or has timed out.
+                // The binding conditions fail if the driver reports a failure, or if they time out.
                 allocated.push(Allocated {
                     nodes: allocation.node_selector.as_ref().map(pool::terms),
-                    has_failed: binding::awaited(&claim, binding_timeout, time::now()).is_err(),
+                    has_failed: binding::remaining_wait(&claim, binding_timeout, time::now())
+                        .is_err(),
                     claim,
                 });
             } else if is_pending(&name) {
@@ -186,20 +188,21 @@ impl Demand {
                 wanted.push(Arc::new(ClaimRequests::read(claim, objects)?));
             }
         }
-        let rules = objects.all::<DeviceTaintRule>(None);
+        let taint_rules = objects.all::<DeviceTaintRule>(None);
         Ok(Demand {
             pod: pod.clone(),
             classes,
             allocated,
             wanted,
-            rules: rules
+            taint_rules: taint_rules
                 .collect::<Result<_, _>>()
                 .map_err(|error| error.to_string())?,
             progress: Mutex::default(),
         })
     }
 
-    /// Searches for devices on the node, and remembers them. The error is the reason why the node is infeasible.
+    /// Searches for devices on the node, and remembers them. The error is the reason why the node
+    /// is infeasible.
     pub(crate) fn evaluate(
         &self,
         node: Location<'_>,
@@ -232,16 +235,16 @@ impl Demand {
             true => Ok(Vec::new()),
             false => search::allocate(
                 &plan.wanted,
-                &self.rules,
+                &self.taint_rules,
                 node,
                 inventory,
-                &mut progress.effort,
+                &mut progress.search_state,
             ),
         };
         match picks {
             Ok(picks) => drop(progress.nodes.insert(node.name.to_owned(), (plan, picks))),
-            Err(Stop::Unfit(why)) => return Err(why),
-            Err(Stop::Error(why)) => return Err(progress.error.insert(why).clone()),
+            Err(SearchError::Unfit(why)) => return Err(why),
+            Err(SearchError::Error(why)) => return Err(progress.error.insert(why).clone()),
         }
         Ok(())
     }

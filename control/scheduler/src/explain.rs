@@ -26,12 +26,10 @@ pub fn explain(refusal: &Refusal, preemption: &str) -> String {
                     *reasons.entry(reason).or_default() += 1;
                 }
             }
-            // `left_out` counts the nodes that were skipped because the pod's node affinity names
-            // other nodes.
-            if refusal.left_out > 0 {
+            if refusal.skipped_by_affinity > 0 {
                 *reasons
                     .entry("node(s) didn't satisfy plugin(s) [NodeAffinity]")
-                    .or_default() += refusal.left_out;
+                    .or_default() += refusal.skipped_by_affinity;
             }
             message.push_str(&counted(&reasons));
         }

@@ -17,7 +17,7 @@ mod wire;
 use wire::{field, items, members, text};
 
 /// The factor from an extender's scores (0 to 10) to those of plugins (0 to 100).
-const SCALE: i64 = 10;
+const SCORE_SCALE: i64 = 10;
 
 /// One configured extender. A verb that is empty is not called.
 #[derive(Clone, Debug)]
@@ -29,12 +29,12 @@ pub struct Extender {
     pub preempt_verb: String,
     pub bind_verb: String,
     pub weight: i64,
-    /// `nodeCacheCapable`: the extender is sent names instead of whole objects.
-    pub has_cache: bool,
+    /// Whether the extender is sent names instead of whole objects.
+    pub node_cache_capable: bool,
     pub ignorable: bool,
-    /// `managedResources`: the extender is called only for pods that use one of these, or for all
-    /// pods if the list is empty.
-    pub resources: Vec<String>,
+    /// The extender is called only for pods that use one of these, or for all pods if the list is
+    /// empty.
+    pub managed_resources: Vec<String>,
 }
 
 /// Preemption candidates by node: the victims' UIDs, and how many of them violate a
@@ -82,7 +82,7 @@ pub(crate) async fn rank(
         for host in reply.iter().flat_map(items) {
             if let Some(total) = scores.get_mut(text(host, "Host")) {
                 let score = field(host, "Score").as_i64().unwrap_or(0);
-                *total = total.saturating_add(score.saturating_mul(extender.weight * SCALE));
+                *total = total.saturating_add(score.saturating_mul(extender.weight * SCORE_SCALE));
             }
         }
     }
@@ -122,7 +122,7 @@ pub(crate) async fn review(
         if extender.preempt_verb.is_empty() || !extender.manages(pod) || proposal.is_empty() {
             continue;
         }
-        let victim = |uid: &String| match extender.has_cache {
+        let victim = |uid: &String| match extender.node_cache_capable {
             true => Some(json!({"UID": uid})),
             false => serde_json::from_slice(&objects.by_uid(uid)?.json).ok(),
         };
@@ -136,7 +136,7 @@ pub(crate) async fn review(
                 )
             })
             .collect();
-        let key = if extender.has_cache {
+        let key = if extender.node_cache_capable {
             "NodeNameToMetaVictims"
         } else {
             "NodeNameToVictims"
@@ -171,7 +171,8 @@ impl Extender {
         let mut used = resources
             .flat_map(|used| used.requests.iter().chain(&used.limits))
             .flatten();
-        self.resources.is_empty() || used.any(|(name, _)| self.resources.contains(name))
+        self.managed_resources.is_empty()
+            || used.any(|(name, _)| self.managed_resources.contains(name))
     }
 
     pub fn ranks(&self) -> bool {
@@ -187,7 +188,7 @@ impl Extender {
     }
 
     fn arguments(&self, pod: &Pod, nodes: &[String], objects: &Snapshot) -> Value {
-        if self.has_cache {
+        if self.node_cache_capable {
             return json!({"Pod": pod, "Nodes": null, "NodeNames": nodes});
         }
         let whole = |name: &String| objects.get::<Node>(&ObjectName::cluster(name)).ok()?;

@@ -1,4 +1,5 @@
-//! Simulates where the pods of a failed node would be scheduled, with the real filters, scores and preemption. It writes nothing.
+//! Simulates where the pods of a failed node would be scheduled, with the real filters, scores and
+//! preemption. It writes nothing.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -105,7 +106,7 @@ impl<'a> Simulation<'a> {
             )
         });
         let mut placements = vec![OUT_OF_TIME; pods.len()];
-        for index in self.deadline.limit(order) {
+        for index in self.deadline.until_expired(order) {
             let placement = self.replace(pods[index].pod);
             if !self.deadline.has_passed() {
                 placements[index] = placement;

@@ -158,22 +158,22 @@ fn notes(pod: &Pod, config: &Config) -> Vec<String> {
 /// Builds the scheduler's cache from a snapshot. The result is incomplete if `deadline` passes.
 pub(crate) fn cluster(objects: &Snapshot, deadline: Deadline) -> Result<Cluster, Undecodable> {
     let mut cluster = Cluster::default();
-    for node in deadline.limit(objects.all::<Node>(None)) {
+    for node in deadline.until_expired(objects.all::<Node>(None)) {
         cluster.set_node(&*node?);
     }
-    for slice in deadline.limit(objects.all::<ResourceSlice>(None)) {
+    for slice in deadline.until_expired(objects.all::<ResourceSlice>(None)) {
         let slice = slice?;
         cluster
             .devices
             .set_slice(&name_of(&*slice).name, Some(slice));
     }
-    for claim in deadline.limit(objects.all::<ResourceClaim>(None)) {
+    for claim in deadline.until_expired(objects.all::<ResourceClaim>(None)) {
         let claim = claim?;
         cluster
             .devices
             .set_claim(&name_of(&*claim), claims::allocation(&claim));
     }
-    for pod in deadline.limit(objects.all::<Pod>(None)) {
+    for pod in deadline.until_expired(objects.all::<Pod>(None)) {
         let pod = pod?;
         let mut view = PodView::read(&pod);
         view.info

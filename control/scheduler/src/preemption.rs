@@ -56,14 +56,16 @@ pub(crate) fn candidates(
         .filter_map(|(name, _)| cluster.node(name))
         .collect();
     // The search stops early once it has `enough` candidates, if one of them violates no budget.
-    let (percentage, at_least) = pod.args.candidates;
+    let (percentage, at_least) = pod.args.min_candidate_nodes;
     let enough = (nodes.len() * percentage / 100).max(at_least);
     let filters = Filters::new(profile, pod, cluster);
     let mut reasons: BTreeMap<Cow<'static, str>, usize> = BTreeMap::new();
     let (mut found, mut within_budget) = (Vec::new(), false);
     let (before_start, from_start) = nodes.split_at(start % nodes.len().max(1));
-    // The iteration ends when the pod's scheduling deadline passes.
-    for node in pod.deadline.limit(from_start.iter().chain(before_start)) {
+    for node in pod
+        .deadline
+        .until_expired(from_start.iter().chain(before_start))
+    {
         match victims(pod, node, cluster, &filters, budgets) {
             Ok(victims) => {
                 within_budget |= victims.violations == 0;
@@ -98,9 +100,8 @@ fn victims(
     filters: &Filters<'_>,
     budgets: &Budgets,
 ) -> Result<Victims, Vec<Cow<'static, str>>> {
-    // The keys of `priorities` are the priorities of the node's pods, in ascending order.
     if node
-        .priorities
+        .pod_count_by_priority
         .keys()
         .next()
         .is_none_or(|lowest| *lowest >= pod.priority)
@@ -161,8 +162,9 @@ fn victims(
     })
 }
 
-/// Picks the candidate with the fewest budget violations. Ties go to the lowest maximum priority of a victim, then the
-/// lowest sum of priorities, then the fewest victims, and then the youngest victims.
+/// Picks the candidate with the fewest budget violations. Ties go to the lowest maximum priority of
+/// a victim, then the lowest sum of priorities, then the fewest victims, and then the youngest
+/// victims.
 pub fn cheapest(candidates: Vec<Victims>) -> Option<Victims> {
     candidates.into_iter().min_by_key(|victims| {
         // Shift the priorities so that none is negative. Another victim then never lowers the sum.

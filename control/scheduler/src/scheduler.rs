@@ -6,14 +6,14 @@
 //! sequence:
 //!
 //! ```text
-//! Rank (extenders) -> Reserve (volumes) -> Claim (devices) -> Bind
+//! RankByExtenders -> ReserveVolumes -> AllocateDevices -> Bind
 //! ```
 //!
 //! A pod without a feasible node preempts other pods, or is *parked*: set aside until a change in
 //! the cluster can make it schedulable.
 //!
-//! A `HeldPod` is a pod as the store has it, and a `PodView` holds what the scheduling plugins need
-//! to know about a pod.
+//! A `StoredPod` is a pod as the store has it, and a `PodView` holds what the scheduling plugins
+//! need to know about a pod.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ use crate::cache::pod_info::PodInfo;
 use crate::config::Config;
 use crate::decide::{ExtenderResult, best, search};
 use crate::devices::{self, Devices};
-use crate::engine::held_pod::HeldPod;
+use crate::engine::held_pod::StoredPod;
 use crate::engine::parked::Parked;
 use crate::engine::quarantine::Quarantine;
 use crate::engine::queue::{ATTEMPT_FAILURE, Queue};
@@ -57,7 +57,7 @@ pub struct Scheduler {
     cluster: Cluster,
     queue: Queue,
     /// The pending pods, as they were last seen.
-    waiting: HashMap<ObjectName, Box<PodView>>,
+    pending_pods: HashMap<ObjectName, Box<PodView>>,
     parked: Parked,
     /// Pods whose affinity terms select namespaces by label, as they were last seen.
     selecting_namespaces: HashMap<ObjectName, Arc<Entry>>,
@@ -68,26 +68,24 @@ pub struct Scheduler {
     /// The pods that have a node, and wait for their devices.
     claiming: claiming::Claiming,
     /// Victims whose deletion is being written, by the uid of their preemptor.
-    evicting: HashMap<String, Vec<Arc<PodInfo>>>,
+    victims_in_flight: HashMap<String, Vec<Arc<PodInfo>>>,
     /// Whether an extender call is in flight. Extenders expect one pod at a time. Pods that need no
     /// extender are scheduled in the meantime.
     is_calling_extender: bool,
-    /// The steps that are waiting to be executed.
-    due: VecDeque<Step>,
-    /// Records the metrics of the pending pods.
-    tracker: Tracker,
+    queued_steps: VecDeque<Step>,
+    pod_metrics: Tracker,
     /// The pods that have caused a panic, and are ignored for a while.
     pub quarantine: Quarantine,
     /// The pod that is being processed, which is blamed for a panic.
-    pub suspect: Option<ObjectName>,
+    pub pod_in_progress: Option<ObjectName>,
 }
 
 impl Scheduler {
     pub fn new(config: Arc<Config>, metrics: Arc<Metrics>) -> Scheduler {
-        let mut tracker = Tracker::default();
-        tracker.metrics = metrics;
+        let mut pod_metrics = Tracker::default();
+        pod_metrics.metrics = metrics;
         Scheduler {
-            tracker,
+            pod_metrics,
             queue: Queue::new(config.back_off),
             config,
             ..Scheduler::default()
@@ -99,19 +97,19 @@ impl Scheduler {
     pub fn reset(&mut self) {
         let mut quarantine = std::mem::take(&mut self.quarantine);
         quarantine.release();
-        *self = Scheduler::new(self.config.clone(), self.tracker.metrics.clone());
+        *self = Scheduler::new(self.config.clone(), self.pod_metrics.metrics.clone());
         self.quarantine = quarantine;
     }
 
     /// Runs `work`, and blames `pod` if it panics.
-    pub fn with_suspect_pod(&mut self, pod: ObjectName, work: impl FnOnce(&mut Self)) {
-        let outer = self.suspect.replace(pod);
+    pub fn blame_panics_on(&mut self, pod: ObjectName, work: impl FnOnce(&mut Self)) {
+        let outer = self.pod_in_progress.replace(pod);
         work(self);
-        self.suspect = outer;
+        self.pod_in_progress = outer;
     }
 
     pub fn publish_metrics(&mut self) {
-        self.tracker.publish(&mut self.queue);
+        self.pod_metrics.publish(&mut self.queue);
     }
 
     pub fn next_due(&self) -> Option<Instant> {
@@ -128,21 +126,21 @@ impl Scheduler {
     /// back-off has expired.
     pub fn flush(&mut self, now: Instant) {
         for name in self.reservations.overdue(now) {
-            self.give_up(&name, "timed out waiting for the condition", now);
+            self.fail_volume_binding(&name, "timed out waiting for the condition", now);
         }
         self.end_overdue_bindings(now);
         self.queue.flush(now);
-        if self.waiting.is_empty() && self.waiting.capacity() > SPARE_CAPACITY {
-            self.waiting.shrink_to_fit();
+        if self.pending_pods.is_empty() && self.pending_pods.capacity() > SPARE_CAPACITY {
+            self.pending_pods.shrink_to_fit();
             self.queue.shrink();
-            self.tracker.shrink();
+            self.pod_metrics.shrink();
             self.parked = Parked::default();
         }
     }
 
     /// Takes the next step that is waiting to be executed.
     pub fn next_step(&mut self) -> Option<Step> {
-        self.due.pop_front()
+        self.queued_steps.pop_front()
     }
 
     /// Attempts the next pod, if one is ready. The caller then passes the time that this took to
@@ -152,10 +150,10 @@ impl Scheduler {
         let name = self.queue.take(!self.is_calling_extender)?;
         self.parked.remove(&name);
         let began = Instant::now();
-        self.with_suspect_pod(name.clone(), |scheduler| {
+        self.blame_panics_on(name.clone(), |scheduler| {
             scheduler.attempt(&name, None, snapshot, now)
         });
-        self.tracker
+        self.pod_metrics
             .metrics
             .algorithm
             .observe(began.elapsed().as_secs_f64());
@@ -171,19 +169,27 @@ impl Scheduler {
     /// Runs attempts until one produces a step, as if they took no time.
     #[cfg(test)]
     pub fn next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<Step> {
-        while self.due.is_empty() {
+        while self.queued_steps.is_empty() {
             self.attempt_next(snapshot, now)?;
         }
         self.next_step()
     }
 
     /// Processes the outcome of a step.
-    pub fn ended(&mut self, pod: &HeldPod, outcome: Outcome, snapshot: &Snapshot, now: Instant) {
+    pub fn process_outcome(
+        &mut self,
+        pod: &StoredPod,
+        outcome: Outcome,
+        snapshot: &Snapshot,
+        now: Instant,
+    ) {
         match outcome {
-            Outcome::Claimed(claimed) => return self.claimed(pod, claimed, snapshot, now),
+            Outcome::Allocated(allocation_outcome) => {
+                return self.allocation_finished(pod, allocation_outcome, snapshot, now);
+            }
             Outcome::Ranked(_) | Outcome::Reviewed(..) => self.is_calling_extender = false,
             Outcome::Preempted => {
-                self.evicting.remove(pod.uid());
+                self.victims_in_flight.remove(pod.uid());
             }
             _ => {}
         }
@@ -193,25 +199,25 @@ impl Scheduler {
         }
         match outcome {
             // A successful binding is processed when the watch reports it.
-            Outcome::Bound(Ok(())) | Outcome::Reported(Ok(())) | Outcome::Claimed(_) => {}
+            Outcome::Bound(Ok(())) | Outcome::Reported(Ok(())) | Outcome::Allocated(_) => {}
             Outcome::Bound(Err(_)) | Outcome::Preempted | Outcome::Released => {
                 self.retry(&name, now)
             }
             Outcome::Reported(Err(_)) => self.queue.requeue(&name, ATTEMPT_FAILURE, now),
-            Outcome::Reserved(result) => self.reserved(&name, &result, snapshot, now),
+            Outcome::Reserved(result) => self.volume_writes_finished(&name, &result, snapshot, now),
             Outcome::Ranked(Ok(extender_result)) => {
                 self.attempt(&name, Some(&extender_result), snapshot, now)
             }
             Outcome::Reviewed(Ok(proposal), message) => {
-                self.reviewed(pod, proposal, message, snapshot, now)
+                self.review_finished(pod, proposal, message, snapshot, now)
             }
             Outcome::Ranked(Err(why)) | Outcome::Reviewed(Err(why), _) => self.fail(pod, &why, now),
         }
     }
 
     /// Whether the pod is still pending. False if a new pod has taken its name.
-    fn is_waiting(&self, name: &ObjectName, pod: &HeldPod) -> bool {
-        self.waiting
+    fn is_waiting(&self, name: &ObjectName, pod: &StoredPod) -> bool {
+        self.pending_pods
             .get(name)
             .is_some_and(|view| view.uid == pod.uid())
     }
@@ -225,27 +231,27 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        let pod = HeldPod::get(snapshot, name);
-        let pod = pod.filter(|(held, pod)| pod::needs_node(pod) && self.is_waiting(name, held));
+        let pod = StoredPod::get(snapshot, name);
+        let pod = pod.filter(|(stored, pod)| pod::needs_node(pod) && self.is_waiting(name, stored));
         let profile = pod
             .as_ref()
             .and_then(|(_, pod)| self.config.profile(pod).cloned());
-        let (Some((held, pod)), Some(profile)) = (pod, profile) else {
+        let (Some((stored, pod)), Some(profile)) = (pod, profile) else {
             // The pod was bound, deleted or replaced, and the watch has not reported that yet.
             return self.retry(name, now);
         };
-        self.tracker.begin(name, &profile);
+        self.pod_metrics.begin(name, &profile);
         let mut view = profile.view(&pod, snapshot);
         view.deadline = Deadline::for_attempt();
         match Volumes::read(&pod, snapshot, &|volume| {
             self.reservations.is_promised(volume)
         }) {
             Ok(volumes) => view.volumes = volumes,
-            Err(error) => return self.fail(&held, &error.to_string(), now),
+            Err(error) => return self.fail(&stored, &error.to_string(), now),
         }
         if profile.filters_by(devices::PLUGIN) && view.may_need_devices() {
             // If an earlier attempt left a claim for extended resources, delete that claim first.
-            if self.discard_leftovers(&held, snapshot) {
+            if self.discard_leftovers(&stored, snapshot) {
                 return;
             }
             view.devices = Devices::read(
@@ -259,7 +265,7 @@ impl Scheduler {
         }
         let began = Instant::now();
         let found = search(&profile, &view, &self.cluster, self.start, extender_result);
-        self.tracker
+        self.pod_metrics
             .metrics
             .extension_point("Filter", &profile.name, "Success", began);
         if found.is_err() && view.devices.demand.is_some() {
@@ -270,20 +276,20 @@ impl Scheduler {
             self.start = self.start.wrapping_add(devices::NODES_PER_ATTEMPT);
         }
         if view.deadline.has_passed() {
-            return self.fail(&held, TIMED_OUT, now);
+            return self.fail(&stored, TIMED_OUT, now);
         }
         if let Some(error) = view.devices.error() {
-            return self.selector_failed(&held, view, &error, now);
+            return self.selector_failed(&stored, view, &error, now);
         }
         let found = match found {
             Ok(found) => found,
-            Err(refusal) => return self.refused(&held, &profile, view, &refusal, snapshot, now),
+            Err(why) => return self.post_filter(&stored, &profile, view, &why, snapshot, now),
         };
         if extender_result.is_none() {
             self.start = self.start.wrapping_add(found.evaluated);
             if self.config.extenders_of(&pod).any(Extender::ranks) {
                 let nodes = found.nodes.iter().map(|node| node.name.clone()).collect();
-                return self.push_step(&held, Work::Rank(nodes));
+                return self.push_step(&stored, Work::RankByExtenders(nodes));
             }
         }
         let pick = &mut |tied_nodes| caravel_host::random::range(0..tied_nodes);
@@ -296,7 +302,7 @@ impl Scheduler {
             extender_result,
             pick,
         );
-        self.tracker
+        self.pod_metrics
             .metrics
             .extension_point("Score", &profile.name, "Success", began);
         // Unbound `WaitForFirstConsumer` claims must be bound to volumes on this node before the
@@ -306,29 +312,29 @@ impl Scheduler {
             let until = now + view.args.volume_timeout;
             self.reservations.begin(
                 name.clone(),
-                held.clone(),
+                stored.clone(),
                 node.name.clone(),
                 promised,
                 until,
             );
-            Some(Work::Reserve(actions))
+            Some(Work::ReserveVolumes(actions))
         } else {
             None
         };
         let node = node.name.clone();
         self.hold_devices(&view, &node);
-        // Without volumes to reserve, the next step is `Claim` or `Bind`.
-        let work = work.unwrap_or_else(|| self.bind(&pod, node.clone()));
+        let work = work.unwrap_or_else(|| self.step_after_volumes(&pod, node.clone()));
         // Assume the pod in the cache, and requeue the pods that its placement can help.
         self.update_cached_pod(name, now, |cluster| cluster.assume(&view, &node));
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("attempt", name);
-        self.push_step(&held, work);
+        self.push_step(&stored, work);
     }
 
-    fn push_step(&mut self, pod: &HeldPod, work: Work) {
-        self.is_calling_extender |= matches!(work, Work::Rank(_) | Work::Review(..));
-        self.due.push_back(Step {
+    fn push_step(&mut self, pod: &StoredPod, work: Work) {
+        self.is_calling_extender |=
+            matches!(work, Work::RankByExtenders(_) | Work::ReviewByExtenders(..));
+        self.queued_steps.push_back(Step {
             pod: pod.clone(),
             work,
         });
@@ -336,24 +342,24 @@ impl Scheduler {
 
     /// Releases what the attempt held, and retries the pod after its back-off.
     fn retry(&mut self, name: &ObjectName, now: Instant) {
-        self.tracker.finish(name, "error");
+        self.pod_metrics.finish(name, "error");
         self.release(name, now);
         self.queue.failed(name, now);
     }
 
-    fn fail(&mut self, pod: &HeldPod, message: &str, now: Instant) {
+    fn fail(&mut self, pod: &StoredPod, message: &str, now: Instant) {
         self.retry(&pod.name(), now);
         self.report(pod, reporting::ERROR, message);
     }
 
     /// Queues the Event and the status update that say why the pod is not scheduled.
-    fn report(&mut self, pod: &HeldPod, reason: &str, message: &str) {
+    fn report(&mut self, pod: &StoredPod, reason: &str, message: &str) {
         let result = if reason == reporting::ERROR {
             "error"
         } else {
             "unschedulable"
         };
-        self.tracker.finish(&pod.name(), result);
+        self.pod_metrics.finish(&pod.name(), result);
         let nominated = self.cluster.nomination(&pod.name());
         let decoded = pod.decode();
         let updated = reporting::unscheduled(&decoded, reason, message, nominated, time::now());
@@ -367,7 +373,7 @@ impl Scheduler {
             }
         });
         let event = Box::new(reporting::failed(&decoded, message));
-        self.push_step(pod, Work::Report(event, Vec::from_iter(update)));
+        self.push_step(pod, Work::ReportFailure(event, Vec::from_iter(update)));
     }
 }
 

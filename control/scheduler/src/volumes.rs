@@ -1,11 +1,11 @@
 //! Checks whether a node can serve a pod's PersistentVolumeClaims.
 //!
-//! The node must be able to reach the volume of each *bound* claim. An *open* claim is an unbound
+//! The node must be able to reach the volume of each *bound* claim. A *delayed* claim is an unbound
 //! claim whose StorageClass has `WaitForFirstConsumer`. It needs a matching free volume on the
 //! node, or its class must be able to provision a volume there.
 //!
-//! This module also builds the writes that must precede the pod's binding. The PersistentVolume controller does the
-//! rest. Upstream: `plugins/volumebinding/binder.go`.
+//! This module also builds the writes that must precede the pod's binding. The PersistentVolume
+//! controller does the rest. Upstream: `plugins/volumebinding/binder.go`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,14 +43,14 @@ pub struct Volumes {
     bound: Vec<Bound>,
     /// Whether a claim is bound to a volume that does not exist.
     has_missing_volume: bool,
-    /// The open claims, smallest first.
-    open: Vec<Open>,
+    /// The delayed claims, smallest first.
+    delayed: Vec<DelayedClaim>,
     /// The names of the pod's `ReadWriteOncePod` claims, which no other pod may use.
     pub exclusive_claims: Vec<String>,
     /// The CSI attach limits that apply to the pod's volumes.
     pub(crate) limits: Option<csi::Limits>,
-    /// The sizes of the nodes' disks, and of the local-path volumes on them. Present only if an
-    /// open claim uses the built-in local-path provisioner.
+    /// The sizes of the nodes' disks, and of the local-path volumes on them. Present only if a
+    /// delayed claim uses the built-in local-path provisioner.
     disk_space: Option<Arc<Ledger>>,
 }
 
@@ -73,7 +73,7 @@ struct Bound {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Open {
+struct DelayedClaim {
     claim: Arc<PersistentVolumeClaim>,
     /// The node for which a volume is already being provisioned.
     selected: Option<String>,
@@ -87,14 +87,15 @@ struct Open {
     request: Option<Request>,
 }
 
-/// How an open claim gets its volume on a node: an existing one, or a newly provisioned one.
+/// How a delayed claim gets its volume on a node: an existing one, or a newly provisioned one.
 enum Choice<'a> {
     Existing(&'a PersistentVolume),
     Provision,
 }
 
 impl Volumes {
-    /// Reads the pod's claims from the snapshot. `is_taken` says whether a volume was already chosen for another pod.
+    /// Reads the pod's claims from the snapshot. `is_taken` says whether a volume was already
+    /// chosen for another pod.
     pub fn read(
         pod: &Pod,
         cluster: &Snapshot,
@@ -131,12 +132,16 @@ impl Volumes {
             found.add(claim, cluster, is_taken)?;
         }
         found.limits = csi::Limits::read(&claims, cluster);
-        if found.open.iter().any(|open| open.request.is_some()) {
+        if found
+            .delayed
+            .iter()
+            .any(|delayed| delayed.request.is_some())
+        {
             found.disk_space = Some(Arc::new(Ledger::read(&cluster.clone().into(), |_| true)));
         }
         found
-            .open
-            .sort_by_key(|open| matching::requested(&open.claim));
+            .delayed
+            .sort_by_key(|delayed| matching::requested(&delayed.claim));
         Ok(found)
     }
 
@@ -173,7 +178,7 @@ impl Volumes {
         let volumes = reserved
             .chain(indexes::free_volumes(&indexed, claim_class(&claim)))
             .filter(|volume| !is_taken(volume.metadata.name()));
-        // `false` includes the volumes that are not reserved for this claim.
+        // The argument `false` means that volumes which are not reserved for this claim match too.
         let mut volumes = matching::candidates(volumes, &claim, false);
         // Prefer the smallest volume. Upstream's PersistentVolume controller prefers fewer access
         // modes first, but its scheduler does not.
@@ -182,7 +187,7 @@ impl Volumes {
             .as_ref()
             .map(|class| csi::nodes_with_capacity(&claim, class, cluster));
         let request = class.as_ref().and_then(|class| Request::of(&claim, class));
-        self.open.push(Open {
+        self.delayed.push(DelayedClaim {
             request: request.filter(|_| annotation(&claim.metadata, SELECTED_NODE).is_none()),
             nodes_with_capacity: nodes_with_capacity.transpose()?.flatten(),
             selected: annotation(&claim.metadata, SELECTED_NODE).map(str::to_owned),
@@ -205,12 +210,12 @@ impl Volumes {
 
     /// Whether the claims place no constraint on the node.
     pub fn allow_any_node(&self) -> bool {
-        self.bound.is_empty() && !self.has_missing_volume && self.open.is_empty()
+        self.bound.is_empty() && !self.has_missing_volume && self.delayed.is_empty()
     }
 
     /// Whether a claim must be bound before the pod is.
     pub fn need_binding(&self) -> bool {
-        !self.open.is_empty()
+        !self.delayed.is_empty()
     }
 
     /// The claims whose bound volumes cannot be reached from this node. If a volume is on exactly
@@ -228,9 +233,9 @@ impl Volumes {
         if self.unreachable(node).next().is_some() {
             reasons.push(AFFINITY_CONFLICT);
         }
-        let lacks_capacity = |(open, choice): &(&Open, Choice<'_>)| {
-            let is_new = matches!(choice, Choice::Provision) && open.selected.is_none();
-            let nodes_with_capacity = open.nodes_with_capacity.as_ref().filter(|_| is_new);
+        let lacks_capacity = |(delayed, choice): &(&DelayedClaim, Choice<'_>)| {
+            let is_new = matches!(choice, Choice::Provision) && delayed.selected.is_none();
+            let nodes_with_capacity = delayed.nodes_with_capacity.as_ref().filter(|_| is_new);
             nodes_with_capacity
                 .is_some_and(|all| !all.iter().any(|selector| selector.matches(node.labels)))
         };
@@ -272,12 +277,12 @@ impl Volumes {
     fn fit_of_each_request<'a>(
         &self,
         node: Location<'_>,
-        chosen: &[(&'a Open, Choice<'_>)],
+        chosen: &[(&'a DelayedClaim, Choice<'_>)],
     ) -> Vec<(&'a Request, Fit)> {
         let new = chosen
             .iter()
             .filter(|(_, choice)| matches!(choice, Choice::Provision));
-        let requests = Vec::from_iter(new.filter_map(|(open, _)| open.request.as_ref()));
+        let requests = Vec::from_iter(new.filter_map(|(delayed, _)| delayed.request.as_ref()));
         let fits = self
             .disk_space
             .as_ref()
@@ -285,15 +290,16 @@ impl Volumes {
         requests.into_iter().zip(fits.unwrap_or_default()).collect()
     }
 
-    /// Chooses a volume for every open claim on this node, or returns `None` if one cannot be satisfied.
-    fn choose(&self, node: Location<'_>) -> Option<Vec<(&Open, Choice<'_>)>> {
-        let mut chosen: Vec<(&Open, Choice<'_>)> = Vec::new();
-        for open in &self.open {
-            if let Some(selected) = &open.selected {
+    /// Chooses a volume for every delayed claim on this node, or returns `None` if one cannot be
+    /// satisfied.
+    fn choose(&self, node: Location<'_>) -> Option<Vec<(&DelayedClaim, Choice<'_>)>> {
+        let mut chosen: Vec<(&DelayedClaim, Choice<'_>)> = Vec::new();
+        for delayed in &self.delayed {
+            if let Some(selected) = &delayed.selected {
                 if *selected != node.name {
                     return None;
                 }
-                chosen.push((open, Choice::Provision));
+                chosen.push((delayed, Choice::Provision));
                 continue;
             }
             let taken = |volume: &PersistentVolume| {
@@ -301,33 +307,33 @@ impl Volumes {
                     matches!(choice, Choice::Existing(other) if other.metadata.name == volume.metadata.name)
                 })
             };
-            let existing = open
+            let existing = delayed
                 .volumes
                 .iter()
                 .find(|(volume, topology)| reaches(topology, node) && !taken(volume));
             let choice = match existing {
                 Some((volume, _)) => Choice::Existing(volume),
-                None if can_provision(open.class.as_deref()?, node) => Choice::Provision,
+                None if can_provision(delayed.class.as_deref()?, node) => Choice::Provision,
                 None => return None,
             };
-            chosen.push((open, choice));
+            chosen.push((delayed, choice));
         }
         Some(chosen)
     }
 
-    /// Returns the writes that give the open claims their volumes on this node, and the names of the existing volumes
-    /// that they take.
+    /// Returns the writes that give the delayed claims their volumes on this node, and the names of
+    /// the existing volumes that they take.
     pub fn reserve(&self, node: Location<'_>) -> (Vec<Action>, Vec<String>) {
         let (mut actions, mut promised) = (Vec::new(), Vec::new());
-        for (open, choice) in self.choose(node).unwrap_or_default() {
+        for (delayed, choice) in self.choose(node).unwrap_or_default() {
             match choice {
                 Choice::Existing(volume) => {
                     promised.extend(volume.metadata.name.clone());
-                    let bound_volume = binding::volume_to_claim(volume, &open.claim);
+                    let bound_volume = binding::volume_to_claim(volume, &delayed.claim);
                     actions.extend(bound_volume.iter().map(Action::update));
                 }
-                Choice::Provision if open.selected.is_none() => {
-                    let mut claim = (*open.claim).clone();
+                Choice::Provision if delayed.selected.is_none() => {
+                    let mut claim = (*delayed.claim).clone();
                     binding::annotate(&mut claim.metadata, SELECTED_NODE, node.name);
                     actions.push(Action::update(&claim));
                 }
@@ -427,7 +433,7 @@ fn can_provision(class: &StorageClass, node: Location<'_>) -> bool {
 
 /// Checks whether the claims of a pod that was assigned to `node` are bound. Returns `None` while
 /// some are still unbound, and an error if a claim cannot be bound on that node.
-pub(crate) fn settled(
+pub(crate) fn binding_outcome(
     pod: &Pod,
     node: Location<'_>,
     cluster: &Snapshot,
@@ -445,15 +451,15 @@ pub(crate) fn settled(
             node.name
         )));
     }
-    for open in &volumes.open {
-        let reserved = open
+    for delayed in &volumes.delayed {
+        let reserved = delayed
             .volumes
             .first()
-            .is_some_and(|(volume, _)| matching::is_reserved(volume, &open.claim));
-        if !reserved && open.selected.as_deref() != Some(node.name) {
-            let name = open.claim.metadata.name();
+            .is_some_and(|(volume, _)| matching::is_reserved(volume, &delayed.claim));
+        if !reserved && delayed.selected.as_deref() != Some(node.name) {
+            let name = delayed.claim.metadata.name();
             return Some(Err(format!("provisioning failed for PVC {name:?}")));
         }
     }
-    volumes.open.is_empty().then_some(Ok(()))
+    volumes.delayed.is_empty().then_some(Ok(()))
 }

@@ -160,7 +160,7 @@ pub struct SpreadRule {
     pub max_skew: i64,
     pub key: String,
     /// True for `DoNotSchedule`, and false for `ScheduleAnyway`.
-    pub hard: bool,
+    pub do_not_schedule: bool,
     pub selector: Selector,
     pub min_domains: Option<i64>,
     /// `nodeAffinityPolicy: Honor`: only nodes that match the pod's node selector and node affinity
@@ -199,7 +199,7 @@ impl SpreadRule {
                 SpreadRule {
                     max_skew: i64::from(rule.max_skew),
                     key: rule.topology_key.clone(),
-                    hard: rule.when_unsatisfiable == "DoNotSchedule",
+                    do_not_schedule: rule.when_unsatisfiable == "DoNotSchedule",
                     selector,
                     min_domains: rule.min_domains.map(i64::from),
                     honor_affinity: rule.node_affinity_policy.as_deref() != Some("Ignore"),

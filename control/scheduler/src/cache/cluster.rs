@@ -26,15 +26,14 @@ use crate::volumes::Location;
 pub struct NodeView {
     pub name: String,
     /// Whether the Node object exists. If not, this view only holds the pods that name the node.
-    pub known: bool,
+    pub exists: bool,
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
     pub unschedulable: bool,
     pub allocatable: Amounts,
     pub max_pods: i64,
     pub pods: BTreeMap<Arc<ObjectName>, Arc<PodInfo>>,
-    /// The number of its pods of each priority.
-    pub priorities: BTreeMap<i32, u32>,
+    pub pod_count_by_priority: BTreeMap<i32, u32>,
     /// The sum of its pods' requests.
     pub requested: Amounts,
     /// The same sum for scoring, with default amounts for containers that request no CPU or memory.
@@ -62,8 +61,8 @@ pub enum Change<'a> {
         before: Option<&'a PodInfo>,
         after: Option<&'a PodInfo>,
     },
-    /// The named PersistentVolumeClaim changed. `None` stands for any other storage object, such as a volume or
-    /// a class.
+    /// The named PersistentVolumeClaim changed. `None` stands for any other storage object, such as
+    /// a volume or a class.
     Storage(Option<&'a ObjectName>),
 }
 
@@ -74,7 +73,7 @@ impl NodeView {
             .status
             .as_ref()
             .and_then(|status| status.allocatable.as_ref().or(status.capacity.as_ref()));
-        self.known = true;
+        self.exists = true;
         self.labels = node.metadata.labels.clone().unwrap_or_default();
         self.taints = spec
             .and_then(|spec| spec.taints.clone())
@@ -89,7 +88,7 @@ impl NodeView {
 
     /// Whether the two versions of a node are equal in every field that scheduling reads.
     fn is_same(&self, other: &NodeView) -> bool {
-        self.known == other.known
+        self.exists == other.exists
             && self.labels == other.labels
             && self.taints == other.taints
             && self.unschedulable == other.unschedulable
@@ -122,7 +121,8 @@ impl NodeView {
         self.add(pod);
     }
 
-    /// Returns by how much the sum of `count` over this trial copy's pods differs from the real node's.
+    /// Returns by how much the sum of `count` over this trial copy's pods differs from the real
+    /// node's.
     pub fn trial_delta(&self, count: impl Fn(&PodInfo) -> i64) -> i64 {
         let sum = |pods: &[Arc<PodInfo>]| pods.iter().map(|pod| count(pod)).sum::<i64>();
         sum(&self.added_pods) - sum(&self.removed_pods)
@@ -134,7 +134,7 @@ impl NodeView {
         self.requested.add(&pod.requests);
         self.scoring_requested.add(&pod.scoring_requests);
         self.ports.extend(pod.ports.iter().cloned());
-        *self.priorities.entry(pod.priority).or_default() += 1;
+        *self.pod_count_by_priority.entry(pod.priority).or_default() += 1;
         let name = Arc::new(pod.name.clone());
         self.pods.insert(name.clone(), pod);
         name
@@ -142,9 +142,9 @@ impl NodeView {
 
     fn take(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
         let pod = self.pods.remove(name)?;
-        match self.priorities.get_mut(&pod.priority) {
+        match self.pod_count_by_priority.get_mut(&pod.priority) {
             Some(count) if *count > 1 => *count -= 1,
-            _ => _ = self.priorities.remove(&pod.priority),
+            _ => _ = self.pod_count_by_priority.remove(&pod.priority),
         }
         // A sum that has hit the largest integer has lost its true value, and must be recomputed.
         if self.requested.is_saturated() || self.scoring_requested.is_saturated() {
@@ -174,11 +174,11 @@ impl NodeView {
 /// The cache: all nodes, with their placed and nominated pods.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
-    /// All nodes, with the `known` ones first. The Node objects of the rest do not exist, and their
-    /// entries only hold the pods that are bound to them.
+    /// All nodes. Those whose Node object exists come first. The other entries only hold the pods
+    /// that are bound to them.
     nodes: IndexMap<String, NodeView>,
     /// The number of nodes whose Node object exists.
-    known: usize,
+    existing_nodes: usize,
     /// Every placed pod, by name.
     placed_pods: HashMap<Arc<ObjectName>, Arc<PodInfo>>,
     /// The UIDs of the assumed pods, whose binding the store does not show yet.
@@ -196,14 +196,14 @@ pub struct Cluster {
 impl Cluster {
     /// The nodes that exist.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &NodeView> {
-        self.nodes[..self.known].values()
+        self.nodes[..self.existing_nodes].values()
     }
 
     /// A node's position in [`Self::nodes`].
     pub fn position(&self, name: &str) -> Option<usize> {
         self.nodes
             .get_index_of(name)
-            .filter(|index| *index < self.known)
+            .filter(|index| *index < self.existing_nodes)
     }
 
     pub fn node_at(&self, position: usize) -> &NodeView {
@@ -211,7 +211,7 @@ impl Cluster {
     }
 
     pub fn node(&self, name: &str) -> Option<&NodeView> {
-        self.nodes.get(name).filter(|node| node.known)
+        self.nodes.get(name).filter(|node| node.exists)
     }
 
     /// Returns the nodes of the placed pods that `selects` accepts, each with a number of such
@@ -234,12 +234,12 @@ impl Cluster {
 
     /// The groups of placed pods with an affinity term that may select this pod, each with its
     /// nodes and its number of pods there.
-    pub fn with_terms_for(
+    pub fn groups_that_may_select(
         &self,
         pod: &PodInfo,
     ) -> impl Iterator<Item = (&Group, impl Iterator<Item = (&NodeView, i64)> + Clone)> {
         self.groups
-            .with_terms_for(&pod.name.namespace, &pod.labels)
+            .groups_that_may_select(&pod.name.namespace, &pod.labels)
             .map(|placed| (&*placed.group, self.located(&placed.nodes)))
     }
 
@@ -255,10 +255,10 @@ impl Cluster {
     /// Adds or updates a node. Returns its previous view if the change matters to scheduling.
     pub fn set_node(&mut self, node: &Node) -> Option<NodeView> {
         let mut index = self.index_of(node.metadata.name());
-        if index >= self.known {
-            self.nodes.swap_indices(index, self.known);
-            index = self.known;
-            self.known += 1;
+        if index >= self.existing_nodes {
+            self.nodes.swap_indices(index, self.existing_nodes);
+            index = self.existing_nodes;
+            self.existing_nodes += 1;
         }
         let view = &mut self.nodes[index];
         let before = view.clone();
@@ -266,7 +266,7 @@ impl Cluster {
         (!view.is_same(&before)).then_some(before)
     }
 
-    /// Returns the node's index. If there is no entry yet, it adds one that is not `known`.
+    /// Returns the node's index. If there is no entry yet, it adds one with `exists` set to false.
     fn index_of(&mut self, name: &str) -> usize {
         self.nodes.get_index_of(name).unwrap_or_else(|| {
             let view = NodeView {
@@ -281,15 +281,16 @@ impl Cluster {
         let Some(index) = self.position(name) else {
             return;
         };
-        self.known -= 1;
-        self.nodes.swap_indices(index, self.known);
-        self.nodes[self.known].known = false;
-        if self.nodes[self.known].pods.is_empty() {
+        self.existing_nodes -= 1;
+        self.nodes.swap_indices(index, self.existing_nodes);
+        self.nodes[self.existing_nodes].exists = false;
+        if self.nodes[self.existing_nodes].pods.is_empty() {
             self.nodes.swap_remove(name);
         }
     }
 
-    /// Records a pod's `spec.nodeName`. An unbound pod is removed from the cache, unless it is assumed.
+    /// Records a pod's `spec.nodeName`. An unbound pod is removed from the cache, unless it is
+    /// assumed.
     pub fn set_pod(&mut self, pod: PodInfo) {
         match pod.node.clone() {
             Some(node) => {
@@ -370,8 +371,8 @@ impl Cluster {
         self.nominated.get(name).map(String::as_str)
     }
 
-    /// Returns a trial copy of the node with the other nominated pods whose priority is at least that of `pod`.
-    /// `None` if there are none.
+    /// Returns a trial copy of the node with the other nominated pods whose priority is at least
+    /// that of `pod`. `None` if there are none.
     pub fn with_nominated(&self, node: &NodeView, pod: &PodInfo) -> Option<NodeView> {
         let mut nominees_to_add = self
             .nominees(&node.name)
@@ -408,7 +409,7 @@ impl Cluster {
         let view = self.nodes.get_mut(node)?;
         view.take(name);
         self.groups.remove(&pod.group(), node);
-        if !view.known && view.pods.is_empty() {
+        if !view.exists && view.pods.is_empty() {
             self.nodes.swap_remove(node);
         }
         Some(pod)

@@ -71,7 +71,8 @@ pub struct Groups {
 }
 
 impl Groups {
-    /// Counts one more pod of `group` on `node`. Returns the copy of the group that all its pods share.
+    /// Counts one more pod of `group` on `node`. Returns the copy of the group that all its pods
+    /// share.
     pub fn add(&mut self, group: Group, node: &str) -> Option<&Group> {
         let known = self.ids.get(&group).copied();
         let id = known.unwrap_or_else(|| self.insert(group));
@@ -159,9 +160,9 @@ impl Groups {
         }
     }
 
-    /// Returns a superset of the groups with an affinity term that selects a pod with this namespace and these
-    /// labels.
-    pub fn with_terms_for(
+    /// Returns a superset of the groups with an affinity term that selects a pod with this
+    /// namespace and these labels.
+    pub fn groups_that_may_select(
         &self,
         namespace: &str,
         labels: &BTreeMap<String, String>,
@@ -288,7 +289,7 @@ mod tests {
                 pods.iter().filter(|pod| selects(&incoming, pod)).count() as i64
             );
             let selecting = groups
-                .with_terms_for(&incoming.namespace, &incoming.labels)
+                .groups_that_may_select(&incoming.namespace, &incoming.labels)
                 .filter(|placed| selects(&placed.group, &incoming));
             assert_eq!(
                 selecting.map(|placed| placed.nodes["n"]).sum::<i64>(),
@@ -313,6 +314,6 @@ mod tests {
         let incoming = self_avoiding_group("a", "t7");
         let selector = &incoming.rules.required_anti_affinity[0].selector;
         assert_eq!(groups.candidates(selector, Some("a")).count(), 1);
-        assert!(groups.with_terms_for("a", &incoming.labels).count() <= 2);
+        assert!(groups.groups_that_may_select("a", &incoming.labels).count() <= 2);
     }
 }

@@ -19,13 +19,13 @@ use crate::cache::pod::PodView;
 
 /// Fills in the pod's default spread selector and constraints, and resolves its namespace
 /// selectors.
-pub fn complete(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
+pub fn resolve_selectors(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
     if view.spread.is_empty() {
-        view.peers = peers(pod, cluster);
+        view.peer_selector = peers(pod, cluster);
         // If the scheduler's configuration has default constraints, apply them to the peers.
-        // Otherwise `view.peers` stays set, and the built-in defaults use it.
+        // Otherwise `view.peer_selector` stays set, and the built-in defaults use it.
         if let Some(rules) = &view.args.default_spread
-            && let Some(peers) = view.peers.take()
+            && let Some(peers) = view.peer_selector.take()
         {
             let for_peers = |rule: &SpreadRule| SpreadRule {
                 selector: peers.clone(),

@@ -37,7 +37,7 @@ pub struct PodView {
     pub spread: Vec<SpreadRule>,
     /// Selects the pods that have the same Services and controller as this pod. The default
     /// topology spread constraints use this selector if the pod has no constraints of its own.
-    pub peers: Option<Selector>,
+    pub peer_selector: Option<Selector>,
     /// The requirements of the pod's PersistentVolumeClaims. Filled in for each scheduling attempt.
     pub volumes: Volumes,
     /// The names of the pod's ResourceClaims, without those that have not been generated yet.
@@ -84,7 +84,7 @@ impl PodView {
             node_rules: NodeRules::read(spec),
             tolerations: spec.tolerations.clone().unwrap_or_default(),
             spread: SpreadRule::read_all(spec, &labels),
-            peers: None,
+            peer_selector: None,
             resource_claims: claims::names(pod).into_iter().map(str::to_owned).collect(),
             devices: Devices::default(),
             volumes: Volumes::default(),

@@ -67,7 +67,7 @@ impl PodInfo {
     }
 
     /// Whether the pod uses this PersistentVolumeClaim. For `None`, whether it uses any claim.
-    pub fn uses(&self, claim: Option<&ObjectName>) -> bool {
+    pub fn uses_claim(&self, claim: Option<&ObjectName>) -> bool {
         match claim {
             Some(claim) => {
                 self.name.namespace == claim.namespace && self.claims.contains(&claim.name)
@@ -114,7 +114,10 @@ impl PodInfo {
     }
 
     /// The topology keys of either pod's required anti-affinity terms that match the other pod.
-    pub fn conflicts<'a>(&'a self, other: &'a PodInfo) -> impl Iterator<Item = &'a str> {
+    pub fn conflicting_topology_keys<'a>(
+        &'a self,
+        other: &'a PodInfo,
+    ) -> impl Iterator<Item = &'a str> {
         self.anti_affinity_keys(other)
             .chain(other.anti_affinity_keys(self))
     }

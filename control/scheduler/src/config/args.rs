@@ -15,7 +15,7 @@ pub struct Args {
     pub ignored_groups: Vec<String>,
     pub strategy: Strategy,
     /// The resources that the strategy scores, with their weights.
-    pub scored: Vec<(String, i64)>,
+    pub scored_resources: Vec<(String, i64)>,
     /// The node affinity that applies to every pod, in addition to the pod's own affinity.
     pub added_affinity: NodeRules,
     /// `hardPodAffinityWeight`: the score that a node gets for each existing pod whose required
@@ -31,7 +31,7 @@ pub struct Args {
     pub binding_timeout: Duration,
     /// How many candidate nodes preemption compares, as (percentage of nodes, absolute number). The
     /// larger one applies.
-    pub candidates: (usize, usize),
+    pub min_candidate_nodes: (usize, usize),
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -48,14 +48,14 @@ pub static DEFAULT: LazyLock<Arc<Args>> = LazyLock::new(|| {
         ignored_resources: Vec::new(),
         ignored_groups: Vec::new(),
         strategy: Strategy::LeastAllocated,
-        scored: vec![("cpu".to_owned(), 1), ("memory".to_owned(), 1)],
+        scored_resources: vec![("cpu".to_owned(), 1), ("memory".to_owned(), 1)],
         added_affinity: NodeRules::default(),
         hard_affinity_weight: 1,
         ignore_existing_preferences: false,
         default_spread: None,
         volume_timeout: Duration::from_secs(600),
         binding_timeout: Duration::from_secs(600),
-        candidates: (10, 100),
+        min_candidate_nodes: (10, 100),
     })
 });
 

@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-pub fn within(name: &str, value: i64, range: RangeInclusive<i64>) -> Result<i64> {
+pub fn check_range(name: &str, value: i64, range: RangeInclusive<i64>) -> Result<i64> {
     ensure!(
         range.contains(&value),
         "{name}: must be from {} to {}, not {value}",
@@ -18,7 +18,7 @@ pub fn within(name: &str, value: i64, range: RangeInclusive<i64>) -> Result<i64>
     Ok(value)
 }
 
-pub fn unique<'a>(name: &str, values: impl Iterator<Item = &'a String>) -> Result<()> {
+pub fn check_unique<'a>(name: &str, values: impl Iterator<Item = &'a String>) -> Result<()> {
     let mut seen = BTreeSet::new();
     for value in values {
         ensure!(seen.insert(value), "{name}: {value:?} appears twice");
@@ -28,7 +28,10 @@ pub fn unique<'a>(name: &str, values: impl Iterator<Item = &'a String>) -> Resul
 
 /// Deserializes a value, and refuses unknown fields. The Kubernetes API types drop unknown fields
 /// silently, so this function serializes the result again and compares it with the input.
-pub fn strictly<T: Serialize + DeserializeOwned>(name: &str, input: &Value) -> Result<T> {
+pub fn deserialize_strictly<T: Serialize + DeserializeOwned>(
+    name: &str,
+    input: &Value,
+) -> Result<T> {
     let parsed = T::deserialize(input).context(name.to_owned())?;
     all_kept(name, input, &serde_json::to_value(&parsed)?)?;
     Ok(parsed)

@@ -9,7 +9,7 @@ use k8s_openapi::ByteString;
 use reqwest::{Client, Url, redirect};
 use serde::Deserialize;
 
-use super::check::{unique, within};
+use super::check::{check_range, check_unique};
 use crate::extender::Extender;
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,7 +59,7 @@ pub fn read(specs: &[ExtenderSpec]) -> Result<Vec<Extender>> {
         "extenders: only one may have a bindVerb"
     );
     let managed = specs.iter().flat_map(|spec| &spec.managed_resources);
-    unique(
+    check_unique(
         "extenders: managedResources",
         managed.map(|resource| &resource.name),
     )?;
@@ -104,7 +104,7 @@ impl ExtenderSpec {
         // An extender that prioritizes nodes needs a weight of at least 1.
         let min_weight = i64::from(!self.prioritize_verb.is_empty());
         Ok(Extender {
-            weight: within("weight", self.weight, min_weight..=i64::from(i32::MAX))?,
+            weight: check_range("weight", self.weight, min_weight..=i64::from(i32::MAX))?,
             client: self
                 .tls_config
                 .client(self.timeout()?)
@@ -114,9 +114,9 @@ impl ExtenderSpec {
             prioritize_verb: self.prioritize_verb.clone(),
             preempt_verb: self.preempt_verb.clone(),
             bind_verb: self.bind_verb.clone(),
-            has_cache: self.node_cache_capable,
+            node_cache_capable: self.node_cache_capable,
             ignorable: self.ignorable,
-            resources: self
+            managed_resources: self
                 .managed_resources
                 .iter()
                 .map(|resource| resource.name.clone())

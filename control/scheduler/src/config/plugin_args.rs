@@ -1,7 +1,4 @@
 //! Reads the `pluginConfig` of a scheduler profile into [`Args`], field by field.
-//!
-//! `strictly` deserializes a value and refuses unknown fields, and `within` checks a number's
-//! range. The first argument of both is the field name for error messages.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,7 +9,7 @@ use k8s_openapi::api::core::v1::{Affinity, NodeAffinity, PodSpec, TopologySpread
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::check::{strictly, unique, within};
+use super::check::{check_range, check_unique, deserialize_strictly};
 use crate::cache::affinity::SpreadRule;
 use crate::config::args::{self, Args, Strategy};
 use crate::plugins::PLUGINS;
@@ -56,7 +53,7 @@ struct Point {
 }
 
 pub fn read(configs: &[PluginConfig]) -> Result<Args> {
-    unique("pluginConfig", configs.iter().map(|config| &config.name))?;
+    check_unique("pluginConfig", configs.iter().map(|config| &config.name))?;
     let mut args = Args::clone(&args::DEFAULT);
     for config in configs {
         let name = &config.name;
@@ -68,14 +65,14 @@ pub fn read(configs: &[PluginConfig]) -> Result<Args> {
         }
     }
     ensure!(
-        args.candidates != (0, 0),
+        args.min_candidate_nodes != (0, 0),
         "minCandidateNodesPercentage and minCandidateNodesAbsolute cannot both be 0"
     );
     Ok(args)
 }
 
 fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Result<()> {
-    let number = |range| within(field, strictly(field, value)?, range);
+    let number = |range| check_range(field, deserialize_strictly(field, value)?, range);
     match (config.name.as_str(), field) {
         (_, "apiVersion") => ensure!(
             value == "kubescheduler.config.k8s.io/v1",
@@ -83,18 +80,18 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
         ),
         (name, "kind") => ensure!(*value == format!("{name}Args"), "kind: must be {name}Args"),
         ("DefaultPreemption", "minCandidateNodesPercentage") => {
-            args.candidates.0 = number(0..=100)? as usize
+            args.min_candidate_nodes.0 = number(0..=100)? as usize
         }
         ("DefaultPreemption", "minCandidateNodesAbsolute") => {
-            args.candidates.1 = strictly(field, value)?
+            args.min_candidate_nodes.1 = deserialize_strictly(field, value)?
         }
         ("DynamicResources", "bindingTimeout") => {
-            let text: String = strictly(field, value)?;
+            let text: String = deserialize_strictly(field, value)?;
             let Ok(time) = caravel_api::duration::parse(&text) else {
                 bail!("{field}: must be a duration such as 10m");
             };
             args.binding_timeout =
-                Duration::from_secs(within(field, time.as_secs(), 1..=86_400)? as u64)
+                Duration::from_secs(check_range(field, time.as_secs(), 1..=86_400)? as u64)
         }
         ("InterPodAffinity", "hardPodAffinityWeight") => {
             args.hard_affinity_weight = number(0..=100)?
@@ -103,16 +100,17 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
             // A YAML boolean that was parsed as a string, such as `yes`, is accepted too.
             let from_text = value.as_str().and_then(caravel_yaml::boolean);
             args.ignore_existing_preferences =
-                from_text.map_or_else(|| strictly(field, value), Ok)?
+                from_text.map_or_else(|| deserialize_strictly(field, value), Ok)?
         }
         ("NodeAffinity", "addedAffinity") => {
-            args.added_affinity = affinity(strictly(field, value)?).context("addedAffinity")?
+            args.added_affinity =
+                affinity(deserialize_strictly(field, value)?).context("addedAffinity")?
         }
         ("NodeResourcesFit", "ignoredResources") => {
-            args.ignored_resources = strictly(field, value)?
+            args.ignored_resources = deserialize_strictly(field, value)?
         }
         ("NodeResourcesFit", "ignoredResourceGroups") => {
-            args.ignored_groups = strictly(field, value)?
+            args.ignored_groups = deserialize_strictly(field, value)?
         }
         ("NodeResourcesFit", "scoringStrategy") => {
             strategy(args, value).context("scoringStrategy")?
@@ -124,7 +122,8 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
             ensure!(value == "System", "defaultingType: must be System or List")
         }
         ("PodTopologySpread", "defaultConstraints") => {
-            let rules = spread(strictly(field, value)?).context("defaultConstraints")?;
+            let rules =
+                spread(deserialize_strictly(field, value)?).context("defaultConstraints")?;
             let listed = config
                 .args
                 .get("defaultingType")
@@ -146,11 +145,11 @@ fn set(args: &mut Args, config: &PluginConfig, field: &str, value: &Value) -> Re
 fn strategy(args: &mut Args, value: &Value) -> Result<()> {
     let spec = ScoringStrategy::deserialize(value)?;
     if !spec.resources.is_empty() {
-        args.scored.clear();
+        args.scored_resources.clear();
     }
     for Resource { name, weight } in spec.resources {
-        args.scored
-            .push((name, within("weight", weight, 0..=100)?.max(1)));
+        args.scored_resources
+            .push((name, check_range("weight", weight, 0..=100)?.max(1)));
     }
     args.strategy = match (spec.r#type.as_str(), spec.requested_to_capacity_ratio) {
         ("LeastAllocated", None) => Strategy::LeastAllocated,
@@ -164,8 +163,8 @@ fn strategy(args: &mut Args, value: &Value) -> Result<()> {
             // The configuration has scores from 0 to 10, and the scheduler uses 0 to 100.
             let point = |point: &Point| {
                 Ok((
-                    within("utilization", point.utilization, 0..=100)?,
-                    within("score", point.score, 0..=10)? * 10,
+                    check_range("utilization", point.utilization, 0..=100)?,
+                    check_range("score", point.score, 0..=10)? * 10,
                 ))
             };
             Strategy::Shape(shape.iter().map(point).collect::<Result<_>>()?)
@@ -189,7 +188,7 @@ fn affinity(added: NodeAffinity) -> Result<NodeRules> {
         .iter()
         .flatten()
     {
-        within("weight", preferred.weight.into(), 1..=100)?;
+        check_range("weight", preferred.weight.into(), 1..=100)?;
         terms.push(&preferred.preference);
     }
     for rule in terms

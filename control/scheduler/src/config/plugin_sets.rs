@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
 
-use super::check::{unique, within};
+use super::check::{check_range, check_unique};
 use crate::config::profile::Profile;
 use crate::plugins::PLUGINS;
 
@@ -121,7 +121,7 @@ fn check(point: &str, set: &PluginSet) -> Result<()> {
             has(&at_this_point, name),
             "enabled: plugin {name:?} is not supported at this extension point"
         );
-        within("weight", *weight, 0..=i64::from(i32::MAX))?;
+        check_range("weight", *weight, 0..=i64::from(i32::MAX))?;
     }
     for Named { name, .. } in &set.disabled {
         ensure!(
@@ -129,7 +129,7 @@ fn check(point: &str, set: &PluginSet) -> Result<()> {
             "disabled: unknown plugin {name:?}"
         );
     }
-    unique("enabled", set.enabled.iter().map(|plugin| &plugin.name))
+    check_unique("enabled", set.enabled.iter().map(|plugin| &plugin.name))
 }
 
 fn enabled(sets: &BTreeMap<String, PluginSet>, point: &str) -> Result<List> {

@@ -50,8 +50,7 @@ impl Profile {
     pub fn view(&self, pod: &Pod, objects: &Snapshot) -> PodView {
         let mut view = PodView::read(pod);
         view.args = self.args.clone();
-        // Add the default topology spread constraints, and resolve namespace selectors.
-        peers::complete(&mut view, pod, objects);
+        peers::resolve_selectors(&mut view, pod, objects);
         view
     }
 }

@@ -246,8 +246,8 @@ fn the_node_with_the_best_score_is_chosen() {
         )
     };
     let mut with_peers = pod("p", json!({}));
-    // `peers` selects the pods of the same Service, which the scheduler spreads by default.
-    with_peers.peers = Some(caravel_api::selector::Selector::parse("app=web").unwrap());
+    // `peer_selector` selects the pods of the same Service, which the scheduler spreads by default.
+    with_peers.peer_selector = Some(caravel_api::selector::Selector::parse("app=web").unwrap());
     let prefers = json!({"spec": {"affinity": {"nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": [
         {"weight": 1, "preference": {"matchExpressions": [{"key": "disk", "operator": "In", "values": ["ssd"]}]}}]}}}});
     let near_cache = json!({"spec": {"affinity": {"podAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [

@@ -11,7 +11,7 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 /// Returns `None` if the claim's devices are ready, and otherwise the time that remains until the
 /// timeout. Returns an error if the driver has reported a failure, the timeout has passed, or the
 /// claim is no longer allocated.
-pub fn awaited(
+pub fn remaining_wait(
     claim: &ResourceClaim,
     timeout: Duration,
     now: Timestamp,

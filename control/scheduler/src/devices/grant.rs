@@ -77,7 +77,8 @@ impl Grant {
     }
 }
 
-/// Whether two allocations have the same devices and nodes. The API server may normalize the other fields.
+/// Whether two allocations have the same devices and nodes. The API server may normalize the other
+/// fields.
 fn is_same(a: &AllocationResult, b: &AllocationResult) -> bool {
     let devices = |allocation| {
         results(allocation).iter().map(|result| {
@@ -94,7 +95,7 @@ fn is_same(a: &AllocationResult, b: &AllocationResult) -> bool {
 
 /// Removes the reservation of the pod with the UID `pod`, and deallocates the claim if it has no
 /// other consumer. Returns `None` if nothing changes.
-pub fn withdraw(claim: &ResourceClaim, pod: &str) -> Option<Action> {
+pub fn unreserve(claim: &ResourceClaim, pod: &str) -> Option<Action> {
     let mut others = consumers(claim).to_vec();
     others.retain(|consumer| consumer.uid != pod);
     let mut changed = claim.clone();

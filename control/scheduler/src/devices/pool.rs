@@ -21,7 +21,7 @@ pub struct Pool {
     /// The reason why nothing can be allocated from the pool, if there is one.
     pub fault: Option<Fault>,
     /// The devices, ordered by slice name and then as the driver lists them.
-    pub offers: Vec<Arc<Offer>>,
+    pub devices: Vec<Arc<PublishedDevice>>,
     /// The capacity of each shared counter, in billionths.
     pub counters: Vec<i128>,
 }
@@ -34,7 +34,7 @@ pub enum Fault {
 
 /// A device that a ResourceSlice publishes.
 #[derive(Debug)]
-pub struct Offer {
+pub struct PublishedDevice {
     pub id: DeviceId,
     /// The shared counters that the device consumes. Each item is the counter's index in
     /// [`Pool::counters`], and the consumed amount.
@@ -98,7 +98,7 @@ impl Pool {
                     return Err(format!("duplicate device name {}", device.name));
                 }
                 let own_terms = device.node_selector.as_ref().map(terms);
-                pool.offers.push(Arc::new(Offer {
+                pool.devices.push(Arc::new(PublishedDevice {
                     id: DeviceId::new(&slice.spec.driver, &slice.spec.pool.name, &device.name),
                     consumes: consumption(device, &sets)?,
                     slice: slice.clone(),
@@ -151,7 +151,7 @@ pub fn selects(terms: &[NodeTerm], node: Location<'_>) -> bool {
         .any(|term| term.matches(node.name, node.labels))
 }
 
-impl Offer {
+impl PublishedDevice {
     pub fn device(&self) -> &Device {
         &self.slice.spec.devices.as_deref().unwrap_or_default()[self.index]
     }

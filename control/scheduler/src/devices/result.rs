@@ -1,5 +1,5 @@
 //! Builds a ResourceClaim's `status.allocation` from the devices that were chosen for it. Each
-//! [`Pick`] assigns one published device (its `offer`) to one of the claim's requests.
+//! [`Pick`] assigns one published device to one of the claim's requests.
 
 use caravel_api::{generate, time};
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
@@ -37,7 +37,7 @@ fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
 }
 
 fn result(request: &Request, pick: &Pick) -> DeviceRequestAllocationResult {
-    let (id, device) = (pick.offer.id.clone(), pick.offer.device());
+    let (id, device) = (pick.published.id.clone(), pick.published.device());
     DeviceRequestAllocationResult {
         request: request.name.clone(),
         driver: id.driver,
@@ -45,7 +45,10 @@ fn result(request: &Request, pick: &Pick) -> DeviceRequestAllocationResult {
         device: id.device,
         admin_access: request.admin_access.then_some(true),
         tolerations: request.spec.tolerations.clone(),
-        share_id: pick.offer.is_shared().then(|| generate::uid().to_string()),
+        share_id: pick
+            .published
+            .is_shared()
+            .then(|| generate::uid().to_string()),
         consumed_capacity: Some(caravel_pod::resources::written(&pick.consumed))
             .filter(|all| !all.is_empty()),
         binding_conditions: device.binding_conditions.clone(),
@@ -102,8 +105,8 @@ fn config(wanted: &ClaimRequests, chosen: &[&Request]) -> Vec<DeviceAllocationCo
 /// The nodes from which all of the devices can be used; `None` for every node.
 fn node_selector(picks: &[&Pick], node: &str) -> Option<NodeSelector> {
     let (mut fields, mut expressions) = (Vec::new(), Vec::new());
-    for Pick { offer, .. } in picks {
-        if offer.node_name().is_some() || offer.device().binds_to_node == Some(true) {
+    for Pick { published, .. } in picks {
+        if published.node_name().is_some() || published.device().binds_to_node == Some(true) {
             expressions.clear();
             fields = vec![NodeSelectorRequirement {
                 key: "metadata.name".to_owned(),
@@ -114,7 +117,7 @@ fn node_selector(picks: &[&Pick], node: &str) -> Option<NodeSelector> {
         }
         // Validation allows only one term in a device's node selector, so the requirements of all
         // devices can be merged into one term.
-        for term in offer
+        for term in published
             .node_selector()
             .iter()
             .flat_map(|selector| &selector.node_selector_terms)

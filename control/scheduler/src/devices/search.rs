@@ -1,8 +1,8 @@
 //! Chooses devices for a pod's ResourceClaims on one node. It is a depth-first search that tries
 //! the devices in the order in which their drivers publish them.
 //!
-//! A *candidate* is a device that is available on the node. A *pick* assigns a candidate to a request, and is undone
-//! when a later request cannot be satisfied:
+//! A *candidate* is a device that is available on the node. A *pick* assigns a candidate to a
+//! request, and is undone when a later request cannot be satisfied:
 //!
 //! ```text
 //! request a (any GPU) picks gpu-0; request b (only gpu-0) finds none
@@ -21,7 +21,7 @@ use caravel_controllers::engine::writes::action::name_of;
 use k8s_openapi::api::resource::v1::{DeviceAttribute, DeviceTaintRule};
 
 use super::inventory::{Inventory, PoolId};
-use super::pool::{Fault, Offer, Pool};
+use super::pool::{Fault, Pool, PublishedDevice};
 use super::request::{ClaimRequests, MAX_DEVICES, Request, too_many};
 use super::usage::{Usage, Use};
 use crate::cache::deadline::Deadline;
@@ -30,15 +30,15 @@ use crate::volumes::Location;
 mod candidate;
 
 /// The search's budgets. A step is roughly one check of one device.
-const STEPS_PER_NODE: usize = 200_000;
-const STEPS_PER_POD: usize = 2_000_000;
+const MAX_STEPS_PER_NODE: usize = 200_000;
+const MAX_STEPS_PER_POD: usize = 2_000_000;
 /// A scheduling attempt can search at least this many nodes before it runs out of steps.
-pub const NODES_PER_ATTEMPT: usize = STEPS_PER_POD / STEPS_PER_NODE;
+pub const NODES_PER_ATTEMPT: usize = MAX_STEPS_PER_POD / MAX_STEPS_PER_NODE;
 const NO_DEVICES: &str = "cannot allocate all claims";
 
 /// Why a search found no allocation.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Stop {
+pub enum SearchError {
     /// The claims cannot be satisfied on this node.
     Unfit(String),
     /// A CEL selector could not be evaluated. The pod is not scheduled anywhere, so that the
@@ -48,7 +48,7 @@ pub enum Stop {
 
 /// The budgets and the cache that the searches for one pod share across nodes.
 #[derive(Debug, Default)]
-pub struct Effort {
+pub struct SearchState {
     steps: usize,
     /// Limits the evaluation of CEL selectors.
     selectors: Budget,
@@ -57,11 +57,11 @@ pub struct Effort {
     matches: HashMap<(usize, usize), bool>,
 }
 
-impl Effort {
-    pub fn until(deadline: Deadline) -> Effort {
-        Effort {
+impl SearchState {
+    pub fn until(deadline: Deadline) -> SearchState {
+        SearchState {
             selectors: Budget::until(deadline.0),
-            ..Effort::default()
+            ..SearchState::default()
         }
     }
 }
@@ -75,7 +75,7 @@ pub struct Pick {
     /// of `firstAvailable`).
     pub request: (usize, usize),
     /// The device, as its ResourceSlice publishes it.
-    pub offer: Arc<Offer>,
+    pub published: Arc<PublishedDevice>,
     /// The capacity that the pick consumes. Empty unless the device is shared.
     pub consumed: BTreeMap<String, Quantity>,
 }
@@ -90,48 +90,48 @@ struct RequestRef<'a> {
 }
 
 struct Candidate<'a> {
-    offer: &'a Arc<Offer>,
+    published: &'a Arc<PublishedDevice>,
     /// An index into the search's pools.
     pool: usize,
     /// How claims that are already allocated use the device.
-    used: Option<&'a Use>,
+    existing_use: Option<&'a Use>,
     /// The indexes of the picks that use this device.
     picks: Vec<usize>,
 }
 
 struct Search<'a> {
     claims: &'a [Arc<ClaimRequests>],
-    rules: &'a [Arc<DeviceTaintRule>],
+    taint_rules: &'a [Arc<DeviceTaintRule>],
     usage: &'a Usage,
-    effort: &'a mut Effort,
-    /// The value of `effort.steps` at which the search on this node is aborted.
+    search_state: &'a mut SearchState,
+    /// The value of `search_state.steps` at which the search on this node is aborted.
     limit: usize,
     pools: Vec<(&'a PoolId, &'a Pool)>,
     candidates: Vec<Candidate<'a>>,
     picks: Vec<Pick>,
     /// The remaining amounts of each pool's counters, computed on first use.
-    counters: HashMap<usize, Vec<i128>>,
+    remaining_counters: HashMap<usize, Vec<i128>>,
     /// The attributes of the picked devices, by claim and constraint.
     constrained: HashMap<(usize, usize), Vec<&'a DeviceAttribute>>,
 }
 
 pub fn allocate(
     claims: &[Arc<ClaimRequests>],
-    rules: &[Arc<DeviceTaintRule>],
+    taint_rules: &[Arc<DeviceTaintRule>],
     node: Location<'_>,
     inventory: &Inventory,
-    effort: &mut Effort,
-) -> Result<Vec<Pick>, Stop> {
+    search_state: &mut SearchState,
+) -> Result<Vec<Pick>, SearchError> {
     let mut search = Search {
         claims,
-        rules,
+        taint_rules,
         usage: &inventory.usage,
-        limit: STEPS_PER_POD.min(effort.steps + STEPS_PER_NODE),
-        effort,
+        limit: MAX_STEPS_PER_POD.min(search_state.steps + MAX_STEPS_PER_NODE),
+        search_state,
         pools: inventory.pools_of(node),
         candidates: Vec::new(),
         picks: Vec::new(),
-        counters: HashMap::new(),
+        remaining_counters: HashMap::new(),
         constrained: HashMap::new(),
     };
     search.gather(node)?;
@@ -148,42 +148,44 @@ pub fn allocate(
             )),
             _ => None,
         });
-    Err(Stop::Unfit(
+    Err(SearchError::Unfit(
         invalid.unwrap_or_else(|| NO_DEVICES.to_owned()),
     ))
 }
 
 impl<'a> Search<'a> {
     /// Counts `steps` against the budget, and fails once the budget is spent.
-    fn step(&mut self, steps: usize) -> Result<(), Stop> {
-        self.effort.steps += steps;
-        match self.effort.steps > self.limit {
-            true => Err(Stop::Unfit("timed out trying to allocate devices".into())),
+    fn step(&mut self, steps: usize) -> Result<(), SearchError> {
+        self.search_state.steps += steps;
+        match self.search_state.steps > self.limit {
+            true => Err(SearchError::Unfit(
+                "timed out trying to allocate devices".into(),
+            )),
             false => Ok(()),
         }
     }
 
-    /// Collects the node's candidates. Pools with binding conditions come last, since their devices take time to become
-    /// ready.
-    fn gather(&mut self, node: Location<'_>) -> Result<(), Stop> {
+    /// Collects the node's candidates. Pools with binding conditions come last, since their devices
+    /// take time to become ready.
+    fn gather(&mut self, node: Location<'_>) -> Result<(), SearchError> {
         let mut with_binding_conditions = Vec::new();
         for index in 0..self.pools.len() {
             let pool = self.pools[index].1;
-            self.step(1 + pool.offers.len() / 4)?;
+            self.step(1 + pool.devices.len() / 4)?;
             let available = pool
-                .offers
+                .devices
                 .iter()
-                .filter(|offer| offer.is_available_on(node));
-            let available = available.map(|offer| Candidate {
-                offer,
+                .filter(|published| published.is_available_on(node));
+            let available = available.map(|published| Candidate {
+                published,
                 pool: index,
-                used: self.usage.of(&offer.id),
+                existing_use: self.usage.of(&published.id),
                 picks: Vec::new(),
             });
             let available: Vec<_> = available.collect();
             match available
                 .iter()
-                .any(|candidate| candidate.offer.device().binding_conditions.is_some())
+                .any(|candidate| candidate.published.device().binding_conditions.is_some())
             {
                 true => with_binding_conditions.extend(available),
                 false => self.candidates.extend(available),
@@ -202,23 +204,23 @@ impl<'a> Search<'a> {
         let free = self
             .candidates
             .iter()
-            .filter(|candidate| candidate.used.is_none());
+            .filter(|candidate| candidate.existing_use.is_none());
         free.count() >= self.claims.iter().map(min_devices).sum()
             || self
                 .candidates
                 .iter()
-                .any(|candidate| candidate.offer.is_shared())
+                .any(|candidate| candidate.published.is_shared())
     }
 
-    /// Runs the search. It first checks that each request can be satisfied alone, which avoids most hopeless
-    /// backtracking.
-    fn run(&mut self) -> Result<bool, Stop> {
+    /// Runs the search. It first checks that each request can be satisfied alone, which avoids most
+    /// hopeless backtracking.
+    fn run(&mut self) -> Result<bool, SearchError> {
         let claims = self.claims;
         for (claim, wanted) in claims.iter().enumerate() {
             'requests: for index in 0..wanted.requests.len() {
-                for at in alternatives(claims, claim, index) {
-                    let (mut found, count) = (VecDeque::new(), at.request.count.unwrap_or(0));
-                    if self.fill(at, &mut found, count, &mut 0)? {
+                for current in alternatives(claims, claim, index) {
+                    let (mut found, count) = (VecDeque::new(), current.request.count.unwrap_or(0));
+                    if self.fill(current, &mut found, count, &mut 0)? {
                         continue 'requests;
                     }
                 }
@@ -230,7 +232,7 @@ impl<'a> Search<'a> {
 
     /// Picks devices for the request `index` of `claim`, and for all later requests. If that is
     /// impossible, returns false and leaves the picks as they were.
-    fn satisfy(&mut self, claim: usize, index: usize) -> Result<bool, Stop> {
+    fn satisfy(&mut self, claim: usize, index: usize) -> Result<bool, SearchError> {
         self.step(1)?;
         let Some(wanted) = self.claims.get(claim) else {
             return Ok(true);
@@ -244,10 +246,10 @@ impl<'a> Search<'a> {
             .rev()
             .take_while(|pick| pick.claim == claim);
         let room = MAX_DEVICES - picked.count();
-        for at in alternatives(self.claims, claim, index) {
-            let found = match at.request.count {
-                Some(count) => count <= room && self.pick_count(at, count, 0)?,
-                None => self.pick_all(at, room)?,
+        for current in alternatives(self.claims, claim, index) {
+            let found = match current.request.count {
+                Some(count) => count <= room && self.pick_count(current, count, 0)?,
+                None => self.pick_all(current, room)?,
             };
             if found {
                 return Ok(true);
@@ -260,14 +262,17 @@ impl<'a> Search<'a> {
     /// whether it has. `next` is the index of the next candidate to check.
     fn fill(
         &mut self,
-        at: RequestRef<'a>,
+        current: RequestRef<'a>,
         found: &mut VecDeque<usize>,
         count: usize,
         next: &mut usize,
-    ) -> Result<bool, Stop> {
+    ) -> Result<bool, SearchError> {
         while found.len() < count && *next < self.candidates.len() {
             self.step(1)?;
-            if self.is_free(at, *next) && self.matches(at, *next)? && self.fits(at, *next)? {
+            if self.is_free(current, *next)
+                && self.matches(current, *next)?
+                && self.fits(current, *next)?
+            {
                 found.push_back(*next);
             }
             *next += 1;
@@ -280,30 +285,30 @@ impl<'a> Search<'a> {
     /// devices does not matter.
     fn pick_count(
         &mut self,
-        at: RequestRef<'a>,
+        current: RequestRef<'a>,
         count: usize,
         mut next: usize,
-    ) -> Result<bool, Stop> {
+    ) -> Result<bool, SearchError> {
         if count == 0 {
-            return self.satisfy(at.claim, at.index.0 + 1);
+            return self.satisfy(current.claim, current.index.0 + 1);
         }
         let mut usable = VecDeque::new();
-        while self.fill(at, &mut usable, count, &mut next)?
+        while self.fill(current, &mut usable, count, &mut next)?
             && let Some(first) = usable.pop_front()
         {
-            self.pick(at, first);
-            if self.pick_count(at, count - 1, first + 1)? {
+            self.pick(current, first);
+            if self.pick_count(current, count - 1, first + 1)? {
                 return Ok(true);
             }
-            self.unpick(at, first);
+            self.unpick(current, first);
         }
         Ok(false)
     }
 
     /// Handles `allocationMode: All`: picks every matching device, and then satisfies the later
     /// requests. `room` is the number of devices that the claim may still get.
-    fn pick_all(&mut self, at: RequestRef<'a>, room: usize) -> Result<bool, Stop> {
-        let wanted = &self.claims[at.claim];
+    fn pick_all(&mut self, current: RequestRef<'a>, room: usize) -> Result<bool, SearchError> {
+        let wanted = &self.claims[current.claim];
         if let Some(((driver, name), pool)) =
             self.pools.iter().find(|entry| entry.1.fault.is_some())
         {
@@ -311,38 +316,38 @@ impl<'a> Search<'a> {
                 Some(Fault::Incomplete) => "being updated",
                 _ => "invalid",
             };
-            return Err(Stop::Unfit(format!(
+            return Err(SearchError::Unfit(format!(
                 "claim {}, request {}: asks for all devices, but resource pool {driver}/{name} is currently {state}",
                 name_of(&*wanted.claim),
-                at.request.name
+                current.request.name
             )));
         }
         let mut matching = Vec::new();
         for index in 0..self.candidates.len() {
             self.step(1)?;
-            if self.matches(at, index)? {
+            if self.matches(current, index)? {
                 matching.push(index);
             }
         }
-        if matching.len() > MAX_DEVICES && wanted.requests[at.index.0].len() == 1 {
-            return Err(Stop::Unfit(too_many(&wanted.claim, matching.len())));
+        if matching.len() > MAX_DEVICES && wanted.requests[current.index.0].len() == 1 {
+            return Err(SearchError::Unfit(too_many(&wanted.claim, matching.len())));
         }
         if matching.is_empty() || matching.len() > room {
             return Ok(false);
         }
         let mut picked = 0;
         while let Some(&index) = matching.get(picked)
-            && self.is_free(at, index)
-            && self.fits(at, index)?
+            && self.is_free(current, index)
+            && self.fits(current, index)?
         {
-            self.pick(at, index);
+            self.pick(current, index);
             picked += 1;
         }
-        if picked == matching.len() && self.satisfy(at.claim, at.index.0 + 1)? {
+        if picked == matching.len() && self.satisfy(current.claim, current.index.0 + 1)? {
             return Ok(true);
         }
         for &index in matching[..picked].iter().rev() {
-            self.unpick(at, index);
+            self.unpick(current, index);
         }
         Ok(false)
     }

@@ -337,7 +337,7 @@ fn an_allocation_records_its_node_selector_and_configuration() {
             json!([{"driver": "d.io", "pool": "o1", "device": "slow", "conditions": conditions}]);
         let claim =
             json!({"metadata": {"name": "c"}, "status": {"allocation": slow, "devices": devices}});
-        let got = binding::awaited(
+        let got = binding::remaining_wait(
             &serde_json::from_value(claim).unwrap(),
             Duration::from_secs(10),
             time::after(since, seconds),

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cache::pod::{SCHEDULER, needs_node, scheduler_of, uid_of};
 use crate::config::Config;
-use crate::engine::held_pod::HeldPod;
+use crate::engine::held_pod::StoredPod;
 use crate::engine::step::{Outcome, Step, Work};
 use crate::explain::PREEMPTION;
 use crate::metrics::Metrics;
@@ -26,11 +26,11 @@ use crate::{engine::reporting, extender};
 mod claims;
 
 /// How long to wait for the local store to show a write.
-const DEADLINE: Duration = Duration::from_secs(30);
+const LOCAL_STORE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time limit of one write. It is longer than an admission webhook may take, so that the
 /// webhook's failure policy applies and its error is reported.
-const WRITE_DEADLINE: Duration = Duration::from_secs(65);
-const POLL: Duration = Duration::from_millis(50);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(65);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Makes every write as the user of the default scheduler. Events need this wrapper: their source
 /// is the pod's scheduler profile, and a profile has no user of its own.
@@ -55,7 +55,7 @@ pub struct StepExecutor {
     pub claim_locks: Arc<claims::ClaimLocks>,
     /// Limits the concurrent steps of pods whose objects are of medium size. Each namespace gets a
     /// fair share.
-    pub medium: Arc<FairSemaphore<String>>,
+    pub medium_pod_permits: Arc<FairSemaphore<String>>,
 }
 
 impl StepExecutor {
@@ -72,7 +72,7 @@ impl StepExecutor {
         if victims.iter().chain([&pod]).any(|pod| pod.entry.is_large()) {
             _large_permit = large_object_turn("scheduler", namespace).await;
         } else if !pod.is_small() {
-            _medium_permit = self.medium.acquire(namespace).await;
+            _medium_permit = self.medium_pod_permits.acquire(namespace).await;
         }
         let pod = pod.decode();
         #[cfg(test)]
@@ -98,11 +98,9 @@ impl StepExecutor {
                 }
                 Outcome::Bound(result)
             }
-            // Binds the pod's PersistentVolumeClaims, or selects the node for provisioning them.
-            Work::Reserve(actions) => Outcome::Reserved(self.write_all(actions).await),
-            // Allocates the pod's ResourceClaims.
-            Work::Claim(grants) => Outcome::Claimed(self.claim(&pod, grants).await),
-            Work::Release(actions) => {
+            Work::ReserveVolumes(actions) => Outcome::Reserved(self.write_all(actions).await),
+            Work::AllocateDevices(grants) => Outcome::Allocated(self.claim(&pod, grants).await),
+            Work::ReleaseDevices(actions) => {
                 if let Err(error) = self.write_all(actions).await
                     && !error.is_conflict()
                     && !error.is_not_found()
@@ -114,11 +112,11 @@ impl StepExecutor {
                 }
                 Outcome::Released
             }
-            Work::Note(event) => {
+            Work::EmitEvent(event) => {
                 self.emit(*event);
                 Outcome::Reported(Ok(()))
             }
-            Work::Report(event, status) => {
+            Work::ReportFailure(event, status) => {
                 self.emit(*event);
                 Outcome::Reported(self.write_all(status).await)
             }
@@ -136,12 +134,10 @@ impl StepExecutor {
                 }
                 Outcome::Preempted
             }
-            // The extenders filter and score the nodes.
-            Work::Rank(nodes) => Outcome::Ranked(
+            Work::RankByExtenders(nodes) => Outcome::Ranked(
                 extender::rank(extenders, &pod, nodes, &self.store.snapshot()).await,
             ),
-            // The extenders review a proposed preemption.
-            Work::Review(proposal, message) => Outcome::Reviewed(
+            Work::ReviewByExtenders(proposal, message) => Outcome::Reviewed(
                 extender::review(extenders, &pod, proposal, &self.store.snapshot()).await,
                 message,
             ),
@@ -188,7 +184,7 @@ impl StepExecutor {
                 .decode::<Pod>()
                 .ok()
         };
-        let deadline = Instant::now() + DEADLINE;
+        let deadline = Instant::now() + LOCAL_STORE_TIMEOUT;
         while stored().is_some_and(|pod| needs_node(&pod)) {
             if Instant::now() >= deadline {
                 return Err(ApiError::timeout(
@@ -196,7 +192,7 @@ impl StepExecutor {
                     0,
                 ));
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -206,7 +202,7 @@ impl StepExecutor {
         pod: &Pod,
         node: &str,
         message: &str,
-        victims: &[HeldPod],
+        victims: &[StoredPod],
     ) -> Result<(), ApiError> {
         let nominated = reporting::unscheduled(
             pod,
@@ -251,7 +247,10 @@ impl StepExecutor {
         for action in actions {
             newest = newest.max(self.write(action).await?);
         }
-        let _ = self.store.at_least(newest, Instant::now() + DEADLINE).await;
+        let _ = self
+            .store
+            .at_least(newest, Instant::now() + LOCAL_STORE_TIMEOUT)
+            .await;
         Ok(())
     }
 
@@ -264,7 +263,7 @@ impl StepExecutor {
             action = caravel_host::blocking(|| deferred.build());
         }
         match timeout(
-            WRITE_DEADLINE,
+            WRITE_TIMEOUT,
             self.executor.apply(self.epoch, SCHEDULER, action),
         )
         .await

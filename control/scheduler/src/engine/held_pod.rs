@@ -1,6 +1,7 @@
-//! A pod that the scheduler holds while waiting for an API write or for the pod's volumes.
-//! Thousands of pods can wait like this, and a decoded pod can take much memory. So only a small
-//! pod is kept decoded, and a larger one is decoded each time that it is used (ADR 96).
+//! A reference to a stored pod, which the scheduler keeps while waiting for an API write or for the
+//! pod's volumes. Thousands of pods can wait like this, and a decoded pod can take much memory. So
+//! only a small pod is kept decoded, and a larger one is decoded each time that it is used (ADR
+//! 96).
 
 use std::sync::Arc;
 
@@ -9,23 +10,23 @@ use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::Pod;
 
 #[derive(Clone)]
-pub struct HeldPod {
+pub struct StoredPod {
     pub entry: Arc<Entry>,
     /// The decoded pod, which is kept only if it is small.
     decoded: Option<Arc<Pod>>,
 }
 
 /// The largest decoded size of a small pod, in bytes. An ordinary pod takes a third of this.
-const MAX_KEPT: usize = 128 << 10;
+const MAX_SMALL_POD_BYTES: usize = 128 << 10;
 
-impl HeldPod {
-    /// Returns the held pod and its decoded form, or `None` if the pod does not exist or cannot be
-    /// decoded.
+impl StoredPod {
+    /// Returns the stored pod and its decoded form, or `None` if the pod does not exist or cannot
+    /// be decoded.
     pub fn get(snapshot: &Snapshot, name: &ObjectName) -> Option<(Self, Arc<Pod>)> {
         let entry = snapshot.entry(&Pod::resource_type().key(&name.namespace, &name.name))?;
         let pod = entry.decode::<Pod>().ok()?;
-        let decoded = (entry.decoded_size() <= MAX_KEPT).then(|| pod.clone());
-        Some((HeldPod { entry, decoded }, pod))
+        let decoded = (entry.decoded_size() <= MAX_SMALL_POD_BYTES).then(|| pod.clone());
+        Some((StoredPod { entry, decoded }, pod))
     }
 
     pub fn name(&self) -> ObjectName {

@@ -1,9 +1,9 @@
 //! Decides which unschedulable pods a change requeues, like upstream's queueing hints.
 //!
-//! An unschedulable pod is *parked* with the plugins that rejected it. Each plugin has a *hint*, which says
-//! whether a change can help such a pod. Pods with the same plugins and the same inputs to their hints form
-//! a *class*, so a change of a bound pod is checked once for each class. For example, when a pod is
-//! deleted, 1,000 replicas that lack CPU are requeued after one check.
+//! An unschedulable pod is *parked* with the plugins that rejected it. Each plugin has a *hint*,
+//! which says whether a change can help such a pod. Pods with the same plugins and the same inputs
+//! to their hints form a *class*, so a change of a bound pod is checked once for each class. For
+//! example, when a pod is deleted, 1,000 replicas that lack CPU are requeued after one check.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -20,10 +20,10 @@ use crate::plugins::{PLUGINS, Plugin};
 /// A pod with more affinity terms and spread constraints than this is requeued without checking its
 /// hints. The time of a scheduling attempt counts against a namespace's share of the scheduler.
 /// The time spent on hints does not, so hints must stay cheap.
-const HINTED_TERMS: usize = 64;
+const MAX_HINTED_TERMS: usize = 64;
 
 /// The plugins that rejected a pod, each with the pod's fields that its hint reads. It is `None`
-/// for a pod with more than [`HINTED_TERMS`] terms.
+/// for a pod with more than [`MAX_HINTED_TERMS`] terms.
 type Class = Option<Vec<(&'static str, HintInput)>>;
 type Classes = HashMap<Class, BTreeSet<ObjectName>>;
 
@@ -38,7 +38,7 @@ impl Refused {
         self.pod.pod_affinity.required_affinity.len()
             + self.pod.pod_affinity.required_anti_affinity.len()
             + self.pod.spread.len()
-            <= HINTED_TERMS
+            <= MAX_HINTED_TERMS
     }
 
     fn class(&self) -> Class {
@@ -51,7 +51,7 @@ impl Refused {
 
     fn is_helped(&self, change: Change<'_>) -> bool {
         #[cfg(test)]
-        CHECKS.set(CHECKS.get() + 1);
+        HINT_CHECKS.set(HINT_CHECKS.get() + 1);
         !self.is_hinted()
             || self
                 .plugins
@@ -168,12 +168,12 @@ fn always_helps(pod: &PodView, change: Change<'_>, cluster: &Cluster) -> bool {
         Change::Pod { .. } => false,
         // `claim` is the changed PVC. It is `None` for another storage object, which may help every
         // pod that has a PVC.
-        Change::Storage(claim) => pod.uses(claim),
+        Change::Storage(claim) => pod.uses_claim(claim),
     }
 }
 
 #[cfg(test)]
 thread_local! {
     /// Counts the calls of `is_helped`.
-    pub static CHECKS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    pub static HINT_CHECKS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }

@@ -18,7 +18,7 @@ use caravel_api::ObjectName;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use crate::engine::ready::{Ready, SortKey};
+use crate::engine::ready::{ActiveQueue, SortKey};
 
 const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -35,14 +35,13 @@ pub type Arrivals = BTreeMap<[&'static str; 2], u64>;
 /// The state of a pod in the scheduling queue.
 #[derive(Debug)]
 enum QueueState {
-    /// In the active queue.
-    Ready,
+    Active,
     /// In back-off until this time.
     BackingOff(Instant),
     /// Unschedulable since this time.
     Unschedulable(Instant),
-    /// In flight: taken for an attempt that has no result yet.
-    Taken,
+    /// Taken for an attempt that has no result yet.
+    InFlight,
 }
 
 #[derive(Debug)]
@@ -62,10 +61,10 @@ pub struct Queue {
     waiting: HashMap<ObjectName, Waiting>,
     back_off: BackOff,
     /// The active queue. Its sort key is the pod's priority, creation time and name.
-    ready: Ready,
+    active: ActiveQueue,
     backing_off: BTreeSet<(Instant, ObjectName)>,
     unschedulable: BTreeSet<(Instant, ObjectName)>,
-    ready_count: usize,
+    active_count: usize,
     arrivals: Arrivals,
 }
 
@@ -95,7 +94,7 @@ impl Queue {
         let sort_key = (Reverse(priority), age, name.clone());
         let (attempts, event) = match self.waiting.get(name) {
             Some(Waiting {
-                state: QueueState::Taken,
+                state: QueueState::InFlight,
                 ..
             }) => return,
             Some(waiting) => (waiting.attempts, "UnschedulablePodUpdate"),
@@ -103,18 +102,18 @@ impl Queue {
         };
         let failed = self.waiting.get(name).and_then(|waiting| waiting.failed);
         self.remove(name);
-        // `Taken` is only a placeholder, which `ready_or_back_off` replaces.
+        // `InFlight` is only a placeholder, which `activate_or_back_off` replaces.
         self.waiting.insert(
             name.clone(),
             Waiting {
                 sort_key,
-                state: QueueState::Taken,
+                state: QueueState::InFlight,
                 attempts,
                 uses_extenders,
                 failed,
             },
         );
-        self.ready_or_back_off(name, event, now);
+        self.activate_or_back_off(name, event, now);
     }
 
     pub fn remove(&mut self, name: &ObjectName) {
@@ -139,7 +138,7 @@ impl Queue {
     /// The lengths of the active, back-off and unschedulable queues.
     pub fn lengths(&self) -> [usize; 3] {
         [
-            self.ready_count,
+            self.active_count,
             self.backing_off.len(),
             self.unschedulable.len(),
         ]
@@ -157,10 +156,10 @@ impl Queue {
     /// set. The caller reports the result with [`Queue::failed`], [`Queue::unschedulable`] or
     /// [`Queue::remove`].
     pub fn take(&mut self, with_extenders: bool) -> Option<ObjectName> {
-        let name = self.ready.take(with_extenders)?;
-        self.ready_count -= 1;
+        let name = self.active.take(with_extenders)?;
+        self.active_count -= 1;
         let waiting = self.waiting.get_mut(&name)?;
-        waiting.state = QueueState::Taken;
+        waiting.state = QueueState::InFlight;
         waiting.attempts += 1;
         Some(name)
     }
@@ -168,13 +167,14 @@ impl Queue {
     /// Adds the duration of an attempt to the time that the pod's namespace has used. A very long
     /// attempt also pauses the namespace for a while.
     pub fn charge(&mut self, namespace: &str, took: Duration, now: Instant) {
-        self.ready.charge(namespace, took, now);
+        self.active.charge(namespace, took, now);
     }
 
-    /// Moves a pod in flight behind newer pods: from now on it queues as if it had been created at `to`.
+    /// Moves a pod in flight behind newer pods: from now on it queues as if it had been created at
+    /// `to`.
     pub fn demote(&mut self, name: &ObjectName, to: Timestamp) {
         if let Some(waiting) = self.waiting.get_mut(name)
-            && matches!(waiting.state, QueueState::Taken)
+            && matches!(waiting.state, QueueState::InFlight)
         {
             waiting.sort_key.1 = Some(to);
         }
@@ -187,7 +187,7 @@ impl Queue {
         };
         waiting.failed = Some(now);
         self.remove_from_current_queue(name);
-        self.ready_or_back_off(name, ATTEMPT_FAILURE, now);
+        self.activate_or_back_off(name, ATTEMPT_FAILURE, now);
     }
 
     /// Records that no node is feasible for the pod. It then waits for a change in the cluster.
@@ -210,13 +210,14 @@ impl Queue {
             .is_some_and(|waiting| matches!(waiting.state, QueueState::Unschedulable(_)))
         {
             self.remove_from_current_queue(name);
-            self.ready_or_back_off(name, event, now);
+            self.activate_or_back_off(name, event, now);
         }
     }
 
-    /// Requeues the pods whose back-off or unschedulable timeout has expired, and resumes paused namespaces.
+    /// Requeues the pods whose back-off or unschedulable timeout has expired, and resumes paused
+    /// namespaces.
     pub fn flush(&mut self, now: Instant) {
-        self.ready.resume(now);
+        self.active.resume(now);
         while let Some((until, name)) = self
             .backing_off
             .first()
@@ -224,7 +225,7 @@ impl Queue {
             .filter(|(until, _)| *until <= now)
         {
             self.backing_off.remove(&(until, name.clone()));
-            self.make_ready(&name, "BackoffComplete");
+            self.activate(&name, "BackoffComplete");
         }
         while let Some((_, name)) = self
             .unschedulable
@@ -233,7 +234,7 @@ impl Queue {
             .filter(|(since, _)| *since + UNSCHEDULABLE_TIMEOUT <= now)
         {
             self.remove_from_current_queue(&name);
-            self.ready_or_back_off(&name, "UnschedulableTimeout", now);
+            self.activate_or_back_off(&name, "UnschedulableTimeout", now);
         }
     }
 
@@ -244,13 +245,13 @@ impl Queue {
             .unschedulable
             .first()
             .map(|(since, _)| *since + UNSCHEDULABLE_TIMEOUT);
-        [back_off, unschedulable, self.ready.next_resume()]
+        [back_off, unschedulable, self.active.next_resume()]
             .into_iter()
             .flatten()
             .min()
     }
 
-    fn ready_or_back_off(&mut self, name: &ObjectName, event: &'static str, now: Instant) {
+    fn activate_or_back_off(&mut self, name: &ObjectName, event: &'static str, now: Instant) {
         let Some(waiting) = self.waiting.get_mut(name) else {
             return;
         };
@@ -263,15 +264,16 @@ impl Queue {
                 self.backing_off.insert((until, name.clone()));
                 self.count_arrival(BACKOFF, event);
             }
-            None => self.make_ready(name, event),
+            None => self.activate(name, event),
         }
     }
 
-    fn make_ready(&mut self, name: &ObjectName, event: &'static str) {
+    fn activate(&mut self, name: &ObjectName, event: &'static str) {
         if let Some(waiting) = self.waiting.get_mut(name) {
-            waiting.state = QueueState::Ready;
-            self.ready.insert(&waiting.sort_key, waiting.uses_extenders);
-            self.ready_count += 1;
+            waiting.state = QueueState::Active;
+            self.active
+                .insert(&waiting.sort_key, waiting.uses_extenders);
+            self.active_count += 1;
             self.count_arrival(ACTIVE, event);
         }
     }
@@ -281,9 +283,10 @@ impl Queue {
             return;
         };
         match &waiting.state {
-            QueueState::Ready => {
-                self.ready.remove(&waiting.sort_key, waiting.uses_extenders);
-                self.ready_count -= 1;
+            QueueState::Active => {
+                self.active
+                    .remove(&waiting.sort_key, waiting.uses_extenders);
+                self.active_count -= 1;
             }
             QueueState::BackingOff(until) => {
                 self.backing_off.remove(&(*until, name.clone()));
@@ -291,7 +294,7 @@ impl Queue {
             QueueState::Unschedulable(since) => {
                 self.unschedulable.remove(&(*since, name.clone()));
             }
-            QueueState::Taken => {}
+            QueueState::InFlight => {}
         }
     }
 }

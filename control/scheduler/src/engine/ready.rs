@@ -1,11 +1,12 @@
-//! The active queue, which shares the scheduler's time fairly between namespaces. Pure: the caller passes the time.
+//! The active queue, which shares the scheduler's time fairly between namespaces. This module does
+//! no I/O, and the caller passes the time.
 //!
-//! Higher priority goes first, as upstream. Within a priority, the namespace that has used the least time goes first,
-//! and within a namespace the oldest pod goes first. So a namespace with one pending pod does not
-//! wait behind another's backlog of thousands.
+//! Higher priority goes first, as upstream. Within a priority, the namespace that has used the
+//! least time goes first, and within a namespace the oldest pod goes first. So a namespace with one
+//! pending pod does not wait behind another's backlog of thousands.
 //!
 //! Any tenant may use any PriorityClass, so priority alone would let one namespace starve the
-//! others. Once a namespace has used [`LEAD`] more time than another waiting namespace, the
+//! others. Once a namespace has used [`MAX_LEAD`] more time than another waiting namespace, the
 //! namespace with the least time goes first, regardless of priority.
 
 use std::cmp::Reverse;
@@ -16,7 +17,7 @@ use caravel_api::ObjectName;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-const LEAD: Duration = Duration::from_secs(1);
+const MAX_LEAD: Duration = Duration::from_secs(1);
 /// An attempt to schedule a pod cannot be interrupted, so a pod that arrives during a long attempt
 /// has to wait. A namespace is therefore paused after an attempt that takes longer than this. The
 /// scheduler is then free for other namespaces most of the time. The value is higher in a debug
@@ -51,7 +52,7 @@ struct Lane {
 }
 
 #[derive(Debug, Default)]
-pub struct Ready {
+pub struct ActiveQueue {
     namespaces: HashMap<String, Namespace>,
     lanes: [Lane; 2],
     /// The least time that any waiting namespace has used. When a namespace gets a pod, its used
@@ -64,7 +65,7 @@ pub struct Ready {
     paused: BTreeSet<(Instant, String)>,
 }
 
-impl Ready {
+impl ActiveQueue {
     pub fn insert(&mut self, sort_key: &SortKey, uses_extenders: bool) {
         let floor = self.floor;
         self.update(&sort_key.2.namespace, |namespace| {
@@ -99,7 +100,7 @@ impl Ready {
             self.forget_idle(Duration::MAX);
             return None;
         };
-        let (sort_key, uses_extenders) = if *used > *floor + LEAD {
+        let (sort_key, uses_extenders) = if *used > *floor + MAX_LEAD {
             (least.clone(), least_lane)
         } else {
             (highest.clone(), highest_lane)
@@ -181,54 +182,58 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    fn add(ready: &mut Ready, namespace: &str, priority: i32, count: usize) {
+    fn add(queue: &mut ActiveQueue, namespace: &str, priority: i32, count: usize) {
         for number in 0..count {
             let name = ObjectName::new(namespace, number.to_string());
-            ready.insert(&(Reverse(priority), None, name), false);
+            queue.insert(&(Reverse(priority), None, name), false);
         }
     }
 
     /// The namespaces of the next attempts, each of which takes `took`.
-    fn attempts(ready: &mut Ready, took: Duration, now: Instant) -> impl Iterator<Item = String> {
+    fn attempts(
+        queue: &mut ActiveQueue,
+        took: Duration,
+        now: Instant,
+    ) -> impl Iterator<Item = String> {
         std::iter::from_fn(move || {
-            let namespace = ready.take(true)?.namespace;
-            ready.charge(&namespace, took, now);
+            let namespace = queue.take(true)?.namespace;
+            queue.charge(&namespace, took, now);
             Some(namespace)
         })
     }
 
-    /// One namespace's backlog delays another namespace's pod by at most [`LEAD`].
+    /// One namespace's backlog delays another namespace's pod by at most [`MAX_LEAD`].
     #[test]
     fn a_namespaces_scheduling_backlog_delays_other_namespaces_by_a_bounded_time() {
         // The namespace `greedy` has a backlog, and each attempt takes 1 ms. Each case has the
         // backlog's priority, and the number of attempts that a pod of priority 0 in another
         // namespace waits for.
         for (priority, waits_for) in [(-1, 0..=0), (0, 0..=1), (1, 1000..=1001)] {
-            let (mut ready, now) = (Ready::default(), Instant::now());
-            add(&mut ready, "greedy", priority, 10_000);
-            assert_eq!(attempts(&mut ready, MS, now).take(3000).count(), 3000);
-            add(&mut ready, "other", 0, 1);
-            let before = attempts(&mut ready, MS, now).position(|namespace| namespace == "other");
+            let (mut queue, now) = (ActiveQueue::default(), Instant::now());
+            add(&mut queue, "greedy", priority, 10_000);
+            assert_eq!(attempts(&mut queue, MS, now).take(3000).count(), 3000);
+            add(&mut queue, "other", 0, 1);
+            let before = attempts(&mut queue, MS, now).position(|namespace| namespace == "other");
             assert!(
                 waits_for.contains(&before.unwrap()),
                 "{priority}: {before:?}"
             );
             assert_eq!(
-                attempts(&mut ready, MS, now).count(),
+                attempts(&mut queue, MS, now).count(),
                 7000 - before.unwrap()
             );
-            assert!(ready.namespaces.is_empty() && ready.idle.is_empty());
+            assert!(queue.namespaces.is_empty() && queue.idle.is_empty());
         }
     }
 
     #[test]
     fn fairness_counts_the_time_used_and_not_the_number_of_attempts() {
-        let (mut ready, now) = (Ready::default(), Instant::now());
-        add(&mut ready, "costly", 0, 100);
-        add(&mut ready, "other", 0, 100);
-        assert_eq!(attempts(&mut ready, 50 * MS, now).next().unwrap(), "costly");
+        let (mut queue, now) = (ActiveQueue::default(), Instant::now());
+        add(&mut queue, "costly", 0, 100);
+        add(&mut queue, "other", 0, 100);
+        assert_eq!(attempts(&mut queue, 50 * MS, now).next().unwrap(), "costly");
         assert!(
-            attempts(&mut ready, MS, now)
+            attempts(&mut queue, MS, now)
                 .take(50)
                 .all(|namespace| namespace == "other")
         );
@@ -236,16 +241,16 @@ mod tests {
 
     #[test]
     fn a_slow_scheduling_attempt_throttles_only_its_own_namespace() {
-        let (mut ready, now) = (Ready::default(), Instant::now());
-        add(&mut ready, "costly", 9, 2);
+        let (mut queue, now) = (ActiveQueue::default(), Instant::now());
+        add(&mut queue, "costly", 9, 2);
         assert_eq!(
-            attempts(&mut ready, LONG_ATTEMPT + 100 * MS, now).count(),
+            attempts(&mut queue, LONG_ATTEMPT + 100 * MS, now).count(),
             1
         );
-        add(&mut ready, "other", 0, 3);
-        assert_eq!(attempts(&mut ready, MS, now).count(), 3);
-        assert_eq!(ready.next_resume(), Some(now + 400 * MS));
-        ready.resume(now + 400 * MS);
-        assert_eq!(attempts(&mut ready, MS, now).count(), 1);
+        add(&mut queue, "other", 0, 3);
+        assert_eq!(attempts(&mut queue, MS, now).count(), 3);
+        assert_eq!(queue.next_resume(), Some(now + 400 * MS));
+        queue.resume(now + 400 * MS);
+        assert_eq!(attempts(&mut queue, MS, now).count(), 1);
     }
 }

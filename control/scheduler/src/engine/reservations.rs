@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use caravel_api::ObjectName;
 use tokio::time::Instant;
 
-use crate::engine::held_pod::HeldPod;
+use crate::engine::held_pod::StoredPod;
 
 pub struct Reservation {
-    pub pod: HeldPod,
+    pub pod: StoredPod,
     pub node: String,
     /// The PersistentVolumes that were chosen for the pod's claims.
     pub volumes: Vec<String>,
@@ -29,7 +29,7 @@ impl Reservations {
     pub fn begin(
         &mut self,
         name: ObjectName,
-        pod: HeldPod,
+        pod: StoredPod,
         node: String,
         volumes: Vec<String>,
         until: Instant,

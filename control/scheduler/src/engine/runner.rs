@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::config::Config;
 use crate::engine::executor::{AsScheduler, StepExecutor};
-use crate::engine::held_pod::HeldPod;
+use crate::engine::held_pod::StoredPod;
 use crate::engine::reporting;
 use crate::engine::step::Outcome;
 use crate::engine::window::Window;
@@ -37,17 +37,17 @@ use crate::scheduler::Scheduler;
 
 /// The most steps in flight for pods of medium size, which bounds the memory of their decoded
 /// copies. Small pods have no such limit, and large ones have a stricter one.
-const MEDIUM_STEPS: usize = 16;
+const MAX_MEDIUM_POD_STEPS: usize = 16;
 /// A round ends after this many steps or after `MAX_ROUND_DURATION`, so that watch events are
 /// processed again.
 const MAX_ROUND_STEPS: usize = 128;
 const MAX_ROUND_DURATION: Duration = Duration::from_millis(10);
 /// Under sustained load, changes and finished writes are collected for this long between two
 /// rounds.
-const INTERVAL: Duration = Duration::from_millis(4);
+const ROUND_INTERVAL: Duration = Duration::from_millis(4);
 const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long other pods' writes may take to finish after a panic.
-const FINISH_WRITES: Duration = Duration::from_secs(1);
+const WRITE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The inputs of the scheduler.
 #[derive(Clone)]
@@ -59,7 +59,8 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Runs the scheduler for one term of leadership. It returns only if one of its loops has failed.
+    /// Runs the scheduler for one term of leadership. It returns only if one of its loops has
+    /// failed.
     pub async fn run(self, epoch: Epoch) -> TaskEnded {
         let mut tasks = Tasks::default();
         let as_scheduler = Arc::new(AsScheduler(self.executor.clone()));
@@ -71,7 +72,7 @@ impl Runner {
             metrics: self.metrics,
             epoch,
             claim_locks: Arc::default(),
-            medium: Arc::new(FairSemaphore::new(MEDIUM_STEPS)),
+            medium_pod_permits: Arc::new(FairSemaphore::new(MAX_MEDIUM_POD_STEPS)),
         };
         tasks.spawn("scheduling", schedule(context));
         tasks.first_end().await
@@ -79,7 +80,7 @@ impl Runner {
 }
 
 /// A pod, and the outcome or the panic of its step.
-type StepResult = (HeldPod, std::thread::Result<Outcome>);
+type StepResult = (StoredPod, std::thread::Result<Outcome>);
 
 #[derive(Clone, Copy)]
 enum Source {
@@ -108,16 +109,15 @@ async fn schedule(context: StepExecutor) {
         while pending_claims > 0
             && let Some(ended) = writes.join_next().await
         {
-            pending_claims -= usize::from(matches!(ended, Ok((_, Ok(Outcome::Claimed(_))))));
+            pending_claims -= usize::from(matches!(ended, Ok((_, Ok(Outcome::Allocated(_))))));
         }
         if let Err(panic) = result {
             context.metrics.progress.record_panic();
-            // `suspect` is the pod that was being processed when the panic occurred.
-            let Some(pod) = scheduler.suspect.take() else {
+            let Some(pod) = scheduler.pod_in_progress.take() else {
                 resume_unwind(panic);
             };
             let finished = async { while writes.join_next().await.is_some() {} };
-            _ = timeout(FINISH_WRITES, finished).await;
+            _ = timeout(WRITE_GRACE_PERIOD, finished).await;
             quarantine(&context, &mut scheduler, &pod);
         }
         drop(writes);
@@ -243,7 +243,7 @@ async fn work(
     writes: &mut JoinSet<StepResult>,
 ) -> Result<(), Gone> {
     let mut window = Window::new();
-    let mut pacer = Pacer::new(INTERVAL);
+    let mut pacer = Pacer::new(ROUND_INTERVAL);
     let (mut change, mut finished_step) = (None, None);
     loop {
         let idle = caravel_host::blocking(|| {
@@ -326,7 +326,8 @@ fn catch_up(
     Ok(())
 }
 
-/// Runs attempts and starts their steps, up to the limits of one round. Returns true if no pod is ready.
+/// Runs attempts and starts their steps, up to the limits of one round. Returns true if no pod is
+/// ready.
 fn schedule_some(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
@@ -368,11 +369,11 @@ fn step_finished(
             .map_or_else(JoinError::id, |(id, _)| *id),
     );
     match finished_step {
-        Ok((_, (pod, outcome))) => scheduler.with_suspect_pod(pod.name(), |scheduler| {
+        Ok((_, (pod, outcome))) => scheduler.blame_panics_on(pod.name(), |scheduler| {
             // A step that panicked has no outcome. Pass the panic on, since only rebuilding the
             // state frees everything that was reserved for the pod.
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
-            scheduler.ended(&pod, outcome, &context.store.snapshot(), Instant::now());
+            scheduler.process_outcome(&pod, outcome, &context.store.snapshot(), Instant::now());
         }),
         Err(error) => tracing::error!(%error, "a write task failed"),
     }

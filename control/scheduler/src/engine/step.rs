@@ -8,12 +8,12 @@ use caravel_controllers::{Action, EventRecord};
 
 use crate::decide::ExtenderResult;
 use crate::devices::grant::Grants;
-use crate::engine::held_pod::HeldPod;
+use crate::engine::held_pod::StoredPod;
 use crate::extender::Proposal;
 
 pub struct Step {
     /// The pod, which is kept encoded if it is large.
-    pub pod: HeldPod,
+    pub pod: StoredPod,
     pub work: Work,
 }
 
@@ -22,43 +22,43 @@ pub enum Work {
     Bind(String),
     /// Makes the writes that bind the pod's PersistentVolumeClaims, or that select the node for
     /// provisioning them.
-    Reserve(Vec<Action>),
+    ReserveVolumes(Vec<Action>),
     /// Allocates the pod's ResourceClaims and reserves them for the pod. This step runs once
     /// the pod's node is chosen and its volumes are bound.
-    Claim(Grants),
+    AllocateDevices(Grants),
     /// Releases ResourceClaims, after which the pod is retried.
-    Release(Vec<Action>),
+    ReleaseDevices(Vec<Action>),
     /// Only emits an Event.
-    Note(Box<EventRecord>),
+    EmitEvent(Box<EventRecord>),
     /// Reports a failed attempt: emits the Event, and writes the pod's status if it changed.
-    Report(Box<EventRecord>, Vec<Action>),
+    ReportFailure(Box<EventRecord>, Vec<Action>),
     /// Writes the pod's `nominatedNodeName`, and only then deletes the victims.
     Preempt {
         node: String,
         message: String,
-        victims: Vec<HeldPod>,
+        victims: Vec<StoredPod>,
     },
     /// Calls the extenders to filter and score these nodes.
-    Rank(Vec<String>),
+    RankByExtenders(Vec<String>),
     /// Calls the extenders to review a preemption. The string explains why no node was feasible.
-    Review(Proposal, String),
+    ReviewByExtenders(Proposal, String),
 }
 
-/// The result of a step. Each variant is named after the `Work` that it reports on.
+/// The result of a step.
 pub enum Outcome {
     Bound(Result<(), ApiError>),
     Reserved(Result<(), ApiError>),
     Reported(Result<(), ApiError>),
-    Claimed(Claimed),
+    Allocated(AllocationOutcome),
     Released,
     Preempted,
     Ranked(Result<ExtenderResult, String>),
-    /// The second field repeats the string of `Work::Review`.
+    /// The second field repeats the string of `Work::ReviewByExtenders`.
     Reviewed(Result<Proposal, String>, String),
 }
 
-/// The outcome of [`Work::Claim`].
-pub struct Claimed {
+/// The outcome of [`Work::AllocateDevices`].
+pub struct AllocationOutcome {
     /// The allocations that the step was to write.
     pub grants: Grants,
     /// A store revision at which the claims include every write of this step.

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The limit on recent writes in flight. The store batches concurrent writes into one flush.
-const RECENT: usize = 128;
+const MAX_RECENT: usize = 128;
 /// The limit on all writes in flight, including stalled ones.
-const TOTAL: usize = 8192;
+const MAX_TOTAL: usize = 8192;
 const STALLED_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Window<Id> {
@@ -30,7 +30,7 @@ impl<Id: PartialEq> Window<Id> {
     }
 
     pub fn is_full(&self, now: Instant) -> bool {
-        self.total >= TOTAL || self.opens_at().is_some_and(|at| now < at)
+        self.total >= MAX_TOTAL || self.opens_at().is_some_and(|at| now < at)
     }
 
     /// If the limit on recent writes is reached, returns the time at which the oldest of them
@@ -38,11 +38,11 @@ impl<Id: PartialEq> Window<Id> {
     /// total limit is reached too.
     pub fn opens_at(&self) -> Option<Instant> {
         let (_, oldest) = self.recent.front()?;
-        (self.recent.len() >= RECENT && self.total < TOTAL).then(|| *oldest + STALLED_AFTER)
+        (self.recent.len() >= MAX_RECENT && self.total < MAX_TOTAL).then(|| *oldest + STALLED_AFTER)
     }
 
     pub fn start(&mut self, id: Id, now: Instant) {
-        if self.recent.len() >= RECENT {
+        if self.recent.len() >= MAX_RECENT {
             self.recent.pop_front();
         }
         self.recent.push_back((id, now));
@@ -70,16 +70,16 @@ mod tests {
             }
             started
         };
-        assert_eq!(fill(&mut window, now), RECENT);
+        assert_eq!(fill(&mut window, now), MAX_RECENT);
         window.finish(&7);
-        assert_eq!(fill(&mut window, now), RECENT + 1);
+        assert_eq!(fill(&mut window, now), MAX_RECENT + 1);
         now = window.opens_at().unwrap();
-        assert_eq!(fill(&mut window, now), 2 * RECENT + 1);
+        assert_eq!(fill(&mut window, now), 2 * MAX_RECENT + 1);
         while let Some(at) = window.opens_at() {
             now = at;
             fill(&mut window, now);
         }
-        assert_eq!(fill(&mut window, now + STALLED_AFTER), TOTAL + 1);
+        assert_eq!(fill(&mut window, now + STALLED_AFTER), MAX_TOTAL + 1);
         window.finish(&0);
         assert!(!window.is_full(now + STALLED_AFTER));
     }

@@ -5,9 +5,9 @@ use serde_json::Value;
 
 /// The maximum size of a response. It is large, because a response may repeat every Node that was
 /// sent.
-const MAX_RESPONSE: usize = 64 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The most characters of an extender's own text that appear in conditions and Events.
-const MAX_TEXT: usize = 256;
+const MAX_MESSAGE_CHARS: usize = 256;
 
 pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Result<Value, String> {
     let request = client.post(url).header("content-type", "application/json");
@@ -22,8 +22,10 @@ pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Resu
     let mut bytes = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(describe_error)? {
         bytes.extend_from_slice(&chunk);
-        if bytes.len() > MAX_RESPONSE {
-            return Err(format!("the response is longer than {MAX_RESPONSE} bytes"));
+        if bytes.len() > MAX_RESPONSE_BYTES {
+            return Err(format!(
+                "the response is longer than {MAX_RESPONSE_BYTES} bytes"
+            ));
         }
     }
     let reply = serde_json::from_slice(&bytes)
@@ -39,7 +41,7 @@ fn describe_error(error: reqwest::Error) -> String {
 }
 
 pub fn shortened(text: &str) -> String {
-    text.chars().take(MAX_TEXT).collect()
+    text.chars().take(MAX_MESSAGE_CHARS).collect()
 }
 
 pub fn members(object: &Value) -> impl Iterator<Item = (&String, &Value)> {

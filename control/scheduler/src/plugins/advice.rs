@@ -21,8 +21,8 @@ pub fn taints(pod: &PodView, node: &NodeView) -> Vec<String> {
         .collect()
 }
 
-/// Never suggests tolerating a taint that reports a node's condition, because the pod would be bound
-/// and never run.
+/// Never suggests tolerating a taint that reports a node's condition, because the pod would be
+/// bound and never run.
 fn for_taint(name: &str, taint: &Taint) -> String {
     match taint.key.strip_prefix("node.kubernetes.io/") {
         Some("unschedulable") => format!("kubectl uncordon {name}"),
@@ -137,7 +137,7 @@ pub fn spread(pod: &PodView, node: &NodeView) -> Vec<String> {
     let keys = pod
         .spread
         .iter()
-        .filter(|rule| rule.hard)
+        .filter(|rule| rule.do_not_schedule)
         .map(|rule| rule.key.as_str());
     let (present, missing): (Vec<_>, Vec<_>) = keys.partition(|key| node.labels.contains_key(*key));
     vec![if missing.is_empty() {
@@ -151,9 +151,8 @@ pub fn spread(pod: &PodView, node: &NodeView) -> Vec<String> {
 }
 
 pub fn affinity(pod: &PodView, node: &NodeView) -> Vec<String> {
-    // `conflicts` yields the topology keys of the anti-affinity terms that keep two pods apart.
     let conflicting = node.pods.values().filter(|other| {
-        pod.conflicts(other)
+        pod.conflicting_topology_keys(other)
             .any(|key| node.labels.contains_key(key))
     });
     let moves: BTreeSet<_> = conflicting

@@ -1,5 +1,5 @@
-//! The score of `NodeResourcesFit`: prefers the node that would be emptiest, unless the profile has another
-//! strategy.
+//! The score of `NodeResourcesFit`: prefers the node that would be emptiest, unless the profile has
+//! another strategy.
 //!
 //! The fields `scoring_requests` and `scoring_requested` assume default amounts for containers
 //! that request no CPU or memory. Upstream: `noderesources/resource_allocation.go`.
@@ -12,8 +12,7 @@ use crate::config::args::Strategy;
 pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option<Score<'a>> {
     Some(Box::new(|node| {
         let (mut sum, mut weights) = (0, 0);
-        // `scored` lists the resources that the scheduler profile scores, with their weights.
-        for (name, weight) in &pod.args.scored {
+        for (name, weight) in &pod.args.scored_resources {
             let (wanted, allocatable) =
                 (pod.scoring_requests.get(name), node.allocatable.get(name));
             // An extended resource counts only for pods that use it.

@@ -10,7 +10,8 @@ use crate::cache::pod::PodView;
 use crate::cache::pod_info::HostPort;
 use crate::cache::resources::Amounts;
 
-/// Everything that a plugin's queueing hint reads from an unschedulable pod when a bound pod changes.
+/// Everything that a plugin's queueing hint reads from an unschedulable pod when a bound pod
+/// changes.
 #[derive(PartialEq, Eq, Hash)]
 pub enum HintInput {
     Nothing,
@@ -41,8 +42,8 @@ impl HintInput {
     }
 
     pub fn spread(pod: &PodView) -> Self {
-        let hard = pod.spread.iter().filter(|rule| rule.hard);
-        let selectors = hard.map(|rule| rule.selector.clone()).collect();
+        let do_not_schedule = pod.spread.iter().filter(|rule| rule.do_not_schedule);
+        let selectors = do_not_schedule.map(|rule| rule.selector.clone()).collect();
         Self::Spread(pod.name.namespace.clone(), selectors)
     }
 }

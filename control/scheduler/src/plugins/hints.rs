@@ -58,8 +58,7 @@ pub fn resources(pod: &PodView, change: Change<'_>) -> bool {
 }
 
 pub fn spread(pod: &PodView, change: Change<'_>) -> bool {
-    // A hard topology spread constraint is one with `DoNotSchedule`.
-    let mut rules = pod.spread.iter().filter(|rule| rule.hard);
+    let mut rules = pod.spread.iter().filter(|rule| rule.do_not_schedule);
     match change {
         Change::Node { before, after } => {
             before.labels != after.labels
@@ -80,8 +79,9 @@ pub fn affinity(pod: &PodView, change: Change<'_>) -> bool {
         Change::Pod { before, after, .. } => {
             let wanted = |other| pod.affinity_selects(other);
             // The number of anti-affinity conflicts between the two pods.
-            let conflicts =
-                |other: Option<&PodInfo>| other.map_or(0, |other| pod.conflicts(other).count());
+            let conflicts = |other: Option<&PodInfo>| {
+                other.map_or(0, |other| pod.conflicting_topology_keys(other).count())
+            };
             // Removing a matching pod may help too. Once no placed pod matches, a pod that matches
             // its own affinity may be scheduled anywhere.
             before.is_some_and(wanted) != after.is_some_and(wanted)

@@ -1,9 +1,7 @@
 //! `InterPodAffinity`: filters and scores nodes by the pod's affinity and anti-affinity terms, and
 //! by the terms of the pods that are already on nodes.
 //!
-//! A [`Group`] stands for all placed pods that look the same to affinity rules. `pod.deadline`
-//! limits the time of one scheduling attempt, and `pod.deadline.limit` ends an iteration once that
-//! time is up.
+//! A [`Group`] stands for all placed pods that look the same to affinity rules.
 //!
 //! Upstream: `interpodaffinity/{filtering,scoring}.go`.
 
@@ -70,8 +68,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
         mut anti_affinity_counts,
         mut existing_anti_affinity_counts,
     ] = <[TopologyCounts<'a>; 3]>::default();
-    // `with_terms_for` yields the groups that have a term which may select `pod`.
-    for (group, nodes) in cluster.with_terms_for(pod) {
+    for (group, nodes) in cluster.groups_that_may_select(pod) {
         for term in group
             .rules
             .required_anti_affinity
@@ -81,11 +78,14 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             existing_anti_affinity_counts.add(term, 1, nodes.clone());
         }
     }
-    for term in pod.deadline.limit(&pod.pod_affinity.required_anti_affinity) {
+    for term in pod
+        .deadline
+        .until_expired(&pod.pod_affinity.required_anti_affinity)
+    {
         anti_affinity_counts.add(term, 1, selected(term, cluster));
     }
     let affinity_terms = &pod.pod_affinity.required_affinity;
-    for term in pod.deadline.limit(affinity_terms) {
+    for term in pod.deadline.until_expired(affinity_terms) {
         if !affinity_counts.0.contains_key(term.topology_key.as_str()) {
             // A pod counts only if it matches all required affinity terms.
             affinity_counts.add(
@@ -145,10 +145,10 @@ pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> 
         return None;
     }
     let mut counts = TopologyCounts::default();
-    for (weight, term) in pod.deadline.limit(&pod.pod_affinity.preferred) {
+    for (weight, term) in pod.deadline.until_expired(&pod.pod_affinity.preferred) {
         counts.add(term, *weight, selected(term, cluster));
     }
-    for (group, nodes) in cluster.with_terms_for(pod) {
+    for (group, nodes) in cluster.groups_that_may_select(pod) {
         let preferred = group
             .rules
             .preferred

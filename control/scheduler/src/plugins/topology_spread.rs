@@ -2,9 +2,6 @@
 //! pod without constraints is spread over nodes and zones, together with the pods of its Services
 //! and controller.
 //!
-//! A [`SpreadRule`] is one constraint. It is `hard` for `DoNotSchedule`. `pod.deadline.limit` and
-//! `limit_nodes` end an iteration once the scheduling attempt has run out of time.
-//!
 //! Upstream: `podtopologyspread/{filtering,scoring}.go`, with the system's default constraints.
 
 use std::collections::{HashMap, HashSet};
@@ -51,12 +48,16 @@ struct Domains<'a> {
 }
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    let rules: Vec<&SpreadRule> = pod.spread.iter().filter(|rule| rule.hard).collect();
+    let rules: Vec<&SpreadRule> = pod
+        .spread
+        .iter()
+        .filter(|rule| rule.do_not_schedule)
+        .collect();
     if rules.is_empty() {
         return None;
     }
     let mut domains = Vec::new();
-    for rule in pod.deadline.limit(&rules) {
+    for rule in pod.deadline.until_expired(&rules) {
         let domain_of = |node: &'a NodeView| {
             let has_all_keys =
                 rules.len() == 1 || rules.iter().all(|rule| node.labels.contains_key(&rule.key));
@@ -68,7 +69,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
         let nodes = cluster.nodes().map(|node| (node, 0));
         for (node, count) in pod
             .deadline
-            .limit_nodes(nodes.chain(peers(rule, pod, cluster)))
+            .batched_until_expired(nodes.chain(peers(rule, pod, cluster)))
         {
             if let Some(domain_name) = domain_of(node) {
                 *pods.entry(domain_name).or_default() += count;
@@ -125,7 +126,7 @@ pub fn score<'a>(
     let rules: Vec<SpreadRule> = if has_own_constraints {
         pod.spread
             .iter()
-            .filter(|rule| !rule.hard)
+            .filter(|rule| !rule.do_not_schedule)
             .cloned()
             .collect()
     } else {
@@ -134,14 +135,14 @@ pub fn score<'a>(
     if rules.is_empty() {
         return None;
     }
-    // The pod's own constraints score only nodes that have all their topology labels. The default ones use
-    // whichever labels a node has.
+    // The pod's own constraints score only nodes that have all their topology labels. The default
+    // ones use whichever labels a node has.
     let is_scored = move |rules: &[SpreadRule], node: &NodeView| {
         !has_own_constraints || rules.iter().all(|rule| node.labels.contains_key(&rule.key))
     };
     // Each constraint, with its weight and the matching pods in each domain.
     let mut prepared: Vec<(SpreadRule, f64, HashMap<&'a str, i64>)> = Vec::new();
-    for rule in pod.deadline.limit(&rules) {
+    for rule in pod.deadline.until_expired(&rules) {
         let scored_nodes = fitting.iter().filter(|node| is_scored(&rules, node));
         let domain_count = if rule.key == HOSTNAME {
             scored_nodes.count()
@@ -152,7 +153,10 @@ pub fn score<'a>(
                 .len()
         };
         let mut pods: HashMap<&'a str, i64> = HashMap::new();
-        for (node, count) in pod.deadline.limit_nodes(peers(rule, pod, cluster)) {
+        for (node, count) in pod
+            .deadline
+            .batched_until_expired(peers(rule, pod, cluster))
+        {
             if let Some(domain_name) = node.labels.get(&rule.key)
                 && is_scored(&rules, node)
                 && includes_node(rule, pod, node)
@@ -180,8 +184,8 @@ pub fn score<'a>(
 
 /// The system's default constraints, for a pod of a Service or a controller.
 fn defaults(pod: &PodView) -> Vec<SpreadRule> {
-    // This selects the pods of the same Services and controller.
-    let Some(selector) = &pod.peers else {
+    // The peers are the pods of the same Services and controller.
+    let Some(selector) = &pod.peer_selector else {
         return Vec::new();
     };
     [(HOSTNAME, 3), (ZONE, 5)]
@@ -189,7 +193,7 @@ fn defaults(pod: &PodView) -> Vec<SpreadRule> {
         .map(|(key, max_skew)| SpreadRule {
             max_skew,
             key: key.to_owned(),
-            hard: false,
+            do_not_schedule: false,
             selector: selector.clone(),
             min_domains: None,
             honor_affinity: true,

@@ -24,10 +24,11 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
 /// change can help: the removal of a pod that uses any PVC, and a change of a storage object other
 /// than a PVC.
 pub fn helps(_: &PodView, change: Change<'_>) -> bool {
-    // `uses(None)` tests for any PVC. `Storage(None)` is a change of an object other than a PVC.
+    // `uses_claim(None)` tests for any PVC. `Storage(None)` is a change of an object other than a
+    // PVC.
     match change {
         Change::Pod { before, after, .. } => {
-            after.is_none() && before.is_some_and(|pod| pod.uses(None))
+            after.is_none() && before.is_some_and(|pod| pod.uses_claim(None))
         }
         Change::Storage(claim) => claim.is_none(),
         _ => false,

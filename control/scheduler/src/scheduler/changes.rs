@@ -1,12 +1,9 @@
-//! Applies watch events to the scheduler's state, and requeues the unschedulable pods that they can help.
+//! Applies watch events to the scheduler's state, and requeues the unschedulable pods that they can
+//! help.
 //!
 //! A pod is *placed* if the cache counts it on a node, because it is bound or is being bound. An
 //! unschedulable pod is *parked* until a change can help it. A pod with a *reservation* has been
 //! assigned a node, and waits for its volumes to be bound.
-//!
-//! In `Scheduler`, `cluster` is the cache of nodes and placed pods, `waiting` has all pending pods,
-//! and `tracker` records their metrics. `with_suspect_pod(name, work)` runs `work`, and blames that pod if
-//! `work` panics.
 
 use std::sync::Arc;
 
@@ -28,7 +25,8 @@ use crate::cache::pod::{self, PodView};
 use crate::cache::pod_info::PodInfo;
 
 impl Scheduler {
-    /// Handles a change of a PersistentVolumeClaim, a PersistentVolume, a StorageClass or a CSI object.
+    /// Handles a change of a PersistentVolumeClaim, a PersistentVolume, a StorageClass or a CSI
+    /// object.
     pub fn storage_changed(&mut self, entry: &Arc<Entry>, snapshot: &Snapshot, now: Instant) {
         let claims = PersistentVolumeClaim::resource_type().prefix(None);
         let claim = claims.contains(&entry.key).then(|| entry.key.object());
@@ -56,12 +54,15 @@ impl Scheduler {
         for name in self.reservations.waiting() {
             // If `claim` is `None`, any pod with a claim counts.
             let is_used = self
-                .waiting
+                .pending_pods
                 .get(&name)
-                .is_some_and(|view| view.uses(claim.as_ref()));
+                .is_some_and(|view| view.uses_claim(claim.as_ref()));
             let reservation = self.reservations.get(&name).filter(|_| is_volume);
-            if is_used || reservation.is_some_and(|held| held.volumes.contains(&entry.meta.name)) {
-                self.with_suspect_pod(name.clone(), |scheduler| {
+            if is_used
+                || reservation
+                    .is_some_and(|reservation| reservation.volumes.contains(&entry.meta.name))
+            {
+                self.blame_panics_on(name.clone(), |scheduler| {
                     scheduler.check_volumes(&name, snapshot, now)
                 });
             }
@@ -76,10 +77,9 @@ impl Scheduler {
                 if self
                     .reservations
                     .get(&pod)
-                    .is_some_and(|held| held.node == *name)
+                    .is_some_and(|reservation| reservation.node == *name)
                 {
-                    // Fail the pod's scheduling attempt, so that the pod is retried.
-                    self.give_up(&pod, &format!("node {name:?} not found"), now);
+                    self.fail_volume_binding(&pod, &format!("node {name:?} not found"), now);
                 }
             }
             return self.requeue(Change::NodeRemoved(name), now);
@@ -88,12 +88,12 @@ impl Scheduler {
             Ok(node) => node,
             Err(error) => return tracing::error!(%error, "a node cannot be read"),
         };
-        // `set_node` returns the previous state only if the change matters to scheduling. That
-        // state is not `known` if the Node object did not exist before.
+        // `set_node` returns the previous state only if the change matters to scheduling.
+        // `before.exists` is false if the Node object did not exist before.
         if let Some(before) = &self.cluster.set_node(&node)
             && let Some(after) = &self.cluster.node(name).cloned()
         {
-            let change = if before.known {
+            let change = if before.exists {
                 Change::Node { before, after }
             } else {
                 Change::NodeAdded(after)
@@ -119,7 +119,7 @@ impl Scheduler {
     ) {
         // The changes of a pod that has recently caused a panic are held back for a while.
         if !self.quarantine.hold_back(entry, deleted, now) {
-            self.with_suspect_pod(entry.key.object(), |scheduler| {
+            self.blame_panics_on(entry.key.object(), |scheduler| {
                 scheduler.update_pod(entry, deleted, snapshot, now)
             });
         }
@@ -130,7 +130,7 @@ impl Scheduler {
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("change", &name);
         self.selecting_namespaces.remove(&name);
-        self.tracker.gated.remove(&name);
+        self.pod_metrics.gated.remove(&name);
         if !deleted {
             if let Some(info) = self.placed_as_before(&name, entry) {
                 return self.pod_bound(&name, info, now);
@@ -162,10 +162,10 @@ impl Scheduler {
         }
         // A gated pod is updated again when its gates are removed or its claims are generated.
         if !pod::needs_node(&pod) || claims::awaits_claims(&pod) {
-            self.tracker.gated.insert(name.clone());
+            self.pod_metrics.gated.insert(name.clone());
             return self.remove_pending(&name, now);
         }
-        match (self.waiting.get(&name), pod::nominated_node(&pod)) {
+        match (self.pending_pods.get(&name), pod::nominated_node(&pod)) {
             (Some(old), _) if **old == view => return,
             // The pod is new to this scheduler but has a nominated node, which an earlier leader
             // must have set. Copy that nomination into the cache. From now on the cache is the
@@ -176,8 +176,8 @@ impl Scheduler {
         let uses_extenders = self.config.extenders_of(&pod).next().is_some();
         self.queue
             .add(&name, view.priority, view.created, uses_extenders, now);
-        self.tracker.queued(&name);
-        self.waiting.insert(name, Box::new(view));
+        self.pod_metrics.queued(&name);
+        self.pending_pods.insert(name, Box::new(view));
     }
 
     /// The fast path for a placed pod whose binding, status or labels have changed: returns its
@@ -219,28 +219,29 @@ impl Scheduler {
     }
 
     fn pod_bound(&mut self, name: &ObjectName, info: PodInfo, now: Instant) {
-        self.tracker.bound(name);
+        self.pod_metrics.bound(name);
         self.update_cached_pod(name, now, |cluster| cluster.set_pod(info));
         self.remove_pending(name, now);
     }
 
     /// Forgets the pod as a pending pod, and frees what was held for it.
     fn remove_pending(&mut self, name: &ObjectName, now: Instant) {
-        if self.waiting.remove(name).is_some() {
+        if self.pending_pods.remove(name).is_some() {
             self.queue.remove(name);
-            self.tracker.forget(name);
+            self.pod_metrics.forget(name);
             self.parked.remove(name);
             self.release(name, now);
             self.drop_nomination(name, now);
         }
     }
 
-    /// Frees the node's resources, the volumes and the devices that are held for a pod that is not bound.
+    /// Frees the node's resources, the volumes and the devices that are held for a pod that is not
+    /// bound.
     pub(super) fn release(&mut self, name: &ObjectName, now: Instant) {
         if self
             .reservations
             .end(name)
-            .is_some_and(|held| !held.volumes.is_empty())
+            .is_some_and(|reservation| !reservation.volumes.is_empty())
         {
             self.requeue(Change::Storage(None), now);
         }

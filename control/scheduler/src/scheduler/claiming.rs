@@ -5,9 +5,7 @@
 //! are *held*: they count as allocated from the decision until the watch shows the outcome of the
 //! write, so that they are never chosen twice.
 //!
-//! This file extends `Scheduler`. Its field `parked` has the unschedulable pods, which wait for a
-//! change. A *step* is a `Work` item, such as an API write, that runs asynchronously. A `HeldPod`
-//! is a reference to a stored pod, and has nothing to do with held devices.
+//! A *step* is a `Work` item, such as an API write, that runs asynchronously.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -26,11 +24,11 @@ use tokio::time::Instant;
 use super::Scheduler;
 use crate::cache::pod::PodView;
 use crate::decide::Refusal;
-use crate::devices::grant::{Grants, withdraw};
+use crate::devices::grant::{Grants, unreserve};
 use crate::devices::{PLUGIN, binding};
-use crate::engine::held_pod::HeldPod;
+use crate::engine::held_pod::StoredPod;
 use crate::engine::reporting;
-use crate::engine::step::{Claimed, Work};
+use crate::engine::step::{AllocationOutcome, Work};
 use crate::explain::explain;
 
 #[derive(Default)]
@@ -52,7 +50,7 @@ pub struct Claiming {
 
 /// A pod whose claims are allocated, and whose devices are not ready yet.
 struct Unready {
-    pod: HeldPod,
+    pod: StoredPod,
     node: String,
     claims: BTreeSet<String>,
     timeout: Duration,
@@ -133,8 +131,7 @@ impl Scheduler {
         }
     }
 
-    /// Holds the devices that the pod gets on `node`. A pod's `demand` is the devices that it
-    /// needs.
+    /// Holds the devices that the filter has chosen for the pod on `node`.
     pub(super) fn hold_devices(&mut self, view: &PodView, node: &str) {
         let Some(grants) = view
             .devices
@@ -151,16 +148,16 @@ impl Scheduler {
         self.claiming.decided.insert(view.name.clone(), grants);
     }
 
-    /// Returns the step that follows once a pod has its volumes: writing its ResourceClaims if it has any, and
-    /// otherwise binding it.
-    pub(super) fn bind(&mut self, pod: &Pod, node: String) -> Work {
+    /// Returns the step that follows once a pod has its volumes: writing its ResourceClaims if it
+    /// has any, and otherwise binding it.
+    pub(super) fn step_after_volumes(&mut self, pod: &Pod, node: String) -> Work {
         let grants = self.claiming.decided.remove(&name_of(pod));
         // `extended_name` is the claim that the scheduler created for the pod's extended resources.
         if grants.is_none() && claims::extended_name(pod).is_none() {
             return Work::Bind(node);
         }
         self.claiming.writing += 1;
-        Work::Claim(grants.unwrap_or(Grants {
+        Work::AllocateDevices(grants.unwrap_or(Grants {
             node,
             ..Grants::default()
         }))
@@ -196,7 +193,8 @@ impl Scheduler {
         }
     }
 
-    /// Stops holding the devices whose writes the watch has reported. The stored claims account for them from now on.
+    /// Stops holding the devices whose writes the watch has reported. The stored claims account for
+    /// them from now on.
     fn stop_holding_watched(&mut self, now: Instant) {
         while let Some(first) = self.claiming.written.first_entry()
             && *first.key() <= self.claiming.watched
@@ -209,18 +207,18 @@ impl Scheduler {
     }
 
     /// Handles the result of writing a pod's claims.
-    pub(super) fn claimed(
+    pub(super) fn allocation_finished(
         &mut self,
-        pod: &HeldPod,
-        claimed: Claimed,
+        pod: &StoredPod,
+        allocation_outcome: AllocationOutcome,
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        let Claimed {
+        let AllocationOutcome {
             grants,
             revision,
             result,
-        } = claimed;
+        } = allocation_outcome;
         let (name, node) = (pod.name(), grants.node.clone());
         self.claiming.writing -= 1;
         self.end_pending(&grants, now);
@@ -254,7 +252,7 @@ impl Scheduler {
         if self.claiming.unready.contains_key(&name) {
             self.push_step(
                 pod,
-                Work::Note(Box::new(reporting::awaits_devices(&pod.decode(), &node))),
+                Work::EmitEvent(Box::new(reporting::awaits_devices(&pod.decode(), &node))),
             );
         }
     }
@@ -265,7 +263,7 @@ impl Scheduler {
         let Some(mut unready) = self.claiming.unready.remove(name) else {
             return;
         };
-        let awaited = unready.claims.iter().map(|claim| {
+        let remaining_wait = unready.claims.iter().map(|claim| {
             let stored =
                 snapshot.get::<ResourceClaim>(&ObjectName::new(name.namespace.clone(), claim));
             let stored = stored
@@ -274,10 +272,9 @@ impl Scheduler {
                 .filter(|stored| claims::is_reserved_for(stored, unready.pod.uid()));
             let stored =
                 stored.ok_or_else(|| format!("claim {claim} is no longer reserved for the pod"))?;
-            // This yields the time until the timeout, or `None` if the claim's devices are ready.
-            binding::awaited(&stored, unready.timeout, time::now())
+            binding::remaining_wait(&stored, unready.timeout, time::now())
         });
-        match awaited
+        match remaining_wait
             .collect::<Result<Vec<_>, _>>()
             .map(|all| all.into_iter().flatten().min())
         {
@@ -303,7 +300,7 @@ impl Scheduler {
 
     /// Deletes any claim that an earlier scheduling attempt created for the pod's extended
     /// resources. Returns true if there is such a claim.
-    pub(super) fn discard_leftovers(&mut self, pod: &HeldPod, snapshot: &Snapshot) -> bool {
+    pub(super) fn discard_leftovers(&mut self, pod: &StoredPod, snapshot: &Snapshot) -> bool {
         let all = ResourceClaim::resource_type().prefix(None);
         let owned = snapshot.owned_by(pod.uid());
         let owned = owned.filter(|entry| {
@@ -312,30 +309,33 @@ impl Scheduler {
         let mut actions = Vec::new();
         for claim in owned.filter_map(|entry| entry.decode::<ResourceClaim>().ok()) {
             if backed_pod_uid(&claim) == Some(pod.uid()) {
-                // `withdraw` removes the pod's reservation, and deallocates a claim without other
-                // consumers.
-                actions.extend(withdraw(&claim, pod.uid()));
+                actions.extend(unreserve(&claim, pod.uid()));
                 let exists = claim.metadata.deletion_timestamp.is_none();
                 actions.extend(exists.then(|| Action::delete(&*claim)));
             }
         }
         let found = !actions.is_empty();
         if found {
-            self.push_step(pod, Work::Release(actions));
+            self.push_step(pod, Work::ReleaseDevices(actions));
         }
         found
     }
 
     /// PostFilter: releases the allocations that make nodes infeasible for the pod. Returns true if
     /// there is such an allocation.
-    pub(super) fn deallocate(&mut self, pod: &HeldPod, view: &PodView, refusal: &Refusal) -> bool {
+    pub(super) fn deallocate(
+        &mut self,
+        pod: &StoredPod,
+        view: &PodView,
+        refusal: &Refusal,
+    ) -> bool {
         let claims = view
             .devices
             .demand
             .iter()
             .flat_map(|demand| demand.unavailable());
         let actions: Vec<_> = claims
-            .filter_map(|claim| withdraw(&claim, &view.uid))
+            .filter_map(|claim| unreserve(&claim, &view.uid))
             .collect();
         let found = !actions.is_empty();
         if found {
@@ -344,7 +344,7 @@ impl Scheduler {
                 explain(refusal, "")
             );
             self.report(pod, reporting::UNSCHEDULABLE, &message);
-            self.push_step(pod, Work::Release(actions));
+            self.push_step(pod, Work::ReleaseDevices(actions));
         }
         found
     }
@@ -354,7 +354,7 @@ impl Scheduler {
     /// changes.
     pub(super) fn selector_failed(
         &mut self,
-        pod: &HeldPod,
+        pod: &StoredPod,
         view: PodView,
         error: &str,
         now: Instant,

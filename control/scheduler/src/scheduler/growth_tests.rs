@@ -61,7 +61,7 @@ fn schedule(snapshot: &Snapshot) -> (u64, &'static str) {
     let step = scheduler.next(snapshot, now + Duration::from_secs(1));
     let work = match step.unwrap().work {
         Work::Bind(_) => "bind",
-        Work::Reserve(_) => "reserve",
+        Work::ReserveVolumes(_) => "reserve",
         Work::Preempt { .. } => "preempt",
         _ => "other",
     };

@@ -1,7 +1,7 @@
 //! The PostFilter phase: a pod without a feasible node preempts others. If that is not possible, it
 //! is *parked*: set aside until a change in the cluster can make it schedulable.
 //!
-//! A pending pod has two forms: `HeldPod` is the whole object, and `PodView` has the fields that
+//! A pending pod has two forms: `StoredPod` is the whole object, and `PodView` has the fields that
 //! scheduling depends on. `push_step` queues work, such as a write, that is executed later.
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::cache::pod::PodView;
 use crate::cache::pod_info::PodInfo;
 use crate::config::profile::Profile;
 use crate::decide::{EXTENDER, Refusal};
-use crate::engine::held_pod::HeldPod;
+use crate::engine::held_pod::StoredPod;
 use crate::engine::reporting::UNSCHEDULABLE;
 use crate::engine::step::Work;
 use crate::explain::PREEMPTION;
@@ -25,9 +25,9 @@ use crate::preemption::{Victims, candidates, cheapest};
 
 impl Scheduler {
     /// Handles a pod for which every node was rejected.
-    pub(super) fn refused(
+    pub(super) fn post_filter(
         &mut self,
-        pod: &HeldPod,
+        pod: &StoredPod,
         profile: &Profile,
         view: PodView,
         refusal: &Refusal,
@@ -44,9 +44,7 @@ impl Scheduler {
             Err("not eligible due to a terminating pod on the nominated node.".to_owned())
         } else {
             let mut budgets = Budgets::read(snapshot);
-            // `evicting` holds the victims of earlier preemptions whose deletion is still being
-            // written.
-            self.evicting
+            self.victims_in_flight
                 .values()
                 .flatten()
                 .for_each(|victim| budgets.spend(victim));
@@ -61,10 +59,10 @@ impl Scheduler {
             } else {
                 "Unschedulable"
             };
-            self.tracker
+            self.pod_metrics
                 .metrics
                 .extension_point("PostFilter", &profile.name, status, began);
-            self.tracker.metrics.preemptions.inc();
+            self.pod_metrics.metrics.preemptions.inc();
         }
         let extenders_review_victims = self
             .config
@@ -76,14 +74,17 @@ impl Scheduler {
                     let uids = victims.pods.iter().map(|pod| pod.uid.clone()).collect();
                     (victims.node, (uids, victims.violations))
                 });
-                self.push_step(pod, Work::Review(proposal.collect(), explain(refusal, "")));
+                self.push_step(
+                    pod,
+                    Work::ReviewByExtenders(proposal.collect(), explain(refusal, "")),
+                );
             }
             Ok(found) => self.preempt(pod, found, explain(refusal, ""), snapshot, now),
             Err(_) if view.deadline.has_passed() => self.fail(pod, TIMED_OUT, now),
             Err(why) => {
                 self.report(pod, UNSCHEDULABLE, &explain(refusal, &why));
-                // No event announces that an extender would now accept a node, so the pod is retried after its
-                // back-off.
+                // No event announces that an extender would now accept a node, so the pod is
+                // retried after its back-off.
                 if refusal
                     .verdicts
                     .values()
@@ -100,9 +101,9 @@ impl Scheduler {
     /// Continues a preemption with the candidate nodes and victims that the extenders returned. A
     /// node is dropped if one of its victims is not on that node, or does not have a lower priority
     /// than the pod.
-    pub(super) fn reviewed(
+    pub(super) fn review_finished(
         &mut self,
-        pod: &HeldPod,
+        pod: &StoredPod,
         proposal: Proposal,
         message: String,
         snapshot: &Snapshot,
@@ -130,11 +131,11 @@ impl Scheduler {
         self.preempt(pod, found.collect(), message, snapshot, now);
     }
 
-    /// Nominates the pod for the cheapest candidate, and preempts its victims. The pod stays out of the queue
-    /// until the deletions are written, so that it cannot choose victims twice.
+    /// Nominates the pod for the cheapest candidate, and preempts its victims. The pod stays out of
+    /// the queue until the deletions are written, so that it cannot choose victims twice.
     fn preempt(
         &mut self,
-        pod: &HeldPod,
+        pod: &StoredPod,
         found: Vec<Victims>,
         message: String,
         snapshot: &Snapshot,
@@ -142,9 +143,8 @@ impl Scheduler {
     ) {
         let name = pod.name();
         self.drop_nomination(&name, now);
-        // `waiting` holds the pending pods.
         let (Some(view), Some(Victims { node, mut pods, .. })) =
-            (self.waiting.get(&name).cloned(), cheapest(found))
+            (self.pending_pods.get(&name).cloned(), cheapest(found))
         else {
             self.report(
                 pod,
@@ -163,23 +163,23 @@ impl Scheduler {
             self.queue.requeue(&other.name, "ForceActivate", now);
         }
         self.cluster.nominate(&view, &node);
-        self.tracker.finish(&name, "unschedulable");
-        self.tracker.metrics.victims.observe(pods.len() as f64);
+        self.pod_metrics.finish(&name, "unschedulable");
+        self.pod_metrics.metrics.victims.observe(pods.len() as f64);
         // Do not delete a victim twice.
         pods.retain(|victim| {
             !victim.terminating
                 && !self
-                    .evicting
+                    .victims_in_flight
                     .values()
                     .flatten()
                     .any(|other| other.uid == victim.uid)
         });
         let stored = |victim: &Arc<PodInfo>| {
-            let (held, _) = HeldPod::get(snapshot, &victim.name)?;
-            (held.uid() == victim.uid).then_some(held)
+            let (stored_pod, _) = StoredPod::get(snapshot, &victim.name)?;
+            (stored_pod.uid() == victim.uid).then_some(stored_pod)
         };
         let victims = pods.iter().filter_map(stored).collect();
-        self.evicting.insert(view.info.uid, pods);
+        self.victims_in_flight.insert(view.info.uid, pods);
         self.push_step(
             pod,
             Work::Preempt {

@@ -13,7 +13,7 @@ use crate::volumes;
 impl Scheduler {
     /// Handles the result of the API writes that bind a pod's claims to volumes, or that select the
     /// node on which their volumes are provisioned.
-    pub(super) fn reserved(
+    pub(super) fn volume_writes_finished(
         &mut self,
         name: &ObjectName,
         result: &Result<(), ApiError>,
@@ -28,7 +28,7 @@ impl Scheduler {
             }
             // The decision was based on stale objects.
             Err(error) if error.is_conflict() || error.is_not_found() => self.retry(name, now),
-            Err(error) => self.give_up(name, &error.to_string(), now),
+            Err(error) => self.fail_volume_binding(name, &error.to_string(), now),
         }
     }
 
@@ -38,26 +38,31 @@ impl Scheduler {
         let Some(reservation) = self.reservations.get(name) else {
             return;
         };
-        // `settled` is `None` while a claim is still unbound.
-        let settled = match self.cluster.node(&reservation.node) {
-            Some(node) => volumes::settled(&reservation.pod.decode(), node.location(), snapshot),
+        let binding_outcome = match self.cluster.node(&reservation.node) {
+            Some(node) => {
+                volumes::binding_outcome(&reservation.pod.decode(), node.location(), snapshot)
+            }
             None => Some(Err(format!("node {:?} not found", reservation.node))),
         };
-        match settled {
+        match binding_outcome {
             None => {}
             Some(Ok(())) => {
                 if let Some(Reservation { pod, node, .. }) = self.reservations.end(name) {
-                    let work = self.bind(&pod.decode(), node);
+                    let work = self.step_after_volumes(&pod.decode(), node);
                     self.push_step(&pod, work);
                 }
             }
-            Some(Err(why)) => self.give_up(name, &why, now),
+            Some(Err(why)) => self.fail_volume_binding(name, &why, now),
         }
     }
 
     /// Fails the attempt because the pod cannot get its volumes on this node. The pod is retried.
-    pub(super) fn give_up(&mut self, name: &ObjectName, why: &str, now: Instant) {
-        if let Some(pod) = self.reservations.get(name).map(|held| held.pod.clone()) {
+    pub(super) fn fail_volume_binding(&mut self, name: &ObjectName, why: &str, now: Instant) {
+        if let Some(pod) = self
+            .reservations
+            .get(name)
+            .map(|reservation| reservation.pod.clone())
+        {
             let message =
                 format!("running PreBind plugin \"VolumeBinding\": binding volumes: {why}");
             self.fail(&pod, &message, now);

@@ -88,7 +88,7 @@ impl Fixture {
     fn steps(&mut self) -> String {
         self.now += Duration::from_secs(10);
         self.scheduler.flush(self.now);
-        let name = |pod: &HeldPod| pod.name().name;
+        let name = |pod: &StoredPod| pod.name().name;
         let steps = std::iter::from_fn(|| self.scheduler.next(&self.store.snapshot(), self.now));
         let lines = steps.map(|Step { pod, work }| match work {
             Work::Bind(node) => format!("{} on {node}", name(&pod)),
@@ -97,21 +97,21 @@ impl Fixture {
                 name(&pod),
                 victims.iter().map(name).collect::<Vec<_>>().join(" ")
             ),
-            Work::Rank(_) => format!("{} calls extenders", name(&pod)),
+            Work::RankByExtenders(_) => format!("{} calls extenders", name(&pod)),
             _ => format!("{} waits", name(&pod)),
         });
         lines.collect::<Vec<_>>().join(", ")
     }
 
-    fn pod(&self, name: &str) -> HeldPod {
-        let found = HeldPod::get(&self.store.snapshot(), &ObjectName::new("ns", name));
+    fn pod(&self, name: &str) -> StoredPod {
+        let found = StoredPod::get(&self.store.snapshot(), &ObjectName::new("ns", name));
         found.unwrap().0
     }
 
     /// Tells the scheduler that the step for the pod `name` has finished with `outcome`.
     fn finish_step(&mut self, name: &str, outcome: Outcome) {
         self.scheduler
-            .ended(&self.pod(name), outcome, &self.store.snapshot(), self.now);
+            .process_outcome(&self.pod(name), outcome, &self.store.snapshot(), self.now);
     }
 }
 
@@ -413,7 +413,7 @@ async fn metrics_follow_the_attempts_and_the_queues() {
     let mut fixture = Fixture::new("").await;
     let registry = caravel_exporter::Registry::new();
     registry
-        .register(fixture.scheduler.tracker.metrics.families.clone())
+        .register(fixture.scheduler.pod_metrics.metrics.families.clone())
         .unwrap();
     let script = "pod a 1
         = a waits
@@ -482,9 +482,9 @@ async fn a_bound_pod_at_generation_1_is_updated_without_reading_its_spec() {
 
 #[tokio::test]
 async fn a_deletion_is_checked_against_only_one_of_each_set_of_equivalent_pending_pods() {
-    // `CHECKS` counts how often the scheduler checks whether a change can help a pending pod. The
-    // 22 pending pods form two sets: those that request 1 CPU, and those that request 5.
-    use crate::engine::parked::CHECKS;
+    // `HINT_CHECKS` counts how often the scheduler checks whether a change can help a pending pod.
+    // The 22 pending pods form two sets: those that request 1 CPU, and those that request 5.
+    use crate::engine::parked::HINT_CHECKS;
     let mut fixture = Fixture::new("").await;
     fixture
         .play("node a 2\npod x 2 nodeName: a\npod p1 1\npod p2 1")
@@ -495,7 +495,7 @@ async fn a_deletion_is_checked_against_only_one_of_each_set_of_equivalent_pendin
             .await;
     }
     assert_eq!(fixture.steps().matches("waits").count(), 22);
-    CHECKS.set(0);
+    HINT_CHECKS.set(0);
     fixture.play("delete x\n= p1 on a, p2 on a").await;
-    assert_eq!(CHECKS.get(), 2);
+    assert_eq!(HINT_CHECKS.get(), 2);
 }

@@ -38,12 +38,12 @@ fn the_cache_tracks_nodes_and_priorities_and_stores_equal_labels_once() {
             BTreeSet::from_iter(cluster.nodes().map(|node| node.name.clone())),
             nodes
         );
-        // The map also has entries for absent Nodes to which pods are bound. They are not `known`.
+        // The map also has entries for absent Nodes to which pods are bound.
         for node in cluster.nodes.values() {
-            assert_eq!(node.known, nodes.contains(&node.name));
-            assert!(node.known || !node.pods.is_empty());
+            assert_eq!(node.exists, nodes.contains(&node.name));
+            assert!(node.exists || !node.pods.is_empty());
             let priorities = BTreeSet::from_iter(node.pods.values().map(|pod| pod.priority));
-            assert!(node.priorities.keys().eq(&priorities));
+            assert!(node.pod_count_by_priority.keys().eq(&priorities));
         }
         // All pods have the same labels, so they must share one allocation.
         let copies = BTreeSet::from_iter(

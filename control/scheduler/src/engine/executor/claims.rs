@@ -15,10 +15,10 @@ use k8s_openapi::api::resource::v1::ResourceClaim;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, sleep};
 
-use super::{DEADLINE, POLL, StepExecutor};
+use super::{LOCAL_STORE_TIMEOUT, POLL_INTERVAL, StepExecutor};
 use crate::cache::pod::{needs_node, uid_of};
 use crate::devices::grant::Grants;
-use crate::engine::step::Claimed;
+use crate::engine::step::AllocationOutcome;
 
 /// The most writes to one object. Two are needed without conflicts, and the rest are retries.
 const MAX_WRITES: u32 = 12;
@@ -45,18 +45,18 @@ impl ClaimLocks {
 }
 
 impl StepExecutor {
-    pub(super) async fn claim(&self, pod: &Pod, grants: Grants) -> Claimed {
+    pub(super) async fn claim(&self, pod: &Pod, grants: Grants) -> AllocationOutcome {
         let mut revision = Revision(0);
         let result = self.grant(pod, &grants, &mut revision).await;
-        Claimed {
+        AllocationOutcome {
             grants,
             revision,
             result,
         }
     }
 
-    /// Allocates and reserves each of the pod's claims, and returns their names. `seen` is raised to the newest
-    /// revision of those claims.
+    /// Allocates and reserves each of the pod's claims, and returns their names. `seen` is raised
+    /// to the newest revision of those claims.
     async fn grant(
         &self,
         pod: &Pod,
@@ -112,7 +112,7 @@ impl StepExecutor {
         // Wait until the local store shows the new claim.
         let _ = self
             .store
-            .at_least(created.revision, Instant::now() + DEADLINE)
+            .at_least(created.revision, Instant::now() + LOCAL_STORE_TIMEOUT)
             .await;
         Ok(created.name)
     }
@@ -136,11 +136,11 @@ impl StepExecutor {
                 Ok(revision) => {
                     while self
                         .store
-                        .at_least(revision, Instant::now() + DEADLINE)
+                        .at_least(revision, Instant::now() + LOCAL_STORE_TIMEOUT)
                         .await
                         .is_err()
                     {
-                        sleep(POLL).await;
+                        sleep(POLL_INTERVAL).await;
                     }
                 }
                 Err(error) if error.is_conflict() => {

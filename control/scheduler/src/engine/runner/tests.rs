@@ -32,14 +32,12 @@ impl TestCluster {
         }
     }
 
-    /// Creates a node.
-    async fn node(&self, name: &str, cpu: &str) {
+    async fn create_node(&self, name: &str, cpu: &str) {
         let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}, "status": {"allocatable": {"cpu": cpu, "memory": "1Gi", "pods": "10"}}});
         self.executor.put(&node).await.unwrap();
     }
 
-    /// Creates a pending pod.
-    async fn pod(&self, name: &str, cpu: &str, priority: i32) {
+    async fn create_pod(&self, name: &str, cpu: &str, priority: i32) {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "ns", "uid": name},
             "spec": {"priority": priority, "schedulerName": "default-scheduler", "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]},
@@ -94,14 +92,14 @@ impl TestCluster {
 #[tokio::test]
 async fn a_pending_pod_is_bound_once_a_node_exists() {
     let cluster = TestCluster::start().await;
-    cluster.pod("p", "1", 0).await;
+    cluster.create_pod("p", "1", 0).await;
     cluster
         .wait_until("the pod's condition has the reason", || {
             cluster.pod_json("p")["status"]["conditions"][0]["message"]
                 == "no nodes available to schedule pods"
         })
         .await;
-    cluster.node("n", "4").await;
+    cluster.create_node("n", "4").await;
     cluster
         .wait_until("it is bound", || {
             cluster.pod_json("p")["spec"]["nodeName"] == "n"
@@ -120,10 +118,10 @@ async fn a_pending_pod_is_bound_once_a_node_exists() {
 #[tokio::test]
 async fn pods_that_do_not_fit_together_are_not_bound_together() {
     let cluster = TestCluster::start().await;
-    cluster.node("a", "1").await;
-    cluster.node("b", "1").await;
+    cluster.create_node("a", "1").await;
+    cluster.create_node("b", "1").await;
     for name in ["p1", "p2", "p3"] {
-        cluster.pod(name, "1", 0).await;
+        cluster.create_pod(name, "1", 0).await;
     }
     let placed = || {
         ["p1", "p2", "p3"]
@@ -150,14 +148,14 @@ async fn pods_that_do_not_fit_together_are_not_bound_together() {
 #[tokio::test]
 async fn a_pod_of_higher_priority_preempts_another() {
     let cluster = TestCluster::start().await;
-    cluster.node("n", "1").await;
-    cluster.pod("low", "1", 1).await;
+    cluster.create_node("n", "1").await;
+    cluster.create_pod("low", "1", 1).await;
     cluster
         .wait_until("low is bound", || {
             cluster.pod_json("low")["spec"]["nodeName"] == "n"
         })
         .await;
-    cluster.pod("high", "1", 9).await;
+    cluster.create_pod("high", "1", 9).await;
     cluster
         .wait_until("high is bound", || {
             cluster.pod_json("high")["spec"]["nodeName"] == "n"
@@ -257,7 +255,7 @@ async fn each_pod_is_bound_to_the_node_of_its_volume() {
 #[tokio::test]
 async fn a_claim_gets_the_smallest_volume_even_if_that_has_extra_access_modes() {
     let cluster = TestCluster::start().await;
-    cluster.node("n", "1").await;
+    cluster.create_node("n", "1").await;
     let volume = |name: &str, size: &str, modes: &[&str]| {
         json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name, "uid": name},
             "spec": {"storageClassName": "s", "capacity": {"storage": size}, "accessModes": modes}, "status": {"phase": "Available"}})
@@ -304,12 +302,12 @@ fn panics(cluster: &TestCluster) -> i32 {
 async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
     for name in ["panic-in-change", "panic-in-attempt", "panic-in-step"] {
         let cluster = TestCluster::start().await;
-        cluster.node("n", "1").await;
-        cluster.pod(name, "1", 0).await;
+        cluster.create_node("n", "1").await;
+        cluster.create_pod(name, "1", 0).await;
         // The pod is tried after 0, 10 and 30 seconds.
         sleep(Duration::from_secs(45)).await;
         assert_eq!(panics(&cluster), 3, "{name}");
-        cluster.pod("good", "1", 0).await;
+        cluster.create_pod("good", "1", 0).await;
         sleep(Duration::from_secs(1)).await;
         assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n", "{name}");
         cluster.stop().await;
@@ -320,7 +318,7 @@ async fn a_pod_that_causes_a_panic_backs_off_and_holds_no_resources() {
 #[tokio::test(start_paused = true)]
 async fn many_panicking_pods_delay_only_their_namespace() {
     let cluster = TestCluster::start().await;
-    cluster.node("n", "1").await;
+    cluster.create_node("n", "1").await;
     let put = async |name: String, node: Option<&str>| {
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "bad", "uid": name},
@@ -332,7 +330,7 @@ async fn many_panicking_pods_delay_only_their_namespace() {
     for number in 0..20 {
         put(format!("panic-in-attempt-{number}"), None).await;
     }
-    cluster.pod("good", "1", 0).await;
+    cluster.create_pod("good", "1", 0).await;
     sleep(Duration::from_secs(2)).await;
     assert_eq!(cluster.pod_json("good")["spec"]["nodeName"], "n");
     assert_eq!(

@@ -18,7 +18,7 @@ struct Fixture {
 impl Fixture {
     /// Sets up the cluster, and lets the scheduler choose the device for `a`. Returns that pod, and
     /// its `Grants`, the allocation that is yet to be written.
-    async fn new() -> (Fixture, HeldPod, Grants) {
+    async fn new() -> (Fixture, StoredPod, Grants) {
         let mut fixture = Fixture {
             store: Store::memory().await.unwrap(),
             scheduler: Scheduler::default(),
@@ -44,7 +44,7 @@ impl Fixture {
         }
         let Some(Step {
             pod,
-            work: Work::Claim(grants),
+            work: Work::AllocateDevices(grants),
         }) = fixture
             .scheduler
             .next(&fixture.store.snapshot(), fixture.now)
@@ -75,10 +75,10 @@ impl Fixture {
     }
 
     /// Tells the scheduler the result of writing the pod's allocation.
-    fn finish_write(&mut self, pod: &HeldPod, claimed: Claimed) {
-        self.scheduler.ended(
+    fn finish_write(&mut self, pod: &StoredPod, allocation_outcome: AllocationOutcome) {
+        self.scheduler.process_outcome(
             pod,
-            Outcome::Claimed(claimed),
+            Outcome::Allocated(allocation_outcome),
             &self.store.snapshot(),
             self.now,
         );
@@ -92,7 +92,7 @@ impl Fixture {
         let steps = std::iter::from_fn(|| self.scheduler.next(&self.store.snapshot(), self.now));
         let lines = steps.map(|Step { pod, work }| {
             let verb = match work {
-                Work::Claim(_) => "claims",
+                Work::AllocateDevices(_) => "claims",
                 Work::Bind(_) => "binds",
                 _ => "waits",
             };
@@ -121,7 +121,7 @@ async fn a_device_is_held_until_the_watch_shows_its_allocation() {
     let result = Ok(["a".to_owned()].into());
     fixture.finish_write(
         &pod,
-        Claimed {
+        AllocationOutcome {
             grants,
             revision: written.revision,
             result,
@@ -149,7 +149,7 @@ async fn a_deleted_pod_holds_its_device_until_the_write_has_failed() {
     assert_eq!(fixture.steps(), "b waits");
     fixture.finish_write(
         &pod,
-        Claimed {
+        AllocationOutcome {
             grants,
             revision: Revision(0),
             result: Err("refused".to_owned()),
