@@ -87,7 +87,7 @@ pub(crate) fn local(store: &Store) -> Result<Option<Authority>> {
 }
 
 /// Issues a peer certificate, with which server `id` authenticates on the Raft port.
-pub(crate) fn peer(authority: &Authority, id: u64) -> Result<PeerTls> {
+pub(crate) fn issue_peer_tls(authority: &Authority, id: u64) -> Result<PeerTls> {
     let issued = authority.issue_peer(id)?;
     Ok(PeerTls {
         ca: authority.ca_pem(),

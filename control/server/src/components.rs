@@ -11,7 +11,7 @@
 //! A component that can restart is defined by its name, its inputs, and the function that runs it.
 //! An `Assembly` holds the server's parts, which are built but not yet started.
 
-use crate::authority::ca_follower::CaFollower;
+use crate::authority::ca_follower::CaReloader;
 use crate::authority::renewal::PeerCertificate;
 use crate::backups;
 use crate::config::settings::drift;
@@ -22,7 +22,7 @@ use crate::datastore::rotation;
 use crate::quorum::{self, Quorum};
 use crate::quorum::{contact, level, trial};
 use crate::start::assembly::Assembly;
-use crate::start::kubeconfig::{self, Written};
+use crate::start::kubeconfig::{self, AdminKubeconfig};
 use anyhow::{Context as _, Result};
 use caravel_apiserver::ApiServer;
 use caravel_controllers::Executor;
@@ -123,7 +123,7 @@ pub(crate) fn with_io(
     quorum: &Quorum,
     listener: TcpListener,
     tls: Arc<rustls::ServerConfig>,
-    kubeconfig: Written,
+    kubeconfig: AdminKubeconfig,
     stop: &CancellationToken,
 ) -> Vec<Component> {
     let Assembly {
@@ -141,8 +141,7 @@ pub(crate) fn with_io(
         port: quorum.port(),
         etc: config.etc_dir.clone(),
     };
-    // This watches the cluster-wide settings for changes.
-    let settings = drift::Follower::new(store.clone(), config.clone());
+    let settings = drift::SettingsWatcher::new(store.clone(), config.clone());
     let manifests_dir = config
         .manifests_dir
         .clone()
@@ -175,14 +174,14 @@ pub(crate) fn with_io(
         Component::restarting("clocks", peer.clone(), |peer| peer.clocks().follow()),
         Component::restarting(
             "certificates",
-            CaFollower {
+            CaReloader {
                 api: api.clone(),
                 authority: authority.clone(),
                 peer,
                 refusals: server.refusals.clone(),
                 node_token: config.node_token_path(),
             },
-            CaFollower::run,
+            CaReloader::run,
         ),
         Component::restarting(
             "cluster-settings",

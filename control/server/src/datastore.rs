@@ -52,7 +52,7 @@ const STORE_FILES: [&str; 3] = ["guard", "sled", "settings.json"];
 
 /// The records that a new cluster does not inherit: the old cluster's members, and its pending
 /// rotation of the encryption key.
-pub(crate) fn left_out() -> [KeyRange; 2] {
+pub(crate) fn excluded_ranges() -> [KeyRange; 2] {
     [caravel_peers::roster::range(), rotation::range()]
 }
 
@@ -198,19 +198,22 @@ impl<'a> Datastore<'a> {
         ));
         // Have the restore return the record of the cluster's settings, which this server caches in
         // a file below.
-        backup.capture.push(Cache::source());
+        backup.capture.push(Cache::datastore_key());
         let mut store = self.store(name);
         if let Some(keys) = keys {
             keys.clone_into(&mut store.keys_dir);
         }
-        let restored = backup::restore(&store, backup, &left_out(), progress).map_err(|error| {
-            let operation = match error {
-                BackupError::Write(_) => format!("write {}", store.dir.display()),
-                BackupError::Open(_) | BackupError::Unopenable(_) => "restore the objects".into(),
-                _ => "read the snapshot".into(),
-            };
-            anyhow::Error::new(error).context(operation)
-        })?;
+        let restored =
+            backup::restore(&store, backup, &excluded_ranges(), progress).map_err(|error| {
+                let operation = match error {
+                    BackupError::Write(_) => format!("write {}", store.dir.display()),
+                    BackupError::Open(_) | BackupError::Unopenable(_) => {
+                        "restore the objects".into()
+                    }
+                    _ => "read the snapshot".into(),
+                };
+                anyhow::Error::new(error).context(operation)
+            })?;
         let settings = Cache::of_restored(&restored, self.config);
         self.step(|| settings.map_or(Ok(()), |cache| cache.save(&store.dir)))?;
         Ok(restored.cluster)

@@ -164,7 +164,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let opening = open_store(config.clone(), enrolled.clone(), transport.clone());
     let store = raft.run(opening.boxed()).await?;
     drop(data_dir_lock);
-    let tls = credentials(&config.etc_dir, &store, enrolled.as_ref()).await?;
+    let tls = peer_certificate(&config.etc_dir, &store, enrolled.as_ref()).await?;
     // `speak_as` sets the identity and the certificate that this server presents to its peers.
     transport.speak_as(store.identity(), tls.clone());
     let served = caravel_peers::serve(listener, &tls, &store, transport.clone())
@@ -180,9 +180,8 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let peers = peers.unwrap_or_default();
     let join = config.join.as_deref().unwrap_or_default();
     let registration = Box::pin(registration::run(&store, &transport, &me, &peers, join));
-    // The registration may wait long for a quorum, so `during` keeps the certificate valid
-    // meanwhile.
-    if let Err(error) = renewal.during(registration).await {
+    // The registration may wait a long time for a quorum.
+    if let Err(error) = renewal.keep_valid_during(registration).await {
         // If the cluster has refused an unfinished join and the server now has a different token,
         // move the store aside and restart to join again.
         let token = config.join.as_ref().and(config.join_token.as_deref());
@@ -362,7 +361,7 @@ async fn open_from_peer(
             let received = match transport.state(target).await {
                 Ok(received) => received,
                 Err(status) => {
-                    throttle.now_and_then(|| {
+                    throttle.log_if_due(|| {
                         tracing::warn!(server = target.id, reason = %status.message(), "cannot get the objects from a peer: start that server, or restore a snapshot if no other has any");
                     });
                     continue;
@@ -380,7 +379,11 @@ async fn open_from_peer(
 
 /// Returns the certificate for connections between servers. If this replica has the CA or creates
 /// the CA, a new certificate is issued. Otherwise the saved certificate is used.
-async fn credentials(etc: &Path, store: &Store, enrolled: Option<&Enrollment>) -> Result<PeerTls> {
+async fn peer_certificate(
+    etc: &Path,
+    store: &Store,
+    enrolled: Option<&Enrollment>,
+) -> Result<PeerTls> {
     let is_founder = enrolled.is_none_or(|enrolled| enrolled.founder);
     let saved =
         || Ok::<_, anyhow::Error>(enrollment::load_tls(etc)?.filter(|_| enrolled.is_some()));
@@ -405,7 +408,7 @@ async fn credentials(etc: &Path, store: &Store, enrolled: Option<&Enrollment>) -
     {
         return Ok(tls);
     }
-    let tls = authority::peer(&authority, store.identity().node)?;
+    let tls = authority::issue_peer_tls(&authority, store.identity().node)?;
     enrollment::save_tls(etc, &tls)?;
     Ok(tls)
 }
@@ -501,7 +504,7 @@ async fn wait_to_retry(error: JoinError, throttle: &mut LogThrottle) -> Result<(
     if !error.is_temporary() {
         return Err(error).context("join the cluster");
     }
-    throttle.now_and_then(|| tracing::warn!("cannot join yet: {error}: {}", error.remedy()));
+    throttle.log_if_due(|| tracing::warn!("cannot join yet: {error}: {}", error.remedy()));
     sleep(RETRY).await;
     Ok(())
 }

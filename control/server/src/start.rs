@@ -32,8 +32,7 @@ use std::time::Instant;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
 
-/// The listen backlog.
-const BACKLOG: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 
 /// Runs a server until `shutdown`.
 ///
@@ -52,7 +51,7 @@ async fn steps(config: ServerConfig, shutdown: CancellationToken) -> Result<()> 
     directories(&config)?;
     // Even if the clock has gone back, no new certificate may be dated before this server's last
     // one.
-    authority::renewal::recall_time(&config.etc_dir);
+    authority::renewal::restore_signing_time(&config.etc_dir);
     let socket = bind(config.listen)?;
     let peer_listener = listen(bind(SocketAddr::new(config.listen.ip(), config.peer_port))?)?;
     let Some(opened) = shutdown
@@ -95,7 +94,7 @@ async fn serve(
         // Store the join secrets that the administrator has configured.
         retry_temporary(|| secrets::record(&store, config).boxed_local()).await?;
         server.create_built_in_objects().await?;
-        retry_temporary(|| node_token::keep(&server.api, config).boxed_local()).await
+        retry_temporary(|| node_token::reconcile(&server.api, config).boxed_local()).await
     };
     let creating = unless_removed(quorum, creating.boxed_local()).boxed_local();
     match shutdown.run_until_cancelled(creating).await {
@@ -174,7 +173,7 @@ fn bind(address: SocketAddr) -> Result<TcpSocket> {
 fn listen(socket: TcpSocket) -> Result<TcpListener> {
     let address = socket.local_addr()?;
     socket
-        .listen(BACKLOG)
+        .listen(LISTEN_BACKLOG)
         .with_context(|| cannot_listen(address))
 }
 

@@ -34,7 +34,7 @@ use diagnosis::Doctor;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
-use recent::Recent;
+use recent::RecentMean;
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -63,7 +63,7 @@ pub(crate) struct ClusterService {
     shared_url: Option<String>,
     server_token: Option<JoinToken>,
     /// Computes the recent mean duration of disk flushes.
-    flushes: Arc<Recent>,
+    flushes: Arc<RecentMean>,
     /// Runs the checks of `caravel doctor`.
     doctor: Arc<Doctor>,
     watches: Arc<Semaphore>,
@@ -344,7 +344,7 @@ impl Cluster for ClusterService {
         let store = self.store().clone();
         // Record the time of the last backup only after the client has received the whole snapshot.
         let noted = async move {
-            if let Err(error) = last_backup::note(&store, &head).await {
+            if let Err(error) = last_backup::record(&store, &head).await {
                 tracing::warn!(
                     "the snapshot was saved, but its time was not recorded: {}",
                     describe(&error)

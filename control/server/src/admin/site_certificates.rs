@@ -13,11 +13,10 @@ use std::sync::Arc;
 
 /// The most certificates, and the most orders, that are reported.
 const MAX_REPORTED: usize = 500;
-/// A renewal is overdue in the last fifth of a certificate's lifetime, but no earlier than this
-/// many seconds before the certificate expires.
-const SOON: i64 = 30 * 86_400;
-/// The divisor that gives that last fifth.
-const LAST_PART: i64 = 5;
+/// A renewal is overdue in the last fifth of a certificate's lifetime ([`OVERDUE_DIVISOR`]), but no
+/// earlier than this many seconds before the certificate expires.
+const MAX_OVERDUE_SECONDS: i64 = 30 * 86_400;
+const OVERDUE_DIVISOR: i64 = 5;
 
 /// The certificate of one TLS Secret. Times are Unix seconds.
 #[derive(Serialize)]
@@ -30,7 +29,7 @@ pub(crate) struct Site {
 }
 
 fn overdue_at(not_before: i64, not_after: i64) -> i64 {
-    not_after - ((not_after - not_before) / LAST_PART).clamp(0, SOON)
+    not_after - ((not_after - not_before) / OVERDUE_DIVISOR).clamp(0, MAX_OVERDUE_SECONDS)
 }
 
 /// The certificates that the built-in proxy serves, up to [`MAX_REPORTED`].

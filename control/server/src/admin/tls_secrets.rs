@@ -10,7 +10,7 @@ use std::sync::Arc;
 const MAX_REPORTED: usize = 500;
 /// The most certificates of one namespace in a cluster-wide report, so that one tenant cannot crowd
 /// the others out of the report.
-const MAX_OF_A_NAMESPACE: usize = 50;
+const MAX_PER_NAMESPACE: usize = 50;
 /// How much of `tls.crt` is parsed. The leaf certificate comes first, and has a few KiB.
 const MAX_PEM_BYTES: usize = 32 << 10;
 
@@ -64,7 +64,7 @@ impl Certificates {
                 namespace.is_none_or(|name| certificate.namespace == name)
             }));
         all.retain(|certificate| certificate.has_tls_type);
-        let per_namespace = namespace.map_or(MAX_OF_A_NAMESPACE, |_| MAX_REPORTED);
+        let per_namespace = namespace.map_or(MAX_PER_NAMESPACE, |_| MAX_REPORTED);
         let mut reported = Vec::new();
         for in_namespace in all.chunk_by_mut(|a, b| a.namespace == b.namespace) {
             in_namespace.sort_by_key(|certificate| certificate.not_after);

@@ -81,8 +81,14 @@ impl Reports {
     async fn answer(self: Arc<Self>, report: Report) -> Result<Value, ApiError> {
         let ui = &self.config.ui;
         match report {
-            Report::Servers => self.check(ui.servers, &self.servers, SERVERS_TTL).await,
-            Report::Doctor => self.check(ui.doctor, &self.doctor, DOCTOR_TTL).await,
+            Report::Servers => {
+                self.cached_report(ui.servers, &self.servers, SERVERS_TTL)
+                    .await
+            }
+            Report::Doctor => {
+                self.cached_report(ui.doctor, &self.doctor, DOCTOR_TTL)
+                    .await
+            }
             Report::Scheduling(name) => self.scheduling(&name).await,
             Report::Autoscaler(name) => self.autoscaler(&name),
             Report::Certificates(namespace) => self.certificates(namespace).await,
@@ -111,7 +117,7 @@ impl Reports {
 
     /// Runs `check`, a function that computes a report, unless the cached result is younger than
     /// `ttl`.
-    async fn check(
+    async fn cached_report(
         &self,
         check: Option<crate::config::Check>,
         cached: &Cached,

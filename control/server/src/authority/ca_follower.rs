@@ -25,10 +25,10 @@ use std::time::{Duration, Instant};
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// How often the leader checks that nobody has changed the published CAs.
-const REPUBLISH: Duration = Duration::from_secs(60);
+const REPUBLISH_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
-pub(crate) struct CaFollower {
+pub(crate) struct CaReloader {
     pub api: Arc<ApiServer>,
     /// This server's in-memory copy of the CAs and of the key that signs service account tokens.
     /// The module `authority` reads the copy in the datastore.
@@ -43,7 +43,7 @@ pub(crate) struct CaFollower {
     pub node_token: PathBuf,
 }
 
-impl CaFollower {
+impl CaReloader {
     pub async fn run(self) {
         let (mut adopted, mut published) = (None, None);
         let mut clock_warning = None;
@@ -88,7 +88,7 @@ impl CaFollower {
         }
         if is_leader
             && (self.authority.was_rotated() || self.authority.tokens().rotated_key_id().is_some())
-            && published.is_none_or(|at| at.elapsed() > REPUBLISH)
+            && published.is_none_or(|at| at.elapsed() > REPUBLISH_INTERVAL)
         {
             bootstrap::publish_cas(&self.api, &self.authority).await?;
             *published = Some(Instant::now());
@@ -118,13 +118,15 @@ impl CaFollower {
             // a certificate without its key.
             false if hash_of_first(&old.ca) == hash_of_first(&ca) => Some(PeerTls { ca, ..old }),
             // Issue a new peer certificate from the new signing CA.
-            false => Some(authority::peer(&self.authority, store.identity().node)?),
+            false => Some(authority::issue_peer_tls(
+                &self.authority,
+                store.identity().node,
+            )?),
         };
         let (token, etc) = (self.node_token.clone(), self.peer.etc.clone());
         let (hash, saved) = (self.authority.ca_hash(), tls.clone());
         let save = move || {
-            // Write the CA's hash into the join token.
-            node_token::pin(&token, hash)?;
+            node_token::update_ca_hash(&token, hash)?;
             saved.map_or(Ok(()), |tls| enrollment::save_tls(&etc, &tls))
         };
         caravel_host::try_spawn_blocking(save).await??;

@@ -28,8 +28,8 @@ const TICK: Duration = Duration::from_secs(1);
 const PERIOD: Duration = Duration::from_secs(10);
 /// If this server reaches no other server for this long, it trusts its own clock again. The time
 /// that it adopted earlier may be outdated, and may be the reason why its connections fail.
-const ALONE: Duration = Duration::from_secs(15);
-const SET_CLOCK: &str = "synchronize the clocks with NTP (systemd-timesyncd or chrony)";
+const ISOLATION_TIMEOUT: Duration = Duration::from_secs(15);
+const REMEDY: &str = "synchronize the clocks with NTP (systemd-timesyncd or chrony)";
 
 /// Whether any other server had a clock that is set, at the last comparison. `PerHost` gives each
 /// simulated host its own value.
@@ -111,7 +111,7 @@ impl Clocks {
         }
         if others.is_empty()
             || self.last_response > previous_response
-            || previous_response.elapsed() > ALONE
+            || previous_response.elapsed() > ISOLATION_TIMEOUT
         {
             adopt(&peers, others.len() + 1);
         }
@@ -135,8 +135,8 @@ impl Clocks {
             .retain(|message, _| problems.contains(message));
         for message in problems {
             self.warnings.entry(message).or_insert_with_key(|message| {
-                tracing::warn!("{message}: {SET_CLOCK}");
-                Warning::problem(message, SET_CLOCK)
+                tracing::warn!("{message}: {REMEDY}");
+                Warning::problem(message, REMEDY)
             });
         }
     }

@@ -6,7 +6,7 @@
 //! seen.
 
 use super::clocks::Clocks;
-use super::{local, peer, rotation, stored};
+use super::{issue_peer_tls, local, rotation, stored};
 use crate::quorum::enrollment;
 use anyhow::{Context as _, Result};
 use caravel_api::clock;
@@ -26,7 +26,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// Restores the signing time from the saved peer certificate, so that no new certificate is dated
 /// before the saved one.
-pub(crate) fn recall_time(etc: &Path) {
+pub(crate) fn restore_signing_time(etc: &Path) {
     if let Ok(Some(tls)) = enrollment::load_tls(etc)
         && let Some(validity) = Validity::of_pem(&tls.certificate)
     {
@@ -79,8 +79,7 @@ impl PeerCertificate {
         else {
             return Ok(());
         };
-        // Issue a new peer certificate for this server's member ID.
-        let tls = peer(&authority, self.store.identity().node)?;
+        let tls = issue_peer_tls(&authority, self.store.identity().node)?;
         // Use the new certificate before saving it. Otherwise a full disk would leave the old
         // certificate in use until it expires.
         self.port.replace(&tls)?;
@@ -98,7 +97,7 @@ impl PeerCertificate {
     /// Awaits `waiting`, and keeps the certificate valid meanwhile. A starting server may wait a
     /// long time for the other servers. If its clock is corrected during that time, the certificate
     /// may become due.
-    pub async fn during<T>(&self, waiting: impl Future<Output = T>) -> T {
+    pub async fn keep_valid_during<T>(&self, waiting: impl Future<Output = T>) -> T {
         let mut waiting = Box::pin(waiting);
         let mut clocks = Box::pin(self.clocks().follow());
         let mut clock_warning = None;

@@ -1,8 +1,8 @@
 //! Starts and finishes a rotation of the key that signs service account tokens (docs/adr/049).
 //!
 //! Each step is one write to the datastore. The start adds a new key, while tokens of the previous
-//! key stay valid. The finish drops the previous key. The keys are stored in one record with the
-//! cluster's CAs, which is called `pem` below.
+//! key stay valid. The finish drops the previous key. The keys are stored in PEM form, in one
+//! record with the cluster's CAs.
 
 use super::rotation::{internal, write};
 use super::stored;
@@ -16,7 +16,7 @@ use tonic::Status;
 
 /// The minimum seconds between the start and the finish. In this time, nodes renew the tokens that
 /// have the default lifetime, and pods reload their tokens.
-const OVERLAP: i64 = 3600;
+const MIN_OVERLAP_SECONDS: i64 = 3600;
 
 pub(crate) async fn rotate(
     membership: &Membership,
@@ -61,9 +61,13 @@ fn check_step(
             "a rotation of the token key is in progress: `caravel certificate rotate-token-key --finish` completes it",
         ),
         (None, true) => Err("no rotation of the token key is in progress"),
-        (Some(rotation), true) if !request.force && now < rotation.started + OVERLAP => Err(
-            "the rotation started less than an hour ago, so pods may still use old tokens: wait, or add --force",
-        ),
+        (Some(rotation), true)
+            if !request.force && now < rotation.started + MIN_OVERLAP_SECONDS =>
+        {
+            Err(
+                "the rotation started less than an hour ago, so pods may still use old tokens: wait, or add --force",
+            )
+        }
         (Some(_), true) | (None, false) => Ok(()),
     }
 }

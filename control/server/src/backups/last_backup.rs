@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 const PREFIX: &str = "/registry/caravel/snapshots/";
 
 /// Records that this server saved a backup.
-pub(crate) async fn note(store: &Store, head: &BackupHead) -> Result<()> {
+pub(crate) async fn record(store: &Store, head: &BackupHead) -> Result<()> {
     let server = store.identity().node;
     let record = json!({
         "metadata": { "name": server.to_string() },
@@ -63,7 +63,7 @@ mod tests {
                 objects: 1,
                 created,
             };
-            note(&store, &head).await.unwrap();
+            record(&store, &head).await.unwrap();
         }
         let saved = all(&store.snapshot());
         assert_eq!(saved.len(), 1);

@@ -30,9 +30,9 @@ const RETRY: Duration = Duration::from_secs(300);
 const RETRY_UNPROVEN: Duration = Duration::from_secs(3600);
 /// A save that takes longer than this counts as stalled. The limit is generous because the
 /// directory may be on a slow network file system.
-const SAVE_LIMIT: Duration = Duration::from_secs(1800);
+const SAVE_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A trial restore is stopped if it is still writing after this long.
-const PROOF_LIMIT: Duration = Duration::from_secs(3600);
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// When and where a server saves its backups.
 #[derive(Clone)]
@@ -137,7 +137,7 @@ impl Schedule {
                 wait = self.interval.min(RETRY_UNPROVEN);
             } else {
                 tracing::info!(path = %saved.path.display(), "saved a snapshot, and proved it by a trial restore");
-                if let Err(error) = last_backup::note(events.api.store(), &saved.head).await {
+                if let Err(error) = last_backup::record(events.api.store(), &saved.head).await {
                     tracing::warn!(
                         "the snapshot was saved, but its time was not recorded: {}",
                         describe(&error)
@@ -189,7 +189,7 @@ impl Schedule {
         let (file, keys, parents) = (file.to_owned(), self.keys.clone(), self.scratch.clone());
         let stopped = CancellationToken::new();
         let _stop = stopped.clone().drop_guard();
-        let _stall_guard = caravel_supervisor::busy_for(PROOF_LIMIT + SAVE_LIMIT);
+        let _stall_guard = caravel_supervisor::busy_for(TRIAL_TIMEOUT + SAVE_TIMEOUT);
         let proof = caravel_host::try_spawn_blocking(move || {
             let record = |proof: &Proof| {
                 if let Err(error) = proof.save(&file) {
@@ -208,13 +208,14 @@ impl Schedule {
                     "the server stopped during its trial restore"
                 );
                 ensure!(
-                    began.elapsed() < PROOF_LIMIT,
+                    began.elapsed() < TRIAL_TIMEOUT,
                     "its trial restore took over an hour"
                 );
                 Ok(())
             };
-            let verified = open(&file, &keys)
-                .and_then(|backup| verify::rehearse(&file, backup, &parents, &mut may_continue));
+            let verified = open(&file, &keys).and_then(|backup| {
+                verify::run_trial_restore(&file, backup, &parents, &mut may_continue)
+            });
             let proof = match verified {
                 // `unproven` has a reason if no trial was possible, for example for lack of disk
                 // space.
@@ -232,7 +233,7 @@ impl Schedule {
 }
 
 async fn on_disk(work: impl FnOnce() -> Result<()> + Send + 'static) -> Result<()> {
-    let _stall_guard = caravel_supervisor::busy_for(SAVE_LIMIT);
+    let _stall_guard = caravel_supervisor::busy_for(SAVE_TIMEOUT);
     let done = caravel_host::try_spawn_blocking(work).await;
     done.context("save a snapshot")?
 }

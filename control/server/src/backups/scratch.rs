@@ -14,9 +14,9 @@ const PREFIX: &str = ".caravel-verify-";
 const SUFFIX: &str = ".part";
 /// A trial stops when fewer bytes than this are free. After it has stopped, closing the restored
 /// datastore may still use up to half of this reserve.
-const RESERVE: u64 = 128 << 20;
+const RESERVE_BYTES: u64 = 128 << 20;
 /// A datastore that was just restored takes about this many times the size of its snapshot.
-const GROWTH: u64 = 3;
+const RESTORED_SIZE_FACTOR: u64 = 3;
 
 pub(super) struct Scratch {
     dir: TempDir,
@@ -38,7 +38,7 @@ impl Scratch {
         let lock = File::open(dir.path()).with_context(creating)?;
         lock.lock().with_context(creating)?;
         let scratch = Self { dir, lock };
-        scratch.ensure_space(bytes.saturating_mul(GROWTH))?;
+        scratch.ensure_space(bytes.saturating_mul(RESTORED_SIZE_FACTOR))?;
         Ok(scratch)
     }
 
@@ -50,7 +50,7 @@ impl Scratch {
     pub fn ensure_space(&self, bytes: u64) -> Result<()> {
         let disk = nix::sys::statvfs::fstatvfs(&self.lock)?;
         let free = disk.blocks_available().saturating_mul(disk.fragment_size());
-        let needed = bytes.saturating_add(RESERVE);
+        let needed = bytes.saturating_add(RESERVE_BYTES);
         // Some file systems report no size.
         ensure!(
             disk.blocks() == 0 || free >= needed,

@@ -1,7 +1,6 @@
-//! Tests saving, proving and restoring snapshots (backup files) of a real store. A snapshot is
+//! Tests saving, proving and restoring the snapshot files that back up a real store. A snapshot is
 //! *proven* if a trial restore of it into a scratch directory succeeded. Its `Proof`, a separate
-//! file, records that result. The method `store.snapshot()` is unrelated: it returns the store's
-//! current objects.
+//! file, records that result.
 
 use super::*;
 use crate::backups::last_backup;
@@ -44,7 +43,7 @@ fn paths(config: &ServerConfig) -> Vec<PathBuf> {
 }
 
 /// Returns a copy of `config` with which trial restores fail, because they find no encryption keys.
-fn failing(config: &ServerConfig) -> ServerConfig {
+fn without_keys(config: &ServerConfig) -> ServerConfig {
     ServerConfig {
         etc_dir: config.etc_dir.join("absent"),
         ..config.clone()
@@ -58,8 +57,8 @@ async fn retention_keeps_the_newest_proven_snapshot_when_later_proofs_fail() {
     let store = store(&config).await;
     let proven = save(&config, &store).await;
     assert_eq!(Proof::load(&proven.path), Proof::Proven);
-    save(&failing(&config), &store).await;
-    let failed = save(&failing(&config), &store).await;
+    save(&without_keys(&config), &store).await;
+    let failed = save(&without_keys(&config), &store).await;
     assert!(matches!(Proof::load(&failed.path), Proof::Failed(_)));
     assert_eq!(paths(&config), [proven.path, failed.path.clone()]);
 
@@ -103,10 +102,10 @@ async fn only_a_proven_snapshot_counts_as_the_last_backup_and_an_unproven_one_is
                 .contains("is not proven: no encryption keys")
         })
     };
-    run_until(&failing(&config), &is_reported).await;
-    let snapshot = store.snapshot();
-    assert!(last_backup::all(&snapshot).is_empty());
-    let mut events = snapshot.list(&KeyRange::prefix("/registry/"));
+    run_until(&without_keys(&config), &is_reported).await;
+    let objects = store.snapshot();
+    assert!(last_backup::all(&objects).is_empty());
+    let mut events = objects.list(&KeyRange::prefix("/registry/"));
     assert!(events.any(|entry| String::from_utf8_lossy(&entry.json).contains("SnapshotNotProven")));
     run_until(&config, &|| !last_backup::all(&store.snapshot()).is_empty()).await;
     store.shutdown().await;
@@ -121,7 +120,7 @@ async fn without_scratch_space_a_snapshot_is_read_but_not_proven() {
     store.shutdown().await;
     let trial_restore = || {
         let backup = open(&file, &config.etc_dir.join("keys"))?;
-        verify::rehearse(&file, backup, &[dir.path().join("absent")], &mut |_| Ok(()))
+        verify::run_trial_restore(&file, backup, &[dir.path().join("absent")], &mut |_| Ok(()))
     };
     assert!(trial_restore().unwrap().unproven.is_some());
     let bytes = fs::read(&file).unwrap();

@@ -34,7 +34,7 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     let usual = ["/var/tmp".into(), file.with_file_name("."), "/tmp".into()];
     let parents = Vec::from_iter(chosen.map(PathBuf::from).into_iter().chain(usual));
     let total = backup.head.objects;
-    let verified = rehearse(file, backup, &parents, &mut |objects| {
+    let verified = run_trial_restore(file, backup, &parents, &mut |objects| {
         progress(objects, total);
         Ok(())
     });
@@ -55,7 +55,7 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
 /// Runs a trial restore in the first of the directories `parents` that has enough space. If none
 /// has enough, `backup` is only read through to check for damage. An error from `progress` stops
 /// the trial.
-pub(super) fn rehearse(
+pub(super) fn run_trial_restore(
     file: &Path,
     mut backup: Backup<'_>,
     parents: &[PathBuf],
@@ -74,13 +74,18 @@ pub(super) fn rehearse(
     if let Some(scratch) = scratch {
         let (mut space, mut may_continue) = (Ok(()), Ok(()));
         // Skip the same key ranges that a real restore skips.
-        let left_out = datastore::left_out();
-        let result = backup::rehearse(scratch.path(), &mut backup, &left_out, &mut |objects| {
-            // Stop before the trial fills the disk.
-            space = scratch.ensure_space(0);
-            may_continue = progress(objects);
-            space.is_ok() && may_continue.is_ok()
-        });
+        let excluded_ranges = datastore::excluded_ranges();
+        let result = backup::rehearse(
+            scratch.path(),
+            &mut backup,
+            &excluded_ranges,
+            &mut |objects| {
+                // Stop before the trial fills the disk.
+                space = scratch.ensure_space(0);
+                may_continue = progress(objects);
+                space.is_ok() && may_continue.is_ok()
+            },
+        );
         may_continue?;
         let obstacle = match (result, space) {
             (Ok(()), _) => {

@@ -83,8 +83,10 @@ impl ServerConfig {
         self.apply(&given)?;
         self.settings.given = given;
         let cache = Cache::load(&self.data_dir);
-        let inherited =
-            cache.and_then(|cache| self.runnable(&cache.edited(&self.settings.given)).ok());
+        let inherited = cache.and_then(|cache| {
+            self.with_usable_values(&cache.edited(&self.settings.given))
+                .ok()
+        });
         Ok(inherited.unwrap_or(self))
     }
 
@@ -103,15 +105,15 @@ impl ServerConfig {
             return Ok(());
         };
         let mut edited = cache.edited(&self.settings.given);
-        if self.runnable(&edited).is_ok() {
+        if self.with_usable_values(&edited).is_ok() {
             return Ok(());
         }
         // A start may ignore the edits of fixed settings and continue, so check again without them.
         for setting in table::of_kind(Kind::Fixed) {
             setting.set(&mut edited, setting.value(&cache.values));
         }
-        if edited != table::complete(&cache.values) {
-            self.runnable(&edited).context(CONTRADICTION)?;
+        if edited != table::with_defaults(&cache.values) {
+            self.with_usable_values(&edited).context(CONTRADICTION)?;
         }
         Ok(())
     }
@@ -132,7 +134,7 @@ impl ServerConfig {
 
     fn apply(&mut self, values: &Values) -> Result<(), InvalidValue> {
         self.cluster = ClusterSettings::from_values(values)?;
-        self.settings.running = table::complete(values);
+        self.settings.running = table::with_defaults(values);
         let needs_ipv6 = self.cluster.api_address.is_some_and(|ip| ip.is_ipv6());
         if needs_ipv6 && self.listen.ip().is_unspecified() {
             self.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
@@ -149,7 +151,7 @@ impl ServerConfig {
 
     /// The configuration with `values` applied. If this server cannot serve an inherited API
     /// address, for example because `bind-address` is set, that address is left out.
-    fn runnable(&self, values: &Values) -> Result<Self, SettingsError> {
+    fn with_usable_values(&self, values: &Values) -> Result<Self, SettingsError> {
         match self.with_values(values) {
             Err(SettingsError::Config(ServerConfigError::ApiAddress(..)))
                 if self.settings.given.get(API_ADDRESS) != values.get(API_ADDRESS) =>
@@ -200,7 +202,7 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     let usage = caravel_host::blocking(|| network::Usage::of(&snapshot));
     let mut merged = merge::merge(&before, own, &record::members(&snapshot)?, &usage);
     if !merged.changes.is_empty() {
-        let checked = config.runnable(&merged.running);
+        let checked = config.with_usable_values(&merged.running);
         checked.context(CONTRADICTION)?;
     }
     if merged.record != before {
@@ -229,6 +231,6 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     }
     // If the stored values do not work on this server, the server keeps its own configuration, and
     // `drift` reports the reason.
-    let inherited = config.runnable(&merged.running);
+    let inherited = config.with_usable_values(&merged.running);
     Ok(inherited.unwrap_or_else(|_| config.clone()))
 }

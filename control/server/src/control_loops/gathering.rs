@@ -105,8 +105,10 @@ impl Gathering {
     /// The metrics endpoints that every round scrapes on each node.
     fn readings(&self) -> Vec<Arc<dyn Reading>> {
         let mut readings: Vec<Arc<dyn Reading>> = vec![self.usages.clone()];
-        // The adapter reads the cluster's objects from the store through this wrapper.
-        let cluster = Arc::new(inventory::Stored(self.store.clone(), Default::default()));
+        let cluster = Arc::new(inventory::StoreInventory(
+            self.store.clone(),
+            Default::default(),
+        ));
         if let Some(series) = PodSeries::of(&self.adapter, cluster) {
             readings.push(Arc::new(series));
         }

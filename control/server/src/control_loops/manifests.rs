@@ -29,15 +29,15 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_secs(1);
 const IDLE_POLL: Duration = Duration::from_secs(5);
 /// Pruning waits until two scans in a row find the same directory, but for at most this many scans.
-const MAX_UNSETTLED: u32 = 30;
+const MAX_UNSETTLED_SCANS: u32 = 30;
 /// How long a file must stay unchanged before it is pruned. A half-written file may be valid YAML
 /// that lacks some of its objects.
 const PRUNE_AFTER: Duration = Duration::from_secs(15);
 const BACKOFF: Backoff = Backoff::new(POLL, Duration::from_secs(60));
 /// The number of failed attempts after which a transient failure is reported.
-const REPORT_FROM: u32 = 3;
+const FAILURES_BEFORE_REPORT: u32 = 3;
 /// An unchanged failure is reported again after this time, so that its Event does not expire.
-const REMIND: Duration = Duration::from_secs(600);
+const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(600);
 
 /// Progress with one version of one file.
 struct Tracked {
@@ -97,9 +97,9 @@ pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
             unsettled = if settled {
                 0
             } else {
-                MAX_UNSETTLED.min(unsettled + 1)
+                MAX_UNSETTLED_SCANS.min(unsettled + 1)
             };
-            let may_prune = settled || unsettled == MAX_UNSETTLED;
+            let may_prune = settled || unsettled == MAX_UNSETTLED_SCANS;
             Box::pin(watcher.apply_due()).await;
             if may_prune {
                 Box::pin(watcher.prune_due()).await;
@@ -173,7 +173,9 @@ impl Watcher {
                 Scanned::Skipped => Ok(Outcome::Incomplete),
                 Scanned::Unreadable(why) => Err(Failure::unreadable(why)),
             };
-            file.broken = outcome.as_ref().is_err_and(Failure::hides_objects);
+            file.broken = outcome
+                .as_ref()
+                .is_err_and(Failure::is_unreadable_or_invalid);
             let file_label = file_label(&self.dir, name, server);
             file.warning.take_if(|_| outcome.is_ok());
             match outcome {
@@ -221,7 +223,7 @@ impl Watcher {
         }
         // Check for duplicates only after pruning, when an object that moved is no longer listed for its old file.
         let all = inventory::all(&api.store().snapshot()).unwrap_or_default();
-        let shared = inventory::shared(&all);
+        let shared = inventory::duplicates(&all);
         for (name, file_label) in finished {
             if let Some((object, other)) = shared.get(name.as_str()) {
                 let message = format!(
@@ -260,13 +262,14 @@ impl Tracked {
     async fn failed(&mut self, events: &Recorder, name: &str, file_label: &str, failure: &Failure) {
         self.failures = self.failures.saturating_add(1);
         self.due = Some(Instant::now() + BACKOFF.delay(self.failures));
-        if !failure.transient || self.failures >= REPORT_FROM {
+        if !failure.transient || self.failures >= FAILURES_BEFORE_REPORT {
             let message = format!("the manifest {file_label} is not applied: {}", failure.why);
             self.warning = Some(Warning::problem(message, "correct or remove the file"));
         }
-        let is_recently_reported =
-            |(why, at): &(String, Instant)| *why == failure.why && at.elapsed() < REMIND;
-        let is_too_early = failure.transient && self.failures < REPORT_FROM;
+        let is_recently_reported = |(why, at): &(String, Instant)| {
+            *why == failure.why && at.elapsed() < REPORT_AGAIN_AFTER
+        };
+        let is_too_early = failure.transient && self.failures < FAILURES_BEFORE_REPORT;
         if is_too_early || self.reported.as_ref().is_some_and(is_recently_reported) {
             return;
         }

@@ -86,10 +86,10 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
         if Instant::now() >= next_schedule {
             next_schedule = Instant::now() + SCHEDULE_INTERVAL;
             let now = caravel_api::time::now();
-            // `begin_due` returns the PersistentVolumes whose scheduled backups are due, each with
-            // the record of a new backup. Writing that record starts the backup.
+            // Each of these volumes carries the record of a new backup. Writing the volume starts
+            // that backup.
             for volume in caravel_host::blocking(|| {
-                schedule::begin_due(&cluster, &active, &turns.waiting(), now)
+                schedule::due_backups(&cluster, &active, &turns.waiting(), now)
             }) {
                 // The supervisor reports a stall if this guard is held for too long.
                 let _stall_guard = busy();

@@ -12,7 +12,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The upper bound of the random offset. Counted in microseconds, it is about twelve days.
-const SPREAD: u64 = 1 << 40;
+const MAX_RANDOM_OFFSET: u64 = 1 << 40;
 
 /// Returns the first revision of a cluster that is restored from a snapshot with the revision
 /// `saved`.
@@ -22,7 +22,7 @@ pub(super) fn first(saved: u64, now: SystemTime) -> u64 {
         Ok(micros) if micros > saved && !signing_time::is_impossible(now) => micros,
         // Either this machine's clock is behind, or the snapshot comes from a cluster that was
         // itself restored while the clock was ahead.
-        _ => saved + REVISIONS_APART + RandomState::new().hash_one(saved) % SPREAD,
+        _ => saved + REVISIONS_APART + RandomState::new().hash_one(saved) % MAX_RANDOM_OFFSET,
     }
 }
 

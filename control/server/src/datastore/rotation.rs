@@ -283,7 +283,7 @@ async fn reconcile(membership: &Membership) -> Result<Failures> {
         (KeyAction::Fetch(key_ref), known, epoch) => {
             let (found, responses) = fetch(membership, &key_ref).await;
             if let Some(key) = found {
-                hold(store, key_ref.id, key).await?;
+                save_key(store, key_ref.id, key).await?;
             } else if responses.silent.is_empty()
                 && let (Some((cluster_keys, revision)), Some(epoch)) = (&known, epoch)
                 && cluster_keys.next.as_ref() == Some(&key_ref)
@@ -324,7 +324,7 @@ async fn reconcile(membership: &Membership) -> Result<Failures> {
 }
 
 /// Saves a key on this server's disk, without using it yet.
-async fn hold(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError> {
+async fn save_key(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError> {
     let _stall_guard = caravel_supervisor::busy();
     let store = store.clone();
     let held = caravel_host::try_spawn_blocking(move || store.hold_key(id, key)).await;

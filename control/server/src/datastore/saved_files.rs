@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 /// The size of the largest file that is copied. A restore changes only keys and certificates, which
 /// are far smaller.
-const MAX_FILE: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 #[derive(PartialEq)]
 enum Entry {
@@ -93,7 +93,7 @@ fn walk(path: &Path, entries: &mut BTreeMap<PathBuf, Entry>) -> io::Result<()> {
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Ok(()),
             children => children?.try_for_each(|child| walk(&child?.path(), entries)),
         };
-    } else if metadata.is_file() && metadata.len() <= MAX_FILE {
+    } else if metadata.is_file() && metadata.len() <= MAX_FILE_BYTES {
         let bytes = fs::read(path)?;
         Entry::File { mode, bytes }
     } else {

@@ -44,7 +44,7 @@ use caravel_tls::pake::{Reply, Session};
 use claims::{Claim, InUse, Refusal};
 use k8s_openapi::api::core::v1::Node;
 use refusals::Refusals;
-use renewal::{Denial, Holder};
+use renewal::{Caller, Denial};
 use secrets::{ChosenSecret, is_known_to_nodes, stored_token};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -99,7 +99,11 @@ impl JoinService {
     /// The user and the validity of the caller's certificate, if that certificate belongs to `node`
     /// and a trusted CA signed it. The certificate may have expired. The TLS handshake has proved
     /// that the caller has the private key.
-    fn presented(&self, connection: &Connection, node: &str) -> Option<(UserInfo, Validity)> {
+    fn node_certificate(
+        &self,
+        connection: &Connection,
+        node: &str,
+    ) -> Option<(UserInfo, Validity)> {
         let user = certificate_user(connection.certificates.first()?).ok()?;
         let validity = Validity::of_signed(&connection.certificates, &self.authority.ca_pem());
         is_node(&user, node).then_some(user).zip(validity)
@@ -111,7 +115,7 @@ impl JoinService {
     ///
     /// Revoking a machine stores a new UID for its node name, and certificates with any other UID
     /// are then refused.
-    async fn machine(
+    async fn authenticate_machine(
         &self,
         request: &SignNodeRequest,
         renewing: Option<UserInfo>,
@@ -140,7 +144,7 @@ impl JoinService {
 
     /// Checks that the `holder` of a certificate may renew it for the node `name`. A refusal is
     /// also recorded as a warning.
-    fn may_renew(&self, name: &str, holder: &Holder<'_>) -> Result<(), Status> {
+    fn may_renew(&self, name: &str, holder: &Caller<'_>) -> Result<(), Status> {
         let node = self
             .store
             .snapshot()
@@ -202,7 +206,7 @@ impl JoinService {
             domain: self.cluster.domain.clone(),
             ..InUse::default()
         };
-        for node in in_use::rivals(&snapshot, claimed, addresses) {
+        for node in in_use::conflict_candidates(&snapshot, claimed, addresses) {
             in_use::add_node(&mut others, &node);
         }
         others
@@ -231,7 +235,7 @@ impl JoinService {
 
     /// Runs `check`, which verifies a secret. If `is_limited` and too many checks have failed
     /// recently, it returns an error instead.
-    fn attempt<T>(
+    fn check_rate_limited<T>(
         &self,
         from: Option<IpAddr>,
         is_limited: bool,
@@ -277,7 +281,7 @@ impl JoinService {
         // A secret is weak if it is short. A long attempt needs no limit, because it can match only
         // a long secret, which cannot be guessed.
         let is_limited = is_chosen && is_weak(secret);
-        if self.attempt(from, is_limited, check)?.is_none() {
+        if self.check_rate_limited(from, is_limited, check)?.is_none() {
             return Ok(None);
         }
         let snapshot = self.store.fresh_snapshot().await;
@@ -346,7 +350,8 @@ impl Join for JoinService {
         let replies =
             Vec::from_iter(proofs.map(|SecretProof { share, proof }| Reply { share, proof }));
         let is_limited = self.secrets.iter().any(|secret| is_weak(secret.text()));
-        let Some(proof) = self.attempt(from, is_limited, || session.verify(&replies))? else {
+        let Some(proof) = self.check_rate_limited(from, is_limited, || session.verify(&replies))?
+        else {
             tracing::warn!(?from, "a join was refused: the chosen secret is wrong");
             return Err(Status::unauthenticated(
                 "the secret is wrong, or a proxy in between terminates TLS",
@@ -370,12 +375,12 @@ impl Join for JoinService {
         let has_valid_certificate = caller.is_some();
         let (presented, expired) = connection
             .filter(|_| !has_valid_certificate)
-            .and_then(|connection| self.presented(connection, name))
+            .and_then(|connection| self.node_certificate(connection, name))
             .unzip();
         let request = request.into_inner();
         let renewing = caller.or(presented).filter(|_| request.token_id.is_empty());
         let renews = renewing.is_some();
-        let machine = self.machine(&request, renewing, from).await?;
+        let machine = self.authenticate_machine(&request, renewing, from).await?;
         let node = &request.node_name;
         if let Some(fault) = names::dns_subdomain(node).into_iter().next() {
             return Err(Status::invalid_argument(format!(
@@ -397,7 +402,7 @@ impl Join for JoinService {
             })
             .collect::<Result<Vec<_>, _>>()?;
         if renews {
-            let holder = Holder {
+            let holder = Caller {
                 expired,
                 // Compare only the node's own address, which comes first. A clone of the machine
                 // would have the same external addresses.
@@ -412,7 +417,7 @@ impl Join for JoinService {
             addresses: &addresses,
             is_local: request.address_is_local,
             from,
-            known: renews && has_valid_certificate,
+            has_valid_certificate: renews && has_valid_certificate,
         };
         let others = self.names_in_use(from, &[claim.node.to_owned()], &addresses);
         let addresses = claims::granted(&claim, &others).map_err(|refusal| {

@@ -13,7 +13,7 @@ impl LogThrottle {
         Self(None)
     }
 
-    pub fn now_and_then(&mut self, log: impl FnOnce()) {
+    pub fn log_if_due(&mut self, log: impl FnOnce()) {
         if self.0.is_none_or(|last| last.elapsed() > INTERVAL) {
             self.0 = Some(Instant::now());
             log();

@@ -102,7 +102,7 @@ async fn become_voter(
             // This server is the leader, so it updates its own address. The update can fail while
             // other servers update their addresses.
             if let Err(error) = store.members().add(me.id, &me.peer_address).await {
-                throttle.now_and_then(
+                throttle.log_if_due(
                     || tracing::warn!(%error, "this server's new address is not stored yet"),
                 );
                 sleep(RETRY).await;
@@ -128,7 +128,7 @@ async fn become_voter(
                 Err(status) if caravel_peers::refuses(&status) => {
                     bail!(Refused(status.message().to_owned()))
                 }
-                Err(status) => throttle.now_and_then(|| {
+                Err(status) => throttle.log_if_due(|| {
                     tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet: check that the other servers run, and that the peer port is open in both directions. If their addresses have changed, list the new ones in `join`")
                 }),
             }
@@ -165,7 +165,7 @@ async fn wait_for_majority(store: &Store, transport: &GrpcTransport) -> Result<(
         );
         let status = store.status();
         ensure!(status.healthy, "the store has stopped");
-        throttle.now_and_then(|| {
+        throttle.log_if_due(|| {
             tracing::warn!(
                 voters = ?status.voters,
                 leader = ?status.leader,

@@ -69,10 +69,9 @@ async fn a_founder_whose_newest_entries_are_lost_uses_its_saved_certificate() {
         founder: false,
         ..enrolled.clone()
     };
-    // The store is empty, as if its entries with the cluster's CA were lost. `credentials` returns
-    // the certificate for connections to other servers. It fails for a server that joined and has
-    // no saved certificate.
-    let lost = credentials(etc.path(), &store, Some(&joined)).await;
+    // The store is empty, as if its entries with the cluster's CA were lost. A server that joined
+    // then fails, unless it has a saved certificate.
+    let lost = peer_certificate(etc.path(), &store, Some(&joined)).await;
     assert!(lost.is_err());
     let saved = PeerTls {
         ca: "ca".into(),
@@ -80,7 +79,7 @@ async fn a_founder_whose_newest_entries_are_lost_uses_its_saved_certificate() {
         key: "key".into(),
     };
     enrollment::save_tls(etc.path(), &saved).unwrap();
-    let tls = credentials(etc.path(), &store, Some(&enrolled))
+    let tls = peer_certificate(etc.path(), &store, Some(&enrolled))
         .await
         .unwrap();
     assert_eq!(tls.certificate, saved.certificate);
@@ -88,15 +87,15 @@ async fn a_founder_whose_newest_entries_are_lost_uses_its_saved_certificate() {
     assert!(authority::local(&store).unwrap().is_none());
 
     // A server that creates a cluster ignores the certificate that an older cluster left.
-    let tls = credentials(etc.path(), &store, None).await.unwrap();
+    let tls = peer_certificate(etc.path(), &store, None).await.unwrap();
     assert_ne!(tls.certificate, saved.certificate);
 
     // If the lost entries include a CA rotation, the saved certificate from the newer CA is used.
     let stored = authority::local(&store).unwrap().unwrap();
     stored.replace(&stored.rotated().unwrap()).unwrap();
-    let newer = authority::peer(&stored, 1).unwrap();
+    let newer = authority::issue_peer_tls(&stored, 1).unwrap();
     enrollment::save_tls(etc.path(), &newer).unwrap();
-    let tls = credentials(etc.path(), &store, Some(&enrolled))
+    let tls = peer_certificate(etc.path(), &store, Some(&enrolled))
         .await
         .unwrap();
     assert_eq!(tls.certificate, newer.certificate);

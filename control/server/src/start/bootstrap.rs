@@ -86,11 +86,11 @@ pub(crate) async fn bootstrap(
 }
 
 /// The prefix of the ClusterTrustBundle's name. The first 24 digits of the CA's hash follow it.
-const TRUST_BUNDLE: &str = "kubernetes.io:kube-apiserver-serving:";
+const TRUST_BUNDLE_PREFIX: &str = "kubernetes.io:kube-apiserver-serving:";
 
 fn trust_bundle(authority: &Authority) -> Value {
     json!({
-        "metadata": { "name": format!("{TRUST_BUNDLE}{}", &authority.ca_hash()[..24]) },
+        "metadata": { "name": format!("{TRUST_BUNDLE_PREFIX}{}", &authority.ca_hash()[..24]) },
         "spec": { "signerName": SERVING_SIGNER, "trustBundle": authority.ca_pem() },
     })
 }
@@ -132,7 +132,10 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
     // Delete the bundles of earlier CAs.
     for bundle in snapshot.all::<ClusterTrustBundle>(None) {
         let other = name(&*bundle?);
-        let hash = other.name.strip_prefix(TRUST_BUNDLE).unwrap_or_default();
+        let hash = other
+            .name
+            .strip_prefix(TRUST_BUNDLE_PREFIX)
+            .unwrap_or_default();
         let is_ours = hash.len() == 24 && hash.bytes().all(|byte| byte.is_ascii_hexdigit());
         if is_ours && other != name(&wanted) {
             let (resource_type, options) = (

@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The administrator's kubeconfig, as this server wrote it.
-pub(crate) struct Written {
+pub(crate) struct AdminKubeconfig {
     path: PathBuf,
     access: FileAccess,
     kubeconfig: Kubeconfig,
@@ -34,11 +34,11 @@ pub(crate) fn write(
     authority: &Authority,
     config: &ServerConfig,
     store: &Store,
-) -> Result<Written> {
+) -> Result<AdminKubeconfig> {
     let issued_at = signing_time::now();
     let issued = authority.issue_admin()?;
     let own_url = config.cluster.api_address.map(|_| config.local_url());
-    let written = Written {
+    let written = AdminKubeconfig {
         path: config.kubeconfig_path(),
         access: config.kubeconfig_access,
         kubeconfig: Kubeconfig {
@@ -56,7 +56,7 @@ pub(crate) fn write(
         own_url,
         issued_at,
     };
-    let Written {
+    let AdminKubeconfig {
         path, kubeconfig, ..
     } = &written;
     save(path, &kubeconfig.to_yaml()?, written.access)
@@ -77,7 +77,7 @@ fn fallback_urls(own_url: Option<&String>, store: &Store) -> Vec<String> {
 /// Keeps the kubeconfig's fallback URLs, CA and certificate current, and never returns. A file that
 /// somebody else edited is left alone, until a renewal, a CA rotation or a restart replaces it.
 pub(crate) async fn follow(
-    written: Arc<tokio::sync::Mutex<Written>>,
+    written: Arc<tokio::sync::Mutex<AdminKubeconfig>>,
     store: Store,
     authority: Arc<Authority>,
 ) {
@@ -107,7 +107,7 @@ pub(crate) async fn follow(
     }
 }
 
-impl Written {
+impl AdminKubeconfig {
     /// Whether the CA has changed, or the certificate is due for renewal.
     fn is_due(&self, authority: &Authority) -> bool {
         self.kubeconfig.ca != authority.ca_pem() || signing_time::is_due(self.issued_at)
@@ -151,7 +151,7 @@ impl Written {
 }
 
 /// Writes a file atomically, readable only by its owner.
-pub(crate) fn private(path: &Path, text: &str) -> std::io::Result<()> {
+pub(crate) fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
     save(path, text, FileAccess::PRIVATE)
 }
 
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn an_edited_kubeconfig_is_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let mut written = Written {
+        let mut written = AdminKubeconfig {
             path: dir.path().join("kubeconfig.yaml"),
             access: FileAccess {
                 mode: 0o664,
@@ -200,7 +200,7 @@ mod tests {
         };
         let path = written.path.clone();
         let read = || fs::read_to_string(&path).unwrap();
-        private(&path, &written.kubeconfig.to_yaml().unwrap()).unwrap();
+        write_private(&path, &written.kubeconfig.to_yaml().unwrap()).unwrap();
         written
             .set_fallback_urls(vec!["https://192.0.2.2:6443".into()])
             .unwrap();
@@ -219,7 +219,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [path, neighbour] = ["config", "config.new"].map(|name| dir.path().join(name));
         fs::write(&neighbour, "theirs").unwrap();
-        private(&path, "ours").unwrap();
+        write_private(&path, "ours").unwrap();
         assert_eq!(fs::read_to_string(neighbour).unwrap(), "theirs");
         assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o600);
     }

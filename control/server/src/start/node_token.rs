@@ -24,12 +24,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// A token that expires within this many seconds is replaced, so that whoever reads it has time to use it.
-const MIN_REMAINING: u64 = 3600;
+const MIN_REMAINING_SECONDS: u64 = 3600;
 
 /// Reconciles the file. If the administrator's setting `server-token` is a full token with an ID,
 /// rather than a bare secret, the file holds that token. Otherwise the cluster's first server, and
 /// each server that also runs a node, generates a token. All other servers delete the file.
-pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<()> {
+pub(crate) async fn reconcile(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<()> {
     let tokens = Tokens {
         client: api
             .internal(UserInfo::apiserver(), None)
@@ -41,8 +41,7 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
     tokens
         .remove_token_file(&config.data_dir.join("node-token"))
         .await?;
-    // `covers` is true if this `server-token` was in use when a machine was revoked.
-    if configured(config).is_some_and(|token| revocation::covers(&tokens.snapshot, &token)) {
+    if configured(config).is_some_and(|token| revocation::is_revoked(&tokens.snapshot, &token)) {
         tracing::warn!(
             "server-token is ignored, since a revoked machine may know it: change it or remove it"
         );
@@ -65,7 +64,7 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
         && is_still_usable(tokens.stored(&token).as_ref(), &token, now)
     {
         // Keep the token, but update its CA hash: a restore from a backup may have changed the CA.
-        return pin(&path, api.ca_hash());
+        return update_ca_hash(&path, api.ca_hash());
     }
     tokens.remove_token_file(&path).await?;
     let (expires, description) = (now + join::TTL_HOURS * 3600, "made at a server's start");
@@ -75,19 +74,19 @@ pub(crate) async fn keep(api: &Arc<ApiServer>, config: &ServerConfig) -> Result<
 }
 
 /// Updates the CA hash in the file's token, as after a CA rotation.
-pub(crate) fn pin(path: &Path, ca_hash: String) -> Result<()> {
+pub(crate) fn update_ca_hash(path: &Path, ca_hash: String) -> Result<()> {
     match read(path)? {
         Some(token) if token.ca_hash != ca_hash => write(path, &JoinToken { ca_hash, ..token }),
         _ => Ok(()),
     }
 }
 
-/// Whether a generated token has an expiry, and stays valid for at least [`MIN_REMAINING`] seconds.
+/// Whether a generated token has an expiry, and stays valid for at least [`MIN_REMAINING_SECONDS`] seconds.
 fn is_still_usable(stored: Option<&StoredToken>, token: &JoinToken, now: u64) -> bool {
     stored.is_some_and(|stored| {
         is_generated(stored, token)
             && stored.expires.is_some()
-            && stored.admits(&token.secret, now + MIN_REMAINING)
+            && stored.admits(&token.secret, now + MIN_REMAINING_SECONDS)
     })
 }
 
@@ -173,7 +172,7 @@ fn read(path: &Path) -> Result<Option<JoinToken>> {
 }
 
 fn write(path: &Path, token: &JoinToken) -> Result<()> {
-    kubeconfig::private(path, &format!("{token}\n"))
+    kubeconfig::write_private(path, &format!("{token}\n"))
         .with_context(|| format!("write the join token {}", path.display()))
 }
 
@@ -190,7 +189,7 @@ mod tests {
             (
                 "about to expire",
                 Scope::Node,
-                Some(now + MIN_REMAINING),
+                Some(now + MIN_REMAINING_SECONDS),
                 false,
             ),
             ("expired", Scope::Node, Some(now), false),

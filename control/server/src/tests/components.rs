@@ -7,7 +7,7 @@ use caravel_api::Kind as _;
 use caravel_apiserver::{ApiServer, empty_body};
 use caravel_auth::UserInfo;
 use caravel_store::Store;
-use caravel_supervisor::{PATH, Status};
+use caravel_supervisor::{PATH as STATUSES_PATH, Status};
 use futures::FutureExt as _;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
@@ -41,20 +41,19 @@ async fn a_panic_fails_only_healthz_until_the_component_has_restarted() {
         assert!(statuses.inject_panic(name));
         sleep(Duration::from_millis(1)).await;
         let withheld = format!("[-]{name} failed: reason withheld\n");
-        // `PATH` is `/debug/components`, which lists the components' statuses.
         for (user, path, code, text) in [
             (&anonymous, "/healthz", 500, withheld.as_str()),
             (&anonymous, &format!("/healthz?exclude={name}"), 200, "ok"),
             (&anonymous, "/readyz", 200, "ok"),
             (&anonymous, "/livez", 200, "ok"),
-            (&anonymous, PATH, 403, "Forbidden"),
+            (&anonymous, STATUSES_PATH, 403, "Forbidden"),
             (
                 &admin,
                 &format!("/healthz/{name}"),
                 500,
                 "injected by a test",
             ),
-            (&admin, PATH, 200, r#""state":"restarting""#),
+            (&admin, STATUSES_PATH, 200, r#""state":"restarting""#),
         ] {
             let (status, body) = get(&api, user, path).await;
             assert!(

@@ -13,9 +13,9 @@ const SPAN: Duration = Duration::from_secs(60);
 /// The fewest samples for a meaningful mean.
 const MIN_SAMPLES: u64 = 10;
 
-/// The two marks, which the first call of [`Recent::mean`] sets.
+/// The two marks, which the first call of [`RecentMean::mean`] sets.
 #[derive(Default)]
-pub(crate) struct Recent(Mutex<Option<Marks>>);
+pub(crate) struct RecentMean(Mutex<Option<Marks>>);
 
 /// Each mark is `(count, sum)`. `at` is when the newer one was taken.
 struct Marks {
@@ -24,7 +24,7 @@ struct Marks {
     at: Instant,
 }
 
-impl Recent {
+impl RecentMean {
     /// The mean since the older mark, or `None` with too few samples. `current` is the histogram
     /// that holds the current count and sum.
     pub fn mean(&self, current: &Counted) -> Option<Duration> {
@@ -56,7 +56,7 @@ mod tests {
             sum: Duration::from_millis(millis),
             ..Counted::default()
         };
-        let recent = Recent::default();
+        let recent = RecentMean::default();
         assert_eq!(recent.mean(&counted(5, 5)), None);
         let slow = recent.mean(&counted(100, 20_000));
         assert_eq!(slow, Some(Duration::from_millis(200)));

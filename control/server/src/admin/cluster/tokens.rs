@@ -4,7 +4,9 @@
 use caravel_api::{ApiError, KeyRange, Kind as _};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
 use caravel_auth::UserInfo;
-use caravel_auth::join::{self, DESCRIPTION, SECRET_NAMESPACE, Scope, StoredToken};
+use caravel_auth::join::{
+    self, DESCRIPTION as MAX_DESCRIPTION_BYTES, SECRET_NAMESPACE, Scope, StoredToken,
+};
 use caravel_rpc::cluster::v1::{
     CreateJoinTokenRequest, CreateJoinTokenResponse, JoinRole, JoinToken,
 };
@@ -45,10 +47,9 @@ impl Tokens {
                 return Err(Status::invalid_argument("role: NODE or SERVER"));
             }
         };
-        // `DESCRIPTION` is the maximum length of a description, in bytes.
-        if request.description.len() > DESCRIPTION {
+        if request.description.len() > MAX_DESCRIPTION_BYTES {
             return Err(Status::invalid_argument(format!(
-                "description: more than {DESCRIPTION} bytes"
+                "description: more than {MAX_DESCRIPTION_BYTES} bytes"
             )));
         }
         let expires = Some(expiry_time(super::now(), request.ttl_seconds));

@@ -15,11 +15,11 @@ use std::time::Duration;
 /// A server that lacks more Raft log entries than this is far behind.
 const MAX_LAG: u64 = 10_000;
 /// A server that has been silent this long is down.
-const SILENT: Duration = Duration::from_secs(3);
+const MAX_SILENCE: Duration = Duration::from_secs(3);
 /// A disk whose flushes take this long on average delays all writes.
-const SLOW: Duration = Duration::from_millis(100);
+const SLOW_FLUSH: Duration = Duration::from_millis(100);
 /// A disk that takes this long for one write is considered hung.
-const HUNG: Duration = Duration::from_secs(10);
+const HUNG_WRITE: Duration = Duration::from_secs(10);
 /// A file system is nearly full if its free space is below [`MIN_FREE_BYTES`], or below its size
 /// divided by [`MIN_FREE_DIVISOR`].
 const MIN_FREE_BYTES: u64 = 1 << 30;
@@ -116,7 +116,7 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         let message = "there is no leader with a quorum: writes are refused";
         raise(Kind::NoQuorum, 0, message.into());
     }
-    if let Some(mean) = own.flush.filter(|mean| *mean >= SLOW) {
+    if let Some(mean) = own.flush.filter(|mean| *mean >= SLOW_FLUSH) {
         let message = format!(
             "server {}: a flush of its disk takes {} ms on average",
             own.id,
@@ -124,7 +124,7 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
         );
         raise(Kind::DiskSlow, own.id, message);
     }
-    if own.disk_busy >= HUNG {
+    if own.disk_busy >= HUNG_WRITE {
         let (id, seconds) = (own.id, own.disk_busy.as_secs());
         let message = format!("server {id}: a write to its disk has not finished for {seconds} s");
         raise(Kind::DiskHung, id, message);
@@ -148,7 +148,7 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
     for member in members {
         let (id, name) = (member.id, &member.name);
         let silent = member.silent_ms.map(Duration::from_millis);
-        if let Some(silent) = silent.filter(|silent| *silent > SILENT) {
+        if let Some(silent) = silent.filter(|silent| *silent > MAX_SILENCE) {
             let seconds = silent.as_secs();
             let message = format!("server {id} ({name}) has not responded for {seconds} s");
             raise(Kind::MemberSilent, id, message);

@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// The pause after a diagnosis, as a multiple of its duration.
-const PAUSE: u32 = 3;
+const PAUSE_FACTOR: u32 = 3;
 pub(super) const MAX_DURATION: Duration = Duration::from_secs(5);
 /// The timeout of the query for the Ingress proxy's error rates.
 const RATES_TIMEOUT: Duration = Duration::from_secs(3);
@@ -104,7 +104,7 @@ impl Problems {
             let _permit = permit;
             let started = Instant::now();
             let report = diagnose(snapshot);
-            *next_start.lock() = Instant::now() + PAUSE * started.elapsed();
+            *next_start.lock() = Instant::now() + PAUSE_FACTOR * started.elapsed();
             report
         });
         report

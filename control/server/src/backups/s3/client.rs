@@ -18,9 +18,9 @@ use url::Url;
 
 /// How long a signature is valid, beyond the request's timeout. This margin equals the clock skew
 /// that S3 allows.
-const VALID_SECONDS: u64 = 900;
-const CHUNK: usize = 256 << 10;
-const MAX_XML: usize = 4 << 20;
+const SIGNATURE_MARGIN_SECONDS: u64 = 900;
+const CHUNK_BYTES: usize = 256 << 10;
+const MAX_XML_BYTES: usize = 4 << 20;
 const MAX_PAGES: usize = 100;
 const MAX_OBJECTS: usize = 100_000;
 
@@ -71,7 +71,8 @@ impl Client {
             let file = tokio::fs::File::open(path).await;
             let file = file.with_context(|| format!("open {}", path.display()))?;
             let bytes = file.metadata().await?.len();
-            let frames = ReaderStream::with_capacity(file, CHUNK).map_ok(http_body::Frame::data);
+            let frames =
+                ReaderStream::with_capacity(file, CHUNK_BYTES).map_ok(http_body::Frame::data);
             let body = reqwest::Body::wrap(http_body_util::StreamBody::new(frames));
             let request = self.http.put(self.sign(Method::Put, key, &[])?);
             let request = request.header(header::CONTENT_LENGTH, bytes).body(body);
@@ -145,7 +146,7 @@ impl Client {
             secret,
             token.as_deref(),
             &self.region,
-            VALID_SECONDS + self.timeout.as_secs(),
+            SIGNATURE_MARGIN_SECONDS + self.timeout.as_secs(),
             query.iter().copied(),
             std::iter::empty(),
         ))
@@ -183,7 +184,7 @@ impl Client {
         let mut bytes = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(|error| self.failed(error))? {
             bytes.extend_from_slice(&chunk);
-            ensure!(bytes.len() <= MAX_XML, "the response is too large");
+            ensure!(bytes.len() <= MAX_XML_BYTES, "the response is too large");
         }
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }

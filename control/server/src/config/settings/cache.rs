@@ -30,14 +30,14 @@ impl Cache {
 
     /// The datastore key of the settings. A restore must capture the value at this key, so that
     /// [`Cache::of_restored`] can read it.
-    pub fn source() -> Key {
+    pub fn datastore_key() -> Key {
         Key::from(record::KEY)
     }
 
     /// Builds the copy from the settings in a backup that has just been restored.
     pub fn of_restored(restored: &Restored, config: &ServerConfig) -> Option<Self> {
         let record: Record =
-            serde_json::from_slice(restored.captured.get(&Self::source())?).ok()?;
+            serde_json::from_slice(restored.captured.get(&Self::datastore_key())?).ok()?;
         Some(Self {
             // The settings that the backup recorded for the server with this name.
             given: record.before_restore(&config.name, &config.settings.given),

@@ -23,14 +23,13 @@ use tokio_util::sync::CancellationToken;
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// The number of periods between two checks of the nodes' pod ranges.
-const NODES_EVERY: u32 = 30;
-// The remedies for the warnings.
-const FIXED: &str = "the server uses the cluster's value, which cannot change while Services, nodes or pods depend on it. Remove the setting, and restart the server";
-const OUTDATED: &str = "the cluster's value applies. Remove the setting from this server or update it, and restart the server";
-const OWN_NODE: &str = "other machines inherit the cluster's value. To give them this one, restart this server without the setting, and then with it";
+const PERIODS_PER_NODE_CHECK: u32 = 30;
+const FIXED_REMEDY: &str = "the server uses the cluster's value, which cannot change while Services, nodes or pods depend on it. Remove the setting, and restart the server";
+const OUTDATED_REMEDY: &str = "the cluster's value applies. Remove the setting from this server or update it, and restart the server";
+const NODE_REMEDY: &str = "other machines inherit the cluster's value. To give them this one, restart this server without the setting, and then with it";
 
-/// Watches the stored settings. It runs on every server, and is unrelated to Raft's followers.
-pub(crate) struct Follower {
+/// Watches the stored settings on every server.
+pub(crate) struct SettingsWatcher {
     store: Store,
     config: ServerConfig,
     /// The record at the last check. A check is skipped while the record stays the same.
@@ -38,7 +37,7 @@ pub(crate) struct Follower {
     warnings: Vec<(Entry, Warning)>,
 }
 
-impl Follower {
+impl SettingsWatcher {
     /// Runs the first check, so that the cache exists before the API is served.
     pub fn new(store: Store, config: ServerConfig) -> Self {
         let mut follower = Self {
@@ -58,7 +57,7 @@ impl Follower {
 
     async fn follow(&mut self) {
         loop {
-            for _ in 0..NODES_EVERY {
+            for _ in 0..PERIODS_PER_NODE_CHECK {
                 tokio::time::sleep(PERIOD).await;
                 self.check();
             }
@@ -92,15 +91,15 @@ impl Follower {
             if let Some(values) = &record.values
                 && self.store.leadership().borrow().is_some()
             {
-                found.extend(stray_nodes(values, &Usage::of(&snapshot)));
+                found.extend(nodes_outside_cluster_cidr(values, &Usage::of(&snapshot)));
             }
-            self.raise(found);
+            self.update_warnings(found);
             self.save(&record)
         })
     }
 
     /// Raises a warning for each new entry in `found`, and clears the warnings that are not in it.
-    fn raise(&mut self, found: Vec<Entry>) {
+    fn update_warnings(&mut self, found: Vec<Entry>) {
         self.warnings.retain(|(entry, _)| found.contains(entry));
         for entry in found {
             if self.warnings.iter().all(|(raised, _)| *raised != entry) {
@@ -131,7 +130,7 @@ impl Follower {
 }
 
 pub(super) fn findings(record: &Record, config: &ServerConfig) -> Vec<Entry> {
-    let mut found = from_oldest_server(record, &config.settings.given);
+    let mut found = differences_from_oldest_server(record, &config.settings.given);
     let Some(values) = &record.values else {
         return found;
     };
@@ -157,9 +156,9 @@ pub(super) fn findings(record: &Record, config: &ServerConfig) -> Vec<Entry> {
         {
             let message = difference(name, given, &stored);
             found.push(match setting.kind {
-                Kind::Fixed => entry(Severity::Problem, message, FIXED),
-                Kind::Node => entry(Severity::Notice, message, OWN_NODE),
-                _ => entry(Severity::Notice, message, OUTDATED),
+                Kind::Fixed => entry(Severity::Problem, message, FIXED_REMEDY),
+                Kind::Node => entry(Severity::Notice, message, NODE_REMEDY),
+                _ => entry(Severity::Notice, message, OUTDATED_REMEDY),
             });
         }
     }
@@ -168,7 +167,7 @@ pub(super) fn findings(record: &Record, config: &ServerConfig) -> Vec<Entry> {
 
 /// Compares the settings that are not inherited with those of the oldest server. During an upgrade
 /// from a release without stored values, nothing is inherited yet, so more settings are compared.
-fn from_oldest_server(record: &Record, given: &Values) -> Vec<Entry> {
+fn differences_from_oldest_server(record: &Record, given: &Values) -> Vec<Entry> {
     let compared = SETTINGS.iter().filter(|setting| match setting.kind {
         Kind::Compared => true,
         Kind::Annotation | Kind::Node => false,
@@ -192,7 +191,7 @@ fn from_oldest_server(record: &Record, given: &Values) -> Vec<Entry> {
 
 /// Reports nodes whose pod range is outside `cluster-cidr`. Servers with differing settings
 /// may have allocated such a range.
-pub(super) fn stray_nodes(values: &Values, usage: &Usage) -> Option<Entry> {
+pub(super) fn nodes_outside_cluster_cidr(values: &Values, usage: &Usage) -> Option<Entry> {
     let outside = usage.nodes_outside(values);
     let (name, range) = outside.first()?;
     let message = format!(

@@ -35,8 +35,7 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
     record.servers.retain(|report| {
         report.incarnation != own.incarnation && members.contains(&report.incarnation)
     });
-    // `complete` adds the default of each setting that is missing.
-    let mut running = table::complete(&own.given);
+    let mut running = table::with_defaults(&own.given);
     let mut changes = Vec::new();
     if let Some(values) = &mut record.values {
         let mut previous = match before.report(own.incarnation) {
@@ -124,7 +123,7 @@ fn after_removal<'a>(others: &'a [Report], name: &str, current: &str) -> Option<
 /// Returns `values` with one server's edits applied: the differences between `previous` and
 /// `given`.
 pub(super) fn edited(values: &Values, previous: &Values, given: &Values) -> Values {
-    let mut edited = table::complete(values);
+    let mut edited = table::with_defaults(values);
     for setting in table::inherited() {
         match (previous.get(setting.name), given.get(setting.name)) {
             (old, Some(new)) if old != Some(new) => setting.set(&mut edited, new.clone()),

@@ -1,8 +1,7 @@
 //! Decides whether `cluster-cidr`, `service-cidr` and `cluster-domain` may change, given the
 //! existing nodes, Services and pods. It also computes the network settings that are sent to nodes.
 //!
-//! `Values` maps the names of cluster-wide settings to their values. `table::complete` adds the
-//! defaults of the missing ones.
+//! `Values` maps the names of cluster-wide settings to their values.
 
 use super::Values;
 use super::table::{self, CLUSTER_CIDR, DOMAIN, Kind, SERVICE_CIDR};
@@ -64,7 +63,7 @@ impl Usage {
 
     /// Whether the existing objects keep working after a change from `old` to `new`.
     pub fn allows(&self, old: &Values, new: &Values) -> bool {
-        let old = table::complete(old);
+        let old = table::with_defaults(old);
         let is_same = |name: &str| old.get(name) == new.get(name);
         (is_same(CLUSTER_CIDR) || self.nodes_outside(new).is_empty())
             && (is_same(SERVICE_CIDR) || keeps_services(new, &self.services))
@@ -117,7 +116,7 @@ pub(super) fn node_config(
         cluster_cidr: cluster_cidr.to_string(),
         service_cidr: service_cidr.to_string(),
         dns_ip: dns_ip(service_cidr).to_string(),
-        domain: table::complete(values).remove(DOMAIN)?,
+        domain: table::with_defaults(values).remove(DOMAIN)?,
         servers: Vec::new(),
         network: Some(inherited_by_nodes(values)),
         authoritative: keeps_services(values, services)
@@ -185,7 +184,7 @@ fn service_ranges(snapshot: &Snapshot) -> Vec<IpNet> {
 }
 
 fn ranges(values: &Values, name: &str) -> Option<Cidrs> {
-    table::complete(values).get(name)?.parse().ok()
+    table::with_defaults(values).get(name)?.parse().ok()
 }
 
 fn covers(cluster: Cidrs, node_ranges: Cidrs) -> bool {

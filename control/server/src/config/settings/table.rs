@@ -123,7 +123,7 @@ pub(super) fn of_kind(kind: Kind) -> impl Iterator<Item = &'static Setting> {
 }
 
 /// Returns the value of every inherited setting: its entry in `values`, or its default.
-pub(super) fn complete(values: &Values) -> Values {
+pub(super) fn with_defaults(values: &Values) -> Values {
     let entry = |setting: &Setting| (setting.name.to_owned(), setting.value(values));
     inherited().map(entry).collect()
 }

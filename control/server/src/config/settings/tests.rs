@@ -21,8 +21,8 @@ fn values(text: &str) -> Values {
 }
 
 /// Parses like [`values`], and adds the default of each missing setting.
-fn complete(text: &str) -> Values {
-    table::complete(&values(text))
+fn with_defaults(text: &str) -> Values {
+    table::with_defaults(&values(text))
 }
 
 fn usage() -> Usage {
@@ -70,7 +70,7 @@ fn config(given: &str, running: &str) -> ServerConfig {
         advertise: [192, 0, 2, 1].into(),
         settings: LocalSettings {
             given: values(given),
-            running: complete(running),
+            running: with_defaults(running),
         },
         ..ServerConfig::default()
     }
@@ -114,10 +114,10 @@ fn only_an_edit_changes_the_cluster() {
     ] {
         assert_eq!(
             start(&mut record, &[1, 2, 3], server, given),
-            complete(running),
+            with_defaults(running),
             "{why}"
         );
-        assert_eq!(record.values, Some(complete(stored)), "{why}");
+        assert_eq!(record.values, Some(with_defaults(stored)), "{why}");
     }
 }
 
@@ -141,12 +141,15 @@ fn a_fixed_setting_changes_only_if_the_objects_allow_it() {
         ),
     ] {
         let mut record = cluster(CUSTOM_CIDR);
-        let expected = complete(if is_accepted { given } else { CUSTOM_CIDR });
+        let expected = with_defaults(if is_accepted { given } else { CUSTOM_CIDR });
         assert_eq!(start(&mut record, &[1], 1, given), expected, "{given}");
         assert_eq!(record.values, Some(expected), "{given}");
         // Without nodes, Services and pods, every change is accepted.
         let emptied = merge::merge(&record, report(1, given), &[1], &Usage::default());
-        assert_eq!(emptied.running, complete(&format!("{CUSTOM_CIDR} {given}")));
+        assert_eq!(
+            emptied.running,
+            with_defaults(&format!("{CUSTOM_CIDR} {given}"))
+        );
     }
 }
 
@@ -160,14 +163,14 @@ fn upgraded_servers_keep_their_values_until_all_have_reported() {
         for (server, given) in [first, second] {
             assert_eq!(
                 start(&mut record, &[1, 2, 3], server, given),
-                complete(given)
+                with_defaults(given)
             );
             assert_eq!(record.values, None);
         }
         start(&mut record, &[1, 2, 3], last.0, last.1);
         assert_eq!(
-            record.values.as_ref().map(table::complete),
-            Some(complete(&format!("{CUSTOM_CIDR} disable=ingress")))
+            record.values.as_ref().map(table::with_defaults),
+            Some(with_defaults(&format!("{CUSTOM_CIDR} disable=ingress")))
         );
     }
 }
@@ -193,7 +196,7 @@ fn an_upgraded_cluster_with_pods_cannot_change_to_a_non_default_domain() {
             stored,
             "{given}"
         );
-        assert_eq!(merged.running, table::complete(&values), "{given}");
+        assert_eq!(merged.running, table::with_defaults(&values), "{given}");
     }
 }
 
@@ -202,7 +205,7 @@ fn an_edit_is_checked_against_the_inherited_settings() {
     let directory = tempfile::tempdir().unwrap();
     // A server caches the cluster's values in its data directory.
     let cache = Cache {
-        values: complete("heartbeat-interval=500 election-timeout=5000"),
+        values: with_defaults("heartbeat-interval=500 election-timeout=5000"),
         given: Values::new(),
     };
     cache.save(&directory.path().join("db")).unwrap();
@@ -235,7 +238,7 @@ fn a_restored_server_inherits_unless_its_file_was_edited() {
         start(&mut record, &[1, 2], 2, new);
         assert_eq!(
             start(&mut record, &[server], server, given),
-            complete(expected)
+            with_defaults(expected)
         );
         assert_eq!(record.servers, [report(server, given)]);
     }
@@ -256,7 +259,7 @@ fn a_join_with_a_conflicting_setting_is_refused_and_the_error_names_both_values(
         (&upgrading, CUSTOM_CIDR, None),
         (&upgrading, "", Some(both)),
     ] {
-        let refusal = joining::check(record, &complete(CUSTOM_CIDR), &values(given)).err();
+        let refusal = joining::check(record, &with_defaults(CUSTOM_CIDR), &values(given)).err();
         let message = refusal.map(|refusal| refusal.to_string());
         assert_eq!(
             message.as_ref().and_then(|text| text.split(':').next()),
@@ -290,9 +293,8 @@ fn differences_are_reported() {
         let messages: String = found.into_iter().map(|entry| entry.message).collect();
         assert_eq!(messages, expected);
     }
-    // A stray node has a pod range outside `cluster-cidr`.
-    assert!(drift::stray_nodes(&complete(""), &usage()).is_some());
-    assert!(drift::stray_nodes(&complete(CUSTOM_CIDR), &usage()).is_none());
+    assert!(drift::nodes_outside_cluster_cidr(&with_defaults(""), &usage()).is_some());
+    assert!(drift::nodes_outside_cluster_cidr(&with_defaults(CUSTOM_CIDR), &usage()).is_none());
 }
 
 #[test]
@@ -324,7 +326,8 @@ fn a_node_is_told_to_switch_only_to_cidrs_that_fit_its_range_and_the_services() 
         (DUAL_STACK, "10.52.1.0/24", Some("10.52.0.0/16")),
         (DUAL_STACK, "", Some("10.52.0.0/16,fd00:42::/56")),
     ] {
-        let sent = node_config(&complete(stored), own.parse().ok(), &usage().services).unwrap();
+        let sent =
+            node_config(&with_defaults(stored), own.parse().ok(), &usage().services).unwrap();
         assert_eq!(sent.authoritative.then_some(&*sent.cluster_cidr), expected);
     }
 }
@@ -351,7 +354,6 @@ fn nodes_inherit_edited_network_settings_but_not_those_given_before_an_upgrade()
 
 #[test]
 fn a_server_with_a_bind_address_does_not_inherit_the_api_address() {
-    // `runnable` applies the cluster's values to a server's configuration, and validates it.
     let address = "api-address=192.0.2.9";
     let bound = |given| ServerConfig {
         listen: ([192, 0, 2, 1], 6443).into(),
@@ -359,13 +361,17 @@ fn a_server_with_a_bind_address_does_not_inherit_the_api_address() {
     };
     assert_eq!(
         bound("")
-            .runnable(&complete(address))
+            .with_usable_values(&with_defaults(address))
             .unwrap()
             .cluster
             .api_address,
         None
     );
-    assert!(bound(address).runnable(&complete(address)).is_err());
+    assert!(
+        bound(address)
+            .with_usable_values(&with_defaults(address))
+            .is_err()
+    );
 }
 
 #[test]
@@ -442,6 +448,10 @@ fn an_invalid_service_account_issuer_is_refused() {
         ("jwks-uri", "http://a/keys", false),
     ] {
         let values = [(format!("service-account-{key}"), value.to_owned())].into();
-        assert_eq!(config.runnable(&values).is_ok(), is_valid, "{value}");
+        assert_eq!(
+            config.with_usable_values(&values).is_ok(),
+            is_valid,
+            "{value}"
+        );
     }
 }

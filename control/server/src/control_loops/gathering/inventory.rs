@@ -21,9 +21,9 @@ static SERVED_INGRESSES: Index<Ingress> =
     Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(String::new)));
 
 /// The store, and the cached result of `ingress_namespaces` with the time when it was computed.
-pub(super) struct Stored(pub Store, pub Mutex<Option<(Instant, Vec<String>)>>);
+pub(super) struct StoreInventory(pub Store, pub Mutex<Option<(Instant, Vec<String>)>>);
 
-impl Inventory for Stored {
+impl Inventory for StoreInventory {
     fn pods_on(&self, node: &str) -> Vec<Arc<Meta>> {
         let (snapshot, pods) = (self.0.snapshot(), Pod::resource_type().prefix(None));
         let bound = snapshot

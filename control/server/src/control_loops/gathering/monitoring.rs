@@ -16,7 +16,7 @@ use super::spawn;
 
 const PERIOD: Duration = Duration::from_secs(5);
 /// The interval at which a lasting problem is reported again, because Events expire after an hour.
-const REPEAT: Duration = Duration::from_secs(1800);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(1800);
 const IDENTITY: &str = "system:apiserver";
 
 pub(super) struct Monitoring {
@@ -74,7 +74,7 @@ impl Monitoring {
             let key = (monitor_ref.uid.clone(), finding.message.clone());
             let recent = reported_before
                 .get(&key)
-                .filter(|reported_at| reported_at.elapsed() < REPEAT);
+                .filter(|reported_at| reported_at.elapsed() < REPEAT_INTERVAL);
             let reported_at = recent.copied().or_else(|| {
                 let record = if selection.has_prometheus {
                     let message =

@@ -50,7 +50,7 @@ impl Failure {
     }
 
     /// Whether the file could not be read or parsed, so that its objects are unknown.
-    pub(super) fn hides_objects(&self) -> bool {
+    pub(super) fn is_unreadable_or_invalid(&self) -> bool {
         matches!(self.reason, "ReadManifestFailed" | "ParseManifestFailed")
     }
 

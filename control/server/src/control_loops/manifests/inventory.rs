@@ -76,7 +76,7 @@ impl Inventory {
 
 /// Finds the files that define the same object as another file. Maps the path of each to one such
 /// object and the path of the other file.
-pub(super) fn shared(all: &[Inventory]) -> BTreeMap<&str, (&Reference, &str)> {
+pub(super) fn duplicates(all: &[Inventory]) -> BTreeMap<&str, (&Reference, &str)> {
     let (mut first, mut shared) = (BTreeMap::new(), BTreeMap::new());
     for inventory in all {
         let path = inventory.path.as_str();

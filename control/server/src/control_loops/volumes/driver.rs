@@ -75,8 +75,7 @@ async fn step(
             let outcome = jobs
                 .run(target, Work::Restore { repository, backup })
                 .await?;
-            // `jobs.copy` validates and returns the copy that the job reports.
-            (Phase::Stopping, Some(jobs.copy(outcome)?))
+            (Phase::Stopping, Some(jobs.validated_copy(outcome)?))
         }
         Step::CheckMove => {
             let Outcome::Checked { bytes } = jobs.run(&observed.node, Work::CheckSource).await?
@@ -99,7 +98,7 @@ async fn step(
         }
         Step::Transfer => (
             Phase::Switching,
-            Some(jobs.copy(jobs.transfer(&observed.node, target).await?)?),
+            Some(jobs.validated_copy(jobs.transfer(&observed.node, target).await?)?),
         ),
         Step::Switch => return switch(record, operation, jobs, observed.node).await,
         Step::Finish { deletes_source } => {

@@ -24,11 +24,11 @@ use super::error::StepError;
 use super::record::Record;
 
 /// A job counts as interrupted after this long without a report. A node reports every second.
-const SILENCE: Duration = Duration::from_secs(30);
-/// The longest pause in the archive that a node exports. It is longer than [`SILENCE`], because the
+const MAX_SILENCE: Duration = Duration::from_secs(30);
+/// The longest pause in the archive that a node exports. It is longer than [`MAX_SILENCE`], because the
 /// node sends nothing while it lists a huge directory.
-const EXPORT_SILENCE: Duration = Duration::from_secs(120);
-const DEADLINE: Duration = Duration::from_secs(24 * 3600);
+const MAX_EXPORT_SILENCE: Duration = Duration::from_secs(120);
+const MAX_JOB_DURATION: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) struct Jobs<'a> {
     record: &'a Record,
@@ -72,7 +72,7 @@ impl<'a> Jobs<'a> {
         };
         let archive = self.start(source, Work::Export, empty_body()).await?;
         let frames = futures::stream::unfold(archive, |mut archive| async move {
-            let frame = timeout(EXPORT_SILENCE, archive.frame()).await;
+            let frame = timeout(MAX_EXPORT_SILENCE, archive.frame()).await;
             Some((
                 frame.unwrap_or_else(|elapsed| Some(Err(elapsed.into())))?,
                 archive,
@@ -90,7 +90,7 @@ impl<'a> Jobs<'a> {
     /// Returns the copy of the volume that a node reports after a restore or an import, if its path
     /// is the expected one. The node may choose only the path's prefix, which is the node's data
     /// directory.
-    pub fn copy(&self, outcome: Outcome) -> Result<VerifiedCopy, StepError> {
+    pub fn validated_copy(&self, outcome: Outcome) -> Result<VerifiedCopy, StepError> {
         let suffix = format!(
             "{}/volumes/{}",
             self.volume.node_path.as_deref().unwrap_or_default(),
@@ -149,7 +149,7 @@ impl<'a> Jobs<'a> {
         let started = Instant::now();
         let mut next_write = started;
         let mut is_damaged = false;
-        while let Ok(Some(Ok(line))) = timeout(SILENCE, lines.next()).await {
+        while let Ok(Some(Ok(line))) = timeout(MAX_SILENCE, lines.next()).await {
             match serde_json::from_str(&line).or(Err(StepError::Protocol))? {
                 Report::Done(outcome) => return Ok(outcome),
                 // A node sends `Damaged` once before a `Failed` whose cause is that the existing
@@ -160,14 +160,14 @@ impl<'a> Jobs<'a> {
                     return Err(StepError::Damaged(node.to_owned(), why));
                 }
                 Report::Failed(why) => return Err(StepError::Job(node.to_owned(), why)),
-                Report::Progress(_) if started.elapsed() > DEADLINE => {
+                Report::Progress(_) if started.elapsed() > MAX_JOB_DURATION => {
                     return Err(StepError::Refused("it took more than 24 hours"));
                 }
                 // Recording a report is a write to the store, so the longer a job runs, the fewer
                 // of its reports are recorded.
                 Report::Progress(progress) if Instant::now() >= next_write => {
                     next_write = Instant::now()
-                        + (started.elapsed() / 20).clamp(Duration::from_millis(900), SILENCE);
+                        + (started.elapsed() / 20).clamp(Duration::from_millis(900), MAX_SILENCE);
                     self.record.report(&progress).await;
                 }
                 Report::Progress(_) => tokio::time::sleep(Duration::from_millis(100)).await,
@@ -184,7 +184,7 @@ impl<'a> Jobs<'a> {
 /// responds with the same status to every job that it cannot start, so the case is recognized by
 /// serde's error message in the body.
 async fn is_unknown_work(mut response: Body) -> bool {
-    let Ok(Some(Ok(frame))) = timeout(SILENCE, response.frame()).await else {
+    let Ok(Some(Ok(frame))) = timeout(MAX_SILENCE, response.frame()).await else {
         return false;
     };
     let text = frame.data_ref();

@@ -29,7 +29,7 @@ use super::plan;
 /// Each repository is counted separately, so that a repository that hangs does not stop the backups
 /// to the others.
 const MAX_PER_NODE: usize = 2;
-/// The most backups that one call of [`begin_due`] starts.
+/// The most backups that one call of [`due_backups`] starts.
 const MAX_PER_ROUND: usize = 32;
 /// The wait after a first failed backup. The wait doubles with each failure, up to the backup
 /// interval. Retries are rare because each attempt may pause the volume's pods.
@@ -82,7 +82,7 @@ struct Load {
 /// `waiting` names the volumes whose backups are active, but wait for another replica's backup or
 /// for a PodDisruptionBudget. A tenant can prolong that wait, so such backups do not count towards
 /// [`MAX_PER_NODE`]. They delay only the backups of their own namespace.
-pub(super) fn begin_due(
+pub(super) fn due_backups(
     cluster: &Cluster,
     active: &[(String, Operation)],
     waiting: &BTreeSet<String>,
@@ -314,7 +314,7 @@ mod tests {
             let active = Vec::from_iter(
                 names(active).map(|name| (name, Operation::new(1, Request::Backup, "n"))),
             );
-            let begun = begin_due(&cluster, &active, &names(waiting).collect(), now);
+            let begun = due_backups(&cluster, &active, &names(waiting).collect(), now);
             let begun = Vec::from_iter(begun.iter().map(|volume| volume.metadata.name()));
             assert_eq!(begun.join(" "), expected);
         }

@@ -23,7 +23,7 @@ use super::record::Record;
 const POLL: Duration = Duration::from_millis(500);
 /// A backup waits this long for a budget, and then runs although the budget does not allow it. A
 /// workload that has lost a replica needs its backups most.
-const BUDGET_PATIENCE: Duration = Duration::from_secs(600);
+const MAX_BUDGET_WAIT: Duration = Duration::from_secs(600);
 
 /// The backups that wait or run, in their order of arrival.
 #[derive(Clone, Default)]
@@ -82,11 +82,11 @@ impl Turns {
                 // only before the wait has begun, because a temporary shortfall can look permanent
                 // for a moment while a pod is replaced.
                 Some(shortfall)
-                    if waited_for_budget < BUDGET_PATIENCE
+                    if waited_for_budget < MAX_BUDGET_WAIT
                         && !(shortfall.is_permanent && waited_for_budget.is_zero()) =>
                 {
                     self.step_aside(&turn.key);
-                    let minutes = BUDGET_PATIENCE
+                    let minutes = MAX_BUDGET_WAIT
                         .saturating_sub(waited_for_budget)
                         .as_secs()
                         .div_ceil(60);

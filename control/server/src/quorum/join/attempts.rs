@@ -16,12 +16,12 @@ use tokio::time::Instant;
 
 /// The length from which a secret cannot be guessed online. `openssl rand -hex 16` prints this many
 /// characters.
-const LONG: usize = 32;
+const MIN_STRONG_LENGTH: usize = 32;
 
 /// Whether guesses of this secret must be limited. In a secret of the form `ID:SECRET`, the ID does
 /// not count toward the length, because logs show the ID.
 pub(crate) fn is_weak(secret: &str) -> bool {
-    secret.rsplit(':').next().unwrap_or_default().len() < LONG
+    secret.rsplit(':').next().unwrap_or_default().len() < MIN_STRONG_LENGTH
 }
 
 /// Allows `burst` failures at once, and then one in each `interval`.

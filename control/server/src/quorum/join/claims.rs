@@ -31,7 +31,7 @@ pub(super) struct Claim<'a> {
     /// The request's source address.
     pub from: Option<IpAddr>,
     /// The node has presented a valid certificate of this name, rather than a join token or an expired certificate.
-    pub known: bool,
+    pub has_valid_certificate: bool,
 }
 
 /// The names and addresses that the cluster already uses.
@@ -99,7 +99,8 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
     // certificate gives. The node on a server's machine is also trusted when it renews a valid
     // certificate, even if its request arrives from the address of that server's router.
     let at_server = from.is_some_and(|from| {
-        let is_servers_node = claim.known && is_servers_name && others.aliases.contains(&from);
+        let is_servers_node =
+            claim.has_valid_certificate && is_servers_name && others.aliases.contains(&from);
         from.is_loopback() || others.servers.contains(&from) || is_servers_node
     });
     let name_is_in = |domain: &str| {
@@ -119,7 +120,9 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
     let is_caller_at =
         |addresses: &[IpAddr]| at_server || from.is_some_and(|from| addresses.contains(&from));
     let same_name = others.nodes.iter().find(|(other, _)| other == name);
-    if !claim.known && same_name.is_some_and(|(_, addresses)| !is_caller_at(addresses)) {
+    if !claim.has_valid_certificate
+        && same_name.is_some_and(|(_, addresses)| !is_caller_at(addresses))
+    {
         return Err(Refusal::Up(name.to_owned()));
     }
     let mut granted = Vec::new();
@@ -160,7 +163,9 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
         // A server's SAN may be the address of another machine, such as a load balancer. A node on
         // that machine may still renew its certificate. The certificate gets a placeholder, and
         // servers then reach the node through a tunnel that the node opens.
-        let is_at_alias = claim.known && from == Some(address) && others.aliases.contains(&address);
+        let is_at_alias = claim.has_valid_certificate
+            && from == Some(address)
+            && others.aliases.contains(&address);
         let is_nat = from.is_some_and(|from| is_behind_nat(address, from));
         let may_be_duplicate = is_external || claim.is_local && (is_nat || is_at_alias);
         match conflict {
@@ -238,7 +243,7 @@ mod tests {
                 addresses: &list(claimed),
                 is_local: true,
                 from: Some(ip(from)),
-                known: false,
+                has_valid_certificate: false,
             };
             let got = granted(&claim, &others).ok();
             assert_eq!(got, expected.map(list), "{claimed} from {from}");
@@ -265,7 +270,7 @@ mod tests {
         let refused = |refusal: Refusal| Err(refusal);
         let name = |name: &str| name.to_owned();
         // `Ok(true)` means that the address is signed, and `Ok(false)` that it is left out.
-        for (node, from, known, address, expected) in [
+        for (node, from, has_valid_certificate, address, expected) in [
             ("n9", "192.0.2.19", false, "192.0.2.19", Ok(true)),
             ("n9", "::ffff:192.0.2.19", false, "192.0.2.19", Ok(true)),
             // The machine is on two networks, and calls from its other address.
@@ -375,7 +380,7 @@ mod tests {
                 addresses: &[ip(address)],
                 is_local: true,
                 from: Some(ip(from)),
-                known,
+                has_valid_certificate,
             };
             let got = granted(&claim, &others).map(|addresses| addresses == [ip(address)]);
             assert_eq!(got, expected, "{node} from {from} for {address}");

@@ -30,7 +30,7 @@ static BY_CLAIM: Index<Node> = Index::new(|node| {
 
 /// Returns the Nodes that a claim can conflict with: the Ready Nodes that have one of `names` or
 /// `addresses`, and all servers with aliases.
-pub(super) fn rivals(
+pub(super) fn conflict_candidates(
     snapshot: &Snapshot,
     names: &[String],
     addresses: &[IpAddr],
@@ -120,7 +120,7 @@ mod tests {
 
     /// Decides a claim that is written as `NAME ADDRESS SOURCE [local] [known]`. `SOURCE` is the
     /// address that the request came from. `local` means that the node has `ADDRESS` on an
-    /// interface, and `known` means that the node has a valid certificate.
+    /// interface, and `known` means that it has presented a valid certificate.
     ///
     /// In the result, an address in `100::/64` is a placeholder, which is granted if another
     /// machine has the requested address too. `Up` means that a Ready node has the requested name,
@@ -132,7 +132,7 @@ mod tests {
             addresses: &[ip(words[1])],
             from: Some(ip(words[2])),
             is_local: words.contains(&"local"),
-            known: words.contains(&"known"),
+            has_valid_certificate: words.contains(&"known"),
         };
         format!("{:?}", granted(&claim, &cluster()))
     }
@@ -159,7 +159,7 @@ mod tests {
             ("b", "::ffff:10.0.0.1", "a b server"),
             ("new", "2001:db8::2", "b server"),
         ] {
-            let nodes = rivals(&store.snapshot(), &[name.to_owned()], &[ip(address)]);
+            let nodes = conflict_candidates(&store.snapshot(), &[name.to_owned()], &[ip(address)]);
             let names = Vec::from_iter(nodes.iter().flat_map(|node| node.metadata.name.as_deref()));
             assert_eq!(names.join(" "), expected, "{name} at {address}");
         }

@@ -68,7 +68,7 @@ impl Issuer for ClusterIssuer {
             addresses: &[],
             is_local: false,
             from: None,
-            known: false,
+            has_valid_certificate: false,
         };
         !names::dns_subdomain(node).is_empty()
             || claims::granted(&claim, &self.join.names_in_use(None, &[], &[])).is_err()
@@ -84,8 +84,8 @@ fn may_serve(request: &Request, in_use: &InUse) -> Result<(), String> {
             addresses,
             is_local: false,
             from: None,
-            // A "known" node has proved that the name is its own.
-            known: name == node,
+            // The node has proved only that its own name belongs to it.
+            has_valid_certificate: name == node,
         };
         claims::granted(&claim, in_use).ok()
     };

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 /// The maximum number of nodes with a warning. For further nodes, the refusal is only logged.
 const MAX_NODES: usize = 20;
 /// How long a warning stays. This is longer than a node's interval between renewal attempts.
-const LISTED_FOR: Duration = Duration::from_secs(90);
+const WARNING_LIFETIME: Duration = Duration::from_secs(90);
 
 /// The warning for each node, with the time of the last refusal. A warning is exported for as long
 /// as its value exists.
@@ -37,6 +37,8 @@ impl Refusals {
     }
 
     pub(crate) fn expire(&self) {
-        self.0.lock().retain(|_, (at, _)| at.elapsed() < LISTED_FOR);
+        self.0
+            .lock()
+            .retain(|_, (at, _)| at.elapsed() < WARNING_LIFETIME);
     }
 }

@@ -12,10 +12,10 @@ use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 /// A node is assumed to create its Node object within this time after its certificate was issued.
-const REGISTRATION: Duration = Duration::from_secs(86_400);
+const MAX_REGISTRATION_DELAY: Duration = Duration::from_secs(86_400);
 
 /// The caller that presented a node's certificate.
-pub(super) struct Holder<'a> {
+pub(super) struct Caller<'a> {
     /// The validity period of the caller's certificate. It is `None` if the certificate is valid
     /// now.
     pub expired: Option<Validity>,
@@ -50,7 +50,7 @@ impl Denial {
     }
 }
 
-pub(super) fn check(holder: &Holder<'_>, node: Option<&Node>) -> Result<(), Denial> {
+pub(super) fn check(holder: &Caller<'_>, node: Option<&Node>) -> Result<(), Denial> {
     let node = node.ok_or(Denial::Deleted)?;
     if let Some(certificate) = &holder.expired {
         check_is_last(certificate, node)?;
@@ -80,7 +80,7 @@ fn check_is_last(certificate: &Validity, node: &Node) -> Result<(), Denial> {
         // Accept only a Node that is about as old as the certificate. A Node that was created much
         // later belongs to another machine that took the name.
         (None, Some(created))
-            if SystemTime::from(created.0) <= certificate.issued() + REGISTRATION =>
+            if SystemTime::from(created.0) <= certificate.issued() + MAX_REGISTRATION_DELAY =>
         {
             Ok(())
         }
@@ -120,7 +120,7 @@ mod tests {
         let issued = Ca::create("ca", then)
             .unwrap()
             .issue(&profile, then, LEAF_VALIDITY);
-        let holder = Holder {
+        let holder = Caller {
             expired: Validity::of_pem(&issued.unwrap().cert_pem),
             addresses: &[],
             boot_id: "second",
@@ -157,7 +157,7 @@ mod tests {
             ("False", "192.0.2.2", "second", false),
             ("Unknown", "192.0.2.2", "second", true),
         ] {
-            let holder = Holder {
+            let holder = Caller {
                 expired: None,
                 addresses: &[address.parse().unwrap()],
                 boot_id,

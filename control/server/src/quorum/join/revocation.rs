@@ -37,7 +37,7 @@ fn static_tokens(entry: &Entry) -> Vec<StoredToken> {
 }
 
 /// Whether this `server-token` or chosen secret was in use when a machine was revoked.
-pub(crate) fn covers(snapshot: &Snapshot, token: &JoinToken) -> bool {
+pub(crate) fn is_revoked(snapshot: &Snapshot, token: &JoinToken) -> bool {
     let records = snapshot.list(&KeyRange::prefix(PREFIX));
     let mut revoked = records.flat_map(|entry| static_tokens(entry));
     // Compare with the hash. The current time is given as 0, so that expiry is ignored.
@@ -122,7 +122,7 @@ fn plan(
     tokens.retain(|token| token.scope == Scope::Any);
     // Add this server's `server-token` from its configuration, since its Secret may have been
     // deleted.
-    let own_token = own_token.filter(|token| !covers(snapshot, token));
+    let own_token = own_token.filter(|token| !is_revoked(snapshot, token));
     tokens.extend(own_token.map(|token| join::store(token, Scope::Any, None, "")));
     let (chosen_keys, chosen): (Vec<_>, Vec<_>) = secret_records::all(snapshot).into_iter().unzip();
     tokens.extend(chosen);
@@ -261,8 +261,8 @@ mod tests {
             }
             let after = store.snapshot();
             assert_ne!(machine_uid(&before, "a"), machine_uid(&after, "a"));
-            let covered = ["stored", "own", "new"].map(|id| covers(&after, &token(id)));
-            assert_eq!(covered, [true, true, false]);
+            let revoked = ["stored", "own", "new"].map(|id| is_revoked(&after, &token(id)));
+            assert_eq!(revoked, [true, true, false]);
         }
     }
 
@@ -278,7 +278,7 @@ mod tests {
         }
         assert_eq!(response.warnings.len(), 1);
         assert!(secret_records::all(&store.snapshot()).is_empty());
-        assert!(covers(&store.snapshot(), &chosen));
+        assert!(is_revoked(&store.snapshot(), &chosen));
     }
 
     #[test]
@@ -288,7 +288,7 @@ mod tests {
         let snapshot = Snapshot::detached([(key, Encoded::new(stored.trim().to_owned()).unwrap())]);
         let uid = machine_uid(&snapshot, "a").unwrap();
         assert_eq!(uid, "0f0e0d0c-1111-4222-8333-444444444444");
-        assert!(covers(&snapshot, &token("static")));
+        assert!(is_revoked(&snapshot, &token("static")));
     }
 
     #[tokio::test]

@@ -27,8 +27,7 @@ use caravel_exporter::warnings::Warning;
 use caravel_store::{Snapshot, Store};
 use k8s_openapi::api::core::v1::{Namespace, Secret};
 
-/// The name of the setting `token`.
-const TOKEN: &str = "token";
+const TOKEN_SETTING: &str = "token";
 
 pub(crate) struct ChosenSecret {
     setting: &'static str,
@@ -121,7 +120,7 @@ pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
             scope: Scope::Any,
         }),
         None => chosen("server-token", &config.token, Scope::Any)
-            .or_else(|| chosen(TOKEN, &config.join_token, Scope::Any)),
+            .or_else(|| chosen(TOKEN_SETTING, &config.join_token, Scope::Any)),
     };
     for_nodes.into_iter().chain(for_all).collect()
 }
@@ -156,8 +155,7 @@ pub(crate) async fn record(store: &Store, config: &ServerConfig) -> Result<()> {
 /// Why a secret cannot be recorded, and the remedy.
 fn obstacle(snapshot: &Snapshot, secret: &ChosenSecret) -> Option<(&'static str, &'static str)> {
     let system = Namespace::resource_type().key("", SECRET_NAMESPACE);
-    // `covers` is true if the secret was in use when a machine was revoked.
-    if revocation::covers(snapshot, &secret.token) {
+    if revocation::is_revoked(snapshot, &secret.token) {
         Some((
             "admits no machine, since a revoked one may know it",
             "remove it, or choose another secret",
@@ -167,7 +165,7 @@ fn obstacle(snapshot: &Snapshot, secret: &ChosenSecret) -> Option<(&'static str,
             "admits no server, since it is also an agent-token",
             "to admit servers, set server-token to another secret",
         ))
-    } else if secret.setting == TOKEN && snapshot.entry(&system).is_some() {
+    } else if secret.setting == TOKEN_SETTING && snapshot.entry(&system).is_some() {
         Some((
             "admits no machine, since the cluster was not created with it",
             "remove it, or rename it to server-token",
