@@ -8,7 +8,7 @@ use std::error::Error as _;
 use tonic::{Code, ConnectError, Status};
 
 /// Whether the call failed while connecting, so that it cannot have taken effect.
-pub(crate) fn unreached(status: &Status) -> bool {
+pub(crate) fn failed_to_connect(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
         if error.downcast_ref::<ConnectError>().is_some() {
@@ -36,16 +36,16 @@ fn is_persistent(status: &Status) -> bool {
 
 /// Converts a status to openraft's error. After `Unreachable`, openraft backs off before it
 /// retries.
-pub(crate) fn rpc(status: Status) -> RPCError<TypeConfig> {
-    if unreached(&status) || is_persistent(&status) {
+pub(crate) fn rpc_error(status: Status) -> RPCError<TypeConfig> {
+    if failed_to_connect(&status) || is_persistent(&status) {
         Unreachable::new(&status).into()
     } else {
         NetworkError::new(&status).into()
     }
 }
 
-pub(crate) fn streaming(status: Status) -> StreamingError<TypeConfig> {
-    match rpc(status) {
+pub(crate) fn streaming_error(status: Status) -> StreamingError<TypeConfig> {
+    match rpc_error(status) {
         RPCError::Unreachable(error) => error.into(),
         RPCError::Network(error) => error.into(),
         other => Unreachable::new(&other).into(),
@@ -58,7 +58,7 @@ pub(crate) fn malformed(error: &caravel_store::RecordError) -> Status {
 }
 
 /// The status for a call that timed out.
-pub(crate) fn late() -> Status {
+pub(crate) fn timeout_status() -> Status {
     Status::deadline_exceeded("the server did not respond in time")
 }
 
@@ -68,10 +68,10 @@ pub(crate) fn late() -> Status {
 /// `Unavailable` proves that the write had no effect only if the peer itself sent that status.
 /// tonic reports the same code for a connection that went silent, where the peer may have processed
 /// the request.
-pub(crate) fn forwarded(status: &Status) -> ForwardError {
+pub(crate) fn forward_error(status: &Status) -> ForwardError {
     // Only a status that tonic created locally has a source error.
     let is_from_peer = status.source().is_none();
-    if unreached(status) || (is_from_peer && status.code() == Code::Unavailable) {
+    if failed_to_connect(status) || (is_from_peer && status.code() == Code::Unavailable) {
         ForwardError::Nothing
     } else if is_from_peer && status.code() == Code::ResourceExhausted {
         // The leader's disk is full, so it refused the write.
@@ -99,14 +99,14 @@ mod tests {
             (Status::unavailable("not the leader"), ForwardError::Nothing),
             (Status::aborted("lost"), ForwardError::Unknown),
             (Status::internal("broken stream"), ForwardError::Unknown),
-            (late(), ForwardError::Unknown),
+            (timeout_status(), ForwardError::Unknown),
             (Status::cancelled("gone"), ForwardError::Unknown),
         ] {
-            assert_eq!(forwarded(&status), expected, "{status}");
+            assert_eq!(forward_error(&status), expected, "{status}");
         }
         let connect = Status::from_error(Box::new(ConnectError("refused".into())));
-        assert!(unreached(&connect));
-        assert_eq!(forwarded(&connect), ForwardError::Nothing);
+        assert!(failed_to_connect(&connect));
+        assert_eq!(forward_error(&connect), ForwardError::Nothing);
     }
 
     #[test]
@@ -115,6 +115,6 @@ mod tests {
         silent.set_source(std::sync::Arc::new(std::io::Error::other(
             "keep-alive timed out",
         )));
-        assert_eq!(forwarded(&silent), ForwardError::Unknown);
+        assert_eq!(forward_error(&silent), ForwardError::Unknown);
     }
 }

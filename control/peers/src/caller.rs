@@ -28,7 +28,7 @@ pub struct Caller {
 
 impl Caller {
     /// Writes this identity into the metadata of a request.
-    pub(crate) fn sign<T>(&self, request: &mut Request<T>) {
+    pub(crate) fn add_metadata<T>(&self, request: &mut Request<T>) {
         let fields = [
             (CLUSTER, format!("{:032x}", self.cluster)),
             (FROM, self.from.to_string()),
@@ -127,7 +127,7 @@ mod tests {
             to: 3,
         };
         let mut request = Request::new(());
-        caller.sign(&mut request);
+        caller.add_metadata(&mut request);
         assert_eq!(Caller::read(request.metadata()), Some(caller));
         let me = |cluster, node| Identity {
             cluster,

@@ -1,18 +1,15 @@
 //! The client side of the protocol between servers: gRPC over mutual TLS. There are two connections
 //! to each server, called *lanes*. `Lane::Bulk` carries log entries and snapshots, and
-//! `Lane::Prompt` carries everything else, so that a heartbeat never waits behind bulk data.
+//! `Lane::Urgent` carries everything else, so that a heartbeat never waits behind bulk data.
 //!
 //! Until [`GrpcTransport::speak_as`] is called, this server has no certificate, and every call
 //! fails.
 //!
-//! `Caller::sign` adds the IDs of the cluster, the sender and the receiver to a request. The
-//! functions `rpc`, `streaming` and `forwarded` convert a gRPC status to the error types of Raft
-//! and the store. A response's flag `full` says that the peer's disk is full, and is unused in
-//! requests.
+//! A response's flag `full` says that the peer's disk is full, and is unused in requests.
 
-use crate::call::{forwarded, late, malformed, refuses, rpc, streaming};
+use crate::call::{forward_error, malformed, refuses, rpc_error, streaming_error, timeout_status};
 use crate::commits::coalesce_commits;
-use crate::connections::{CONNECT_TIMEOUT, Connection, Connections, Lane, PING};
+use crate::connections::{CONNECT_TIMEOUT, Connection, Connections, Lane, PING_INTERVAL};
 use crate::reports::PeerReports;
 use crate::{Caller, PeerTls};
 use async_trait::async_trait;
@@ -161,7 +158,7 @@ impl GrpcTransport {
     /// Records that a call on `connection` timed out, and returns the status for that call.
     fn timed_out(&self, connection: &Connection) -> Status {
         self.connections.record_timeout(connection);
-        late()
+        timeout_status()
     }
 
     pub(crate) async fn call<Q, A, F>(
@@ -177,14 +174,14 @@ impl GrpcTransport {
     {
         let (client, caller, connection) = self.client(to, lane)?;
         let mut request = Request::new(request);
-        caller.sign(&mut request);
+        caller.add_metadata(&mut request);
         match timeout(within, invoke(client, request)).await {
             Ok(Ok(response)) => {
                 connection.record_response();
                 Ok(response.into_inner())
             }
             Ok(Err(status)) => {
-                self.reports.failure(&status);
+                self.reports.record_if_removed(&status);
                 Err(status)
             }
             Err(_) => Err(self.timed_out(&connection)),
@@ -207,9 +204,9 @@ impl GrpcTransport {
             full: false,
         };
         let response = self
-            .call(to, Lane::Prompt, within, frame, invoke)
+            .call(to, Lane::Urgent, within, frame, invoke)
             .await
-            .inspect_err(|status| self.reports.refusal(to.id, status))?;
+            .inspect_err(|status| self.reports.record_if_refused(to.id, status))?;
         self.reports.record_response(to.id, response.full);
         wire::decode(&response.body).map_err(|error| malformed(&error))
     }
@@ -223,7 +220,7 @@ impl GrpcTransport {
         let response = self
             .call(
                 to,
-                Lane::Prompt,
+                Lane::Urgent,
                 FORWARD_WITHIN,
                 KeysRequest {},
                 |mut client, request| async move { client.keys(request).await },
@@ -250,7 +247,7 @@ impl GrpcTransport {
         };
         self.call(
             to,
-            Lane::Prompt,
+            Lane::Urgent,
             FORWARD_WITHIN,
             request,
             |mut client, request| async move { client.hold_key(request).await },
@@ -266,7 +263,7 @@ impl GrpcTransport {
     pub async fn observe(&self, to: &Target) -> Result<ObserveResponse, Status> {
         self.call(
             to,
-            Lane::Prompt,
+            Lane::Urgent,
             OBSERVE_WITHIN,
             ObserveRequest::default(),
             |mut client, request| async move { client.observe(request).await },
@@ -281,7 +278,7 @@ impl GrpcTransport {
     pub async fn admit(&self, to: &Target, request: AdmitRequest) -> Result<AdmitResponse, Status> {
         self.call(
             to,
-            Lane::Prompt,
+            Lane::Urgent,
             CHANGE_WITHIN,
             request,
             |mut client, request| async move { client.admit(request).await },
@@ -300,7 +297,7 @@ impl GrpcTransport {
     ) -> Result<ChangeResponse, Status> {
         self.call(
             to,
-            Lane::Prompt,
+            Lane::Urgent,
             CHANGE_WITHIN,
             request,
             |mut client, request| async move { client.change(request).await },
@@ -312,7 +309,7 @@ impl GrpcTransport {
     pub async fn state(&self, to: &Target) -> Result<Received, Status> {
         let (mut client, caller, connection) = self.client(to, Lane::Bulk)?;
         let mut request = Request::new(StateRequest {});
-        caller.sign(&mut request);
+        caller.add_metadata(&mut request);
         let started = timeout(CHANGE_WITHIN, client.state(request).boxed()).await;
         let mut parts = started
             .unwrap_or_else(|_| Err(self.timed_out(&connection)))?
@@ -349,7 +346,7 @@ impl GrpcTransport {
         let response = self
             .call(
                 to,
-                Lane::Prompt,
+                Lane::Urgent,
                 CONNECT_TIMEOUT,
                 request,
                 |mut client, request| async move { client.snapshot_progress(request).await },
@@ -372,7 +369,7 @@ impl GrpcTransport {
             let parts = parts(&transfer, head, image.frames(), from);
             let (mut client, caller, connection) = self.client(to, Lane::Bulk)?;
             let mut request = Request::new(parts);
-            caller.sign(&mut request);
+            caller.add_metadata(&mut request);
             let sent = timeout(within, client.snapshot(request).boxed()).await;
             match sent
                 .unwrap_or_else(|_| Err(self.timed_out(&connection)))
@@ -385,7 +382,7 @@ impl GrpcTransport {
                 Err(status) => {
                     resumes += 1;
                     // Wait briefly, and then ask the peer at which frame to resume.
-                    tokio::time::sleep(PING).await;
+                    tokio::time::sleep(PING_INTERVAL).await;
                     from = self
                         .frames_received(to, &transfer)
                         .await
@@ -457,7 +454,7 @@ impl Transport for GrpcTransport {
             |mut client, request| async move { client.append(request).await },
         )
         .await
-        .map_err(rpc)
+        .map_err(rpc_error)
     }
 
     /// This transport pipelines appends over a stream.
@@ -481,25 +478,25 @@ impl Transport for GrpcTransport {
             body: wire::encode(&request),
             full: false,
         });
-        let (mut client, caller, connection) = self.client(to, Lane::Bulk).map_err(rpc)?;
+        let (mut client, caller, connection) = self.client(to, Lane::Bulk).map_err(rpc_error)?;
         let mut request = Request::new(frames.boxed());
-        caller.sign(&mut request);
+        caller.add_metadata(&mut request);
         let begun = timeout(option.hard_ttl(), client.appends(request).boxed()).await;
         let responses = begun
             .unwrap_or_else(|_| Err(self.timed_out(&connection)))
             .map_err(|status| {
-                self.reports.failure(&status);
-                self.reports.refusal(to.id, &status);
-                rpc(status)
+                self.reports.record_if_removed(&status);
+                self.reports.record_if_refused(to.id, &status);
+                rpc_error(status)
             })?;
         connection.record_response();
         // The peer ends this stream after the last request, or after it has rejected one.
         let (reports, id) = (self.reports.clone(), to.id);
         let read = responses.into_inner().map(move |response| {
-            let frame = response.map_err(rpc)?;
+            let frame = response.map_err(rpc_error)?;
             reports.record_response(id, frame.full);
             wire::decode::<AppendResult<TypeConfig>>(&frame.body)
-                .map_err(|error| rpc(malformed(&error)))
+                .map_err(|error| rpc_error(malformed(&error)))
         });
         Ok(read.boxed())
     }
@@ -517,7 +514,7 @@ impl Transport for GrpcTransport {
             |mut client, request| async move { client.vote(request).await },
         )
         .await
-        .map_err(rpc)
+        .map_err(rpc_error)
     }
 
     async fn pre_vote(
@@ -533,7 +530,7 @@ impl Transport for GrpcTransport {
             |mut client, request| async move { client.pre_vote(request).await },
         )
         .await
-        .map_err(rpc)
+        .map_err(rpc_error)
     }
 
     async fn snapshot(
@@ -550,7 +547,7 @@ impl Transport for GrpcTransport {
         tracing::info!(to = to.id, "sending a snapshot");
         self.send_snapshot(to, &head, &snapshot.snapshot, option.hard_ttl())
             .await
-            .map_err(streaming)
+            .map_err(streaming_error)
     }
 
     async fn transfer_leader(
@@ -566,7 +563,7 @@ impl Transport for GrpcTransport {
             |mut client, request| async move { client.transfer_leader(request).await },
         )
         .await
-        .map_err(rpc)
+        .map_err(rpc_error)
     }
 
     async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError> {
@@ -577,20 +574,20 @@ impl Transport for GrpcTransport {
             |mut client, request| async move { client.propose(request).await },
         )
         .await
-        .map_err(|status| forwarded(&status))
+        .map_err(|status| forward_error(&status))
     }
 
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError> {
         let response = self
             .call(
                 to,
-                Lane::Prompt,
+                Lane::Urgent,
                 FORWARD_WITHIN,
                 ReadIndexRequest {},
                 |mut client, request| async move { client.read_index(request).await },
             )
             .await
-            .map_err(|status| forwarded(&status))?;
+            .map_err(|status| forward_error(&status))?;
         // `Nothing` means that the request had no effect.
         wire::decode(&response.body).map_err(|_| ForwardError::Nothing)
     }

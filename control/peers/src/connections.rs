@@ -23,19 +23,19 @@ use tonic::transport::{Channel, Endpoint};
 /// The timeout for establishing a TCP connection.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A silent connection is pinged this often.
-pub(crate) const PING: Duration = Duration::from_secs(1);
-/// The timeout of a ping. On a slow link, a ping can wait a long time behind queued data.
-pub(crate) const PONG: Duration = Duration::from_secs(30);
-/// `TCP_USER_TIMEOUT`, which detects a dead link sooner than pings: the kernel closes a connection whose data is
-/// unacknowledged for this long.
-pub(crate) const UNACKNOWLEDGED: Duration = Duration::from_secs(4);
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// On a slow link, a ping can wait a long time behind queued data.
+pub(crate) const PING_TIMEOUT: Duration = Duration::from_secs(30);
+/// This socket option detects a dead link sooner than pings: the kernel closes a connection whose
+/// data is unacknowledged for this long.
+pub(crate) const TCP_USER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The HTTP/2 flow-control window: the bytes that may be in flight on one connection.
 pub(crate) const WINDOW: u32 = 8 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
     /// Heartbeats, votes, forwarded writes and read-index requests.
-    Prompt,
+    Urgent,
     /// Log entries and snapshots.
     Bulk,
 }
@@ -112,8 +112,8 @@ fn connect(to: &Target, tls: &PeerTls) -> Result<Channel, Status> {
     let endpoint = tls
         .towards(to.id, endpoint)
         .map_err(|error| failed(&error))?
-        .http2_keep_alive_interval(PING)
-        .keep_alive_timeout(PONG)
+        .http2_keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW);
@@ -121,7 +121,7 @@ fn connect(to: &Target, tls: &PeerTls) -> Result<Channel, Status> {
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
     tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-    tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
+    tcp.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
     let tcp = tower::ServiceExt::<tonic::transport::Uri>::map_err(tcp, |error| {
         NotConnected(Box::new(error))
     });

@@ -83,8 +83,7 @@ impl Discovery<'_> {
         };
         let call = transport.call(
             &to,
-            // The kind of connection that carries heartbeats and votes, rather than bulk data.
-            Lane::Prompt,
+            Lane::Urgent,
             PROBE_TIMEOUT,
             request,
             |mut client, request| async move { client.observe(request).await },

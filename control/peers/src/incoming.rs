@@ -2,7 +2,7 @@
 //! leader can resume the transfer after a broken connection.
 //!
 //! Only one transfer is kept: a newer one replaces an older one. A transfer that is not resumed within
-//! [`KEEP`] is discarded.
+//! [`RESUME_TIMEOUT`] is discarded.
 
 use caravel_host::blocking;
 use caravel_store::{Assembly, Image, Snapshot, TransferError};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long an interrupted transfer can be resumed.
-pub(crate) const KEEP: Duration = Duration::from_secs(60);
+pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One snapshot that is being received.
 pub(crate) struct Transfer {
@@ -79,7 +79,7 @@ impl Incoming {
         let mut waiting = self.0.lock();
         if waiting
             .as_ref()
-            .is_some_and(|transfer| transfer.touched.elapsed() > KEEP)
+            .is_some_and(|transfer| transfer.touched.elapsed() > RESUME_TIMEOUT)
         {
             *waiting = None;
         }
@@ -132,7 +132,7 @@ mod tests {
         ));
         let transfer = incoming.begin(b"c", 0, &empty).unwrap();
         incoming.keep(transfer);
-        tokio::time::advance(KEEP * 2).await;
+        tokio::time::advance(RESUME_TIMEOUT * 2).await;
         incoming.expire();
         assert!(incoming.0.lock().is_none());
     }

@@ -5,8 +5,8 @@
 
 use crate::acceptor::{self, Acceptor};
 use crate::client::GrpcTransport;
-use crate::connections::{PING, PONG, UNACKNOWLEDGED, WINDOW};
-use crate::incoming::{Incoming, KEEP};
+use crate::connections::{PING_INTERVAL, PING_TIMEOUT, TCP_USER_TIMEOUT, WINDOW};
+use crate::incoming::{Incoming, RESUME_TIMEOUT};
 use crate::leader_stream::LeaderStreams;
 use crate::membership::Membership;
 use crate::service::PeerService;
@@ -143,8 +143,8 @@ pub fn serve(
         leader_streams: LeaderStreams::new(store.peer(), probes.clone()),
     };
     let router = Server::builder()
-        .http2_keepalive_interval(Some(PING))
-        .http2_keepalive_timeout(Some(PONG))
+        .http2_keepalive_interval(Some(PING_INTERVAL))
+        .http2_keepalive_timeout(Some(PING_TIMEOUT))
         .initial_stream_window_size(WINDOW)
         .initial_connection_window_size(WINDOW)
         .add_service(InterceptedService::new(service.into_server(), only_servers));
@@ -160,7 +160,7 @@ pub fn serve(
         };
         // With this timeout, the kernel closes a connection whose data stays unacknowledged.
         // Accepted sockets inherit it.
-        if let Err(error) = SockRef::from(&listener).set_tcp_user_timeout(Some(UNACKNOWLEDGED)) {
+        if let Err(error) = SockRef::from(&listener).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT)) {
             tracing::warn!(%error, "only pings will detect dead connections of peers");
         }
         let connections = acceptor::connections(listener, acceptor);
@@ -176,7 +176,7 @@ pub fn serve(
     tasks.spawn(async move {
         let _guard = guard;
         while stopping
-            .run_until_cancelled(tokio::time::sleep(KEEP))
+            .run_until_cancelled(tokio::time::sleep(RESUME_TIMEOUT))
             .await
             .is_some()
         {

@@ -94,7 +94,7 @@ impl Membership {
     }
 
     /// The operations that run on this server. Each fails with `NotLeader` unless it is the leader.
-    pub(crate) fn here(&self) -> LocalMembership<'_> {
+    pub(crate) fn local(&self) -> LocalMembership<'_> {
         LocalMembership(self)
     }
 
@@ -105,7 +105,7 @@ impl Membership {
     pub async fn admit(&self, member: Member) -> Result<Admission, MembershipError> {
         let deadline = Instant::now() + LEADER_WITHIN;
         loop {
-            match self.here().admit(&member).await {
+            match self.local().admit(&member).await {
                 Err(MembershipError::NotLeader) => {}
                 done => return done,
             }
@@ -161,11 +161,11 @@ impl Membership {
     async fn change(&self, change: Change) -> Result<u64, MembershipError> {
         let deadline = Instant::now() + LEADER_WITHIN;
         loop {
-            let here = self.here();
+            let local = self.local();
             let done = match change {
-                Change::Remove(id) => here.remove(id).await.map(|()| 0),
-                Change::Promote(id) => here.promote(id).await.map(|()| 0),
-                Change::Lead(to) => here.lead((to != 0).then_some(to)).await,
+                Change::Remove(id) => local.remove(id).await.map(|()| 0),
+                Change::Promote(id) => local.promote(id).await.map(|()| 0),
+                Change::Lead(to) => local.lead((to != 0).then_some(to)).await,
             };
             match done {
                 Err(MembershipError::NotLeader) => {}

@@ -37,7 +37,7 @@ impl PeerReports {
     }
 
     /// Records that this server was removed, if the status of a failed call says so.
-    pub(crate) fn failure(&self, status: &Status) {
+    pub(crate) fn record_if_removed(&self, status: &Status) {
         if status.metadata().contains_key(REMOVED) {
             self.removed
                 .send_if_modified(|removed| !std::mem::replace(removed, true));
@@ -46,7 +46,7 @@ impl PeerReports {
 
     /// Records that the peer `id` refuses this server's calls, if `status` is such a refusal. The
     /// refusal recurs with every heartbeat, so each reason is logged only once.
-    pub(crate) fn refusal(&self, id: u64, status: &Status) {
+    pub(crate) fn record_if_refused(&self, id: u64, status: &Status) {
         if !refuses(status) {
             return;
         }
@@ -89,7 +89,7 @@ mod tests {
             (Status::failed_precondition("another cluster"), true),
             (Status::permission_denied("no server"), true),
         ] {
-            reports.refusal(2, &status);
+            reports.record_if_refused(2, &status);
             assert_eq!(reports.refused(), usize::from(refuses), "{status}");
             reports.record_response(2, false);
             assert_eq!(reports.refused(), 0);

@@ -57,8 +57,7 @@ pub async fn fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> bool
 async fn try_fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> Result<usize, Status> {
     let call = transport.call(
         from,
-        // This selects the connection for small messages.
-        Lane::Prompt,
+        Lane::Urgent,
         TIMEOUT,
         RetiredKeysRequest {},
         |mut client, request| async move { client.retired_keys(request).await },

@@ -418,8 +418,8 @@ impl PeerRpc for PeerService {
     ) -> Result<Response<AdmitResponse>, Status> {
         let caller = self.check(&request)?;
         let admit_request = request.into_inner();
-        // If the caller is not the joining server, the caller has forwarded this request. `here`
-        // handles the request on this server, so that it is not forwarded a second time.
+        // If the caller is not the joining server, the caller has forwarded this request. It must
+        // not be forwarded a second time.
         let is_forwarded = admit_request.id != caller.from;
         let member = Member {
             id: admit_request.id,
@@ -431,7 +431,7 @@ impl PeerRpc for PeerService {
             supports: admit_request.supports,
         };
         let admission = if is_forwarded {
-            self.membership.here().admit(&member).await
+            self.membership.local().admit(&member).await
         } else {
             self.membership.admit(member).await
         };
@@ -446,13 +446,13 @@ impl PeerRpc for PeerService {
         request: Request<ChangeRequest>,
     ) -> Result<Response<ChangeResponse>, Status> {
         self.check(&request)?;
-        // `here` makes the change on this server, which must be the leader. Only a leadership
-        // transfer (`Lead`) returns a server's ID, and its argument 0 lets the leader choose.
-        let here = self.membership.here();
+        // Only a leadership transfer (`Lead`) returns a server's ID, and its argument 0 lets the
+        // leader choose.
+        let local = self.membership.local();
         let done = match request.into_inner().change {
-            Some(Change::Remove(id)) => here.remove(id).await.map(|()| 0),
-            Some(Change::Promote(id)) => here.promote(id).await.map(|()| 0),
-            Some(Change::Lead(id)) => here.lead((id != 0).then_some(id)).await,
+            Some(Change::Remove(id)) => local.remove(id).await.map(|()| 0),
+            Some(Change::Promote(id)) => local.promote(id).await.map(|()| 0),
+            Some(Change::Lead(id)) => local.lead((id != 0).then_some(id)).await,
             None => {
                 return Err(Status::invalid_argument(
                     "the request specifies no membership change",

@@ -221,7 +221,7 @@ impl<'a> Backup<'a> {
                     bytes += entry.json.len();
                     fits
                 };
-                let rest = image.0.after(last.as_ref());
+                let rest = image.0.entries_after(last.as_ref());
                 let objects = Vec::from_iter(rest.take_while(fits).cloned());
                 *last = objects.last().map(|entry| entry.key.clone());
                 last.is_some().then_some(objects)

@@ -20,7 +20,7 @@ use crate::raft::transport::Transport;
 use crate::raft::{LogId, TypeConfig, Vote};
 pub use crate::replication::digests::Digests;
 use crate::store::config::StoreConfig;
-use crate::store::{Owner, Store};
+use crate::store::{Store, WriterMode};
 
 /// The payload of a log entry.
 pub type Payload = EntryPayloadOf<TypeConfig>;
@@ -60,13 +60,13 @@ impl Store {
         latency: Latency,
     ) -> Result<Store, OpenError> {
         let recovered = open_disk(&config, Box::new(disk.powered()), KeyRing::fixed())?;
-        Store::start(config, recovered, transport, Owner::Task(latency)).await
+        Store::start(config, recovered, transport, WriterMode::Task(latency)).await
     }
 
     /// Returns this replica's vote and its positions in the log.
     #[must_use]
     pub fn log_position(&self) -> LogPosition {
-        let applied = *self.served().applied.borrow();
+        let applied = *self.shared().applied.borrow();
         let tail = self.log().tail.lock();
         LogPosition {
             vote: tail.vote,
@@ -80,7 +80,7 @@ impl Store {
     /// objects.
     #[must_use]
     pub fn log_and_object_bytes(&self, index: u64) -> (u64, u64) {
-        let objects = self.served().state.read().stored_bytes();
+        let objects = self.shared().state.read().stored_bytes();
         let tail = self.log().tail.lock();
         let sizes = tail.sizes.range(..=index).map(|(_, size)| u64::from(*size));
         (sizes.sum(), objects)

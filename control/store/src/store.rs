@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::backup::{self, BackupHead};
-use crate::disk::disk_space::Alarm;
+use crate::disk::disk_space::DiskFullAlarm;
 use crate::disk::encryption::Encryptor;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::disk::io::simulated::Latency;
@@ -42,7 +42,7 @@ use crate::replication::members::{Members, founders};
 use crate::replication::peer::Installation;
 use crate::replication::propose::Waiting;
 use crate::watch::{Watch, WatchError, WatchFilter};
-use background::Owned;
+use background::Tasks;
 use config::{BackendKind, StoreConfig};
 use latency::Durations;
 
@@ -81,7 +81,7 @@ struct Inner {
     config: StoreConfig,
     identity: Identity,
     /// The state that readers see, and the watch history.
-    served: Arc<SharedState>,
+    shared: Arc<SharedState>,
     raft: Raft,
     members: Members,
     log: LogStore,
@@ -99,22 +99,22 @@ struct Inner {
     /// The number of leaders that this replica has seen since it started.
     leaders: Arc<AtomicU64>,
     /// When this replica became the leader.
-    led: Arc<Mutex<Option<Instant>>>,
+    leader_since: Arc<Mutex<Option<Instant>>>,
     /// Histograms of how long disk flushes, log appends and commits take.
     flushes: Arc<Durations>,
     appends: Arc<Durations>,
     commits: Durations,
     /// The queue of transactions that wait to be proposed to Raft.
     proposer: mpsc::Sender<Waiting>,
-    /// Permits for the number and the bytes of transactions in flight.
+    /// These limit the number and the bytes of transactions in flight.
     count: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     /// The background tasks, which stop when this field is dropped.
-    tasks: Owned,
+    tasks: Tasks,
     /// Resolves when the disk thread has exited.
     disk_ended: Mutex<Option<oneshot::Receiver<()>>>,
     /// Reports a full disk. An in-memory store has no alarm.
-    alarm: Option<Alarm>,
+    alarm: Option<DiskFullAlarm>,
     /// Signals that this replica has stopped itself after a fatal error.
     halt: Halt,
     /// Restricts this replica's votes in case its disk was rolled back.
@@ -128,11 +128,11 @@ struct Inner {
 }
 
 /// Where the disk writer runs.
-pub(crate) enum Owner {
+pub(crate) enum WriterMode {
     /// On a dedicated thread.
     Thread,
     /// Inline in the caller that submits a job, for an in-memory store.
-    Sender,
+    Inline,
     /// In a task, in simulated time.
     #[cfg(any(test, feature = "test-hooks"))]
     Task(Latency),
@@ -158,11 +158,11 @@ impl Store {
             BackendKind::Memory => open(&config)?,
             BackendKind::Sled => background::open_blocking(config.clone()).await?,
         };
-        let owner = match config.backend {
-            BackendKind::Memory => Owner::Sender,
-            BackendKind::Sled => Owner::Thread,
+        let mode = match config.backend {
+            BackendKind::Memory => WriterMode::Inline,
+            BackendKind::Sled => WriterMode::Thread,
         };
-        Store::start(config, opened, transport, owner).await
+        Store::start(config, opened, transport, mode).await
     }
 
     /// Opens a replica whose objects are unreadable (`OpenError::Lost`), and replaces them with the
@@ -172,8 +172,8 @@ impl Store {
         transport: Arc<dyn Transport>,
         received: Received,
     ) -> Result<Store, OpenError> {
-        let opened = background::mend_blocking(config.clone(), received).await?;
-        Store::start(config, opened, transport, Owner::Thread).await
+        let opened = background::repair_blocking(config.clone(), received).await?;
+        Store::start(config, opened, transport, WriterMode::Thread).await
     }
 
     /// Initializes a new cluster of these voters, given by ID and address. Call it only on explicit
@@ -189,7 +189,7 @@ impl Store {
     /// Returns this replica's current state, which may lag the leader's. It is O(1) and never
     /// blocks.
     pub fn snapshot(&self) -> Snapshot {
-        Snapshot::new(self.inner.served.state.read().clone())
+        Snapshot::new(self.inner.shared.state.read().clone())
     }
 
     /// Checks whether `txn` would commit on this replica's state, as a dry run does.
@@ -228,12 +228,11 @@ impl Store {
         {
             return Err(CommitError::Full(why));
         }
-        // Encode updates as deltas, if the cluster's feature level allows that.
-        let txn = self.compacted(txn);
+        let txn = self.with_updates_as_deltas(txn);
         // The hints are data that the writer has already parsed. The guard frees them on return,
         // even if the entry is never applied.
         let _hints = txn.hints.guard();
-        let cost = txn.cost() + 64;
+        let cost = txn.log_bytes() + 64;
         let byte_permits = u32::try_from(cost).map_err(|_| Excess::Transaction)?;
         let _count = count
             .clone()
@@ -306,12 +305,12 @@ impl Store {
         self.at_least(after, deadline)
             .await
             .map_err(|TooNew { .. }| WatchError::NotYet)?;
-        self.inner.served.hub.watch(range, filter, after)
+        self.inner.shared.watch_cache.watch(range, filter, after)
     }
 
     /// Watches the newest revision that this replica serves.
     pub fn revisions(&self) -> watch::Receiver<Revision> {
-        self.inner.served.hub.published()
+        self.inner.shared.watch_cache.published()
     }
 
     /// This replica's identity, which every message between replicas carries.
@@ -339,8 +338,8 @@ impl Store {
     }
 
     #[cfg(any(test, feature = "test-hooks"))]
-    pub(crate) fn served(&self) -> &SharedState {
-        &self.inner.served
+    pub(crate) fn shared(&self) -> &SharedState {
+        &self.inner.shared
     }
 
     #[cfg(any(test, feature = "test-hooks"))]
@@ -403,7 +402,12 @@ impl Store {
             tracing::warn!("consensus did not stop in time");
         }
         tasks.stop();
-        match timeout(SHUTDOWN_WITHIN, io.ask(|reply| Job::Shutdown { reply })).await {
+        match timeout(
+            SHUTDOWN_WITHIN,
+            io.send_and_wait(|reply| Job::Shutdown { reply }),
+        )
+        .await
+        {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::debug!(%error, "the store's disk was not flushed at shutdown")

@@ -1,7 +1,8 @@
 //! The watch cache, in place of kube-apiserver's cacher.
 //!
-//! A *ring* holds the recent events of one kind. Its *floor* is the revision up to which events may have been evicted.
-//! The *hub* holds all rings of a replica. A watch is a *cursor* that reads a ring at its own pace:
+//! A *ring* holds the recent events of one kind. Its *floor* is the revision up to which events may
+//! have been evicted. The [`WatchCache`] holds all rings of a replica. A watch is a *cursor* that
+//! reads a ring at its own pace:
 //!
 //! ```text
 //! ring of pods, floor 40:   41  45  46  52
@@ -40,7 +41,7 @@ mod ring;
 mod router;
 
 pub use cursor::Watch;
-use demand::{Demand, Round, WideCursors};
+use demand::{Demand, EvictionRound, WideCursors};
 pub use filter::WatchFilter;
 use ring::{Ring, RingState};
 
@@ -50,7 +51,7 @@ const DELAY_SHARDS: usize = 16;
 /// The limit on the total size of all rings is enforced only once for this many bytes of new
 /// events, because enforcing it visits every ring.
 const TRIM_EVERY: usize = 1 << 20;
-/// [`Hub::much_replaced`] is notified each time that writes have replaced this many bytes of
+/// [`WatchCache::much_replaced`] is notified each time that writes have replaced this many bytes of
 /// objects.
 const MUCH_REPLACED: usize = 16 << 20;
 /// The most bytes of all rings together, however much memory the server has. A list at an old
@@ -110,12 +111,12 @@ impl Default for RingLimits {
 }
 
 /// All rings of a replica.
-pub(crate) struct Hub {
+pub(crate) struct WatchCache {
     limits: RingLimits,
     /// The newest revision that readers may see.
     published: watch::Sender<Revision>,
     rings: RwLock<Rings>,
-    /// Bytes of events since the last [`Hub::trim`].
+    /// Bytes of events since the last [`WatchCache::trim`].
     untrimmed: AtomicUsize,
     /// Bytes of replaced objects since the last notification of `much_replaced`.
     replaced: AtomicUsize,
@@ -142,9 +143,9 @@ fn total_limit() -> usize {
     MAX_TOTAL.min(memory::WATCH_HISTORY.bytes())
 }
 
-impl Hub {
+impl WatchCache {
     pub fn new(limits: RingLimits, floor: Revision) -> Self {
-        Hub {
+        WatchCache {
             limits,
             published: watch::Sender::new(floor),
             rings: RwLock::new(Rings {
@@ -178,8 +179,8 @@ impl Hub {
 
     /// Returns the inputs that decide, for one round of evictions, which events are kept beyond a
     /// ring's limit.
-    fn round(&self, now: Instant) -> Round {
-        Round {
+    fn round(&self, now: Instant) -> EvictionRound {
+        EvictionRound {
             now,
             burst: self.limits.burst,
             read_by_all: self.wide_cursors.slowest(),
@@ -349,8 +350,8 @@ impl Hub {
         each.map(|ring| ring.state.read().history.bytes).sum()
     }
 
-    /// The exact size of the old object versions in all rings. In contrast, [`Hub::bytes`] is an
-    /// estimate that also includes current versions.
+    /// The exact size of the old object versions in all rings. In contrast, [`WatchCache::bytes`]
+    /// is an estimate that also includes current versions.
     pub fn retained(&self) -> usize {
         let rings = self.rings.read();
         let each = rings.by_kind.values();

@@ -73,7 +73,7 @@ impl<'a> Reader<'a> {
     fn push(&mut self, encrypted: Vec<u8>) -> Result<(), BackupError> {
         let frame = self
             .encryptor
-            .open(TREE, &self.chunks.to_be_bytes(), encrypted)
+            .decrypt(TREE, &self.chunks.to_be_bytes(), encrypted)
             .map_err(|error| match error {
                 EncryptionError::NoKey(id) => BackupError::Key(id),
                 EncryptionError::Version(_) => BackupError::Foreign,
@@ -149,7 +149,7 @@ fn read_and_hash(
 fn encryptor_of(chunk: &[u8], keys: &Path) -> Result<Option<Encryptor>, KeyError> {
     let decrypts = |encryptor: &Encryptor| {
         encryptor
-            .open(TREE, &0_u64.to_be_bytes(), chunk.to_vec())
+            .decrypt(TREE, &0_u64.to_be_bytes(), chunk.to_vec())
             .is_ok()
     };
     Ok(retired::all(keys)?

@@ -129,7 +129,7 @@ fn open_result(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<String, B
         OpenError::Damaged { what, .. } => BackupError::Unopenable(what),
         error => error.into(),
     })?;
-    if let Some(lost) = found.lost {
+    if let Some(lost) = found.unreadable_objects {
         return Err(BackupError::Unopenable(lost.what));
     }
     if found.applied.is_none() {
@@ -186,7 +186,7 @@ pub(crate) fn write(
         &cluster,
         next.max(backup.min_generation),
     );
-    let record = Vec::from_iter(generation_state.after(None).cloned());
+    let record = Vec::from_iter(generation_state.entries_after(None).cloned());
     writer
         .restore_objects(&record)
         .map_err(BackupError::Write)?;
@@ -230,16 +230,15 @@ fn finish(mut writer: Writer, applied: &Applied, log_id: LogId) -> io::Result<()
     let (voted, has_voted) = oneshot::channel();
     let (purged, has_purged) = oneshot::channel();
     let (closed, has_closed) = oneshot::channel();
-    // `turn` hands jobs to the disk writer, and each `step` does a part of the remaining work.
-    writer.turn(vec![
+    writer.run_jobs(vec![
         Job::Vote(vote, voted),
         Job::Purge {
             up_to: log_id,
             reply: purged,
         },
     ]);
-    while writer.step() {}
-    writer.turn(vec![Job::Shutdown { reply: closed }]);
+    while writer.background_step() {}
+    writer.run_jobs(vec![Job::Shutdown { reply: closed }]);
     writer.finish();
     for mut reply in [has_voted, has_purged, has_closed] {
         let unanswered = |_| io::Error::other("the disk did not respond");

@@ -80,9 +80,8 @@ impl Salvage {
         if !contains_datastore(&config.dir) {
             return Err(BackupError::Empty(config.dir.clone()));
         }
-        // Open the store as a server would, but without keeping the objects in memory. `lost` is
-        // set if the objects are unreadable.
-        let damage = match open(&without_objects(config)).map(|found| found.lost) {
+        // Open the store as a server would, but without keeping the objects in memory.
+        let damage = match open(&without_objects(config)).map(|found| found.unreadable_objects) {
             Ok(None) => return Ok(None),
             Ok(Some(lost)) => lost.what,
             Err(OpenError::Damaged { what, .. }) => what,
@@ -115,7 +114,7 @@ fn read(
     let mut backend = SledBackend::open(&database, config.limits.cache_bytes)?;
     let records = backend.meta()?;
     let meta = |name: &str| {
-        let decrypt = |record: &Vec<u8>| encryptor.open("meta", name.as_bytes(), record.clone());
+        let decrypt = |record: &Vec<u8>| encryptor.decrypt("meta", name.as_bytes(), record.clone());
         let record = records.get(name).map(decrypt).transpose();
         record.map_err(|error| invalid(format!("its record {name}: {error}")))
     };
@@ -129,7 +128,7 @@ fn read(
     let generation = parse(meta(names::GENERATION)?, record::read_number)?.unwrap_or(0);
     let committed = parse(meta(names::COMMITTED)?, record::read_log_id)?;
     let applied = backend.applied(generation)?;
-    let applied = applied.map(|record| encryptor.open("applied", b"", record));
+    let applied = applied.map(|record| encryptor.decrypt("applied", b"", record));
     let applied = applied.transpose().map_err(invalid)?;
     let applied = parse(applied, record::read_applied)?.unwrap_or_default();
     let redo = parse(meta(names::REDO)?, record::read_redo)?
@@ -156,8 +155,7 @@ fn read(
         &applied,
         redo.is_some(),
     )?;
-    // Restore the feature level.
-    state.raise(newest.level);
+    state.raise_level(newest.level);
     let mut members = newest.membership.membership().clone();
     let mut note_members = |entry: &LogEntry| {
         if let EntryPayload::Membership(newer) = &entry.payload
@@ -182,7 +180,7 @@ fn read(
     let end = beyond.last().map_or(gap, |entry| entry.log_id.index + 1);
     let lost = end.max(known_end) - gap;
     let ahead = state
-        .after(None)
+        .entries_after(None)
         .filter(|entry| entry.revision > state.revision());
     let loss = Loss {
         revision: state.revision().0,
@@ -208,9 +206,9 @@ fn load_objects(
     is_mixed: bool,
 ) -> io::Result<State> {
     let mut state = State::default();
-    backend.scan_state(generation, &mut |key, encrypted| {
+    backend.scan_objects(generation, &mut |key, encrypted| {
         let bad = |error: &dyn Display| invalid(format!("its object {key}: {error}"));
-        let record = encryptor.open("state", key.as_bytes(), encrypted);
+        let record = encryptor.decrypt("state", key.as_bytes(), encrypted);
         let record = record.map_err(|error| bad(&error))?;
         let entry = record::read_object(key.clone(), &record).map_err(|error| bad(&error))?;
         state.load(Arc::new(entry));

@@ -11,7 +11,7 @@ use caravel_api::{Key, KeyRange};
 use openraft::EntryPayload;
 
 use super::{Backup, BackupError, BackupHead, Source};
-use crate::disk::io::open_log_entry;
+use crate::disk::io::decrypt_log_entry;
 use crate::disk::open::{OpenError, Recovered, contains_datastore, open};
 use crate::disk::record::Identity;
 use crate::objects::entry::Entry;
@@ -60,8 +60,9 @@ impl Survivor {
         if let Source::Memory(image, _) = &mut survivor.backup.source {
             let state = Arc::make_mut(&mut image.0);
             state.set_stubs(None);
-            // `after(None)` iterates over all entries.
-            let covered = state.after(None).filter(|entry| stubs.covers(&entry.key));
+            let covered = state
+                .entries_after(None)
+                .filter(|entry| stubs.covers(&entry.key));
             left_out.extend(covered.map(|stub| (stub.key.clone(), Stubs::footprint(stub))));
         }
         survivor.remove(|entry| stubs.covers(&entry.key));
@@ -78,8 +79,7 @@ impl Survivor {
     }
 
     pub(crate) fn of(recovered: Recovered, config: &StoreConfig) -> Result<Self, BackupError> {
-        // `lost` is set if the stored objects are unreadable.
-        if let Some(lost) = recovered.lost {
+        if let Some(lost) = recovered.unreadable_objects {
             return Err(OpenError::Lost(Box::new(lost)).into());
         }
         let mut state = recovered.state;
@@ -92,7 +92,7 @@ impl Survivor {
             {
                 return Ok(());
             }
-            let entry = open_log_entry(&encryptor, index, encrypted)?;
+            let entry = decrypt_log_entry(&encryptor, index, encrypted)?;
             // Skip an entry that has a higher index than the applied entry, but an older term. It
             // is a deposed leader's, and an interrupted snapshot installation left it behind.
             if Some(entry.log_id) < recovered.applied {

@@ -20,7 +20,7 @@ use caravel_api::Key;
 use crate::disk::disk_space::{DiskSpace, DiskUsage, InUse};
 
 /// An object's key with its new record, or with `None` to remove the object.
-pub(crate) type StateOp = (Key, Option<Vec<u8>>);
+pub(crate) type ObjectWrite = (Key, Option<Vec<u8>>);
 
 pub(crate) trait Backend: Send + 'static {
     /// Appends log records. Their indexes follow the last record's, unless the log starts over after a snapshot.
@@ -39,10 +39,10 @@ pub(crate) trait Backend: Send + 'static {
 
     /// Writes or removes objects of one generation. Each operation is atomic by itself. With an `applied` record, all
     /// operations and that record are one atomic write.
-    fn state(
+    fn write_objects(
         &mut self,
         generation: u64,
-        ops: Vec<StateOp>,
+        ops: Vec<ObjectWrite>,
         applied: Option<&[u8]>,
     ) -> io::Result<()>;
     /// Returns how many bytes must be erased if this object is overwritten or removed. Erasing
@@ -57,21 +57,21 @@ pub(crate) trait Backend: Send + 'static {
     /// A generation that was found on the disk must be scanned before any other use of its objects:
     /// the sled backend splits a large object into pieces, and learns their number from the scan.
     /// The scan also migrates objects that have an earlier release's layout.
-    fn scan_state(
+    fn scan_objects(
         &mut self,
         generation: u64,
         each: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()>;
-    /// Returns about `bytes` of the objects that follow the key `after`, in the order of `scan_state`. `None` starts at
-    /// the first object.
-    fn some_state(
+    /// Returns about `bytes` of the objects that follow the key `after`, in the order of
+    /// `scan_objects`. `None` starts at the first object.
+    fn objects_after(
         &mut self,
         generation: u64,
         after: Option<&Key>,
         bytes: usize,
     ) -> io::Result<Vec<(Key, Vec<u8>)>> {
         let (mut some, mut size) = (Vec::new(), 0);
-        self.scan_state(generation, &mut |key, record| {
+        self.scan_objects(generation, &mut |key, record| {
             if after.is_none_or(|after| key > *after) && size < bytes {
                 size += record.len();
                 some.push((key, record));
@@ -81,7 +81,7 @@ pub(crate) trait Backend: Send + 'static {
         Ok(some)
     }
     /// Removes up to about `limit` objects of an obsolete generation. Returns true once none is left.
-    fn drop_state(&mut self, generation: u64, limit: usize) -> io::Result<bool>;
+    fn drop_generation(&mut self, generation: u64, limit: usize) -> io::Result<bool>;
     /// Returns the generations that have objects.
     fn generations(&mut self) -> io::Result<Vec<u64>>;
 

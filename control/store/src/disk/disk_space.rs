@@ -99,7 +99,7 @@ fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> 
 
 /// The disk-full alarm. The disk thread sets it, and the rest of the store reads it.
 #[derive(Clone)]
-pub(crate) struct Alarm(Arc<Shared>);
+pub(crate) struct DiskFullAlarm(Arc<Shared>);
 
 struct Shared {
     /// Whether this replica's disk is full or nearly full.
@@ -110,9 +110,9 @@ struct Shared {
     others: OnceLock<Arc<dyn Transport>>,
 }
 
-impl Alarm {
+impl DiskFullAlarm {
     pub fn new(dir: PathBuf) -> Self {
-        Alarm(Arc::new(Shared {
+        DiskFullAlarm(Arc::new(Shared {
             short: AtomicBool::new(false),
             usage: Mutex::default(),
             dir,
@@ -133,7 +133,7 @@ impl Alarm {
         &self,
         raft: &Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
     ) -> Option<String> {
-        self.text().or_else(|| {
+        self.message().or_else(|| {
             let full = self.0.others.get()?.full();
             if full.is_empty() {
                 return None;
@@ -145,7 +145,7 @@ impl Alarm {
     }
 
     /// Returns the error message for clients while this replica's disk is full or nearly full.
-    pub fn text(&self) -> Option<String> {
+    pub fn message(&self) -> Option<String> {
         self.0.short.load(Ordering::Relaxed).then(|| {
             format!(
                 "the disk of this server is full: there is no room in {} for {} MiB more. Writes are refused until there is; \
@@ -227,11 +227,11 @@ mod tests {
 
     #[test]
     fn the_alarm_names_the_directory() {
-        let alarm = Alarm::new("/data".into());
-        assert_eq!(alarm.text(), None);
+        let alarm = DiskFullAlarm::new("/data".into());
+        assert_eq!(alarm.message(), None);
         alarm.set(DiskSpace::Little);
-        assert!(alarm.text().is_some_and(|text| text.contains("/data")));
+        assert!(alarm.message().is_some_and(|text| text.contains("/data")));
         alarm.set(DiskSpace::Enough);
-        assert_eq!(alarm.text(), None);
+        assert_eq!(alarm.message(), None);
     }
 }

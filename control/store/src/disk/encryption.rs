@@ -142,7 +142,7 @@ impl Encryptor {
     }
 
     /// Decrypts a record that was encrypted for `row` in `tree`.
-    pub fn open(
+    pub fn decrypt(
         &self,
         tree: &str,
         row: &[u8],
@@ -187,32 +187,35 @@ mod tests {
         let encryptor = Encryptor::new(KeyRing::ephemeral());
         let encrypted = encryptor.encrypt("state", b"k", b"hello");
         assert_eq!(
-            encryptor.open("state", b"k", encrypted.clone()).unwrap(),
+            encryptor.decrypt("state", b"k", encrypted.clone()).unwrap(),
             b"hello"
         );
         assert_eq!(
-            encryptor.open("state", b"other", encrypted.clone()),
+            encryptor.decrypt("state", b"other", encrypted.clone()),
             Err(EncryptionError::Broken)
         );
         assert_eq!(
-            encryptor.open("log", b"k", encrypted.clone()),
+            encryptor.decrypt("log", b"k", encrypted.clone()),
             Err(EncryptionError::Broken)
         );
         for at in 0..encrypted.len() {
             let mut flipped = encrypted.clone();
             flipped[at] ^= 1;
-            assert!(encryptor.open("state", b"k", flipped).is_err(), "byte {at}");
+            assert!(
+                encryptor.decrypt("state", b"k", flipped).is_err(),
+                "byte {at}"
+            );
         }
         for length in 0..encrypted.len() {
             assert!(
                 encryptor
-                    .open("state", b"k", encrypted[..length].to_vec())
+                    .decrypt("state", b"k", encrypted[..length].to_vec())
                     .is_err()
             );
         }
         assert!(
             Encryptor::new(KeyRing::ephemeral())
-                .open("state", b"k", encrypted)
+                .decrypt("state", b"k", encrypted)
                 .is_err()
         );
     }
@@ -225,14 +228,14 @@ mod tests {
         assert!(!encryptor.is_old(&old));
         encryptor.choose(2).unwrap();
         assert!(encryptor.is_old(&old));
-        assert_eq!(encryptor.open("t", b"k", old.clone()).unwrap(), b"x");
+        assert_eq!(encryptor.decrypt("t", b"k", old.clone()).unwrap(), b"x");
         let new = encryptor.encrypt("t", b"k", b"x");
         assert!(!encryptor.is_old(&new));
         encryptor.retire(1).unwrap();
         assert_eq!(
-            encryptor.open("t", b"k", old),
+            encryptor.decrypt("t", b"k", old),
             Err(EncryptionError::NoKey(1))
         );
-        assert_eq!(encryptor.open("t", b"k", new).unwrap(), b"x");
+        assert_eq!(encryptor.decrypt("t", b"k", new).unwrap(), b"x");
     }
 }

@@ -30,7 +30,7 @@ use openraft::storage::IOFlushed;
 use tokio::time::Instant;
 
 use crate::disk::backend::Backend;
-use crate::disk::disk_space::{Alarm, DiskSpace};
+use crate::disk::disk_space::{DiskFullAlarm, DiskSpace};
 use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
 use crate::disk::keys::KeyError;
@@ -50,14 +50,14 @@ mod restore;
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) mod simulated;
 
-pub(crate) use behind::{Behind, COMMITTED_AFTER, Redone};
+pub(crate) use behind::{Behind, COMMIT_INDEX_DELAY, Redone};
 pub(crate) use handle::{IoHandle, Job, Reply, run};
 use install::Install;
 pub(crate) use queue::queue;
 use reencrypt::OldRecords;
 
 /// The most records that one step removes or installs.
-const STEP: usize = 512;
+const STEP_RECORDS: usize = 512;
 /// How often a full disk is checked for free space.
 const FULL_DISK_CHECK_EVERY: Duration = Duration::from_millis(100);
 
@@ -122,7 +122,7 @@ pub(crate) struct Writer {
     /// The pending write-behind: changed objects, and the commit index.
     behind: Behind,
     /// Set while steps are removing the log records below this index.
-    purge_below: Option<u64>,
+    removing_below: Option<u64>,
     /// Whether a purge has written the log's new first index, but not flushed it. Appends must then
     /// flush everything: if a crash lost that index, the log could have a gap.
     purge_unflushed: bool,
@@ -135,7 +135,7 @@ pub(crate) struct Writer {
     stopping: bool,
     flushes: Arc<Durations>,
     appends: Arc<Durations>,
-    alarm: Option<Alarm>,
+    alarm: Option<DiskFullAlarm>,
     reclaim_at: Instant,
     /// The largest total size of the objects. sled may still use that much, since deletions are
     /// written late.
@@ -159,7 +159,7 @@ impl Writer {
             vote: resume.vote,
             records: Vec::new(),
             behind: resume.behind,
-            purge_below: (resume.purged_below > 0).then_some(resume.purged_below),
+            removing_below: (resume.purged_below > 0).then_some(resume.purged_below),
             purge_unflushed: false,
             purged_below: resume.purged_below,
             old: resume.old,
@@ -198,7 +198,7 @@ impl Writer {
 
     /// Whether write-behind has pending work, as after a crash while objects were being written.
     #[cfg(test)]
-    pub fn has_behind(&self) -> bool {
+    pub fn has_pending_writes(&self) -> bool {
         self.behind.wait().is_some()
     }
 
@@ -208,8 +208,8 @@ impl Writer {
     }
 
     /// Starts to monitor the free space of the data directory `dir`, and returns the alarm that reports it.
-    pub fn watch_room(&mut self, dir: PathBuf) -> Alarm {
-        self.alarm.insert(Alarm::new(dir)).clone()
+    pub fn monitor_space(&mut self, dir: PathBuf) -> DiskFullAlarm {
+        self.alarm.insert(DiskFullAlarm::new(dir)).clone()
     }
 
     /// Whether `jobs` may run now. They wait while the disk is full, unless one of them is a shutdown.
@@ -231,7 +231,7 @@ impl Writer {
         if self
             .alarm
             .as_ref()
-            .is_some_and(|alarm| alarm.text().is_some())
+            .is_some_and(|alarm| alarm.message().is_some())
         {
             return Wait::AtMost(FULL_DISK_CHECK_EVERY);
         }
@@ -242,14 +242,14 @@ impl Writer {
         let due = [self.behind.wait(), guard, self.reclaim_in()];
         match due.into_iter().flatten().min() {
             // `Job::Committed` does not wake this thread, yet its commit index must be written
-            // within `COMMITTED_AFTER`. So sleep no longer than that.
-            Some(time) => Wait::AtMost(time.min(COMMITTED_AFTER)),
+            // within `COMMIT_INDEX_DELAY`. So sleep no longer than that.
+            Some(time) => Wait::AtMost(time.min(COMMIT_INDEX_DELAY)),
             None => Wait::ForJob,
         }
     }
 
     /// Runs `jobs`, flushes once if any of them requires it, and then acknowledges them.
-    pub fn turn(&mut self, jobs: Vec<Job>) {
+    pub fn run_jobs(&mut self, jobs: Vec<Job>) {
         let begun = Instant::now();
         let mut done = Vec::new();
         let result = match &self.failed {
@@ -354,7 +354,6 @@ impl Writer {
                 self.backend.truncate(from)?;
                 self.log_end = self.log_end.min(from);
                 self.flushed = self.flushed.min(from);
-                // Only log records below `log_below` may have an older encryption key.
                 self.old.log_below = self.old.log_below.min(from);
                 self.publish_old_records();
             }
@@ -425,12 +424,12 @@ impl Writer {
         let records = self.backend.read_log(range.start, range.end)?;
         records
             .into_iter()
-            .map(|(index, encrypted)| open_log_entry(&self.encryptor, index, encrypted))
+            .map(|(index, encrypted)| decrypt_log_entry(&self.encryptor, index, encrypted))
             .collect()
     }
 
     /// Does one step of background work. Returns true if more is due.
-    pub fn step(&mut self) -> bool {
+    pub fn background_step(&mut self) -> bool {
         if self.failed.is_some() {
             return false;
         }
@@ -451,17 +450,17 @@ impl Writer {
         if self.backend.has_deferred() {
             self.backend.step_deferred()?;
         }
-        if let Some(below) = self.purge_below
-            && self.backend.purge(below, STEP)?
+        if let Some(below) = self.removing_below
+            && self.backend.purge(below, STEP_RECORDS)?
         {
-            self.purge_below = None;
+            self.removing_below = None;
         }
         if self.install.is_some() {
             self.step_install()?;
         }
         self.step_reencrypt()?;
         if let Some(generation) = self.stale.last().copied()
-            && self.backend.drop_state(generation, STEP)?
+            && self.backend.drop_generation(generation, STEP_RECORDS)?
         {
             self.stale.pop();
         }
@@ -477,7 +476,7 @@ impl Writer {
     fn has_steps(&self) -> bool {
         self.behind.wait() == Some(Duration::ZERO)
             || self.backend.has_deferred()
-            || self.purge_below.is_some()
+            || self.removing_below.is_some()
             || self.install.is_some()
             || self.old.state.is_some()
             || !self.stale.is_empty()
@@ -555,7 +554,7 @@ impl Writer {
 }
 
 /// Decrypts and decodes a log record, and checks that it is the entry `index`.
-pub(crate) fn open_log_entry(
+pub(crate) fn decrypt_log_entry(
     encryptor: &Encryptor,
     index: u64,
     encrypted: Vec<u8>,
@@ -567,7 +566,7 @@ pub(crate) fn open_log_entry(
         )
     };
     let record = encryptor
-        .open("log", &index.to_be_bytes(), encrypted)
+        .decrypt("log", &index.to_be_bytes(), encrypted)
         .map_err(|error| bad(error.to_string()))?;
     let entry = record::read_log_entry(&record)
         .map_err(|error| io::Error::new(error.kind(), format!("log entry {index}: {error}")))?;

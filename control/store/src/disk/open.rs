@@ -25,7 +25,7 @@ use crate::disk::durable::make_dir;
 use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
 use crate::disk::io::reencrypt::OldRecords;
-use crate::disk::io::{Behind, Redone, Resume, Writer, open_log_entry};
+use crate::disk::io::{Behind, Redone, Resume, Writer, decrypt_log_entry};
 use crate::disk::keys::{KEY, KeyRing};
 use crate::disk::record::{self, Identity, names};
 use crate::disk::repair::{self, Lost, Received};
@@ -86,7 +86,7 @@ pub(crate) struct Recovered {
     pub membership: Membership,
     pub identity: Identity,
     /// Set if the objects are unreadable. `state` is then empty.
-    pub lost: Option<Lost>,
+    pub unreadable_objects: Option<Lost>,
 }
 
 /// Opens the datastore that `config` names. Blocks until all of it has been read.
@@ -128,9 +128,9 @@ pub(crate) fn open_with_received(
     received: Received,
 ) -> Result<Recovered, OpenError> {
     let found = open(config)?;
-    match found.lost {
+    match found.unreadable_objects {
         // The received objects are too old for the local log to continue from them.
-        Some(lost) if !received.serves(&lost) => Err(OpenError::Lost(Box::new(lost))),
+        Some(lost) if !received.can_replace(&lost) => Err(OpenError::Lost(Box::new(lost))),
         Some(lost) => {
             // Check that this release supports the format version (level) of the received objects.
             level::check_supported(received.image.0.level(), config.supports)
@@ -148,7 +148,7 @@ fn rewrite_database(
     received: Option<Received>,
 ) -> Result<(), OpenError> {
     let database = config.dir.join(DATABASE);
-    repair::write_anew(&database, writer, config.limits.cache_bytes, received)
+    repair::copy_to_new_database(&database, writer, config.limits.cache_bytes, received)
         .map_err(|cause| from_disk(&database, cause))
 }
 
@@ -227,13 +227,13 @@ pub(crate) fn open_directory(
 ) -> Result<Recovered, OpenError> {
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
     let found = open_unrepaired(config, key)?;
-    match &found.lost {
+    match &found.unreadable_objects {
         // The log was never purged, so replaying it rebuilds all objects.
         Some(lost) if lost.since.is_none() => {
             tracing::warn!(what = %lost.what, "repaired: the objects were rebuilt from the log");
             rewrite_database(config, found.writer, None)?;
             let found = open_unrepaired(config, key)?;
-            match &found.lost {
+            match &found.unreadable_objects {
                 Some(lost) => Err(refused(lost)),
                 None => Ok(found),
             }
@@ -274,10 +274,9 @@ fn open_backend(
 ) -> Result<Recovered, OpenError> {
     let file = config.dir.join(DATABASE);
     let encryptor = Arc::new(Encryptor::new(keys));
-    // The loading functions note in `old` which records are still encrypted with an older key.
-    let mut old = OldRecords::default();
-    let meta = Meta::load(&mut *backend, &encryptor, config, &mut old)?;
-    let tail = load_log(&mut *backend, &encryptor, config, &meta, &mut old)
+    let mut old_records = OldRecords::default();
+    let meta = Meta::load(&mut *backend, &encryptor, config, &mut old_records)?;
+    let tail = load_log(&mut *backend, &encryptor, config, &meta, &mut old_records)
         .map_err(|cause| from_disk(&file, cause))?;
     let log_end = tail.last.map_or(0, |last| last.index + 1);
     let identity = match meta.identity {
@@ -298,7 +297,7 @@ fn open_backend(
         &meta,
         &tail,
         identity,
-        &mut old,
+        &mut old_records,
     )?;
     let stale = backend
         .generations()
@@ -306,15 +305,13 @@ fn open_backend(
         .into_iter()
         .filter(|other| *other != meta.generation)
         .collect();
-    // `Resume` is where the writer continues. `stale` lists the generations that are not current,
-    // and `behind` is the state of the write-behind of objects.
     let resume = Resume {
         generation: meta.generation,
         log_end,
         purged_below: meta.purged.map_or(0, |purged| purged.index + 1),
         vote: meta.vote,
         stale,
-        old,
+        old: old_records,
         behind: Behind::new(config.limits.behind, objects.written, objects.redone),
     };
     let writer = Writer::new(backend, encryptor, guard, resume);
@@ -325,7 +322,7 @@ fn open_backend(
         applied: objects.applied.log_id,
         membership: objects.applied.membership,
         identity,
-        lost: objects.lost,
+        unreadable_objects: objects.unreadable_objects,
     })
 }
 
@@ -412,11 +409,11 @@ struct Objects {
     /// The changes that recovery replayed from the log, and that must still be written to disk.
     redone: Redone,
     /// If this is set, the objects are unreadable and `state` is empty.
-    lost: Option<Lost>,
+    unreadable_objects: Option<Lost>,
 }
 
-/// Loads the objects. Corrupt objects are reported in [`Objects::lost`] and not as an error, because
-/// they can be repaired.
+/// Loads the objects. Corrupt objects are reported in [`Objects::unreadable_objects`] and not as an
+/// error, because they can be repaired.
 fn load_objects(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
@@ -424,20 +421,27 @@ fn load_objects(
     meta: &Meta,
     tail: &Tail,
     identity: Identity,
-    old: &mut OldRecords,
+    old_records: &mut OldRecords,
 ) -> Result<Objects, OpenError> {
     let file = config.dir.join(DATABASE);
     let (generation, purged) = (meta.generation, meta.purged);
     // The redo record describes the last batch of objects that was written, which a crash may have
     // interrupted.
     let redo = meta.redo(&file)?;
-    let applied = load_applied(backend, encryptor, generation, old);
+    let applied = load_applied(backend, encryptor, generation, old_records);
     let written = applied.as_ref().ok().and_then(|applied| applied.log_id);
     let loaded = match &applied {
         Ok(applied) if applied.log_id < purged => Err(invalid(
             "its objects are older than the start of its log".into(),
         )),
-        Ok(applied) => load_state(backend, encryptor, generation, (applied, redo), config, old),
+        Ok(applied) => load_state(
+            backend,
+            encryptor,
+            generation,
+            (applied, redo),
+            config,
+            old_records,
+        ),
         Err(cause) => Err(io::Error::new(cause.kind(), cause.to_string())),
     };
     let mut lost = None;
@@ -473,7 +477,7 @@ fn load_objects(
         applied,
         written,
         redone,
-        lost,
+        unreadable_objects: lost,
     })
 }
 
@@ -497,7 +501,7 @@ fn load_log(
     encryptor: &Encryptor,
     config: &StoreConfig,
     meta: &Meta,
-    old: &mut OldRecords,
+    old_records: &mut OldRecords,
 ) -> io::Result<Tail> {
     let purged = meta.purged;
     let mut tail = Tail {
@@ -522,11 +526,11 @@ fn load_log(
             return Err(invalid(format!("its log lacks entry {expected}")));
         }
         if encryptor.is_old(&encrypted) {
-            old.log_below = index + 1;
+            old_records.log_below = index + 1;
         }
-        let entry = open_log_entry(encryptor, index, encrypted)?;
+        let entry = decrypt_log_entry(encryptor, index, encrypted)?;
         // Fails if the entry has a format that is newer than this release supports.
-        required_level::readable(&entry, config.supports)?;
+        required_level::check_readable(&entry, config.supports)?;
         tail.push(entry);
         Ok(())
     })?;

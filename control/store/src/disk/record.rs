@@ -197,7 +197,7 @@ pub(crate) fn applied(applied: &Applied) -> Vec<u8> {
     if applied.level > Level::FIRST {
         out.u32(applied.level.0 as usize);
     }
-    out.some_log_id(&applied.log_id);
+    out.optional_log_id(&applied.log_id);
     out.bytes(
         &serde_json::to_vec(&applied.membership).expect("a membership is maps of numbers and text"),
     );
@@ -212,7 +212,7 @@ pub(crate) fn read_applied(record: &[u8]) -> Result<Applied, RecordError> {
         VERSION => Level::FIRST,
         _ => Level(input.number()?),
     };
-    let log_id = input.some_log_id()?;
+    let log_id = input.optional_log_id()?;
     let membership = serde_json::from_slice(input.bytes()?)?;
     input.end()?;
     Ok(Applied {

@@ -51,7 +51,7 @@ pub struct Received {
 
 impl Received {
     /// Whether this state is new enough to replace the lost objects.
-    pub(crate) fn serves(&self, lost: &Lost) -> bool {
+    pub(crate) fn can_replace(&self, lost: &Lost) -> bool {
         self.meta.last_log_id >= lost.since
     }
 }
@@ -73,7 +73,7 @@ pub(crate) fn others<'a>(
 /// Copies the log and the metadata to a new database, and atomically exchanges the new database
 /// with the damaged one. The new database gets the `received` objects. If there are none, its
 /// objects are rebuilt from the log afterwards.
-pub(crate) fn write_anew(
+pub(crate) fn copy_to_new_database(
     database: &Path,
     writer: Writer,
     cache_bytes: u64,
@@ -127,13 +127,12 @@ fn install(writer: &mut Writer, received: Received) -> io::Result<()> {
     };
     let objects = applied.count;
     let (reply, mut installed) = oneshot::channel();
-    // `turn` hands the job to the disk writer, and each `step` does a part of it.
-    writer.turn(vec![Job::Install {
+    writer.run_jobs(vec![Job::Install {
         state,
         applied,
         reply,
     }]);
-    while writer.step() {}
+    while writer.background_step() {}
     installed
         .try_recv()
         .map_err(|_| io::Error::other("the disk did not respond"))??;
@@ -187,14 +186,14 @@ mod tests {
         let generation = *backend.generations().unwrap().last().unwrap();
         let record = Some(vec![9; 100]);
         backend
-            .state(generation, vec![(key(1), record)], None)
+            .write_objects(generation, vec![(key(1), record)], None)
             .unwrap();
         backend.flush().unwrap();
     }
 
     fn all(store: &Store) -> Vec<(Key, Revision)> {
         let snapshot = store.snapshot();
-        let entries = snapshot.state().after(None);
+        let entries = snapshot.state().entries_after(None);
         entries
             .map(|entry| (entry.key.clone(), entry.revision))
             .collect()

@@ -26,7 +26,7 @@ const MAX_EXPANSION: usize = 256;
 /// An allocation may be dropped on another host, so it keeps a reference to the counter it raised.
 static HELD: PerHost<AtomicU64> = PerHost::new(AtomicU64::default);
 
-pub(crate) fn held() -> u64 {
+pub(crate) fn bytes_in_memory() -> u64 {
     HELD.load(Ordering::Relaxed)
 }
 

@@ -386,6 +386,6 @@ mod tests {
                 (*revision, &object.at(*revision))
             );
         }
-        assert_eq!(snapshot.state().after(None).count(), model.len());
+        assert_eq!(snapshot.state().entries_after(None).count(), model.len());
     }
 }

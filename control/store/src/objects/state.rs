@@ -94,7 +94,7 @@ impl State {
     }
 
     /// Raises the level to `to`. It is never lowered.
-    pub(crate) fn raise(&mut self, to: Level) {
+    pub(crate) fn raise_level(&mut self, to: Level) {
         self.level = self.level.max(to);
     }
 
@@ -142,7 +142,10 @@ impl State {
 
     /// Every entry after `key`, or all entries if `key` is `None`. They are ordered by kind and
     /// then by key, which differs from the order of the keys alone.
-    pub(crate) fn after(&self, key: Option<&Key>) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
+    pub(crate) fn entries_after(
+        &self,
+        key: Option<&Key>,
+    ) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         let first: Option<Arc<str>> = key.map(|key| Arc::from(key.kind_prefix()));
         let within = first
             .as_ref()
@@ -351,7 +354,7 @@ impl State {
     pub fn digest(&self) -> u64 {
         let mut hash = DefaultHasher::new();
         (self.level, self.revision.0).hash(&mut hash);
-        for entry in self.after(None) {
+        for entry in self.entries_after(None) {
             (entry.key.as_bytes(), entry.revision.0, &entry.json).hash(&mut hash);
         }
         hash.finish()
@@ -376,7 +379,7 @@ impl State {
     /// Removes the matching objects without raising the revision or recording a change.
     pub(crate) fn forget_where(&mut self, matches: impl Fn(&Entry) -> bool) {
         let keys: Vec<Key> = self
-            .after(None)
+            .entries_after(None)
             .filter(|entry| matches(entry))
             .map(|entry| entry.key.clone())
             .collect();

@@ -127,7 +127,7 @@ impl Txn {
     }
 
     /// The approximate bytes that this transaction takes in the log.
-    pub(crate) fn cost(&self) -> usize {
+    pub(crate) fn log_bytes(&self) -> usize {
         self.changes
             .iter()
             .map(|change| change.key().len() + change.payload_bytes() + 32)

@@ -171,7 +171,7 @@ mod tests {
                 .apply(&Txn::new().with(change), &mut Vec::new())
                 .unwrap();
             let mut expected = Usage::default();
-            for entry in state.after(None) {
+            for entry in state.entries_after(None) {
                 let bytes = footprint(&entry.key, &entry.encoded());
                 expected.total += bytes;
                 *expected

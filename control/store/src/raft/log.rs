@@ -1,6 +1,5 @@
 //! openraft's log storage. The newest entries are in memory, and older ones are read through the
-//! *disk thread*, which performs all of the store's disk I/O. `io.send` queues a job for that
-//! thread, and `io.ask` also waits for the job's result.
+//! *disk thread*, which performs all of the store's disk I/O.
 //!
 //! An appended entry can be read at once, and the disk thread reports the entry as durable once it
 //! is flushed. Only votes, truncations, purges and reads of old entries wait for the disk.
@@ -126,7 +125,7 @@ fn cost(entry: &LogEntry) -> usize {
             128 + batch
                 .0
                 .iter()
-                .map(|proposal| proposal.txn.cost() + 64)
+                .map(|proposal| proposal.txn.log_bytes() + 64)
                 .sum::<usize>()
         }
         EntryPayload::Blank
@@ -190,7 +189,7 @@ impl LogStore {
         let wanted = (on_disk.end - on_disk.start) as usize;
         let mut entries = self
             .io
-            .ask(|reply| Job::ReadLog {
+            .send_and_wait(|reply| Job::ReadLog {
                 range: std::mem::take(&mut on_disk),
                 reply,
             })
@@ -290,7 +289,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.tail.lock().vote = Some(vote);
             return self.io.send(Job::Vote(vote, oneshot::channel().0));
         }
-        self.io.ask(|reply| Job::Vote(vote, reply)).await?;
+        self.io
+            .send_and_wait(|reply| Job::Vote(vote, reply))
+            .await?;
         self.tail.lock().vote = Some(vote);
         Ok(())
     }
@@ -319,7 +320,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         for entry in &entries {
-            required_level::readable(entry, self.supports)?;
+            required_level::check_readable(entry, self.supports)?;
         }
         {
             let mut tail = self.tail.lock();
@@ -338,11 +339,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             tail.truncate(from);
             tail.last = tail.last.min(last_log_id);
         }
-        self.io.ask(|reply| Job::Truncate { from, reply }).await
+        self.io
+            .send_and_wait(|reply| Job::Truncate { from, reply })
+            .await
     }
 
     async fn purge(&mut self, up_to: LogId) -> Result<(), io::Error> {
         self.tail.lock().purge(up_to);
-        self.io.ask(|reply| Job::Purge { up_to, reply }).await
+        self.io
+            .send_and_wait(|reply| Job::Purge { up_to, reply })
+            .await
     }
 }

@@ -36,7 +36,7 @@ use crate::replication::forwarded::Forwarded;
 use crate::replication::level::{self, Level};
 use crate::replication::required_level;
 use crate::store::config::StoreConfig;
-use crate::watch::Hub;
+use crate::watch::WatchCache;
 use crate::watch::event::{Event, EventKind};
 
 /// The most entries that are applied before the result is published to readers.
@@ -52,10 +52,9 @@ const MIN_COST: usize = 512;
 /// The state that this replica's readers share with the state machine.
 pub(crate) struct SharedState {
     pub state: RwLock<Arc<State>>,
-    /// The watch history.
-    pub hub: Arc<Hub>,
+    pub watch_cache: Arc<WatchCache>,
     /// The epoch of the last applied entry.
-    pub applied_under: watch::Sender<Option<Epoch>>,
+    pub applied_epoch: watch::Sender<Option<Epoch>>,
     /// The last applied entry.
     pub applied: watch::Sender<Option<LogId>>,
     /// The writes that this replica has forwarded to the leader. Applying the log reveals their outcomes.
@@ -65,12 +64,12 @@ pub(crate) struct SharedState {
 }
 
 impl SharedState {
-    pub fn new(state: State, hub: Hub, applied: Option<LogId>) -> Self {
+    pub fn new(state: State, watch_cache: WatchCache, applied: Option<LogId>) -> Self {
         let entry_epoch = applied.as_ref().map(epoch);
         SharedState {
             state: RwLock::new(Arc::new(state)),
-            hub: Arc::new(hub),
-            applied_under: watch::Sender::new(entry_epoch),
+            watch_cache: Arc::new(watch_cache),
+            applied_epoch: watch::Sender::new(entry_epoch),
             applied: watch::Sender::new(applied),
             forwarded: Forwarded::default(),
             undecided: watch::Sender::default(),
@@ -79,7 +78,7 @@ impl SharedState {
 
     fn record_applied(&self, applied: LogId) {
         let entry_epoch = Some(epoch(&applied));
-        self.applied_under
+        self.applied_epoch
             .send_if_modified(|last| std::mem::replace(last, entry_epoch) != entry_epoch);
         self.applied.send_replace(Some(applied));
     }
@@ -95,7 +94,7 @@ fn epoch(id: &LogId) -> Epoch {
 pub(crate) type Raft = openraft::Raft<TypeConfig, Machine>;
 
 pub(crate) struct Machine {
-    served: Arc<SharedState>,
+    shared: Arc<SharedState>,
     applied: Option<LogId>,
     membership: Membership,
     /// The channel to the disk thread.
@@ -108,14 +107,14 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub fn new(
-        served: Arc<SharedState>,
+        shared: Arc<SharedState>,
         applied: Option<LogId>,
         membership: Membership,
         io: IoHandle,
         config: &StoreConfig,
     ) -> Self {
         Machine {
-            served,
+            shared,
             applied,
             membership,
             io,
@@ -131,7 +130,7 @@ impl Machine {
         };
         SnapshotOf::<TypeConfig, Image> {
             meta,
-            snapshot: Image(self.served.state.read().clone()),
+            snapshot: Image(self.shared.state.read().clone()),
         }
     }
 
@@ -140,7 +139,7 @@ impl Machine {
         &mut self,
         chunk: &mut vec::IntoIter<EntryResponder<TypeConfig>>,
     ) -> io::Result<usize> {
-        let mut state = State::clone(&self.served.state.read());
+        let mut state = State::clone(&self.shared.state.read());
         let mut changed: Vec<Changed> = Vec::new();
         let mut skipped = Vec::new();
         let mut responses = Vec::with_capacity(chunk.len());
@@ -151,7 +150,7 @@ impl Machine {
             let changed_before = changed.len();
             let entry_epoch = epoch(&entry.log_id);
             // Fail if the entry needs a higher level than this replica or the cluster has.
-            required_level::applicable(&entry, state.level(), self.supports)?;
+            required_level::check_applicable(&entry, state.level(), self.supports)?;
             let outcomes = match &entry.payload {
                 EntryPayload::Blank => Outcomes::default(),
                 EntryPayload::Normal(Command::Batch(batch)) => {
@@ -163,12 +162,12 @@ impl Machine {
                         .collect::<Result<_, _>>();
                     let outcomes = Outcomes(results.map_err(io::Error::other)?);
                     skipped.extend(without_effect(entry.log_id.index, batch, &outcomes));
-                    self.served.forwarded.record_outcomes(batch, &outcomes);
+                    self.shared.forwarded.record_outcomes(batch, &outcomes);
                     outcomes
                 }
                 EntryPayload::Normal(Command::Raise(raise)) => {
                     if raise.epoch == entry_epoch {
-                        state.raise(raise.to);
+                        state.raise_level(raise.to);
                         tracing::info!(level = %state.level(), "raised the level of the cluster");
                     }
                     Outcomes::default()
@@ -208,11 +207,11 @@ impl Machine {
             .map(|changed| event(changed, seen))
             .collect();
         let revision: Revision = state.revision();
-        self.served.hub.publish(events, revision, || {
-            *self.served.state.write() = Arc::new(state)
+        self.shared.watch_cache.publish(events, revision, || {
+            *self.shared.state.write() = Arc::new(state)
         });
         if let Some(applied) = self.applied {
-            self.served.record_applied(applied);
+            self.shared.record_applied(applied);
         }
         for (responder, outcomes) in responses {
             responder.send(outcomes);
@@ -238,7 +237,7 @@ pub(crate) fn replay(
     supports: Level,
 ) -> io::Result<()> {
     let entry_epoch = epoch(&entry.log_id);
-    required_level::applicable(entry, state.level(), supports)?;
+    required_level::check_applicable(entry, state.level(), supports)?;
     match &entry.payload {
         EntryPayload::Normal(Command::Batch(batch)) => {
             for proposal in batch.0.iter() {
@@ -248,7 +247,7 @@ pub(crate) fn replay(
             }
         }
         EntryPayload::Normal(Command::Raise(raise)) if raise.epoch == entry_epoch => {
-            state.raise(raise.to)
+            state.raise_level(raise.to)
         }
         EntryPayload::Normal(Command::Raise(_))
         | EntryPayload::Blank
@@ -261,7 +260,7 @@ pub(crate) fn replay(
 fn cost(entry: &super::LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(Command::Batch(batch)) => {
-            let costs = batch.0.iter().map(|proposal| proposal.txn.cost());
+            let costs = batch.0.iter().map(|proposal| proposal.txn.log_bytes());
             costs.map(|cost| cost.max(MIN_COST)).sum()
         }
         _ => 0,
@@ -358,7 +357,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             }
             // At a start, openraft applies the log in many small calls within one poll. Yielding
             // lets other tasks run meanwhile.
-            if self.served.hub.is_replaying() {
+            if self.shared.watch_cache.is_replaying() {
                 tokio::task::yield_now().await;
             }
         }
@@ -386,7 +385,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             count: state.count() as u64,
         };
         self.io
-            .ask(|reply| Job::Install {
+            .send_and_wait(|reply| Job::Install {
                 state: state.clone(),
                 applied,
                 reply,
@@ -395,15 +394,15 @@ impl RaftStateMachine<TypeConfig> for Machine {
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         // The snapshot skips entries, so the outcomes of pending forwarded writes become unknown.
-        self.served.forwarded.record_snapshot();
+        self.shared.forwarded.record_snapshot();
         // This is blocking work, because it frees the whole previous state.
         blocking(|| {
-            self.served
-                .hub
-                .reset(revision, || *self.served.state.write() = state)
+            self.shared
+                .watch_cache
+                .reset(revision, || *self.shared.state.write() = state)
         });
         if let Some(applied) = self.applied {
-            self.served.record_applied(applied);
+            self.shared.record_applied(applied);
         }
         Ok(())
     }

@@ -15,7 +15,7 @@ use crate::disk::io::IoHandle;
 use crate::disk::open::{Recovered, open, open_memory};
 use crate::store::background;
 use crate::store::config::StoreConfig;
-use crate::watch::Hub;
+use crate::watch::WatchCache;
 
 type Parts = (LogStore, Machine);
 
@@ -35,8 +35,8 @@ fn parts(
     } = recovered;
     let io = start_io(writer);
     let config = StoreConfig::memory();
-    let hub = Hub::new(Default::default(), state.revision());
-    let shared_state = Arc::new(SharedState::new(state, hub, applied));
+    let watch_cache = WatchCache::new(Default::default(), state.revision());
+    let shared_state = Arc::new(SharedState::new(state, watch_cache, applied));
     (
         LogStore::new(tail, io.clone(), config.supports),
         Machine::new(shared_state, applied, membership, io, &config),

@@ -31,7 +31,7 @@ use crate::raft::{Batch, Outcomes, Proposal};
 const MARKER_PREFIX: &str = "/forwarded/";
 /// How long to wait for the leader's response before the outcome is taken from the log. The response usually follows at
 /// once, and cancelling the call costs both sides more than waiting.
-const LATE: Duration = Duration::from_millis(250);
+const RESPONSE_WAIT: Duration = Duration::from_millis(250);
 
 /// The batches that this replica has forwarded, and whose outcome it does not know yet.
 pub(crate) struct Forwarded {
@@ -130,29 +130,28 @@ pub(crate) struct Sent<'a> {
 
 impl Sent<'_> {
     /// Waits for the log to reveal the outcome, once the call to the leader has failed.
-    /// `applied_under` is the epoch of the last applied entry, and must be updated after
-    /// [`Forwarded::record_outcomes`].
+    /// `applied_epoch` must be updated after [`Forwarded::record_outcomes`].
     ///
     /// # Errors
     /// `NoQuorum` if the writes did not happen. `Unknown` if the log did not reveal the outcome in
     /// the time `within`, or no longer can.
     pub async fn settle(
         mut self,
-        applied_under: watch::Receiver<Option<Epoch>>,
+        applied_epoch: watch::Receiver<Option<Epoch>>,
         within: Duration,
     ) -> Result<Outcomes, CommitError> {
-        let found = self.find(applied_under, within).await;
+        let found = self.find(applied_epoch, within).await;
         if found != Err(CommitError::Unknown) {
             self.count_settled();
         }
         found
     }
 
-    /// Sleeps for `LATE`, and then waits for the outcomes from the log. The caller races this
-    /// future against the leader's response. The future never completes if the outcomes stay
+    /// Sleeps for `RESPONSE_WAIT`, and then waits for the outcomes from the log. The caller races
+    /// this future against the leader's response. The future never completes if the outcomes stay
     /// unknown.
-    pub async fn judged(&mut self) -> Outcomes {
-        sleep(LATE).await;
+    pub async fn outcomes_if_late(&mut self) -> Outcomes {
+        sleep(RESPONSE_WAIT).await;
         let Some(outcomes) = self.take_outcomes().await else {
             return std::future::pending().await;
         };
@@ -174,12 +173,12 @@ impl Sent<'_> {
 
     async fn find(
         &mut self,
-        mut applied_under: watch::Receiver<Option<Epoch>>,
+        mut applied_epoch: watch::Receiver<Option<Epoch>>,
         within: Duration,
     ) -> Result<Outcomes, CommitError> {
         let leader_epoch = self.leader_epoch;
         let epoch_ended =
-            applied_under.wait_for(|under| under.is_some_and(|under| under > leader_epoch));
+            applied_epoch.wait_for(|under| under.is_some_and(|under| under > leader_epoch));
         tokio::select! {
             biased;
             received = self.take_outcomes() => return received.ok_or(CommitError::Unknown),
@@ -236,7 +235,7 @@ mod tests {
             (vec![], Err(CommitError::Unknown)),
         ] {
             let forwarded = Forwarded::default();
-            let applied_under = watch::Sender::new(Some(Epoch { term: 2, node: 1 }));
+            let applied_epoch = watch::Sender::new(Some(Epoch { term: 2, node: 1 }));
             let (other_batch, _) = Forwarded::default().send(EPOCH, [Txn::new()].into_iter());
             let (batch, mut sent) = forwarded.send(EPOCH, [Txn::new()].into_iter());
             assert!(batch.0.iter().all(|one| one.epoch == Some(EPOCH)));
@@ -246,16 +245,16 @@ mod tests {
                     AppliesOtherBatch => forwarded.record_outcomes(&other_batch, &recorded),
                     InstallsSnapshot => forwarded.record_snapshot(),
                     AppliesEntryOf(under) => {
-                        applied_under.send_replace(Some(*under));
+                        applied_epoch.send_replace(Some(*under));
                     }
                 }
             }
             // First wait as if the leader could still respond, and then as if the call had failed.
-            let result = match timeout(LATE * 2, sent.judged()).await {
+            let result = match timeout(RESPONSE_WAIT * 2, sent.outcomes_if_late()).await {
                 Ok(outcomes) => Ok(outcomes),
                 Err(_) => {
-                    let applied_under = applied_under.subscribe();
-                    sent.settle(applied_under, Duration::from_secs(4)).await
+                    let applied_epoch = applied_epoch.subscribe();
+                    sent.settle(applied_epoch, Duration::from_secs(4)).await
                 }
             };
             assert_eq!(result, expected, "{steps:?}");

@@ -1,9 +1,9 @@
 //! The receiving side of the Raft transport: `Peer` handles the RPCs of other replicas.
 //!
-//! The field `guard` protects against a disk that was rolled back, as by restoring a virtual
-//! machine. When this replica starts, it asks the other voters where their logs end.
-//! `guard.opened()` waits until they have responded or have had time to. The guard also refuses
-//! votes to candidates that lack the reported entries.
+//! The *rollback guard* protects against a disk that was rolled back, as by restoring a virtual
+//! machine. When this replica starts, it asks the other voters where their logs end. The guard
+//! *opens* once they have responded or have had time to. The guard also refuses votes to candidates
+//! that lack the reported entries.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use openraft::{LogIdOptionExt as _, ReadPolicy};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::disk::disk_space::Alarm;
+use crate::disk::disk_space::DiskFullAlarm;
 use crate::objects::state::Image;
 use crate::raft::detector::Detector;
 use crate::raft::log::{Tail, is_consecutive};
@@ -36,7 +36,7 @@ use crate::replication::wire::SnapshotHead;
 
 /// The most rounds of early elections after the leader's process has exited. The ordinary election timers take over
 /// afterwards.
-const ROUNDS: usize = 10;
+const MAX_EARLY_ELECTION_ROUNDS: usize = 10;
 
 /// A follower whose disk has flushed nothing for this long stops responding to heartbeats.
 const DISK_STALL: Duration = Duration::from_secs(3);
@@ -55,8 +55,7 @@ pub struct Peer {
     raft: Raft,
     /// The failure detector, which decides whether the leader and a quorum are alive.
     detector: Arc<Detector>,
-    /// The disk-full alarm.
-    alarm: Option<Alarm>,
+    alarm: Option<DiskFullAlarm>,
     /// Stops this replica with a reason, which `Store::failure` then returns.
     halt: Halt,
     guard: Arc<RollbackGuard>,
@@ -69,7 +68,7 @@ impl Peer {
     pub(crate) fn new(
         raft: Raft,
         detector: Arc<Detector>,
-        alarm: Option<Alarm>,
+        alarm: Option<DiskFullAlarm>,
         halt: Halt,
         guard: Arc<RollbackGuard>,
         tail: Arc<Mutex<Tail>>,
@@ -265,7 +264,7 @@ impl Peer {
         let begun = Instant::now();
         let term = self.raft.metrics().borrow_watched().current_term;
         let pause = Duration::from_millis(self.raft.config().heartbeat_interval);
-        for round in 0..ROUNDS {
+        for round in 0..MAX_EARLY_ELECTION_ROUNDS {
             let metrics = self.raft.metrics().borrow_watched().clone();
             let mut voters: Vec<u64> = metrics.membership_config.voter_ids().collect();
             voters.retain(|id| *id != leader);
@@ -315,7 +314,10 @@ impl Peer {
 
     /// Whether this replica's disk is full.
     pub fn is_full(&self) -> bool {
-        self.alarm.as_ref().and_then(Alarm::text).is_some()
+        self.alarm
+            .as_ref()
+            .and_then(DiskFullAlarm::message)
+            .is_some()
     }
 
     /// Returns the read index: the entry that a replica must have applied to serve a linearizable read that starts now.

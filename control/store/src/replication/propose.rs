@@ -29,12 +29,13 @@ use crate::sabotage::{self, Sabotage};
 
 /// The usual number of log entries in flight. While that many are in flight, new transactions
 /// accumulate for the next entry.
-const DEPTH: usize = 3;
+const USUAL_IN_FLIGHT: usize = 3;
 /// The longest time that transactions accumulate. After this time another entry is sent, as long as
-/// fewer than `MAX_DEPTH` are in flight. Without this limit, a write between distant servers would
-/// wait for one of the `DEPTH` entries to complete, which takes a third of a round trip.
+/// fewer than `MAX_IN_FLIGHT` are in flight. Without this limit, a write between distant servers
+/// would wait for one of the `USUAL_IN_FLIGHT` entries to complete, which takes a third of a round
+/// trip.
 const MAX_ACCUMULATION: Duration = Duration::from_millis(10);
-const MAX_DEPTH: usize = 32;
+const MAX_IN_FLIGHT: usize = 32;
 /// The pause before a write that found no leader is retried.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 /// The maximum number of transactions in one log entry.
@@ -57,7 +58,7 @@ pub(crate) struct Route {
     pub raft: Raft,
     pub transport: Arc<dyn Transport>,
     /// The state that this replica's readers share with its state machine.
-    pub served: Arc<SharedState>,
+    pub shared: Arc<SharedState>,
     pub detector: Arc<Detector>,
     /// How long to wait for a leader. If that leader does not respond, the wait for the log to
     /// reveal the outcome has the same limit.
@@ -72,11 +73,11 @@ pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Recei
     let mut serial = 0;
     // The serial numbers of the entries in flight that have a fenced write. Other tasks can wait
     // until those entries have an outcome.
-    let undecided = &route.served.undecided;
+    let undecided = &route.shared.undecided;
     loop {
         let depth = in_flight.len();
         let next = async {
-            if depth >= DEPTH {
+            if depth >= USUAL_IN_FLIGHT {
                 sleep_until(proposed + MAX_ACCUMULATION).await;
             }
             queue.recv_many(&mut taken, MAX_BATCH).await
@@ -84,7 +85,7 @@ pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Recei
         tokio::select! {
             biased;
             Some(()) = in_flight.next() => {}
-            count = next, if depth < MAX_DEPTH => {
+            count = next, if depth < MAX_IN_FLIGHT => {
                 if count == 0 {
                     break;
                 }
@@ -220,7 +221,7 @@ async fn forward(
     let Route {
         raft,
         transport,
-        served,
+        shared,
         ..
     } = route;
     let to = target(leader).and_then(|target| Some((epoch_of(raft, target.id)?, target)));
@@ -229,12 +230,11 @@ async fn forward(
     };
     let txns = entry.iter().map(|waiting| waiting.proposal.txn.clone());
     // The forwarded batch is fenced by the leader's epoch. `sent` watches for it in the local log.
-    let (batch, mut sent) = served.forwarded.send(leader_epoch, txns);
+    let (batch, mut sent) = shared.forwarded.send(leader_epoch, txns);
     let answer = tokio::select! {
         biased;
         answer = transport.propose(&target, batch) => answer,
-        // The response is late, but the local log already shows the outcomes.
-        outcomes = sent.judged() => Ok(outcomes),
+        outcomes = sent.outcomes_if_late() => Ok(outcomes),
         () = leader_replaced(raft, target.id) => Err(ForwardError::Unknown),
     };
     let outcomes = match answer {
@@ -243,10 +243,9 @@ async fn forward(
         Err(ForwardError::Nothing) => return Err(CommitError::NoQuorum),
         Err(ForwardError::Full(why)) => return Err(CommitError::Full(why)),
         Err(ForwardError::Unknown) => {
-            // Wait for the log to reveal the outcome. `applied_under` is the epoch of the last
-            // entry that this replica has applied.
-            let applied_under = served.applied_under.subscribe();
-            sent.settle(applied_under, route.leader_within).await?
+            // Wait for the log to reveal the outcome.
+            let applied_epoch = shared.applied_epoch.subscribe();
+            sent.settle(applied_epoch, route.leader_within).await?
         }
     };
     match outcomes.0.first() {

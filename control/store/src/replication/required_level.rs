@@ -27,7 +27,7 @@ pub(crate) fn of_batch(batch: &Batch) -> Level {
 }
 
 /// Checks that a replica that supports the levels up to `supports` may store this entry in its log.
-pub(crate) fn readable(entry: &LogEntry, supports: Level) -> Result<(), LevelError> {
+pub(crate) fn check_readable(entry: &LogEntry, supports: Level) -> Result<(), LevelError> {
     match of_entry(entry) {
         needs if needs > supports => Err(LevelError::Newer {
             index: entry.log_id.index,
@@ -40,12 +40,12 @@ pub(crate) fn readable(entry: &LogEntry, supports: Level) -> Result<(), LevelErr
 
 /// Checks that the replica may apply this entry. The replica must be able to read it, and a batch
 /// of transactions must not need more than `level`, the cluster's current level.
-pub(crate) fn applicable(
+pub(crate) fn check_applicable(
     entry: &LogEntry,
     level: Level,
     supports: Level,
 ) -> Result<(), LevelError> {
-    readable(entry, supports)?;
+    check_readable(entry, supports)?;
     match &entry.payload {
         EntryPayload::Normal(command @ Command::Batch(_)) if of_command(command) > level => {
             Err(LevelError::Early {

@@ -21,16 +21,16 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::disk::disk_space::Alarm;
+use crate::disk::disk_space::DiskFullAlarm;
 use crate::disk::encryption::Encryptor;
 use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, SharedState};
 use crate::sabotage::{self, Sabotage};
 use crate::store::config::Limits;
 
-/// The log may exceed its limit by `limit / SLACK` bytes before it is trimmed, since each trim
-/// costs a flush.
-const SLACK: u64 = 8;
+/// The log may exceed its limit by `limit / SLACK_DIVISOR` bytes before it is trimmed, since each
+/// trim costs a flush.
+const SLACK_DIVISOR: u64 = 8;
 /// Entries older than `log_age` may be trimmed too, but not if that leaves less than this many
 /// bytes.
 const SHORTEST_LOG: u64 = 2 << 20;
@@ -93,16 +93,15 @@ impl Demands {
 pub(crate) struct Retention {
     pub raft: Raft,
     /// The state machine: the stored objects, and the last applied entry.
-    pub served: Arc<SharedState>,
+    pub shared: Arc<SharedState>,
     /// The log's in-memory metadata: its first and last entry, and the entries' sizes.
     pub tail: Arc<Mutex<Tail>>,
     pub encryptor: Arc<Encryptor>,
     pub followers: Arc<Followers>,
-    /// The alarm that is raised while the disk is full.
-    pub alarm: Option<Alarm>,
+    pub alarm: Option<DiskFullAlarm>,
     pub limits: Limits,
     /// A follower whose log has not grown for this long is not catching up.
-    pub patience: Duration,
+    pub stall_timeout: Duration,
 }
 
 impl Retention {
@@ -124,7 +123,7 @@ impl Retention {
                 catching_up.clear();
             }
             let start = self.demands(old_end, catching_up).log_start();
-            let start = start.min(self.served.applied.borrow().next_index());
+            let start = start.min(self.shared.applied.borrow().next_index());
             let is_new = start > self.tail.lock().purged.next_index();
             if is_new && self.purge_before(start).await.is_none() {
                 return;
@@ -133,15 +132,19 @@ impl Retention {
     }
 
     fn demands(&self, old_end: u64, catching_up: Vec<u64>) -> Demands {
-        let objects = self.served.state.read().stored_bytes();
+        let objects = self.shared.state.read().stored_bytes();
         let limit = self.limits.log_bytes;
-        let is_disk_full = self.alarm.as_ref().and_then(Alarm::text).is_some();
+        let is_disk_full = self
+            .alarm
+            .as_ref()
+            .and_then(DiskFullAlarm::message)
+            .is_some();
         let tail = self.tail.lock();
         // Entries below this index may be encrypted with an old key, so key rotation needs them
         // trimmed.
         let mut wanted = self.encryptor.old_log_below.load(Ordering::Relaxed);
         // `start_within(bytes)` is the first index from which the log has at most that size.
-        if tail.total > limit + limit / SLACK {
+        if tail.total > limit + limit / SLACK_DIVISOR {
             wanted = wanted.max(tail.start_within(limit));
         }
         // If the log is much larger than the objects, sending a snapshot is cheaper than keeping old entries.
@@ -173,7 +176,7 @@ impl Retention {
             if known.0 != next || sent.is_in_flight || is_current {
                 *known = (next, now);
             }
-            (now - known.1 < self.patience).then_some(next)
+            (now - known.1 < self.stall_timeout).then_some(next)
         });
         needs.collect()
     }

@@ -25,7 +25,7 @@ const GRACE: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(100);
 /// For this many election timeouts, the guard denies votes because of the surveyed logs. That gives
 /// the voter with the longest log time to get elected.
-pub(crate) const ELECTIONS: u32 = 20;
+pub(crate) const LIFETIME_IN_ELECTIONS: u32 = 20;
 
 pub(crate) struct Survey {
     pub raft: Raft,

@@ -61,8 +61,7 @@ impl Image {
         if level > Level::FIRST {
             head.put_u32(level.0);
         }
-        // The last key that was serialized. `state.after` continues behind it, or from the start
-        // for `None`.
+        // The last key that was serialized.
         let mut after: Option<Key> = None;
         let mut first = Some(frame(&head));
         std::iter::from_fn(move || {
@@ -70,7 +69,7 @@ impl Image {
                 return Some(first);
             }
             let mut body = BytesMut::new();
-            for entry in state.after(after.clone().as_ref()) {
+            for entry in state.entries_after(after.clone().as_ref()) {
                 put(&mut body, entry);
                 after = Some(entry.key.clone());
                 if body.len() >= FRAME {
@@ -159,10 +158,9 @@ impl Assembly {
     /// Removes and returns the objects that have arrived, so that a reader never holds all of them.
     pub(crate) fn drain(&mut self) -> Vec<Arc<Entry>> {
         let arrived = std::mem::take(&mut self.state);
-        self.state.raise(arrived.level());
+        self.state.raise_level(arrived.level());
         self.drained += arrived.count() as u64;
-        // `after(None)` iterates over all objects.
-        arrived.after(None).cloned().collect()
+        arrived.entries_after(None).cloned().collect()
     }
 
     /// Returns the state, or an error if the stream was incomplete.
@@ -191,7 +189,7 @@ impl Assembly {
             let (count, rest) = rest.split_first_chunk().ok_or(TransferError::Damaged)?;
             if magic == MAGIC_2 {
                 let level = rest.try_into().map_err(|_| TransferError::Damaged)?;
-                self.state.raise(Level(u32::from_be_bytes(level)));
+                self.state.raise_level(Level(u32::from_be_bytes(level)));
             } else if magic != MAGIC {
                 return Err(TransferError::Version);
             } else if !rest.is_empty() {
@@ -265,7 +263,7 @@ mod tests {
     fn contents(image: &Image) -> Vec<(Key, Revision, Bytes)> {
         image
             .0
-            .after(None)
+            .entries_after(None)
             .map(|entry| (entry.key.clone(), entry.revision, entry.json.clone()))
             .collect()
     }
@@ -295,7 +293,7 @@ mod tests {
     fn the_first_frame_has_a_fixed_layout_and_includes_levels_above_1() {
         let head = |level: u32| {
             let mut state = State::default();
-            state.raise(Level(level));
+            state.raise_level(Level(level));
             state.set_revision(Revision(0x0102));
             let frame = Image(Arc::new(state)).frames().next().unwrap();
             let mut assembly = Assembly::new();
@@ -341,7 +339,10 @@ mod tests {
                     .get(&entry.key)
                     .is_some_and(|own| Arc::ptr_eq(own, entry))
             };
-            assert_eq!(received.0.after(None).filter(is_shared).count(), expected);
+            assert_eq!(
+                received.0.entries_after(None).filter(is_shared).count(),
+                expected
+            );
         }
     }
 

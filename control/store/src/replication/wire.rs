@@ -53,8 +53,8 @@ pub fn decode<T: Wire>(bytes: &[u8]) -> Result<T, RecordError> {
 impl Wire for AppendEntriesRequest<TypeConfig> {
     fn put(&self, out: &mut Out) {
         out.vote(&self.vote);
-        out.some_log_id(&self.prev_log_id);
-        out.some_log_id(&self.leader_commit);
+        out.optional_log_id(&self.prev_log_id);
+        out.optional_log_id(&self.leader_commit);
         out.u32(self.entries.len());
         for entry in &self.entries {
             out.bytes(&record::log_entry(entry));
@@ -62,8 +62,11 @@ impl Wire for AppendEntriesRequest<TypeConfig> {
     }
 
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
-        let (vote, prev_log_id, leader_commit) =
-            (input.vote()?, input.some_log_id()?, input.some_log_id()?);
+        let (vote, prev_log_id, leader_commit) = (
+            input.vote()?,
+            input.optional_log_id()?,
+            input.optional_log_id()?,
+        );
         let mut entries = Vec::new();
         for _ in 0..input.u32()? {
             entries.push(record::read_log_entry(input.bytes()?)?);
@@ -83,7 +86,7 @@ impl Wire for AppendResponse {
             Self::Success => out.u8(0),
             Self::PartialSuccess(id) => {
                 out.u8(1);
-                out.some_log_id(id);
+                out.optional_log_id(id);
             }
             Self::Conflict => out.u8(2),
             Self::HigherVote(vote) => {
@@ -96,7 +99,7 @@ impl Wire for AppendResponse {
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
         Ok(match input.u8()? {
             0 => Self::Success,
-            1 => Self::PartialSuccess(input.some_log_id()?),
+            1 => Self::PartialSuccess(input.optional_log_id()?),
             2 => Self::Conflict,
             3 => Self::HigherVote(input.vote()?),
             _ => return Err(RecordError::Malformed),
@@ -109,7 +112,7 @@ impl Wire for AppendResult<TypeConfig> {
         match self {
             Ok(id) => {
                 out.u8(0);
-                out.some_log_id(id);
+                out.optional_log_id(id);
             }
             Err(AppendError::Conflict { log_id, hint: _ }) => {
                 out.u8(1);
@@ -124,7 +127,7 @@ impl Wire for AppendResult<TypeConfig> {
 
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
         Ok(match input.u8()? {
-            0 => Ok(input.some_log_id()?),
+            0 => Ok(input.optional_log_id()?),
             1 => Err(AppendError::Conflict {
                 log_id: input.log_id()?,
                 hint: None,
@@ -138,7 +141,7 @@ impl Wire for AppendResult<TypeConfig> {
 impl Wire for VoteRequest<TypeConfig> {
     fn put(&self, out: &mut Out) {
         out.vote(&self.vote);
-        out.some_log_id(&self.last_log_id);
+        out.optional_log_id(&self.last_log_id);
         out.u8(self.leadership_transfer_from.is_some().into());
     }
 
@@ -150,7 +153,7 @@ impl Wire for VoteRequest<TypeConfig> {
         let from = Vote::new_committed(vote.leader_id.term.saturating_sub(1), NOBODY);
         Ok(Self {
             vote,
-            last_log_id: input.some_log_id()?,
+            last_log_id: input.optional_log_id()?,
             leadership_transfer_from: (input.u8()? != 0).then_some(from),
         })
     }
@@ -160,14 +163,14 @@ impl Wire for VoteResponse<TypeConfig> {
     fn put(&self, out: &mut Out) {
         out.vote(&self.vote);
         out.u8(self.vote_granted.into());
-        out.some_log_id(&self.last_log_id);
+        out.optional_log_id(&self.last_log_id);
     }
 
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
         Ok(Self {
             vote: input.vote()?,
             vote_granted: input.u8()? != 0,
-            last_log_id: input.some_log_id()?,
+            last_log_id: input.optional_log_id()?,
         })
     }
 }
@@ -183,7 +186,7 @@ pub struct SnapshotHead {
 impl Wire for SnapshotHead {
     fn put(&self, out: &mut Out) {
         out.vote(&self.vote);
-        out.some_log_id(&self.meta.last_log_id);
+        out.optional_log_id(&self.meta.last_log_id);
         out.bytes(
             &serde_json::to_vec(&self.meta.last_membership)
                 .expect("a membership is maps of numbers and text"),
@@ -194,7 +197,7 @@ impl Wire for SnapshotHead {
         Ok(Self {
             vote: input.vote()?,
             meta: SnapshotMetaOf::<TypeConfig> {
-                last_log_id: input.some_log_id()?,
+                last_log_id: input.optional_log_id()?,
                 last_membership: serde_json::from_slice(input.bytes()?)?,
             },
         })
@@ -217,11 +220,15 @@ impl Wire for TransferLeaderRequest<TypeConfig> {
     fn put(&self, out: &mut Out) {
         out.vote(self.from_leader());
         out.u64(*self.to_node_id());
-        out.some_log_id(&self.last_log_id().copied());
+        out.optional_log_id(&self.last_log_id().copied());
     }
 
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
-        Ok(Self::new(input.vote()?, input.u64()?, input.some_log_id()?))
+        Ok(Self::new(
+            input.vote()?,
+            input.u64()?,
+            input.optional_log_id()?,
+        ))
     }
 }
 
@@ -236,8 +243,8 @@ impl Wire for TransferLeaderResponse<TypeConfig> {
             }
             Err(TransferLeaderError::LogNotFlushed { expected, actual }) => {
                 out.u8(2);
-                out.some_log_id(expected);
-                out.some_log_id(actual);
+                out.optional_log_id(expected);
+                out.optional_log_id(actual);
             }
         }
     }
@@ -250,8 +257,8 @@ impl Wire for TransferLeaderResponse<TypeConfig> {
                 actual: input.vote()?,
             }),
             2 => Err(TransferLeaderError::LogNotFlushed {
-                expected: input.some_log_id()?,
-                actual: input.some_log_id()?,
+                expected: input.optional_log_id()?,
+                actual: input.optional_log_id()?,
             }),
             _ => return Err(RecordError::Malformed),
         })
@@ -331,11 +338,11 @@ impl Wire for Outcomes {
 /// A read index: the entry that a replica must have applied.
 impl Wire for Option<LogId> {
     fn put(&self, out: &mut Out) {
-        out.some_log_id(self);
+        out.optional_log_id(self);
     }
 
     fn take(input: &mut In<'_>) -> Result<Self, RecordError> {
-        input.some_log_id()
+        input.optional_log_id()
     }
 }
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use caravel_api::Key;
 use parking_lot::Mutex;
 
-use crate::disk::backend::{Backend, StateOp};
+use crate::disk::backend::{Backend, ObjectWrite};
 
 type Bytes = Arc<[u8]>;
 
@@ -268,10 +268,10 @@ impl Backend for Powered {
 
     /// Writes or removes objects. With an `applied` record, all `ops` are one atomic write. Without
     /// one, each is a write of its own.
-    fn state(
+    fn write_objects(
         &mut self,
         generation: u64,
-        ops: Vec<StateOp>,
+        ops: Vec<ObjectWrite>,
         applied: Option<&[u8]>,
     ) -> io::Result<()> {
         let ops = ops.into_iter();
@@ -293,7 +293,7 @@ impl Backend for Powered {
             .map(|applied| applied.to_vec()))
     }
 
-    fn scan_state(
+    fn scan_objects(
         &mut self,
         generation: u64,
         each: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>,
@@ -305,7 +305,7 @@ impl Backend for Powered {
             .try_for_each(|(key, record)| each(key, record.to_vec()))
     }
 
-    fn drop_state(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
+    fn drop_generation(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
         if !self.contents.lock().written.state.contains_key(&generation) {
             return Ok(true);
         }

@@ -3,8 +3,7 @@
 //!
 //! An *epoch* is one leader's term. The *disk thread* does all writes to the disk, and the
 //! *proposer* batches transactions into log entries. A *view* is a cached value that is derived
-//! from all objects of a kind, such as an index. In the functions below, `served` is the state that
-//! the state machine shares with readers, and `served.hub` is the watch history.
+//! from all objects of a kind, such as an index.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -20,7 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::disk::disk_space::{Alarm, InUse};
+use crate::disk::disk_space::{DiskFullAlarm, InUse};
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::disk::io::simulated::{self, Latency};
 use crate::disk::io::{self as disk, IoHandle, Job, Writer};
@@ -53,20 +52,20 @@ const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
 const CONTACT_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The longest interval between two maintenance rounds, which bring all views up to date.
-const MAINTAIN_VIEWS: Duration = Duration::from_secs(10);
+const MAINTAIN_VIEWS_EVERY: Duration = Duration::from_secs(10);
 /// A view is dropped after this many maintenance rounds without a read. Rounds are skipped while no
-/// object changes, and come sooner under heavy writes. At one round per `MAINTAIN_VIEWS`, this is
-/// an hour.
+/// object changes, and come sooner under heavy writes. At one round per `MAINTAIN_VIEWS_EVERY`,
+/// this is an hour.
 const VIEW_IDLE_ROUNDS: u32 = 360;
 
 /// The store's background tasks, which are aborted when this value is dropped.
 #[derive(Default)]
-pub(crate) struct Owned {
+pub(crate) struct Tasks {
     tasks: Mutex<Vec<JoinHandle<()>>>,
     pub halt: Halt,
 }
 
-impl Owned {
+impl Tasks {
     /// Spawns `task`, and halts the replica if it panics. If the task returns normally, the replica
     /// is not halted, because the tasks return only once Raft has stopped.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
@@ -86,7 +85,7 @@ impl Owned {
     }
 }
 
-impl Drop for Owned {
+impl Drop for Tasks {
     fn drop(&mut self) {
         self.stop();
     }
@@ -98,7 +97,7 @@ pub(crate) async fn open_blocking(config: StoreConfig) -> Result<Recovered, Open
 }
 
 /// Like `open_blocking`, but replaces unreadable objects with those `received` from another replica.
-pub(crate) async fn mend_blocking(
+pub(crate) async fn repair_blocking(
     config: StoreConfig,
     received: Received,
 ) -> Result<Recovered, OpenError> {
@@ -133,20 +132,20 @@ pub(crate) fn start_disk(writer: Writer) -> io::Result<(IoHandle, oneshot::Recei
 
 /// Runs the disk thread's loop as a task, in simulated time.
 #[cfg(any(test, feature = "test-hooks"))]
-pub(crate) fn start_simulated_disk(owned: &Owned, writer: Writer, latency: Latency) -> IoHandle {
+pub(crate) fn start_simulated_disk(tasks: &Tasks, writer: Writer, latency: Latency) -> IoHandle {
     // Only the simulator uses this. As in the thread's queue, `Limits::proposals` bounds what is in flight.
     let (jobs, queue) = mpsc::unbounded_channel();
-    owned.spawn("disk", simulated::run(writer, queue, latency));
+    tasks.spawn("disk", simulated::run(writer, queue, latency));
     IoHandle::Task(jobs)
 }
 
 pub(crate) fn start_proposer(
-    owned: &Owned,
+    tasks: &Tasks,
     route: Route,
     config: &StoreConfig,
 ) -> mpsc::Sender<Waiting> {
     let (sender, queue) = mpsc::channel(config.limits.proposals);
-    owned.spawn(
+    tasks.spawn(
         "proposer",
         propose::run(route, config.limits.entry_bytes, queue),
     );
@@ -156,21 +155,21 @@ pub(crate) fn start_proposer(
 /// Starts the *survey*, which asks the other voters for their votes and logs in case this replica's
 /// disk was rolled back. `survey.guard` keeps the replica out of Raft until the survey has
 /// finished. If there are no other voters, the guard is opened at once.
-pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
+pub(crate) async fn start_survey(tasks: &Tasks, survey: Survey) {
     let voters = survey.voters().await;
     if voters.is_empty() {
         survey.guard.open();
     } else {
-        owned.spawn("survey", survey.run(voters));
+        tasks.spawn("survey", survey.run(voters));
     }
 }
 
 /// Republishes openraft's server metrics only when the vote, the role or the membership changes.
 /// openraft updates the metrics with every append, which would wake every task that watches them.
-pub(crate) fn start_roles(owned: &Owned, raft: &Raft) -> Roles {
+pub(crate) fn start_roles(tasks: &Tasks, raft: &Raft) -> Roles {
     let mut metrics = raft.server_metrics();
     let (sender, roles) = watch::channel(metrics.borrow_and_update().clone());
-    owned.spawn("roles", async move {
+    tasks.spawn("roles", async move {
         while metrics.changed().await.is_ok() {
             let mut now = metrics.borrow_and_update().clone();
             now.last_leader_contact = None;
@@ -183,13 +182,13 @@ pub(crate) fn start_roles(owned: &Owned, raft: &Raft) -> Roles {
 /// Keeps `leadership` up to date. It holds the epoch while this replica is the leader and has applied an entry of that
 /// epoch, and `None` otherwise.
 pub(crate) fn start_leadership(
-    owned: &Owned,
+    tasks: &Tasks,
     mut metrics: Roles,
-    served: &SharedState,
+    shared: &SharedState,
     leadership: watch::Sender<Option<Epoch>>,
 ) {
-    let mut applied_under = served.applied_under.subscribe();
-    owned.spawn("leadership", async move {
+    let mut applied_epoch = shared.applied_epoch.subscribe();
+    tasks.spawn("leadership", async move {
         loop {
             let leader_epoch = {
                 let server = metrics.borrow();
@@ -203,11 +202,11 @@ pub(crate) fn start_leadership(
                 is_leader.then_some(epoch)
             };
             let leader_epoch =
-                leader_epoch.filter(|epoch| *applied_under.borrow_and_update() == Some(*epoch));
+                leader_epoch.filter(|epoch| *applied_epoch.borrow_and_update() == Some(*epoch));
             leadership.send_if_modified(|now| std::mem::replace(now, leader_epoch) != leader_epoch);
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() { break },
-                changed = applied_under.changed() => if changed.is_err() { break },
+                changed = applied_epoch.changed() => if changed.is_err() { break },
             }
         }
         leadership.send_replace(None);
@@ -216,8 +215,8 @@ pub(crate) fn start_leadership(
 
 /// Stops Raft's ticker while this replica is the leader and the only member. No follower needs
 /// heartbeats then, and heartbeats cause most of an idle server's CPU use.
-pub(crate) fn start_ticker_control(owned: &Owned, raft: Raft, mut metrics: Roles) {
-    owned.spawn("ticker", async move {
+pub(crate) fn start_ticker_control(tasks: &Tasks, raft: Raft, mut metrics: Roles) {
+    tasks.spawn("ticker", async move {
         loop {
             let alone = {
                 let server = metrics.borrow();
@@ -246,18 +245,18 @@ pub(crate) struct LeaderContact {
     /// The number of leaders that this replica has seen since it started.
     pub leaders: Arc<AtomicU64>,
     /// When this replica became the leader, accurate to one tick of `CONTACT_CHECK_EVERY`.
-    pub led: Arc<Mutex<Option<Instant>>>,
+    pub leader_since: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Keeps `contact` up to date. It is true if this replica has heard from a leader within the
 /// duration `within`, or is the leader and a quorum has responded within that time.
-pub(crate) fn start_contact(owned: &Owned, raft: Raft, state: LeaderContact, within: Duration) {
-    owned.spawn("contact", async move {
+pub(crate) fn start_contact(tasks: &Tasks, raft: Raft, state: LeaderContact, within: Duration) {
+    tasks.spawn("contact", async move {
         let LeaderContact {
             detector,
             contact,
             leaders,
-            led,
+            leader_since,
         } = state;
         let metrics = raft.metrics();
         let begun = Instant::now();
@@ -279,9 +278,9 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, state: LeaderContact, wit
                 )
             };
             {
-                let mut led = led.lock();
-                *led = match is_leader {
-                    true => led.or_else(|| Some(Instant::now())),
+                let mut leader_since = leader_since.lock();
+                *leader_since = match is_leader {
+                    true => leader_since.or_else(|| Some(Instant::now())),
                     false => None,
                 };
             }
@@ -289,7 +288,8 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, state: LeaderContact, wit
                 true if alone => Duration::ZERO,
                 // A new leader may have no response yet. The votes that elected it count as
                 // contact.
-                true => since_quorum_ack.unwrap_or_else(|| led.lock().unwrap_or(begun).elapsed()),
+                true => since_quorum_ack
+                    .unwrap_or_else(|| leader_since.lock().unwrap_or(begun).elapsed()),
                 false => detector.leader_silence().unwrap_or_else(|| begun.elapsed()),
             };
             // A leader that has just stepped down has not heard from its successor yet, so its last
@@ -309,21 +309,21 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, state: LeaderContact, wit
 }
 
 /// Shrinks the watch history, the caches, and the part of the log that is in memory.
-pub(crate) fn start_housekeeping(owned: &Owned, served: &SharedState, tail: Arc<Mutex<Tail>>) {
-    let (hub, applied) = (served.hub.clone(), served.applied.subscribe());
-    owned.spawn("housekeeping", async move {
+pub(crate) fn start_housekeeping(tasks: &Tasks, shared: &SharedState, tail: Arc<Mutex<Tail>>) {
+    let (watch_cache, applied) = (shared.watch_cache.clone(), shared.applied.subscribe());
+    tasks.spawn("housekeeping", async move {
         let mut tick = interval(SHRINK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut applied_before = 0;
         for round in 1..=u64::MAX {
             tick.tick().await;
-            hub.shrink(Instant::now());
+            watch_cache.shrink(Instant::now());
             cache::sweep(round);
             // Drop the log entries from memory that were already applied at the previous tick.
             tail.lock().release(applied_before);
             applied_before = applied.borrow().map_or(0, |applied| applied.index);
             if round.is_multiple_of(EXPIRE_EVERY_TICKS) {
-                hub.expire(Instant::now());
+                watch_cache.expire(Instant::now());
             }
         }
     });
@@ -331,15 +331,15 @@ pub(crate) fn start_housekeeping(owned: &Owned, served: &SharedState, tail: Arc<
 
 /// Periodically tells the disk thread to check for unused disk space.
 pub(crate) fn start_reclaim(
-    owned: &Owned,
-    served: Arc<SharedState>,
+    tasks: &Tasks,
+    shared: Arc<SharedState>,
     tail: Arc<Mutex<Tail>>,
     io: IoHandle,
     limits: Reclaim,
 ) {
-    owned.spawn("reclaim", async move {
+    tasks.spawn("reclaim", async move {
         loop {
-            let objects = served.state.read().stored_bytes();
+            let objects = shared.state.read().stored_bytes();
             let log = tail.lock().total;
             let check = Job::Reclaim {
                 in_use: InUse { objects, log },
@@ -355,14 +355,16 @@ pub(crate) fn start_reclaim(
 
 /// Periodically updates all views. Otherwise a view that is seldom read would keep replaced objects
 /// in memory.
-pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
-    let (hub, served) = (served.hub.clone(), Arc::downgrade(served));
-    owned.spawn("views", async move {
+pub(crate) fn start_view_maintenance(tasks: &Tasks, shared: &Arc<SharedState>) {
+    let (watch_cache, shared) = (shared.watch_cache.clone(), Arc::downgrade(shared));
+    tasks.spawn("views", async move {
         let mut maintained = None;
         loop {
             // Wake early if many objects have been replaced.
-            let _ = tokio::time::timeout(MAINTAIN_VIEWS, hub.much_replaced.notified()).await;
-            let Some(state) = served.upgrade().map(|served| served.state.read().clone()) else {
+            let _ =
+                tokio::time::timeout(MAINTAIN_VIEWS_EVERY, watch_cache.much_replaced.notified())
+                    .await;
+            let Some(state) = shared.upgrade().map(|shared| shared.state.read().clone()) else {
                 return;
             };
             if state.views.is_empty()
@@ -378,14 +380,14 @@ pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
     });
 }
 
-pub(crate) fn start_elections(owned: &Owned, raft: Raft, roles: Roles, detector: Arc<Detector>) {
-    owned.spawn("election", election::run(raft, roles, detector));
+pub(crate) fn start_elections(tasks: &Tasks, raft: Raft, roles: Roles, detector: Arc<Detector>) {
+    tasks.spawn("election", election::run(raft, roles, detector));
 }
 
 /// Transfers the leadership to another voter while this leader's disk is full. Attempts are `HAND_OVER_EVERY` apart,
 /// because the other disk may be full too.
-pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
-    owned.spawn("hand-over", async move {
+pub(crate) fn start_transfer_on_full_disk(tasks: &Tasks, members: Members, alarm: DiskFullAlarm) {
+    tasks.spawn("hand-over", async move {
         let raft = &members.raft;
         let mut tick = interval(FULL_DISK_CHECK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -398,8 +400,7 @@ pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
                 let seen = metrics.borrow_watched();
                 seen.state == ServerState::Leader && seen.membership_config.voter_ids().count() > 1
             };
-            // The alarm has a text while the disk is full or nearly full.
-            if due && has_followers && alarm.text().is_some() {
+            if due && has_followers && alarm.message().is_some() {
                 last = Some(Instant::now());
                 match members
                     .transfer(None, Instant::now() + FULL_DISK_CHECK_EVERY)

@@ -1,9 +1,8 @@
 //! Tests crashes during *write-behind*, which writes changed objects to disk some time after their
 //! log entries. Wherever a process crashes, it must recover a state that it really had.
 //!
-//! The disk's writer runs jobs in batches called *turns*. `writer.has_behind()` is true while
-//! write-behind has pending work. A *digest* is a hash of the whole state, which is recorded after
-//! each log entry.
+//! The disk's writer runs jobs in batches called *turns*. A *digest* is a hash of the whole state,
+//! which is recorded after each log entry.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use tokio::time::{sleep, timeout};
 
 use super::Store;
 use crate::disk::encryption::KeyRing;
-use crate::disk::io::{COMMITTED_AFTER, Job, Wait};
+use crate::disk::io::{COMMIT_INDEX_DELAY, Job, Wait};
 use crate::disk::open::open_disk;
 use crate::disk::record::Applied;
 use crate::objects::state::State;
@@ -130,7 +129,7 @@ async fn a_crash_at_any_point_recovers_an_earlier_state() {
                 KeyRing::fixed(),
             )
             .unwrap();
-            interrupted_writes += usize::from(recovered.writer.has_behind());
+            interrupted_writes += usize::from(recovered.writer.has_pending_writes());
             let recorded: BTreeMap<_, _> = digests.all().into_iter().collect();
             if let Some(applied) = recovered.applied {
                 let expected = recorded.get(&applied.index);
@@ -197,7 +196,7 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
         let objects = changed
             .iter()
             .map(|one| (one.entry.key.clone(), Some(one.entry.clone())));
-        writer.turn(vec![
+        writer.run_jobs(vec![
             Job::Append(vec![entry.clone()], IOFlushed::noop()),
             Job::State {
                 changed: objects.collect(),
@@ -216,14 +215,13 @@ fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
             return;
         }
         disk.restore(disk.unflushed().saturating_sub(1));
-        // `lost` is set if the objects on disk are unusable.
-        let lost = open().lost;
+        let lost = open().unreadable_objects;
         assert!(lost.is_none(), "after {operations} operations: {lost:?}");
     }
 }
 
 /// A job with a new commit index does not wake the writer, but that index must be written within
-/// `COMMITTED_AFTER`. So the writer must not sleep longer while it has pending work.
+/// `COMMIT_INDEX_DELAY`. So the writer must not sleep longer while it has pending work.
 #[test]
 fn a_writer_with_pending_changes_wakes_in_time_to_write_the_commit_index() {
     let digests = Digests::default();
@@ -231,14 +229,14 @@ fn a_writer_with_pending_changes_wakes_in_time_to_write_the_commit_index() {
     config.limits.behind.span = Duration::from_secs(3600);
     let disk = Box::new(Disk::new().powered());
     let mut writer = open_disk(&config, disk, KeyRing::fixed()).unwrap().writer;
-    writer.turn(vec![Job::State {
+    writer.run_jobs(vec![Job::State {
         changed: Vec::new(),
         skipped: Vec::new(),
         applied: Applied::default(),
     }]);
-    assert!(writer.has_behind());
+    assert!(writer.has_pending_writes());
     let Wait::AtMost(time) = writer.wait() else {
         panic!("the writer must not sleep while changes are pending");
     };
-    assert!(time <= COMMITTED_AFTER, "{time:?}");
+    assert!(time <= COMMIT_INDEX_DELAY, "{time:?}");
 }

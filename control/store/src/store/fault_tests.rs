@@ -9,7 +9,7 @@ use caravel_api::{Encoded, Key, Revision};
 use openraft::EntryPayload;
 use tokio::time::timeout;
 
-use super::{Owner, Store};
+use super::{Store, WriterMode};
 use crate::disk::backend::Backend as _;
 use crate::disk::backend::memory::MemoryDisk;
 use crate::disk::encryption::{Encryptor, KeyRing};
@@ -50,14 +50,12 @@ async fn try_open(disk: MemoryDisk) -> Result<Store, OpenError> {
         ..StoreConfig::memory()
     };
     let opened = open_memory(&config, disk, KeyRing::fixed())?;
-    // With `Owner::Sender`, disk writes run in the caller instead of in a thread of their own.
-    Store::start(config, opened, Arc::new(NoPeers), Owner::Sender).await
+    Store::start(config, opened, Arc::new(NoPeers), WriterMode::Inline).await
 }
 
 #[tokio::test]
 async fn a_power_failure_loses_no_acknowledged_write() {
-    // This disk remembers what was flushed, so that it can simulate a power failure.
-    let mut disk = MemoryDisk::careful();
+    let mut disk = MemoryDisk::tracking_flushes();
     let mut acknowledged: Vec<(String, caravel_api::Revision)> = Vec::new();
     for round in 0..5 {
         let store = open(disk.clone()).await;
@@ -83,10 +81,10 @@ async fn a_power_failure_loses_no_acknowledged_write() {
 
 #[tokio::test]
 async fn a_power_failure_loses_writes_if_the_disk_skips_flushes() {
-    // This checks that the previous test can fail. A `lying` disk ignores flushes, so a power cut
-    // must lose the acknowledged write.
-    let disk = MemoryDisk::careful();
-    let store = open(MemoryDisk::lying(&disk)).await;
+    // This checks that the previous test can fail. The disk ignores flushes, so a power cut must
+    // lose the acknowledged write.
+    let disk = MemoryDisk::tracking_flushes();
+    let store = open(MemoryDisk::ignoring_flushes(&disk)).await;
     store.commit(put("a")).await.unwrap();
     let store = open(disk.power_cut()).await;
     assert!(store.snapshot().entry(&key("a")).is_none());
@@ -138,7 +136,6 @@ async fn records_of_a_newer_release_are_refused_and_not_reported_as_damage() {
     };
     // Each case writes one record of format version 3: a log entry, the position of the last
     // applied entry, or an object. `encrypt` takes a record's table, its key and its content.
-    // `disk.state` takes a generation, the objects to write and the applied position.
     for record_kind in ["log entry", "applied", "object"] {
         let (mut disk, last) = disk_with_one_object(Level::FIRST).await;
         match record_kind {
@@ -158,12 +155,13 @@ async fn records_of_a_newer_release_are_refused_and_not_reported_as_damage() {
             "applied" => {
                 let record = newer(record::applied(&record::Applied::default()));
                 let encrypted = encryptor.encrypt("applied", b"", &record);
-                disk.state(0, Vec::new(), Some(&encrypted)).unwrap();
+                disk.write_objects(0, Vec::new(), Some(&encrypted)).unwrap();
             }
             _ => {
                 let name = key("a");
                 let encrypted = encryptor.encrypt("state", name.as_bytes(), &[3; 40]);
-                disk.state(0, vec![(name, Some(encrypted))], None).unwrap();
+                disk.write_objects(0, vec![(name, Some(encrypted))], None)
+                    .unwrap();
             }
         }
         let refused = try_open(disk).await.err().expect(record_kind);

@@ -1,6 +1,6 @@
 //! Reconstructs one resource type at a recent revision, by starting from the current objects and
 //! undoing the changes in the type's watch history. That history is a ring buffer of events, which
-//! the watch *hub* keeps.
+//! the watch cache keeps.
 //!
 //! Every replica can do so as far back as its history reaches. So a continue token works on a
 //! server that did not issue it, and a list at an exact revision needs no retained snapshot.
@@ -19,7 +19,7 @@ impl Store {
     /// Makes the history keep the next changes of `kind`. Call it when a client has listed that
     /// kind, because the client may then start a watch or request further pages.
     pub fn record_list(&self, kind: &str) {
-        self.inner.served.hub.record_list(kind);
+        self.inner.shared.watch_cache.record_list(kind);
     }
 
     /// Returns the objects under `kind` (`/registry/<group>/<resource>/`) at exactly `revision`,
@@ -33,8 +33,8 @@ impl Store {
         if now.revision() == revision {
             return Ok(now);
         }
-        let hub = &self.inner.served.hub;
-        let changes = hub.changes(kind, revision, now.revision())?;
+        let watch_cache = &self.inner.shared.watch_cache;
+        let changes = watch_cache.changes(kind, revision, now.revision())?;
         let mut state = State::clone(now.state());
         for change in first_of_each_key(&changes) {
             state.undo(change);
@@ -117,8 +117,9 @@ mod tests {
                     continue;
                 };
                 found += 1;
-                let hub = &store.inner.served.hub;
-                let changes = hub.changes(kind, then.revision(), store.snapshot().revision());
+                let watch_cache = &store.inner.shared.watch_cache;
+                let changes =
+                    watch_cache.changes(kind, then.revision(), store.snapshot().revision());
                 // Each kind has only 8 keys.
                 assert!(first_of_each_key(&changes.unwrap()).count() <= 8);
                 assert_eq!(past.revision(), then.revision());

@@ -50,8 +50,10 @@ impl Store {
     /// # Errors
     /// The ring lacks the key, or the ring or the disk cannot be written.
     pub async fn use_key(&self, id: u32) -> Result<(), KeyError> {
-        // Send the job to the disk thread, and wait for the result.
-        let chosen = self.inner.io.ask(|reply| Job::ChooseKey { id, reply });
+        let chosen = self
+            .inner
+            .io
+            .send_and_wait(|reply| Job::ChooseKey { id, reply });
         let failed = |cause| KeyError::Io(self.inner.config.dir.clone(), cause);
         chosen.await.map_err(failed)?
     }

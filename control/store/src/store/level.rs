@@ -30,7 +30,7 @@ impl Store {
 
     /// Converts `txn` to the most compact form that the cluster's level allows. From the level
     /// `SPLICES` on, an update may be logged as a delta (a *splice*) instead of the whole object.
-    pub(super) fn compacted(&self, txn: Txn) -> Txn {
+    pub(super) fn with_updates_as_deltas(&self, txn: Txn) -> Txn {
         let snapshot = self.snapshot();
         match snapshot.state().level() >= Level::SPLICES {
             true => snapshot.state().splice(txn),

@@ -70,7 +70,7 @@ enum Wakeup {
 struct RoundPermit {
     rounds: Option<Rounds>,
     /// The other readers that share this round.
-    served: Vec<oneshot::Sender<Wakeup>>,
+    other_readers: Vec<oneshot::Sender<Wakeup>>,
 }
 
 impl Rounds {
@@ -89,9 +89,9 @@ impl Rounds {
             },
         };
         self.gather().await;
-        permit.served = std::mem::take(&mut self.0.lock().next);
+        permit.other_readers = std::mem::take(&mut self.0.lock().next);
         let result = round().await;
-        for waiter in permit.served.drain(..) {
+        for waiter in permit.other_readers.drain(..) {
             // The reader may have been cancelled.
             let _ = waiter.send(Wakeup::Passed(result));
         }
@@ -127,7 +127,7 @@ impl Rounds {
     fn permit(&self) -> RoundPermit {
         RoundPermit {
             rounds: Some(self.clone()),
-            served: Vec::new(),
+            other_readers: Vec::new(),
         }
     }
 }
@@ -138,7 +138,7 @@ impl Drop for RoundPermit {
             return;
         };
         let mut waiting = rounds.0.lock();
-        waiting.next.append(&mut self.served);
+        waiting.next.append(&mut self.other_readers);
         while let Some(next) = waiting.next.pop() {
             match next.send(Wakeup::Run(rounds.permit())) {
                 Ok(()) => return,
@@ -190,7 +190,7 @@ impl Store {
     /// quorum returns.
     pub async fn await_undecided_writes(&self) {
         // `undecided` has the serial numbers of the batches of such writes that are in flight.
-        let mut undecided = self.inner.served.undecided.subscribe();
+        let mut undecided = self.inner.shared.undecided.subscribe();
         let Some(newest) = undecided.borrow().last().copied() else {
             return;
         };
@@ -235,7 +235,7 @@ impl Store {
         let Inner {
             raft,
             transport,
-            served,
+            shared,
             ..
         } = &*self.inner;
         let index: Option<LogId> = match raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
@@ -250,7 +250,7 @@ impl Store {
             }
             Err(_) => return Err(NoQuorum),
         };
-        let mut applied = served.applied.subscribe();
+        let mut applied = shared.applied.subscribe();
         applied
             .wait_for(|applied| *applied >= index)
             .await
@@ -264,7 +264,7 @@ impl Store {
         revision: Revision,
         deadline: Instant,
     ) -> Result<Snapshot, TooNew> {
-        let mut published = self.inner.served.hub.published();
+        let mut published = self.inner.shared.watch_cache.published();
         if *published.borrow() >= revision {
             return Ok(self.snapshot());
         }

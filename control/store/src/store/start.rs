@@ -1,8 +1,7 @@
 //! Starts a replica of the datastore from the state that was read from its disk. It starts the disk
 //! writer, Raft and the background tasks, and assembles them into a `Store`.
 //!
-//! The `tail` is the newest part of the Raft log, which is kept in memory. `served` holds the
-//! objects that Raft's state machine writes and that readers are served from. `tasks` owns the
+//! The `tail` is the newest part of the Raft log, which is kept in memory. `tasks` owns the
 //! background tasks, and aborts them when it is dropped.
 
 use std::collections::BTreeMap;
@@ -14,7 +13,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::time::timeout;
 
-use super::{Inner, Owner, Store, read};
+use super::{Inner, Store, WriterMode, read};
 use crate::disk::io::{IoHandle, Writer};
 use crate::disk::open::{OpenError, Recovered};
 use crate::objects::txn::Epoch;
@@ -30,10 +29,10 @@ use crate::replication::peer::Installation;
 use crate::replication::propose::Route;
 use crate::replication::retention::{Followers, Retention};
 use crate::replication::survey::{self, Survey};
-use crate::store::background::{self, LeaderContact, Owned};
+use crate::store::background::{self, LeaderContact, Tasks};
 use crate::store::config::{BackendKind, StoreConfig};
 use crate::store::latency::Durations;
-use crate::watch::Hub;
+use crate::watch::WatchCache;
 
 /// How long a single voter may take to elect itself.
 const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,22 +40,21 @@ const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 impl Store {
     /// Starts the replica. The future is boxed because an `async fn` is compiled in each crate that
     /// polls it. With the box, Raft is compiled only once, with this crate's optimizations.
-    /// `owner` says where the disk writer runs.
     #[inline(never)]
     pub(crate) fn start(
         config: StoreConfig,
         recovered: Recovered,
         transport: Arc<dyn Transport>,
-        owner: Owner,
+        mode: WriterMode,
     ) -> BoxFuture<'static, Result<Store, OpenError>> {
-        Box::pin(Store::start_unboxed(config, recovered, transport, owner))
+        Box::pin(Store::start_unboxed(config, recovered, transport, mode))
     }
 
     async fn start_unboxed(
         config: StoreConfig,
         recovered: Recovered,
         transport: Arc<dyn Transport>,
-        owner: Owner,
+        mode: WriterMode,
     ) -> Result<Store, OpenError> {
         let Recovered {
             mut writer,
@@ -65,59 +63,55 @@ impl Store {
             applied,
             membership,
             identity,
-            lost,
+            unreadable_objects,
         } = recovered;
-        // `lost` is set if the stored objects are unreadable.
-        if let Some(lost) = lost {
+        if let Some(lost) = unreadable_objects {
             return Err(OpenError::Lost(Box::new(lost)));
         }
         // These are the latency histograms of the disk writer.
         let (flushes, appends) = (writer.flushes(), writer.appends());
         let encryptor = writer.encryptor();
-        // The alarm reports a full disk.
         let alarm =
-            (config.backend == BackendKind::Sled).then(|| writer.watch_room(config.dir.clone()));
-        let tasks = Owned::default();
-        let (io, disk_ended) = start_writer(&tasks, writer, owner, &config)?;
-        // The hub is the watch cache.
-        let hub = Hub::new(config.rings, state.revision());
-        let served = Arc::new(SharedState::new(state, hub, applied));
+            (config.backend == BackendKind::Sled).then(|| writer.monitor_space(config.dir.clone()));
+        let tasks = Tasks::default();
+        let (io, disk_ended) = start_writer(&tasks, writer, mode, &config)?;
+        let watch_cache = WatchCache::new(config.rings, state.revision());
+        let shared = Arc::new(SharedState::new(state, watch_cache, applied));
         let log = LogStore::new(tail, io.clone(), config.supports);
-        let machine = Machine::new(served.clone(), applied, membership, io.clone(), &config);
+        let machine = Machine::new(shared.clone(), applied, membership, io.clone(), &config);
         let Consensus {
             raft,
             guard,
             detector,
             followers,
         } = start_raft(&tasks, &config, identity.node, &log, machine, &transport).await?;
-        let (leadership, leader) = start_leader_tasks(&tasks, &config, &raft, &served, &detector);
-        background::start_view_maintenance(&tasks, &served);
-        background::start_housekeeping(&tasks, &served, log.tail.clone());
+        let (leadership, leader) = start_leader_tasks(&tasks, &config, &raft, &shared, &detector);
+        background::start_view_maintenance(&tasks, &shared);
+        background::start_housekeeping(&tasks, &shared, log.tail.clone());
         // The retention task trims the log.
         let retention = Retention {
             raft: raft.clone(),
-            served: served.clone(),
+            shared: shared.clone(),
             tail: log.tail.clone(),
             encryptor: encryptor.clone(),
             followers,
             alarm: alarm.clone(),
             limits: config.limits,
-            patience: config.timing.stall,
+            stall_timeout: config.timing.stall,
         };
         tasks.spawn("retention", retention.run());
         let members = Members { raft: raft.clone() };
         if let Some(alarm) = &alarm {
             alarm.set_transport(transport.clone());
-            // A leader whose disk is full hands its leadership over to another voter.
-            background::start_hand_over(&tasks, members.clone(), alarm.clone());
+            background::start_transfer_on_full_disk(&tasks, members.clone(), alarm.clone());
             let (tail, limits) = (log.tail.clone(), config.limits.reclaim);
-            background::start_reclaim(&tasks, served.clone(), tail, io.clone(), limits);
+            background::start_reclaim(&tasks, shared.clone(), tail, io.clone(), limits);
         }
         // Proposals take this route: to the local log on the leader, or else to the leader.
         let route = Route {
             raft: raft.clone(),
             transport: transport.clone(),
-            served: served.clone(),
+            shared: shared.clone(),
             detector: detector.clone(),
             leader_within: config.timing.leader_within,
         };
@@ -129,7 +123,7 @@ impl Store {
         let inner = Inner {
             config,
             identity,
-            served,
+            shared,
             raft,
             members,
             log,
@@ -141,7 +135,7 @@ impl Store {
             detector,
             contact: leader.contact,
             leaders: leader.leaders,
-            led: leader.led,
+            leader_since: leader.leader_since,
             flushes,
             appends,
             commits: Durations::default(),
@@ -160,8 +154,9 @@ impl Store {
             inner: Arc::new(inner),
         };
         store.bootstrap_and_elect().await?;
-        // The watch cache treats changes specially while the log is replayed at start-up.
-        store.inner.served.hub.end_replay();
+        // Until now, each change came from the log's replay, and the watch cache kept it for
+        // clients that resume their watches.
+        store.inner.shared.watch_cache.end_replay();
         Ok(store)
     }
 
@@ -215,23 +210,23 @@ impl Store {
     }
 }
 
-/// Starts the disk writer where `owner` says: inline in the sender of each job, in a task, or on a
-/// thread. For a thread, also returns a receiver that completes when the thread exits.
+/// Starts the disk writer inline in the sender of each job, in a task, or on a thread. For a
+/// thread, also returns a receiver that completes when the thread exits.
 #[cfg_attr(not(any(test, feature = "test-hooks")), allow(unused_variables))]
 fn start_writer(
-    tasks: &Owned,
+    tasks: &Tasks,
     writer: Writer,
-    owner: Owner,
+    mode: WriterMode,
     config: &StoreConfig,
 ) -> Result<(IoHandle, Option<oneshot::Receiver<()>>), OpenError> {
-    Ok(match owner {
-        Owner::Sender => (IoHandle::Inline(Arc::new(Mutex::new(writer))), None),
+    Ok(match mode {
+        WriterMode::Inline => (IoHandle::Inline(Arc::new(Mutex::new(writer))), None),
         #[cfg(any(test, feature = "test-hooks"))]
-        Owner::Task(latency) => {
+        WriterMode::Task(latency) => {
             let io = background::start_simulated_disk(tasks, writer, latency);
             (io, None)
         }
-        Owner::Thread => {
+        WriterMode::Thread => {
             let started = background::start_disk(writer).map_err(|cause| OpenError::Io {
                 file: config.dir.clone(),
                 cause,
@@ -257,7 +252,7 @@ struct Consensus {
 /// *survey* therefore asks the other voters where their logs end, and the *guard* withholds this
 /// replica's vote from candidates that lack those entries.
 async fn start_raft(
-    tasks: &Owned,
+    tasks: &Tasks,
     config: &StoreConfig,
     node: u64,
     log: &LogStore,
@@ -265,7 +260,7 @@ async fn start_raft(
     transport: &Arc<dyn Transport>,
 ) -> Result<Consensus, OpenError> {
     let settings = raft_config(config).map_err(|error| OpenError::Config(error.to_string()))?;
-    let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
+    let survey_lifetime = config.timing.election_max * survey::LIFETIME_IN_ELECTIONS;
     let guard = Arc::new(RollbackGuard::new(survey_lifetime));
     let detector = Arc::new(Detector::new(node, config.timing));
     let followers = Arc::new(Followers::default());
@@ -296,10 +291,10 @@ async fn start_raft(
 /// Starts the tasks that track the leader and hold elections. Returns the state that they update:
 /// this replica's own leadership, and its contact with a leader.
 fn start_leader_tasks(
-    tasks: &Owned,
+    tasks: &Tasks,
     config: &StoreConfig,
     raft: &Raft,
-    served: &SharedState,
+    shared: &SharedState,
     detector: &Arc<Detector>,
 ) -> (watch::Sender<Option<Epoch>>, LeaderContact) {
     let leadership = watch::Sender::new(None);
@@ -307,11 +302,11 @@ fn start_leader_tasks(
         detector: detector.clone(),
         contact: watch::Sender::new(true),
         leaders: Arc::default(),
-        led: Arc::default(),
+        leader_since: Arc::default(),
     };
     background::start_contact(tasks, raft.clone(), leader.clone(), config.timing.contact);
     let roles = background::start_roles(tasks, raft);
-    background::start_leadership(tasks, roles.clone(), served, leadership.clone());
+    background::start_leadership(tasks, roles.clone(), shared, leadership.clone());
     background::start_ticker_control(tasks, raft.clone(), roles.clone());
     background::start_elections(tasks, raft.clone(), roles, detector.clone());
     (leadership, leader)

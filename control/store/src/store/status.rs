@@ -10,7 +10,7 @@ use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Store;
-use crate::disk::disk_space::{Alarm, DiskUsage};
+use crate::disk::disk_space::{DiskFullAlarm, DiskUsage};
 use crate::disk::io::IoHandle;
 use crate::objects::entry;
 use crate::replication::level::Level;
@@ -79,13 +79,11 @@ impl Store {
     /// response in flight or a lagging watcher still refers to them. Current objects, their cached
     /// serializations and the watch history do not count.
     pub fn superseded(&self) -> u64 {
-        // `hub` holds the watch history.
-        let cached = self.inner.served.hub.retained()
+        let cached = self.inner.shared.watch_cache.retained()
             + crate::watch::event::cached_frame_bytes()
             + entry::cache::serialized_bytes();
         let expected = self.snapshot().state().memory() + cached as u64;
-        // `held` is the size of all object versions that this process has in memory.
-        entry::held().saturating_sub(expected)
+        entry::bytes_in_memory().saturating_sub(expected)
     }
 
     /// The cluster's generation: 0 for a new cluster, and higher after each restore or reset.
@@ -102,7 +100,7 @@ impl Store {
             node_id: metrics.id,
             leader: metrics.current_leader,
             leads: metrics.state == ServerState::Leader,
-            led: self.inner.led.lock().map(|since| since.elapsed()),
+            led: self.inner.leader_since.lock().map(|since| since.elapsed()),
             term: metrics.current_term,
             voters: metrics.membership_config.voter_ids().collect(),
             revision: snapshot.revision(),
@@ -112,19 +110,19 @@ impl Store {
             last_log: metrics.last_log_index.unwrap_or(0),
             applied: metrics.last_applied.map_or(0, |applied| applied.index),
             log_bytes: self.inner.log.tail.lock().total,
-            ring_bytes: self.inner.served.hub.bytes(),
+            ring_bytes: self.inner.shared.watch_cache.bytes(),
             object_bytes: snapshot.state().bytes(),
             leader_changes: self.inner.leaders.load(Ordering::Relaxed),
-            settled: self.inner.served.forwarded.settled(),
+            settled: self.inner.shared.forwarded.settled(),
             flushes: self.inner.flushes.read(),
             commits: self.inner.commits.read(),
             appends: self.inner.appends.read(),
-            watchers: self.inner.served.hub.watchers(),
-            watch_delays: self.inner.served.hub.delays(),
+            watchers: self.inner.shared.watch_cache.watchers(),
+            watch_delays: self.inner.shared.watch_cache.delays(),
             snapshot: metrics.snapshot.map_or(0, |snapshot| snapshot.index),
             purged: metrics.purged.map_or(0, |purged| purged.index),
             healthy: metrics.running_state.is_ok() && !self.inner.halt.is_halted(),
-            full: self.inner.alarm.as_ref().and_then(Alarm::text),
+            full: self.inner.alarm.as_ref().and_then(DiskFullAlarm::message),
             disk_busy: match &self.inner.io {
                 IoHandle::Thread(jobs) => jobs.busy_for(),
                 IoHandle::Inline(_) => Duration::ZERO,
@@ -139,7 +137,7 @@ impl Store {
                 .inner
                 .alarm
                 .as_ref()
-                .map(Alarm::usage)
+                .map(DiskFullAlarm::usage)
                 .unwrap_or_default(),
         }
     }

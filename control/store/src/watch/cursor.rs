@@ -1,6 +1,6 @@
 //! Implements [`Watch`], which reads the changes of a key range from the watch history.
 //!
-//! The *hub* holds the watch history, as one *ring* buffer of events for each kind. A watch that
+//! The `WatchCache` holds that history, as one *ring* buffer of events for each kind. A watch that
 //! selects only some objects subscribes to *topics*, which list the matching events of a ring. A
 //! watch ends with `Gone` once an event that it needs was evicted.
 
@@ -15,7 +15,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::dispatcher::start_dispatcher;
 use super::ring::{READ_AHEAD, Ring, Subscription};
-use super::{DELAY_SHARDS, Gone, Hub, WatchFilter, WatchItem};
+use super::{DELAY_SHARDS, Gone, WatchCache, WatchFilter, WatchItem};
 use crate::objects::state::single_kind;
 use crate::watch::event::Event;
 
@@ -26,7 +26,7 @@ enum Source {
     /// All events of one kind.
     Kind(Arc<Ring>, watch::Receiver<()>),
     /// The events of a range that spans several kinds. The atomic holds the watch's position, so
-    /// that the hub can keep the recent events that the watch has not read yet.
+    /// that the cache can keep the recent events that the watch has not read yet.
     SeveralKinds(watch::Receiver<Revision>, Arc<AtomicU64>),
 }
 
@@ -40,7 +40,7 @@ impl Source {
     }
 
     async fn changed(&mut self) {
-        // Waiting cannot fail, because the senders live in the hub, which the watch holds.
+        // Waiting cannot fail, because the senders live in the cache, which the watch holds.
         match self {
             Source::Topics(subscription) => subscription.woken.notified().await,
             Source::Kind(_, changed) => changed.changed().await.unwrap_or_default(),
@@ -51,7 +51,7 @@ impl Source {
 
 /// A stream of the changes in a key range.
 pub struct Watch {
-    hub: Arc<Hub>,
+    cache: Arc<WatchCache>,
     source: Source,
     range: KeyRange,
     /// Every event up to this revision was delivered or is in `queue`.
@@ -60,13 +60,13 @@ pub struct Watch {
     /// The timer for the next progress report. It is kept between calls, so that waiting for an
     /// event does not lock the runtime's timers.
     next_progress: Pin<Box<Sleep>>,
-    /// Which of the hub's histograms records this watch's delays.
+    /// Which of the cache's histograms records this watch's delays.
     delay_shard: usize,
 }
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        self.hub.watchers.fetch_sub(1, Ordering::Relaxed);
+        self.cache.watchers.fetch_sub(1, Ordering::Relaxed);
         if let Some(ring) = self.source.ring() {
             // `demand` records the use of the kind. A ring in recent use keeps more events.
             let demand = &mut ring.state.write().demand;
@@ -78,7 +78,7 @@ impl Drop for Watch {
 
 impl Watch {
     pub(super) fn open(
-        hub: &Arc<Hub>,
+        cache: &Arc<WatchCache>,
         range: KeyRange,
         filter: WatchFilter,
         after: Revision,
@@ -86,10 +86,10 @@ impl Watch {
         // `subscribe` returns `None` if the filter cannot be expressed as topics. Its callback
         // starts the *dispatcher*, a task that assigns events to topics if that requires decoding
         // their objects.
-        let source = match single_kind(&range).map(|prefix| hub.ring(prefix)) {
-            None => Source::SeveralKinds(hub.published(), hub.wide_cursors.open(after)),
-            Some(ring) => match ring.subscribe(hub, filter.within(&range), |router| {
-                start_dispatcher(&ring, router, hub.published())
+        let source = match single_kind(&range).map(|prefix| cache.ring(prefix)) {
+            None => Source::SeveralKinds(cache.published(), cache.wide_cursors.open(after)),
+            Some(ring) => match ring.subscribe(cache, filter.within(&range), |router| {
+                start_dispatcher(&ring, router, cache.published())
             }) {
                 Some(subscription) => Source::Topics(subscription),
                 None => Source::Kind(ring.clone(), ring.changed.subscribe()),
@@ -98,14 +98,14 @@ impl Watch {
         if let Some(ring) = source.ring() {
             ring.state.write().demand.watches += 1;
         }
-        let number = hub.watchers.fetch_add(1, Ordering::Relaxed);
+        let number = cache.watchers.fetch_add(1, Ordering::Relaxed);
         let mut watch = Watch {
-            hub: hub.clone(),
+            cache: cache.clone(),
             source,
             range,
             position: after,
             queue: VecDeque::new(),
-            next_progress: Box::pin(sleep(hub.limits.progress)),
+            next_progress: Box::pin(sleep(cache.limits.progress)),
             delay_shard: number as usize % DELAY_SHARDS,
         };
         watch.fill()?;
@@ -122,7 +122,7 @@ impl Watch {
             if now >= self.next_progress.deadline() {
                 self.next_progress
                     .as_mut()
-                    .reset(now + self.hub.limits.progress);
+                    .reset(now + self.cache.limits.progress);
                 return Ok(WatchItem::Progress(self.position));
             }
             tokio::select! {
@@ -164,7 +164,7 @@ impl Watch {
         }
         // The published revision is the newest one that readers may see. Read it first, because all
         // events up to that revision are already in the rings.
-        let until = *self.hub.published.borrow();
+        let until = *self.cache.published.borrow();
         // Read at least once, even without new events: if the ring has evicted events after
         // `position`, the watch must end with `Gone`.
         loop {
@@ -173,7 +173,7 @@ impl Watch {
             if !self.queue.is_empty() {
                 let now = Instant::now();
                 let delays = self.queue.iter().map(|event| now - event.seen);
-                self.hub.delays[self.delay_shard].add_all(delays);
+                self.cache.delays[self.delay_shard].add_all(delays);
                 return Ok(());
             }
             if self.position >= until || self.position == from {
@@ -201,7 +201,7 @@ impl Watch {
             Source::SeveralKinds(..) if *position >= until => Ok(*position),
             Source::SeveralKinds(_, cursor) => {
                 let mut events: Vec<Arc<Event>> = Vec::new();
-                for ring in self.hub.rings_of(range, *position)? {
+                for ring in self.cache.rings_of(range, *position)? {
                     let state = ring.state.read();
                     state
                         .history

@@ -48,7 +48,7 @@ impl WideCursors {
 
 /// The inputs that all kinds share in one round of evictions.
 #[derive(Clone, Copy)]
-pub(super) struct Round {
+pub(super) struct EvictionRound {
     pub now: Instant,
     /// How long an event or a use counts as recent.
     pub burst: Duration,
@@ -56,7 +56,7 @@ pub(super) struct Round {
     pub read_by_all: Revision,
 }
 
-impl Round {
+impl EvictionRound {
     /// Whether `event` is kept although its ring is over the limit.
     pub fn spares(&self, demand: &Demand, event: &Event) -> bool {
         let is_recent = |time: Instant| self.now - time < self.burst;

@@ -19,11 +19,11 @@ use parking_lot::RwLock;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use super::demand::{Demand, Round};
+use super::demand::{Demand, EvictionRound};
 use super::filter::{Attribute, TopicId, WatchFilter, topics_of};
 use super::history::History;
 use super::router::{Dispatcher, Router};
-use super::{Gone, Hub};
+use super::{Gone, WatchCache};
 use crate::watch::event::Event;
 
 /// The most routers of a ring, since each adds work to every event. Beyond this limit, new watches
@@ -76,7 +76,7 @@ impl Ring {
 
     /// Appends an event, and evicts old events beyond `limit` bytes. `round` has the current time
     /// and the other inputs that decide whether an event is spared.
-    pub fn push(&self, event: Arc<Event>, limit: usize, round: Round) {
+    pub fn push(&self, event: Arc<Event>, limit: usize, round: EvictionRound) {
         let RingState {
             history,
             routers,
@@ -131,7 +131,7 @@ impl Ring {
     /// condition that can be routed by.
     pub fn subscribe(
         self: &Arc<Self>,
-        hub: &Hub,
+        cache: &WatchCache,
         mut filter: WatchFilter,
         start_dispatcher: impl FnOnce(u64) -> Dispatcher,
     ) -> Option<Subscription> {
@@ -157,7 +157,7 @@ impl Ring {
             Router::new(attributes, dispatcher, history.newest())
         });
         router.subscribe(&subscription.topics, &subscription.woken);
-        if router.routed > *hub.published.borrow() {
+        if router.routed > *cache.published.borrow() {
             // An event was routed before these topics existed, and its revision is about to be
             // published to readers. The topics do not list the event, so they are marked to wake
             // the watcher anyway.

@@ -1,7 +1,7 @@
 //! Tests which watchers an event wakes, and when a watch expires.
 //!
-//! The `Hub` keeps the watch history, in one ring buffer of events for each kind. A watch fails
-//! with `Gone` if an event that it needs has been evicted. Three methods evict events:
+//! The `WatchCache` keeps the watch history, in one ring buffer of events for each kind. A watch
+//! fails with `Gone` if an event that it needs has been evicted. Three methods evict events:
 //!
 //! - `expire` evicts the events that are older than the age limit.
 //! - `trim` evicts events until all rings together fit into a number of bytes.
@@ -35,29 +35,29 @@ fn pod(revision: u64, name: &str, node: &str, app: &str) -> Arc<Entry> {
     Arc::new(Entry::new(key, Revision(revision), &object))
 }
 
-fn publish(hub: &Hub, previous: Option<&Arc<Entry>>, entry: &Arc<Entry>) {
+fn publish(cache: &WatchCache, previous: Option<&Arc<Entry>>, entry: &Arc<Entry>) {
     let event = Event::new(
         EventKind::Modified,
         entry.clone(),
         previous.cloned(),
         Instant::now(),
     );
-    hub.publish(vec![Arc::new(event)], entry.revision, || ());
+    cache.publish(vec![Arc::new(event)], entry.revision, || ());
 }
 
-/// Returns a hub whose rings hold about ten events.
-fn small_hub() -> Arc<Hub> {
+/// Returns a cache whose rings hold about ten events.
+fn small_cache() -> Arc<WatchCache> {
     let limits = RingLimits {
         bytes: 7_000,
         burst: Duration::ZERO,
         ..RingLimits::default()
     };
-    Arc::new(Hub::new(limits, Revision(0)))
+    Arc::new(WatchCache::new(limits, Revision(0)))
 }
 
 /// Opens seven watches, one for each way to select the pod `ns{n}/p{n}` on the node `n{n}` with the
 /// label `app=a{n}`. The last watch selects by a field. All start after the revision `after`.
-fn watches_of(hub: &Arc<Hub>, n: usize, after: u64) -> Vec<Result<Watch, WatchError>> {
+fn watches_of(cache: &Arc<WatchCache>, n: usize, after: u64) -> Vec<Result<Watch, WatchError>> {
     let all = KeyRange::prefix(PODS);
     let any = WatchFilter::default;
     let app = format!("a{n}");
@@ -80,15 +80,15 @@ fn watches_of(hub: &Arc<Hub>, n: usize, after: u64) -> Vec<Result<Watch, WatchEr
         (all, any().field(&field, &app)),
     ];
     selections
-        .map(|(range, filter)| hub.watch(range, filter, Revision(after)))
+        .map(|(range, filter)| cache.watch(range, filter, Revision(after)))
         .into()
 }
 
-/// Publishes an event for the pod that the watches of `watches_of(hub, n, _)` select.
-fn change(hub: &Hub, revision: u64, n: usize) {
+/// Publishes an event for the pod that the watches of `watches_of(cache, n, _)` select.
+fn change(cache: &WatchCache, revision: u64, n: usize) {
     let name = format!("ns{n}/p{n}");
     publish(
-        hub,
+        cache,
         None,
         &pod(revision, &name, &format!("n{n}"), &format!("a{n}")),
     );
@@ -114,8 +114,8 @@ fn next_revision(watch: &mut Watch) -> Result<Option<u64>, Gone> {
 
 #[tokio::test(start_paused = true)]
 async fn an_event_wakes_only_the_watchers_that_it_concerns() {
-    let hub = small_hub();
-    let all = (0..200).flat_map(|n| watches_of(&hub, n, 0));
+    let cache = small_cache();
+    let all = (0..200).flat_map(|n| watches_of(&cache, n, 0));
     let mut watches: Vec<Watch> = all.map(Result::unwrap).collect();
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(wakes.clone());
@@ -125,7 +125,7 @@ async fn an_event_wakes_only_the_watchers_that_it_concerns() {
     for next in &mut waiting {
         assert!(next.poll_unpin(&mut context).is_pending());
     }
-    change(&hub, 1, 17);
+    change(&cache, 1, 17);
     wait_for_dispatchers().await;
     assert_eq!(wakes.0.load(Ordering::Relaxed), 7);
     waiting.retain_mut(|next| next.poll_unpin(&mut context).is_ready());
@@ -134,17 +134,17 @@ async fn an_event_wakes_only_the_watchers_that_it_concerns() {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_expires_only_if_an_event_that_it_selects_was_evicted() {
-    let hub = small_hub();
+    let cache = small_cache();
     // The watches in `slow` have an event at revision 5, which is evicted before they read it. The
     // watches in `quiet` have only recent events.
-    let [quiet, slow] = [1, 2].map(|n| watches_of(&hub, n, 0));
+    let [quiet, slow] = [1, 2].map(|n| watches_of(&cache, n, 0));
     for revision in 1..=100 {
         let n = match revision {
             5 => 2,
             97 | 99 => 1,
             _ => 3,
         };
-        change(&hub, revision, n);
+        change(&cache, revision, n);
         wait_for_dispatchers().await;
     }
     for mut watch in quiet.into_iter().map(Result::unwrap) {
@@ -156,32 +156,32 @@ async fn a_watch_expires_only_if_an_event_that_it_selects_was_evicted() {
     for mut watch in slow.into_iter().map(Result::unwrap) {
         assert_eq!(next_revision(&mut watch), Err(Gone));
     }
-    assert!(watches_of(&hub, 4, 0).iter().all(Result::is_err));
+    assert!(watches_of(&cache, 4, 0).iter().all(Result::is_err));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_long_running_watch_can_be_resumed_briefly_and_then_its_router_is_removed() {
-    let hub = small_hub();
-    let first = watches_of(&hub, 1, 0);
+    let cache = small_cache();
+    let first = watches_of(&cache, 1, 0);
     for revision in 1..=100 {
-        change(&hub, revision, 3);
+        change(&cache, revision, 3);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
     drop(first);
-    hub.expire(Instant::now());
-    assert!(watches_of(&hub, 1, 0).iter().all(Result::is_ok));
+    cache.expire(Instant::now());
+    assert!(watches_of(&cache, 1, 0).iter().all(Result::is_ok));
     tokio::time::sleep(Duration::from_secs(60)).await;
-    hub.expire(Instant::now());
-    assert!(hub.ring(PODS).state.read().routers.is_empty());
-    assert!(watches_of(&hub, 1, 0).iter().all(Result::is_err));
+    cache.expire(Instant::now());
+    assert!(cache.ring(PODS).state.read().routers.is_empty());
+    assert!(watches_of(&cache, 1, 0).iter().all(Result::is_err));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_gets_the_event_with_which_an_object_stops_matching() {
-    let hub = small_hub();
-    let watches = watches_of(&hub, 1, 0);
+    let cache = small_cache();
+    let watches = watches_of(&cache, 1, 0);
     let before = pod(1, "ns1/p1", "n1", "a1");
-    publish(&hub, Some(&before), &pod(2, "ns1/p1", "n2", "a2"));
+    publish(&cache, Some(&before), &pod(2, "ns1/p1", "n2", "a2"));
     wait_for_dispatchers().await;
     for mut watch in watches.into_iter().map(Result::unwrap) {
         assert_eq!(next_revision(&mut watch), Ok(Some(2)));
@@ -191,15 +191,15 @@ async fn a_watch_gets_the_event_with_which_an_object_stops_matching() {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_that_opens_while_an_event_is_published_is_woken_for_it() {
-    let hub = small_hub();
+    let cache = small_cache();
     let entry = pod(1, "ns1/p1", "n1", "a1");
     let event = Event::new(EventKind::Added, entry, None, Instant::now());
     let wakes = Arc::new(Wakes::default());
     let waker = Waker::from(wakes.clone());
     let mut waiting = Vec::new();
     // The closure runs after the event is added to its ring, and before the watchers are woken.
-    hub.publish(vec![Arc::new(event)], Revision(1), || {
-        for mut watch in watches_of(&hub, 1, 0).into_iter().map(Result::unwrap) {
+    cache.publish(vec![Arc::new(event)], Revision(1), || {
+        for mut watch in watches_of(&cache, 1, 0).into_iter().map(Result::unwrap) {
             let mut next = Box::pin(async move { watch.next().await });
             assert!(
                 next.poll_unpin(&mut Context::from_waker(&waker))
@@ -216,14 +216,14 @@ async fn a_watch_that_opens_while_an_event_is_published_is_woken_for_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_watch_is_gone_after_a_reset_or_if_its_dispatcher_falls_behind() {
-    let hub = small_hub();
-    let mut watches = watches_of(&hub, 1, 0);
+    let cache = small_cache();
+    let mut watches = watches_of(&cache, 1, 0);
     // The dispatcher cannot run meanwhile, so events are evicted before it has indexed them.
-    (1..=100).for_each(|revision| change(&hub, revision, 3));
+    (1..=100).for_each(|revision| change(&cache, revision, 3));
     let mut by_field = watches.pop().unwrap().unwrap();
     assert_eq!(by_field.next().await.unwrap_err(), Gone);
     // A reset discards all events, as when a snapshot replaces the store's state.
-    hub.reset(Revision(200), || ());
+    cache.reset(Revision(200), || ());
     for mut watch in watches.into_iter().map(Result::unwrap) {
         assert_eq!(watch.next().await.unwrap_err(), Gone);
     }
@@ -231,22 +231,26 @@ async fn a_watch_is_gone_after_a_reset_or_if_its_dispatcher_falls_behind() {
 
 #[tokio::test(start_paused = true)]
 async fn watches_beyond_the_limit_of_routers_still_get_their_events() {
-    let hub = small_hub();
+    let cache = small_cache();
     let watch = |key: &str| {
         let filter = WatchFilter::default().label(key, ["a1"]);
-        hub.watch(KeyRange::prefix(PODS), filter, Revision(0))
+        cache
+            .watch(KeyRange::prefix(PODS), filter, Revision(0))
             .unwrap()
     };
     let _others: Vec<Watch> = (0..200).map(|n| watch(&format!("key{n}"))).collect();
     let mut last = watch("app");
-    change(&hub, 1, 1);
+    change(&cache, 1, 1);
     assert_eq!(next_revision(&mut last), Ok(Some(1)));
-    assert_eq!(hub.ring(PODS).state.read().routers.len(), ring::MAX_ROUTERS);
+    assert_eq!(
+        cache.ring(PODS).state.read().routers.len(),
+        ring::MAX_ROUTERS
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn old_events_expire_and_watches_that_missed_them_are_gone() {
-    let hub = Arc::new(Hub::new(
+    let cache = Arc::new(WatchCache::new(
         RingLimits {
             age: Duration::from_secs(10),
             ..RingLimits::default()
@@ -255,37 +259,39 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
     ));
     let pods = KeyRange::prefix("/registry/core/pods/");
     assert!(matches!(
-        hub.watch(pods.clone(), WatchFilter::default(), Revision(4)),
+        cache.watch(pods.clone(), WatchFilter::default(), Revision(4)),
         Err(WatchError::Gone)
     ));
-    let mut behind = hub
+    let mut behind = cache
         .watch(pods.clone(), WatchFilter::default(), Revision(5))
         .unwrap();
-    publish(&hub, None, &pod(6, "a/a", "n", "x"));
+    publish(&cache, None, &pod(6, "a/a", "n", "x"));
     tokio::time::advance(Duration::from_secs(8)).await;
-    publish(&hub, None, &pod(7, "a/a", "n", "x"));
-    let mut reader = hub
+    publish(&cache, None, &pod(7, "a/a", "n", "x"));
+    let mut reader = cache
         .watch(pods.clone(), WatchFilter::default(), Revision(6))
         .unwrap();
     tokio::time::advance(Duration::from_secs(8)).await;
-    hub.expire(Instant::now());
+    cache.expire(Instant::now());
     assert_eq!(behind.try_next().unwrap_err(), Gone);
     assert_eq!(
         reader.try_next().unwrap().map(|event| event.revision),
         Some(Revision(7))
     );
     tokio::time::advance(Duration::from_secs(8)).await;
-    hub.expire(Instant::now());
+    cache.expire(Instant::now());
     // `reader` has read every event, so their expiry does not affect it.
     assert!(reader.try_next().unwrap().is_none());
     assert!(
-        hub.watch(pods.clone(), WatchFilter::default(), Revision(7))
+        cache
+            .watch(pods.clone(), WatchFilter::default(), Revision(7))
             .is_ok()
     );
-    hub.reset(Revision(100), || ());
+    cache.reset(Revision(100), || ());
     assert_eq!(reader.try_next().unwrap_err(), Gone);
     assert!(
-        hub.watch(pods, WatchFilter::default(), Revision(100))
+        cache
+            .watch(pods, WatchFilter::default(), Revision(100))
             .is_ok()
     );
 }
@@ -294,31 +300,36 @@ async fn old_events_expire_and_watches_that_missed_them_are_gone() {
 /// busy kinds, and spares a kind with few events.
 #[tokio::test(start_paused = true)]
 async fn the_total_watch_history_limit_evicts_events_of_busy_kinds_and_spares_quiet_ones() {
-    let hub = Hub::new(RingLimits::default(), Revision(0));
+    let cache = WatchCache::new(RingLimits::default(), Revision(0));
     for revision in 1..=5 {
-        publish(&hub, None, &pod(revision, "a/p", "n", "a"));
+        publish(&cache, None, &pod(revision, "a/p", "n", "a"));
     }
     let object = Encoded::new(r#"{"metadata":{}}"#.to_owned()).unwrap();
     for revision in 6..1000 {
         let key = Key::from(format!("/registry/core/kind{}/a/b", revision % 10));
         publish(
-            &hub,
+            &cache,
             None,
             &Arc::new(Entry::new(key, Revision(revision), &object)),
         );
     }
     // To keep events that are younger than `MIN_AGE`, the rings may use twice the limit.
-    hub.trim(100_000);
-    let bytes = hub.bytes();
+    cache.trim(100_000);
+    let bytes = cache.bytes();
     assert!(
         (180_000..=200_000).contains(&bytes),
         "young events: {bytes}"
     );
     tokio::time::advance(MIN_AGE).await;
-    hub.trim(100_000);
-    assert!((90_000..=100_000).contains(&hub.bytes()), "{}", hub.bytes());
+    cache.trim(100_000);
+    assert!(
+        (90_000..=100_000).contains(&cache.bytes()),
+        "{}",
+        cache.bytes()
+    );
     let kept = |kind| {
-        hub.changes(kind, Revision(0), Revision(1000))
+        cache
+            .changes(kind, Revision(0), Revision(1000))
             .map(|events| events.len())
     };
     assert_eq!(kept(PODS), Ok(5));
@@ -327,15 +338,15 @@ async fn the_total_watch_history_limit_evicts_events_of_busy_kinds_and_spares_qu
 
 #[tokio::test(start_paused = true)]
 async fn a_filter_that_panics_loses_no_event() {
-    let hub = small_hub();
+    let cache = small_cache();
     let filter = WatchFilter::default().when("panics", |event| {
         assert_ne!(event.revision.0, 2, "injected");
         true
     });
-    let mut watch = hub
+    let mut watch = cache
         .watch(KeyRange::prefix(PODS), filter, Revision(0))
         .unwrap();
-    (1..=3).for_each(|revision| change(&hub, revision, 1));
+    (1..=3).for_each(|revision| change(&cache, revision, 1));
     wait_for_dispatchers().await;
     for revision in 1..=3 {
         assert_eq!(next_revision(&mut watch), Ok(Some(revision)));
@@ -348,38 +359,46 @@ async fn a_burst_is_kept_for_a_while_as_far_as_the_memory_allows() {
         bytes: 7_000,
         ..RingLimits::default()
     };
-    let hub = Hub::new(limits, Revision(0));
-    (1..=500).for_each(|revision| change(&hub, revision, 1));
-    hub.trim(100_000);
-    let kept = || hub.changes(PODS, Revision(400), Revision(500));
+    let cache = WatchCache::new(limits, Revision(0));
+    (1..=500).for_each(|revision| change(&cache, revision, 1));
+    cache.trim(100_000);
+    let kept = || cache.changes(PODS, Revision(400), Revision(500));
     let event = kept().unwrap().remove(0);
-    assert!((90_000..=100_000).contains(&hub.bytes()), "{}", hub.bytes());
+    assert!(
+        (90_000..=100_000).contains(&cache.bytes()),
+        "{}",
+        cache.bytes()
+    );
     // This caches the event's encoding.
     event.frame(|| event.entry.json.clone());
     // Each step has the seconds that pass, whether the event's encoding is still cached, and
     // whether the event is still kept.
     for (seconds, has_frame, is_kept) in [(1, true, true), (73, false, true), (1, false, false)] {
         tokio::time::advance(Duration::from_secs(seconds)).await;
-        hub.shrink(Instant::now());
+        cache.shrink(Instant::now());
         assert_eq!((event.has_frame(), kept().is_ok()), (has_frame, is_kept));
     }
-    assert!((6_000..=7_000).contains(&hub.bytes()), "{}", hub.bytes());
+    assert!(
+        (6_000..=7_000).contains(&cache.bytes()),
+        "{}",
+        cache.bytes()
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn old_object_versions_count_towards_the_total_limit_and_the_read_ahead_limit() {
-    let hub = Arc::new(Hub::new(RingLimits::default(), Revision(0)));
+    let cache = Arc::new(WatchCache::new(RingLimits::default(), Revision(0)));
     let large = format!(r#"{{"metadata":{{}},"x":"{}"}}"#, "x".repeat(200_000));
     let [large, small] =
         [large, r#"{"metadata":{}}"#.into()].map(|json| Encoded::new(json).unwrap());
     for revision in 1..=200 {
         let key = Key::from(format!("/registry/core/kind{}/a/{revision}", revision % 20));
         let entry = |object| Arc::new(Entry::new(key.clone(), Revision(revision), object));
-        publish(&hub, Some(&entry(&large)), &entry(&small));
+        publish(&cache, Some(&entry(&large)), &entry(&small));
     }
     let kind = KeyRange::prefix("/registry/core/kind0/");
-    let watch = hub.watch(kind, WatchFilter::default(), Revision(0));
-    let oldest = hub.changes("/registry/core/kind0/", Revision(0), Revision(40));
+    let watch = cache.watch(kind, WatchFilter::default(), Revision(0));
+    let oldest = cache.changes("/registry/core/kind0/", Revision(0), Revision(40));
     // Each event is referenced by the ring and by `oldest`, and the first one also by the watch.
     let references = Vec::from_iter(oldest.unwrap().iter().map(Arc::strong_count));
     assert_eq!(
@@ -390,21 +409,21 @@ async fn old_object_versions_count_towards_the_total_limit_and_the_read_ahead_li
     drop(watch);
 
     tokio::time::advance(MIN_AGE).await;
-    hub.trim(1 << 20);
+    cache.trim(1 << 20);
     // `retained` is the size of the old object versions that the rings hold.
-    assert!(hub.retained() <= 1 << 20, "{}", hub.retained());
+    assert!(cache.retained() <= 1 << 20, "{}", cache.retained());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
     /// A client's action before the burst. It returns the client's watch, if that stays open.
-    type Use = fn(&Arc<Hub>) -> Option<Watch>;
-    fn watch(hub: &Arc<Hub>, prefix: &str) -> Option<Watch> {
+    type Use = fn(&Arc<WatchCache>) -> Option<Watch>;
+    fn watch(cache: &Arc<WatchCache>, prefix: &str) -> Option<Watch> {
         let range = KeyRange::prefix(prefix);
-        hub.watch(range, WatchFilter::default(), Revision(0)).ok()
+        cache.watch(range, WatchFilter::default(), Revision(0)).ok()
     }
-    fn list(hub: &Arc<Hub>) -> Option<Watch> {
-        hub.record_list(PODS);
+    fn list(cache: &Arc<WatchCache>) -> Option<Watch> {
+        cache.record_list(PODS);
         None
     }
     // The columns are the name, what a client does, the seconds until the burst, whether its watch
@@ -413,56 +432,68 @@ async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
         ("nothing", |_| None, 0, false, false),
         ("a list", list, 74, false, true),
         ("an old list", list, 75, false, false),
-        ("a watch", |hub| watch(hub, PODS), 1000, true, true),
+        ("a watch", |cache| watch(cache, PODS), 1000, true, true),
         (
             "an ended watch",
-            |hub| watch(hub, PODS).and(None),
+            |cache| watch(cache, PODS).and(None),
             74,
             false,
             true,
         ),
         (
             "an old watch",
-            |hub| watch(hub, PODS).and(None),
+            |cache| watch(cache, PODS).and(None),
             75,
             false,
             false,
         ),
         (
             "another kind",
-            |hub| watch(hub, "/registry/core/nodes/"),
+            |cache| watch(cache, "/registry/core/nodes/"),
             0,
             false,
             false,
         ),
-        ("all kinds, current", |hub| watch(hub, "/"), 0, true, false),
-        ("all kinds, behind", |hub| watch(hub, "/"), 0, false, true),
+        (
+            "all kinds, current",
+            |cache| watch(cache, "/"),
+            0,
+            true,
+            false,
+        ),
+        (
+            "all kinds, behind",
+            |cache| watch(cache, "/"),
+            0,
+            false,
+            true,
+        ),
     ];
     for (name, uses, seconds, reads, is_kept) in cases {
         let limits = RingLimits {
             bytes: 7_000,
             ..RingLimits::default()
         };
-        let hub = Arc::new(Hub::new(limits, Revision(0)));
+        let cache = Arc::new(WatchCache::new(limits, Revision(0)));
         // Leave the startup phase, in which the store replays its log.
-        hub.end_replay();
-        let mut open = uses(&hub);
+        cache.end_replay();
+        let mut open = uses(&cache);
         tokio::time::advance(Duration::from_secs(seconds)).await;
         for revision in 1..=100 {
-            change(&hub, revision, 1);
+            change(&cache, revision, 1);
             if reads {
                 assert_eq!(next_revision(open.as_mut().unwrap()), Ok(Some(revision)));
             }
         }
-        hub.shrink(Instant::now());
-        let kept = hub.changes(PODS, Revision(0), Revision(100));
+        cache.shrink(Instant::now());
+        let kept = cache.changes(PODS, Revision(0), Revision(100));
         assert_eq!(kept.is_ok(), is_kept, "{name}");
     }
 }
 
 #[test]
 fn a_long_name_counts_towards_the_history() {
-    let hub = Hub::new(RingLimits::default(), Revision(0));
-    publish(&hub, None, &pod(1, &"x".repeat(100_000), "n", "a"));
-    assert!(hub.bytes() > 200_000);
+    let cache = WatchCache::new(RingLimits::default(), Revision(0));
+    publish(&cache, None, &pod(1, &"x".repeat(100_000), "n", "a"));
+    assert!(cache.bytes() > 200_000);
 }

@@ -15,7 +15,7 @@ use openraft::EntryPayload;
 use crate::disk::backend::Backend;
 use crate::disk::backend::sled::scavenge;
 use crate::disk::encryption::{Encryptor, key_of};
-use crate::disk::io::open_log_entry;
+use crate::disk::io::decrypt_log_entry;
 use crate::raft::{LogEntry, LogId};
 
 pub(super) struct Entries {
@@ -66,8 +66,7 @@ impl Entries {
         if index < self.next_index() {
             return;
         }
-        // Decrypt and decode the record.
-        match open_log_entry(encryptor, index, record.to_vec()) {
+        match decrypt_log_entry(encryptor, index, record.to_vec()) {
             Ok(entry) => {
                 let known = self.readable.get(&index).map(|known| known.log_id);
                 if known < Some(entry.log_id) {

@@ -48,7 +48,7 @@ impl History {
     /// never deleted.
     fn new(random: &mut StdRng) -> Self {
         let mut state = State::default();
-        state.raise(level::Level::SPLICES);
+        state.raise_level(level::Level::SPLICES);
         let (mut log, mut states) = (Vec::new(), Vec::new());
         for index in 0..ENTRIES {
             let key = key(index.min(random.random_range(1..8)));
@@ -93,7 +93,9 @@ impl History {
             Some((entry.key.clone(), Some(record)))
         });
         let record = encryptor.encrypt("applied", b"", &record::applied(&self.applied(applied)));
-        backend.state(0, objects.collect(), Some(&record)).unwrap();
+        backend
+            .write_objects(0, objects.collect(), Some(&record))
+            .unwrap();
         // The redo record tells recovery that some objects may be as new as `until`.
         let redo = record::redo(&Redo {
             generation: 0,

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use caravel_api::Key;
 use parking_lot::Mutex;
 
-use super::{Backend, StateOp};
+use super::{Backend, ObjectWrite};
 
 #[derive(Clone, Default)]
 struct Trees {
@@ -47,7 +47,7 @@ impl MemoryDisk {
 
     /// A disk that remembers what was flushed, for [`MemoryDisk::power_cut`].
     #[cfg(test)]
-    pub fn careful() -> Self {
+    pub fn tracking_flushes() -> Self {
         MemoryDisk {
             flushed: Some(Arc::default()),
             ..MemoryDisk::default()
@@ -56,7 +56,7 @@ impl MemoryDisk {
 
     /// A handle on `disk` whose flushes do nothing.
     #[cfg(test)]
-    pub fn lying(disk: &Self) -> Self {
+    pub fn ignoring_flushes(disk: &Self) -> Self {
         MemoryDisk {
             flushed: None,
             ..disk.clone()
@@ -148,10 +148,10 @@ impl Backend for MemoryDisk {
         Ok(self.written.lock().meta.clone())
     }
 
-    fn state(
+    fn write_objects(
         &mut self,
         generation: u64,
-        ops: Vec<StateOp>,
+        ops: Vec<ObjectWrite>,
         applied: Option<&[u8]>,
     ) -> io::Result<()> {
         self.check_writable()?;
@@ -181,7 +181,7 @@ impl Backend for MemoryDisk {
             .and_then(|(_, applied)| applied.clone()))
     }
 
-    fn scan_state(
+    fn scan_objects(
         &mut self,
         generation: u64,
         each: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>,
@@ -198,7 +198,7 @@ impl Backend for MemoryDisk {
             .try_for_each(|(key, record)| each(key, record))
     }
 
-    fn drop_state(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
+    fn drop_generation(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
         self.check_writable()?;
         let mut written = self.written.lock();
         let Some((objects, applied)) = written.state.get_mut(&generation) else {

@@ -26,14 +26,14 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::io::Errno;
 use sled::Batch;
 
-use super::{Backend, StateOp};
+use super::{Backend, ObjectWrite};
 use crate::disk::disk_space::{self, DiskSpace, DiskUsage, InUse, RESERVE};
 use crate::disk::durable::make_dir;
 use defragment::Defragmentation;
 use disk::Disk;
 pub(crate) use journal::scavenge;
 use log::Log;
-use pieces::{PIECE, damaged, first, pieces};
+use pieces::{PIECE_BYTES, damaged, first, pieces};
 use policy::Policy;
 use spawn::Disposal;
 pub(crate) use spawn::remove_unused;
@@ -60,10 +60,10 @@ const APPLIED: &[u8] = b"a";
 /// How long the result of a check for free disk space is reused.
 const SPACE_CHECK_EVERY: Duration = Duration::from_millis(50);
 /// The bytes of log records that one step copies from a journal to sled.
-const STEP: usize = 32 << 10;
+const STEP_BYTES: usize = 32 << 10;
 /// The most bytes that one step copies under heavy writes. This is enough to keep up with the
 /// largest batches of commits.
-const MAX_STEP: usize = 4 << 20;
+const MAX_STEP_BYTES: usize = 4 << 20;
 /// The maximum size of each journal file.
 const JOURNAL_SIZE: usize = 128 << 20;
 
@@ -77,7 +77,7 @@ pub(crate) struct SledBackend {
     meta: Tree,
     states: BTreeMap<u64, State>,
     /// The result of the last check for free disk space.
-    room: DiskSpace,
+    space: DiskSpace,
     space_checked_at: Option<Instant>,
     /// Decides when the database is defragmented.
     policy: Policy,
@@ -96,7 +96,7 @@ impl SledBackend {
         let disk = Disk::open(dir, cache_bytes)?;
         let tree = |name: &str| disk.open_tree(name);
         let (log, meta) = (tree("log")?, tree("meta")?);
-        let log = caught(|| Log::open(log, dir, JOURNAL_SIZE))?;
+        let log = catch_panic(|| Log::open(log, dir, JOURNAL_SIZE))?;
         let mut states = BTreeMap::new();
         for name in disk.db.tree_names() {
             let generation = std::str::from_utf8(&name)
@@ -114,7 +114,7 @@ impl SledBackend {
             log,
             meta,
             states,
-            room: DiskSpace::Enough,
+            space: DiskSpace::Enough,
             space_checked_at: None,
             policy: Policy::default(),
             journal_slack: None,
@@ -159,7 +159,7 @@ fn failed(error: sled::Error) -> io::Error {
 }
 
 /// Runs `read`, and reports a panic as corruption. sled reads lazily, and may panic on a damaged page.
-fn caught<T>(read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+fn catch_panic<T>(read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|panic| Err(damaged(panic_text(&*panic))))
 }
 
@@ -171,7 +171,7 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
         let key = key.map_err(failed)?;
         // An earlier release wrote rows with very long keys. A batch would keep all of those keys
         // in memory.
-        if key.len() > PIECE {
+        if key.len() > PIECE_BYTES {
             tree.remove(key)?;
         } else {
             batch.remove(key);
@@ -228,7 +228,7 @@ impl Backend for SledBackend {
 
     fn read_log(&mut self, from: u64, to: u64) -> io::Result<Vec<(u64, Vec<u8>)>> {
         let mut records = Vec::new();
-        caught(|| {
+        catch_panic(|| {
             self.log
                 .each(from, Some(to.max(from)), &mut |index, record| {
                     records.push((index, record));
@@ -239,7 +239,7 @@ impl Backend for SledBackend {
     }
 
     fn scan_log(&mut self, each: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>) -> io::Result<()> {
-        caught(|| self.log.each(0, None, each))
+        catch_panic(|| self.log.each(0, None, each))
     }
 
     fn put_meta(&mut self, name: &str, record: &[u8]) -> io::Result<()> {
@@ -247,7 +247,7 @@ impl Backend for SledBackend {
     }
 
     fn meta(&mut self) -> io::Result<BTreeMap<String, Vec<u8>>> {
-        caught(|| {
+        catch_panic(|| {
             let mut records = BTreeMap::new();
             for row in self.meta.iter() {
                 let (name, record) = row.map_err(failed)?;
@@ -257,10 +257,10 @@ impl Backend for SledBackend {
         })
     }
 
-    fn state(
+    fn write_objects(
         &mut self,
         generation: u64,
-        ops: Vec<StateOp>,
+        ops: Vec<ObjectWrite>,
         applied: Option<&[u8]>,
     ) -> io::Result<()> {
         let is_atomic = applied.is_some() && !ops.is_empty();
@@ -296,7 +296,7 @@ impl Backend for SledBackend {
                 None => batch.remove(&row[..]),
             }
             for at in new_count..old_count {
-                bytes += PIECE;
+                bytes += PIECE_BYTES;
                 batch.remove(objects::piece_row(&row, at));
             }
             if new_count > 1 {
@@ -321,17 +321,17 @@ impl Backend for SledBackend {
     fn erased_bytes(&self, generation: u64, key: &Key) -> usize {
         let state = self.states.get(&generation);
         let pieces = state.and_then(|state| state.pieces.get(key));
-        pieces.map_or(0, |count| *count as usize * PIECE)
+        pieces.map_or(0, |count| *count as usize * PIECE_BYTES)
     }
 
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>> {
         let Some(state) = self.states.get(&generation) else {
             return Ok(None);
         };
-        caught(|| Ok(state.tree.get(APPLIED)?.map(|record| record.to_vec())))
+        catch_panic(|| Ok(state.tree.get(APPLIED)?.map(|record| record.to_vec())))
     }
 
-    fn scan_state(
+    fn scan_objects(
         &mut self,
         generation: u64,
         each: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>,
@@ -340,7 +340,7 @@ impl Backend for SledBackend {
             return Ok(());
         };
         let mut migrations = Vec::new();
-        caught(|| {
+        catch_panic(|| {
             for object in objects::scan(&state.tree, None) {
                 let object = object?;
                 let key = object.key;
@@ -372,7 +372,7 @@ impl Backend for SledBackend {
     }
 
     /// Returns about `bytes` of the objects that follow the key `after`.
-    fn some_state(
+    fn objects_after(
         &mut self,
         generation: u64,
         after: Option<&Key>,
@@ -385,7 +385,7 @@ impl Backend for SledBackend {
             state.migrate(&mut self.disk, key, &old_row)?;
         }
         let (mut some, mut size) = (Vec::new(), 0);
-        caught(|| {
+        catch_panic(|| {
             for object in objects::scan(&state.tree, after) {
                 let object = object?;
                 size += object.key.len() + object.record.as_ref().map_or(0, Vec::len);
@@ -399,7 +399,7 @@ impl Backend for SledBackend {
         Ok(some)
     }
 
-    fn drop_state(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
+    fn drop_generation(&mut self, generation: u64, limit: usize) -> io::Result<bool> {
         if self.defragmentation.is_some() {
             self.discard_copy();
         }
@@ -428,7 +428,7 @@ impl Backend for SledBackend {
             return Ok(());
         }
         // The active journal is full. The other one can be reused once sled has its older records.
-        while self.log.has_older() {
+        while self.log.other_journal_is_needed() {
             self.step_deferred()?;
         }
         self.sync()?;
@@ -453,9 +453,9 @@ impl Backend for SledBackend {
 
     /// Copies some records from the older journal to sled.
     fn step_deferred(&mut self) -> io::Result<()> {
-        let mut rest = self.log.owed(MAX_STEP).max(STEP);
-        while rest > 0 && self.log.has_older() {
-            let copied = self.log.copy_to_sled(STEP, &mut self.disk)?;
+        let mut rest = self.log.take_owed(MAX_STEP_BYTES).max(STEP_BYTES);
+        while rest > 0 && self.log.other_journal_is_needed() {
+            let copied = self.log.copy_to_sled(STEP_BYTES, &mut self.disk)?;
             rest = rest.saturating_sub(copied);
         }
         Ok(())
@@ -480,18 +480,18 @@ impl Backend for SledBackend {
         {
             self.space_checked_at = Some(Instant::now());
             let files = [&self.disk.file].into_iter().chain(self.log.growing());
-            let rooms = files.map(|file| {
+            let spaces = files.map(|file| {
                 refill_reserve(file).unwrap_or_else(|error| {
                     tracing::debug!(%error, "cannot determine the free disk space");
                     DiskSpace::Enough
                 })
             });
-            self.room = rooms.max().unwrap_or(DiskSpace::Enough);
-            if self.room != DiskSpace::Enough && self.defragmentation.is_some() {
+            self.space = spaces.max().unwrap_or(DiskSpace::Enough);
+            if self.space != DiskSpace::Enough && self.defragmentation.is_some() {
                 self.abandon_defragmentation(&io::ErrorKind::StorageFull.into());
             }
         }
-        self.room
+        self.space
     }
 }
 
@@ -515,7 +515,7 @@ mod tests {
             backend.append(vec![(n, bytes.clone())]).unwrap();
             let key = Key::from(format!("/registry/core/configmaps/a/c{}", n % 7));
             backend
-                .state(0, vec![(key, Some(bytes))], Some(b"applied"))
+                .write_objects(0, vec![(key, Some(bytes))], Some(b"applied"))
                 .unwrap();
             backend.flush().unwrap();
         }

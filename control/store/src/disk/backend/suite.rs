@@ -1,8 +1,7 @@
 //! The contract of a storage backend, tested on the sled backend and on the fake backends.
 //!
 //! The objects are stored in numbered sets, the *generations*. A generation's *applied record*
-//! names the log entry up to which its objects are complete. `state(generation, ops, applied)`
-//! writes and removes objects, atomically if an applied record is given.
+//! names the log entry up to which its objects are complete.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -91,7 +90,7 @@ fn objects_change_together_with_their_applied_record() {
         let objects = |backend: &mut dyn Backend| {
             let mut found = Vec::new();
             backend
-                .scan_state(7, &mut |key, record| {
+                .scan_objects(7, &mut |key, record| {
                     found.push((key.to_string(), record.len()));
                     io::Result::Ok(())
                 })
@@ -101,13 +100,13 @@ fn objects_change_together_with_their_applied_record() {
         let key = |name: &str| Key::from(format!("/registry/core/pods/a/{name}"));
         let put = |name: &str, length: usize| (key(name), Some(vec![1; length]));
         backend
-            .state(
+            .write_objects(
                 7,
                 vec![put("a", 5), put("a-b", 200_000), put("b", 1)],
                 Some(b"one"),
             )
             .unwrap();
-        backend.state(8, vec![put("z", 5)], None).unwrap();
+        backend.write_objects(8, vec![put("z", 5)], None).unwrap();
         backend.flush().unwrap();
         drop(backend);
         let mut backend = open();
@@ -119,19 +118,19 @@ fn objects_change_together_with_their_applied_record() {
         assert_eq!(backend.applied(7).unwrap().as_deref(), Some(&b"one"[..]));
         assert_eq!(backend.applied(8).unwrap(), None);
         backend
-            .state(7, vec![put("a-b", 70_000), (key("b"), None)], Some(b"two"))
+            .write_objects(7, vec![put("a-b", 70_000), (key("b"), None)], Some(b"two"))
             .unwrap();
         assert_eq!(
             objects(&mut *backend),
             [(name("a"), 5), (name("a-b"), 70_000)]
         );
         backend
-            .state(7, vec![(key("a-b"), None), put("a", 6)], None)
+            .write_objects(7, vec![(key("a-b"), None), put("a", 6)], None)
             .unwrap();
         assert_eq!(objects(&mut *backend), [(name("a"), 6)]);
         assert_eq!(backend.applied(7).unwrap().as_deref(), Some(&b"two"[..]));
         assert_eq!(backend.generations().unwrap(), [7, 8]);
-        while !backend.drop_state(8, 1).unwrap() {}
+        while !backend.drop_generation(8, 1).unwrap() {}
         assert_eq!(backend.generations().unwrap(), [7]);
     });
 }
@@ -162,15 +161,15 @@ fn assert_holds(backend: &mut dyn Backend, model: &BTreeMap<Key, Vec<u8>>) {
         scanned.push((key, record));
         io::Result::Ok(())
     };
-    backend.scan_state(0, each).unwrap();
+    backend.scan_objects(0, each).unwrap();
     assert!(scanned.len() == model.len() && BTreeMap::from_iter(scanned.clone()) == *model);
     let mut after: Option<&Key> = None;
     for object in &scanned {
-        let next = backend.some_state(0, after, 1).unwrap();
+        let next = backend.objects_after(0, after, 1).unwrap();
         assert!(next.first() == Some(object), "after {after:?}");
         after = Some(&object.0);
     }
-    assert!(backend.some_state(0, after, 1).unwrap().is_empty());
+    assert!(backend.objects_after(0, after, 1).unwrap().is_empty());
 }
 
 #[test]
@@ -197,7 +196,9 @@ fn objects_with_similar_keys_do_not_collide() {
                 ops.insert(key, Some(record));
             }
             let applied = is_atomic.then_some(&b"applied"[..]);
-            backend.state(0, Vec::from_iter(ops), applied).unwrap();
+            backend
+                .write_objects(0, Vec::from_iter(ops), applied)
+                .unwrap();
             backend.flush().unwrap();
             assert_holds(&mut *backend, &model);
         }
@@ -221,8 +222,7 @@ fn metadata_keeps_the_last_value_of_each_name() {
 
 #[test]
 fn the_fake_forgets_what_was_not_flushed() {
-    // A `careful` disk can simulate a power failure.
-    let disk = MemoryDisk::careful();
+    let disk = MemoryDisk::tracking_flushes();
     let mut backend = disk.clone();
     backend.append(vec![record(1, 1)]).unwrap();
     backend.flush().unwrap();

@@ -27,7 +27,7 @@ use caravel_api::Key;
 use tokio::time::Instant;
 
 use super::Writer;
-use crate::disk::backend::StateOp;
+use crate::disk::backend::ObjectWrite;
 use crate::disk::disk_space::DiskSpace;
 use crate::disk::record::{self, Applied, Redo, names};
 use crate::objects::entry::Entry;
@@ -49,7 +49,7 @@ const ATOMIC_STEPS: usize = 4;
 const MAX_REDO_RECORD: usize = 64 << 10;
 /// How long a new commit index may stay unwritten. A restart applies the log up to the written
 /// index without a leader. The server may need the objects from those entries to reach a leader.
-pub(crate) const COMMITTED_AFTER: Duration = Duration::from_millis(100);
+pub(crate) const COMMIT_INDEX_DELAY: Duration = Duration::from_millis(100);
 
 /// The state of write-behind: the pending checkpoints, and the one that is being written.
 #[derive(Default)]
@@ -64,7 +64,7 @@ pub(crate) struct Behind {
     /// A deferred purge: entries up to this one are removed once their changes are in the objects on disk.
     purge: Option<LogId>,
     /// Changes up to this entry are written at once, without waiting for their checkpoint to be due.
-    hurry: Option<LogId>,
+    urgent_until: Option<LogId>,
 }
 
 /// The checkpoint that is being written.
@@ -108,7 +108,7 @@ impl Behind {
     /// The time until the commit index must be written, if there is a new one.
     fn commit_index_due_in(&self) -> Option<Duration> {
         self.committed
-            .map(|(_, since)| COMMITTED_AFTER.saturating_sub(since.elapsed()))
+            .map(|(_, since)| COMMIT_INDEX_DELAY.saturating_sub(since.elapsed()))
     }
 
     pub fn add(
@@ -121,8 +121,8 @@ impl Behind {
     }
 
     /// Makes all pending checkpoints due at once.
-    pub fn hurry(&mut self) {
-        self.hurry = self.hurry.max(self.backlog.end());
+    pub fn make_all_due(&mut self) {
+        self.urgent_until = self.urgent_until.max(self.backlog.end());
     }
 
     /// Records a flush, after which the next step need not wait.
@@ -147,7 +147,7 @@ impl Behind {
             Some(writing) => Some(writing.next.saturating_duration_since(Instant::now())),
             None => {
                 let due_in = self.backlog.due_in(&self.limits)?;
-                let is_urgent = self.purge.max(self.hurry) > self.written;
+                let is_urgent = self.purge.max(self.urgent_until) > self.written;
                 Some(if is_urgent { Duration::ZERO } else { due_in })
             }
         }
@@ -184,7 +184,7 @@ impl Writer {
             (self.behind.backlog.bytes / BACKLOG_STEPS).max(checkpoint_bytes / PACED_STEPS);
         let step_bytes = self.behind.limits.step.max(min_step_bytes);
         let mut bytes = 0;
-        let mut ops: Vec<StateOp> = Vec::new();
+        let mut ops: Vec<ObjectWrite> = Vec::new();
         while bytes < step_bytes
             && let Some(writing) = &mut self.behind.writing
             && let Some((key, entry)) = writing.rest.next()
@@ -198,8 +198,7 @@ impl Writer {
             if let Some(writing) = &mut self.behind.writing {
                 writing.next = Instant::now() + self.behind.limits.pace;
             }
-            // `Backend::state` writes the objects, here without an applied record.
-            return self.backend.state(self.generation, ops, None);
+            return self.backend.write_objects(self.generation, ops, None);
         }
         match self.behind.writing.take() {
             Some(writing) => self.end_checkpoint(Vec::new(), &writing.applied),
@@ -263,11 +262,12 @@ impl Writer {
         }
     }
 
-    fn end_checkpoint(&mut self, ops: Vec<StateOp>, applied: &Applied) -> io::Result<()> {
+    fn end_checkpoint(&mut self, ops: Vec<ObjectWrite>, applied: &Applied) -> io::Result<()> {
         let encrypted = self
             .encryptor
             .encrypt("applied", b"", &record::applied(applied));
-        self.backend.state(self.generation, ops, Some(&encrypted))?;
+        self.backend
+            .write_objects(self.generation, ops, Some(&encrypted))?;
         self.behind.written = applied.log_id;
         self.run_deferred_purge()
     }
@@ -305,14 +305,13 @@ impl Writer {
         }
         self.put_meta(names::PURGED, &record::log_id(&up_to))?;
         self.purge_unflushed = true;
-        // `purge_below` is cleared once the entries are removed, whereas `purged_below` stays.
-        self.purge_below = self.purge_below.max(Some(up_to.index + 1));
+        self.removing_below = self.removing_below.max(Some(up_to.index + 1));
         self.purged_below = self.purged_below.max(up_to.index + 1);
         self.log_end = self.log_end.max(up_to.index + 1);
         Ok(())
     }
 
-    fn object(&self, key: Key, entry: Option<Arc<Entry>>) -> StateOp {
+    fn object(&self, key: Key, entry: Option<Arc<Entry>>) -> ObjectWrite {
         let record = entry.map(|entry| self.encrypt_object(&entry));
         (key, record)
     }
@@ -332,14 +331,14 @@ mod tests {
         let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
         let keys = || (0..5).map(|number| Key::from(format!("/registry/core/secrets/a/{number}")));
         let objects = keys().map(|key| (key, Some(vec![7; 50_000])));
-        backend.state(0, objects.collect(), None).unwrap();
+        backend.write_objects(0, objects.collect(), None).unwrap();
         let encryptor = Arc::new(Encryptor::new(KeyRing::fixed()));
         let mut writer = Writer::new(Box::new(backend), encryptor, None, Resume::default());
         let removals = keys().map(|key| (key, None));
         writer.behind.add(removals, Vec::new(), Applied::default());
         writer.begin_checkpoint().unwrap();
         for left in (0..=5).rev() {
-            let found = writer.backend.some_state(0, None, usize::MAX).unwrap();
+            let found = writer.backend.objects_after(0, None, usize::MAX).unwrap();
             assert_eq!(found.len(), left);
             writer.write_some().unwrap();
         }

@@ -1,7 +1,7 @@
 //! The disk thread's jobs, the handle that submits them, and the thread's loop.
 //!
 //! The `Writer` runs the jobs in *turns*. A turn is a batch of jobs that share one flush. Between
-//! turns, `Writer::step` does a piece of background work.
+//! turns, `Writer::background_step` does a piece of background work.
 
 use std::io;
 use std::ops::Range;
@@ -110,15 +110,15 @@ impl IoHandle {
             IoHandle::Task(jobs) => jobs.send(job).map_err(|_| stopped()),
             IoHandle::Inline(writer) => {
                 let mut writer = writer.lock();
-                writer.turn(vec![job]);
-                while writer.step() {}
+                writer.run_jobs(vec![job]);
+                while writer.background_step() {}
                 Ok(())
             }
         }
     }
 
     /// Sends a job and waits for its result.
-    pub async fn ask<T>(&self, job: impl FnOnce(Reply<T>) -> Job) -> io::Result<T> {
+    pub async fn send_and_wait<T>(&self, job: impl FnOnce(Reply<T>) -> Job) -> io::Result<T> {
         let (reply, result) = oneshot::channel();
         self.send(job(reply))?;
         result.await.map_err(|_| stopped())?
@@ -140,11 +140,11 @@ pub(crate) fn run(mut writer: Writer, jobs: Receiver) {
             waiting.retain(|job| !matches!(job, Job::Reclaim { .. }));
             continue;
         }
-        writer.turn(std::mem::take(&mut waiting));
+        writer.run_jobs(std::mem::take(&mut waiting));
         if writer.stopping {
             break;
         }
-        writer.step();
+        writer.background_step();
     }
     writer.finish();
 }

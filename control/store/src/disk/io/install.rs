@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use caravel_api::Key;
 
-use super::{Done, Reply, STEP, Writer};
-use crate::disk::backend::StateOp;
+use super::{Done, Reply, STEP_RECORDS, Writer};
+use crate::disk::backend::ObjectWrite;
 use crate::disk::record::{self, Applied, names};
 use crate::objects::state::State;
 
@@ -28,17 +28,17 @@ pub(super) struct Install {
 }
 
 impl Writer {
-    /// Writes the next batch of at most `STEP` objects. If none are left, completes the
+    /// Writes the next batch of at most `STEP_RECORDS` objects. If none are left, completes the
     /// installation.
     pub(super) fn step_install(&mut self) -> io::Result<()> {
         let Some(mut install) = self.install.take() else {
             return Ok(());
         };
-        let mut ops: Vec<StateOp> = Vec::new();
+        let mut ops: Vec<ObjectWrite> = Vec::new();
         let mut bytes = 0;
         let mut last = None;
-        for entry in install.state.after(install.after.as_ref()) {
-            if ops.len() >= STEP || bytes >= STEP_BYTES {
+        for entry in install.state.entries_after(install.after.as_ref()) {
+            if ops.len() >= STEP_RECORDS || bytes >= STEP_BYTES {
                 break;
             }
             bytes += entry.json.len();
@@ -46,7 +46,7 @@ impl Writer {
             last = Some(entry.key.clone());
         }
         if last.is_some() {
-            self.backend.state(install.generation, ops, None)?;
+            self.backend.write_objects(install.generation, ops, None)?;
             install.after = last;
             self.install = Some(install);
             return Ok(());
@@ -57,7 +57,7 @@ impl Writer {
             .encryptor
             .encrypt("applied", b"", &record::applied(&install.applied));
         self.backend
-            .state(install.generation, Vec::new(), Some(&applied))?;
+            .write_objects(install.generation, Vec::new(), Some(&applied))?;
         self.flush()?;
         self.put_meta(names::GENERATION, &record::number(install.generation))?;
         self.flush()?;

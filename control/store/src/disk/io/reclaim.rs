@@ -12,17 +12,17 @@ use crate::disk::disk_space::InUse;
 
 /// The shortest pause after a step. On a slow disk the pause is as long as the step, so commits
 /// keep half of the disk's time.
-const PACE: Duration = Duration::from_millis(2);
+const MIN_PAUSE: Duration = Duration::from_millis(2);
 
 impl Writer {
     /// Starts reclaiming if more than `min_waste` bytes are unused, and tells the disk-full alarm
     /// the current usage. `in_use` estimates the bytes that the objects and the log need.
     pub(super) fn check_waste(&mut self, in_use: InUse, min_waste: u64) {
         // Deletions are written to the database with a delay. If the objects' total size has fallen
-        // far below its peak, `hurry` writes the pending changes now. Otherwise a defragmentation
+        // far below its peak, the pending changes are written now. Otherwise a defragmentation
         // would copy the deleted objects.
         if in_use.objects + min_waste / 2 < self.peak_objects {
-            self.behind.hurry();
+            self.behind.make_all_due();
             self.peak_objects = 0;
         }
         self.peak_objects = self.peak_objects.max(in_use.objects);
@@ -42,7 +42,7 @@ impl Writer {
         if self.reclaim_in() == Some(Duration::ZERO) {
             let begun = Instant::now();
             self.backend.step_reclaim()?;
-            self.reclaim_at = Instant::now() + begun.elapsed().max(PACE);
+            self.reclaim_at = Instant::now() + begun.elapsed().max(MIN_PAUSE);
         }
         Ok(())
     }

@@ -5,7 +5,7 @@
 //! the record of the last applied entry, then Raft's metadata. A restart resumes the work.
 //!
 //! The Raft log is not rewritten. Its old entries are removed by the next *purge* of the log, which
-//! `replication::retention` requests. The backend calls the stored objects its *state*.
+//! `replication::retention` requests.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -25,21 +25,21 @@ pub(crate) struct OldRecords {
     /// Log records below this index may have an older key. It is 0 if there are none.
     pub log_below: u64,
     /// The position of the scan that re-encrypts objects and metadata, or `None` if none is needed.
-    pub state: Option<After>,
+    pub state: Option<ScanPosition>,
 }
 
 impl OldRecords {
     /// Schedules the scan if a record outside the log was found to have an older key.
-    pub fn see(&mut self, is_old: bool) {
+    pub fn reencrypt_if(&mut self, is_old: bool) {
         if is_old && self.state.is_none() {
-            self.state = Some(After::default());
+            self.state = Some(ScanPosition::default());
         }
     }
 }
 
 /// The last object that was re-encrypted, or `None` before the first.
 #[derive(Default)]
-pub(crate) struct After(Option<Key>);
+pub(crate) struct ScanPosition(Option<Key>);
 
 impl Writer {
     /// Encrypts with key `id` from now on. The result is queued in `done`, to be sent to `reply`.
@@ -54,7 +54,7 @@ impl Writer {
         let chosen = self.encryptor.choose(id);
         if chosen.is_ok() {
             self.old.log_below = self.log_end;
-            self.old.state = Some(After::default());
+            self.old.state = Some(ScanPosition::default());
             self.publish_old_records();
             tracing::info!(key = id, "re-encrypting records with a new key");
         }
@@ -66,16 +66,15 @@ impl Writer {
     /// while the snapshot's objects were being written.
     pub(super) fn reencrypt_from_start(&mut self) {
         if self.old.state.is_some() {
-            self.old.state = Some(After::default());
+            self.old.state = Some(ScanPosition::default());
         }
     }
 
     /// Re-encrypts the next records. Objects are skipped while a snapshot is being installed, since it replaces them.
     pub(super) fn step_reencrypt(&mut self) -> io::Result<()> {
         // No old log record is left once a purge has passed them all, or the log is empty.
-        // `purge_below` is set while a purge is still running.
         if self.old.log_below > 0
-            && self.purge_below.is_none()
+            && self.removing_below.is_none()
             && (self.purged_below >= self.old.log_below || self.log_end == 0)
         {
             // The old key may be retired after this, so a power failure must not bring back the purged records.
@@ -86,12 +85,12 @@ impl Writer {
         if self.install.is_some() {
             return Ok(());
         }
-        let Some(After(after)) = self.old.state.take() else {
+        let Some(ScanPosition(after)) = self.old.state.take() else {
             return Ok(());
         };
         let records = self
             .backend
-            .some_state(self.generation, after.as_ref(), STEP_BYTES)?;
+            .objects_after(self.generation, after.as_ref(), STEP_BYTES)?;
         if let Some((last, _)) = records.last() {
             let last = last.clone();
             let mut ops = Vec::new();
@@ -103,9 +102,9 @@ impl Writer {
                 }
             }
             if !ops.is_empty() {
-                self.backend.state(self.generation, ops, None)?;
+                self.backend.write_objects(self.generation, ops, None)?;
             }
-            self.old.state = Some(After(Some(last)));
+            self.old.state = Some(ScanPosition(Some(last)));
             return Ok(());
         }
         if let Some(encrypted) = self.backend.applied(self.generation)?
@@ -113,7 +112,7 @@ impl Writer {
         {
             let reencrypted = reencrypted(&self.encryptor, "applied", b"", encrypted)?;
             self.backend
-                .state(self.generation, Vec::new(), Some(&reencrypted))?;
+                .write_objects(self.generation, Vec::new(), Some(&reencrypted))?;
         }
         for (name, encrypted) in self.backend.meta()? {
             if self.encryptor.is_old(&encrypted) {
@@ -149,7 +148,7 @@ fn reencrypted(
     encrypted: Vec<u8>,
 ) -> io::Result<Vec<u8>> {
     let plain = encryptor
-        .open(tree, row, encrypted)
+        .decrypt(tree, row, encrypted)
         .map_err(|error: EncryptionError| {
             let what = String::from_utf8_lossy(row).into_owned();
             io::Error::new(

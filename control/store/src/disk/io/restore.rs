@@ -11,7 +11,7 @@ impl Writer {
     pub fn restore_objects(&mut self, objects: &[Arc<Entry>]) -> io::Result<()> {
         let op = |entry: &Arc<Entry>| (entry.key.clone(), Some(self.encrypt_object(entry)));
         let ops = objects.iter().map(op).collect();
-        self.backend.state(self.generation, ops, None)
+        self.backend.write_objects(self.generation, ops, None)
     }
 
     /// Marks the objects as complete, by writing the log position that they correspond to.
@@ -19,7 +19,7 @@ impl Writer {
         let record = record::applied(applied);
         let encrypted = self.encryptor.encrypt("applied", b"", &record);
         self.backend
-            .state(self.generation, Vec::new(), Some(&encrypted))?;
+            .write_objects(self.generation, Vec::new(), Some(&encrypted))?;
         self.flush()?;
         self.replace_behind(applied.log_id)
     }

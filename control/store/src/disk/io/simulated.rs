@@ -32,13 +32,11 @@ pub(crate) async fn run(mut writer: Writer, mut jobs: UnboundedReceiver<Job>, la
         }
         if !waiting.is_empty() {
             sleep(latency()).await;
-            // Run the jobs, flush once if any of them requires it, and acknowledge them.
-            writer.turn(waiting);
+            writer.run_jobs(waiting);
         }
         if writer.is_stopping() {
             return writer.finish();
         }
-        // Do one step of background work.
-        writer.step();
+        writer.background_step();
     }
 }

@@ -26,19 +26,20 @@ pub(super) struct Meta {
 }
 
 impl Meta {
-    /// Reads all records. Notes in `old` whether any of them is encrypted with an older key.
+    /// Reads all records. Notes in `old_records` whether any of them is encrypted with an older
+    /// key.
     pub fn load(
         backend: &mut dyn Backend,
         encryptor: &Encryptor,
         config: &StoreConfig,
-        old: &mut OldRecords,
+        old_records: &mut OldRecords,
     ) -> Result<Meta, OpenError> {
         let file = config.dir.join(DATABASE);
         let mut records = MetaRecords::new();
         for (name, encrypted) in backend.meta().map_err(|cause| from_disk(&file, cause))? {
-            old.see(encryptor.is_old(&encrypted));
+            old_records.reencrypt_if(encryptor.is_old(&encrypted));
             let record = encryptor
-                .open("meta", name.as_bytes(), encrypted)
+                .decrypt("meta", name.as_bytes(), encrypted)
                 .map_err(|error| decryption_error(&file, config, &name, error))?;
             records.insert(name, record);
         }

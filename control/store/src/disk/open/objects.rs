@@ -5,8 +5,7 @@
 //! the entry at which the most recently started checkpoint ends. If the two differ, a crash has
 //! left a mix of old and new objects, and the log entries in between are replayed.
 //!
-//! The database can hold several sets of objects, and the argument `generation` selects one. The
-//! argument `old` records whether anything that is read was encrypted with an outdated key.
+//! The database can hold several sets of objects, and the argument `generation` selects one.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,7 +20,7 @@ use super::spawn::process_in_parallel;
 use crate::disk::backend::Backend;
 use crate::disk::encryption::Encryptor;
 use crate::disk::io::reencrypt::OldRecords;
-use crate::disk::io::{Redone, open_log_entry};
+use crate::disk::io::{Redone, decrypt_log_entry};
 use crate::disk::record::{self, Redo};
 use crate::objects::entry::Entry;
 use crate::objects::state::State;
@@ -37,14 +36,14 @@ pub(super) fn load_applied(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
     generation: u64,
-    old: &mut OldRecords,
+    old_records: &mut OldRecords,
 ) -> io::Result<record::Applied> {
     let Some(encrypted) = backend.applied(generation)? else {
         return Ok(record::Applied::default());
     };
-    old.see(encryptor.is_old(&encrypted));
+    old_records.reencrypt_if(encryptor.is_old(&encrypted));
     let decrypted = encryptor
-        .open("applied", b"", encrypted)
+        .decrypt("applied", b"", encrypted)
         .map_err(|error| invalid(error.to_string()))?;
     record::read_applied(&decrypted)
         .map_err(|error| io::Error::new(error.kind(), error.to_string()))
@@ -58,7 +57,7 @@ pub(super) fn load_state(
     generation: u64,
     (applied, redo): (&record::Applied, Option<Redo>),
     config: &StoreConfig,
-    old: &mut OldRecords,
+    old_records: &mut OldRecords,
 ) -> io::Result<(State, Redone)> {
     let redo = redo.filter(|redo| redo.until.log_id > applied.log_id);
     let end = redo.as_ref().map_or(applied, |redo| &redo.until);
@@ -66,13 +65,14 @@ pub(super) fn load_state(
     // support.
     level::check_supported(end.level, config.supports)?;
     let mut state = State::default();
-    // *Stubs* replace the objects that the configuration says not to load.
+    // A tool that reads a stopped server's data may not need every object's content. To save
+    // memory, such objects are loaded as *stubs*, which keep only the key, revision and size.
     state.set_stubs(config.stubs.clone());
-    state.raise(end.level);
+    state.raise_level(end.level);
     let state = Mutex::new(state);
     let scan = |sink: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>| {
-        backend.scan_state(generation, &mut |key, encrypted| {
-            old.see(encryptor.is_old(&encrypted));
+        backend.scan_objects(generation, &mut |key, encrypted| {
+            old_records.reencrypt_if(encryptor.is_old(&encrypted));
             sink(key, encrypted)
         })
     };
@@ -91,7 +91,6 @@ pub(super) fn load_state(
         Some(redo) => redo_log(backend, encryptor, &mut state, applied.log_id, redo)?,
         None => Redone::default(),
     };
-    // In the messages of this module's errors, "it" is the database.
     let end = redone.applied.as_ref().unwrap_or(applied);
     if (state.count() as u64, state.revision()) != (end.count, end.revision) {
         return Err(invalid(format!(
@@ -114,7 +113,7 @@ fn decode(
     let name = key.clone();
     let bad = |error: &dyn std::fmt::Display| invalid(format!("its object {name}: {error}"));
     let decrypted = encryptor
-        .open("state", key.as_bytes(), encrypted)
+        .decrypt("state", key.as_bytes(), encrypted)
         .map_err(|error| bad(&error))?;
     let entry = record::read_object(key, &decrypted)
         .map_err(|error| io::Error::new(error.kind(), format!("its object {name}: {error}")))?;
@@ -133,7 +132,9 @@ fn redo_log(
     redo: Redo,
 ) -> io::Result<Redone> {
     let end = redo.until.log_id.map_or(0, |id| id.index + 1);
-    // The proposals and single changes that originally had no effect must be skipped again.
+    // A log entry holds several *proposals*, each of which is one transaction. Some had no effect,
+    // because they were refused or deleted an absent key. The replay cannot work that out again
+    // from objects that may be newer than the entry, so the redo record lists what to skip.
     let skipped: BTreeSet<Skipped> = redo.skipped.iter().copied().collect();
     let mut touched = BTreeSet::new();
     let mut next = from.map_or(0, |id| id.index + 1);
@@ -149,7 +150,7 @@ fn redo_log(
                 break;
             }
             next += 1;
-            let entry = open_log_entry(encryptor, index, encrypted)?;
+            let entry = decrypt_log_entry(encryptor, index, encrypted)?;
             let EntryPayload::Normal(Command::Batch(batch)) = entry.payload else {
                 continue;
             };

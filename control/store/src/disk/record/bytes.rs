@@ -62,7 +62,7 @@ impl Out {
     }
 
     /// Writes an optional log ID.
-    pub fn some_log_id(&mut self, id: &Option<LogId>) {
+    pub fn optional_log_id(&mut self, id: &Option<LogId>) {
         match id {
             None => self.u8(0),
             Some(id) => {
@@ -205,7 +205,7 @@ impl<'a> In<'a> {
         })
     }
 
-    pub fn some_log_id(&mut self) -> Result<Option<LogId>, RecordError> {
+    pub fn optional_log_id(&mut self) -> Result<Option<LogId>, RecordError> {
         match self.u8()? {
             0 => Ok(None),
             1 => Ok(Some(self.log_id()?)),

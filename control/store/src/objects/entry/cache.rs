@@ -32,8 +32,8 @@ const MAX_ENCODED: usize = 512 << 20;
 /// Unused forms are evicted down to this many bytes.
 const IDLE_BYTES: usize = 2 << 20;
 /// Seconds between two evictions of unused forms.
-const SWEEP_DECODED: u64 = 10;
-const SWEEP_ENCODED: u64 = 60;
+const SWEEP_DECODED_SECONDS: u64 = 10;
+const SWEEP_ENCODED_SECONDS: u64 = 60;
 /// The estimated bytes of bookkeeping for one form.
 const OVERHEAD: usize = 256;
 /// The list of evicted forms that are still in use is cleaned every second. The list is also
@@ -156,7 +156,10 @@ pub(crate) fn serialized_bytes() -> usize {
 
 /// Evicts unused forms when that is due. Call it each second, with the seconds since the start.
 pub(crate) fn sweep(seconds: u64) {
-    for (cache, every) in [(&*DECODED, SWEEP_DECODED), (&*ENCODED, SWEEP_ENCODED)] {
+    for (cache, every) in [
+        (&*DECODED, SWEEP_DECODED_SECONDS),
+        (&*ENCODED, SWEEP_ENCODED_SECONDS),
+    ] {
         if seconds.is_multiple_of(every) && cache.lock().bytes > IDLE_BYTES {
             caravel_host::blocking(|| {
                 let evicted = cache.lock().sweep();

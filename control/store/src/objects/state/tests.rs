@@ -43,8 +43,7 @@ fn pods_of_one_workload_and_versions_of_one_pod_share_their_metadata() {
     }
     for state in [&state, &loaded] {
         let first = &state.get(&key("b-5")).unwrap().meta;
-        // `after(None)` iterates over all entries.
-        for Entry { meta, .. } in state.after(None).map(Arc::as_ref) {
+        for Entry { meta, .. } in state.entries_after(None).map(Arc::as_ref) {
             let shared = [
                 std::ptr::eq(&*meta.labels, &*first.labels),
                 std::ptr::eq(&*meta.owners, &*first.owners),

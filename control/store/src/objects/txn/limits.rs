@@ -39,8 +39,7 @@ impl Txn {
             return Err(Excess::Changes);
         }
         self.changes.iter().try_for_each(check_change)?;
-        // `cost` is the transaction's size in the log, in bytes.
-        if self.cost() > MAX_TRANSACTION {
+        if self.log_bytes() > MAX_TRANSACTION {
             return Err(Excess::Transaction);
         }
         Ok(())

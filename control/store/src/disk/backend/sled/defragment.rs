@@ -20,11 +20,11 @@ use super::disk::Disk;
 use super::journal::JOURNALS;
 use super::spawn::{Disposal, remove_unused};
 use super::tree::Tree;
-use super::{SledBackend, caught, refill_reserve};
+use super::{SledBackend, catch_panic, refill_reserve};
 use crate::disk::disk_space::{DiskSpace, RESERVE};
 
 /// The bytes that one step copies.
-const STEP: usize = 64 << 10;
+const STEP_BYTES: usize = 64 << 10;
 /// The free bytes that a copy must leave on the file system, for the live database and for other
 /// programs.
 pub const HEADROOM: u64 = 2 * RESERVE;
@@ -51,8 +51,7 @@ impl SledBackend {
     }
 
     pub(super) fn begin_defragmentation(&mut self) {
-        // `caught` turns a panic in sled into an error.
-        if let Err(error) = caught(|| self.open_copy()) {
+        if let Err(error) = catch_panic(|| self.open_copy()) {
             self.abandon_defragmentation(&error);
         }
     }
@@ -81,7 +80,7 @@ impl SledBackend {
     /// the defragmentation is abandoned and the result is `Ok`. An error therefore means that the
     /// live database is unusable.
     pub(super) fn step_defragmentation(&mut self) -> io::Result<()> {
-        let is_complete = match caught(|| self.copy_some()) {
+        let is_complete = match catch_panic(|| self.copy_some()) {
             Ok(is_complete) => is_complete,
             Err(error) => {
                 self.abandon_defragmentation(&error);
@@ -121,8 +120,8 @@ impl SledBackend {
         }
         let mut copied = 0;
         for tree in self.trees() {
-            if copied < STEP {
-                copied += tree.copy_some(STEP - copied)?;
+            if copied < STEP_BYTES {
+                copied += tree.copy_some(STEP_BYTES - copied)?;
             }
         }
         if let Some(copy) = &mut self.defragmentation {

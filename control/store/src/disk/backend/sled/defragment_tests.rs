@@ -40,7 +40,7 @@ fn contents(backend: &mut dyn Backend, log_from: u64) -> Contents {
         found.objects.push((key, crc32fast::hash(&record)));
         Ok(())
     };
-    backend.scan_state(0, each).unwrap();
+    backend.scan_objects(0, each).unwrap();
     found
 }
 
@@ -80,13 +80,14 @@ impl Harness {
             let key = Key::from(format!("/registry/core/pods/a/{number}"));
             let (start, end) = (self.log.start, self.log.end);
             let put = || vec![(key.clone(), Some(record.clone()))];
-            // `state` writes or removes objects. Its arguments are the generation, which only a
-            // Raft snapshot changes, the objects, and an optional record of the last applied log
-            // entry.
+            // The arguments of `write_objects` are the generation, which only a Raft snapshot
+            // changes, the objects, and an optional record of the last applied log entry.
             match self.random.random_range(0..20) {
-                0..4 => self.both(|database| database.state(0, put(), None)),
-                4..7 => self.both(|database| database.state(0, put(), Some(&record[..1]))),
-                7..9 => self.both(|database| database.state(0, vec![(key.clone(), None)], None)),
+                0..4 => self.both(|database| database.write_objects(0, put(), None)),
+                4..7 => self.both(|database| database.write_objects(0, put(), Some(&record[..1]))),
+                7..9 => {
+                    self.both(|database| database.write_objects(0, vec![(key.clone(), None)], None))
+                }
                 9 => self.both(|database| database.put_meta("vote", &record[..1])),
                 10 if end > start + 1 => {
                     self.log.end -= 1;
@@ -169,7 +170,11 @@ fn writes_during_a_copy_are_kept_and_a_kill_at_any_step_loses_nothing() {
 fn a_failed_copy_is_deleted_and_changes_nothing() {
     // Each of these makes a defragmentation fail.
     let disturbances: [fn(&mut SledBackend); 3] = [
-        |database| database.state(1, Vec::new(), Some(b"a snapshot")).unwrap(),
+        |database| {
+            database
+                .write_objects(1, Vec::new(), Some(b"a snapshot"))
+                .unwrap()
+        },
         |database| fs::write(database.unused_dir().join(JOURNALS[1]), "in the way").unwrap(),
         |database| fs::remove_dir_all(database.unused_dir()).unwrap(),
     ];

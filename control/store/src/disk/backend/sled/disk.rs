@@ -20,11 +20,11 @@ use sled::{Config, Db};
 
 use super::pieces::damaged;
 use super::tree::Tree;
-use super::{caught, failed, leftovers, panic_text};
+use super::{catch_panic, failed, leftovers, panic_text};
 
 /// sled is synced after this many bytes of writes, which keeps each sync short. One large object
 /// can exceed it.
-const SYNC_EVERY: usize = 64 << 10;
+const SYNC_EVERY_BYTES: usize = 64 << 10;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub struct Disk {
@@ -113,7 +113,7 @@ impl Disk {
     }
 
     pub fn open_tree(&self, name: &str) -> io::Result<Tree> {
-        caught(|| self.db.open_tree(name).map(Tree::from).map_err(failed))
+        catch_panic(|| self.db.open_tree(name).map(Tree::from).map_err(failed))
     }
 
     pub fn can_be_renamed(&self) -> bool {
@@ -134,10 +134,10 @@ impl Disk {
         })
     }
 
-    /// Counts `bytes` as written to sled, and syncs once `SYNC_EVERY` is reached.
+    /// Counts `bytes` as written to sled, and syncs once `SYNC_EVERY_BYTES` is reached.
     pub fn count_write(&mut self, bytes: usize) -> io::Result<()> {
         self.unsynced += bytes;
-        if self.unsynced < SYNC_EVERY {
+        if self.unsynced < SYNC_EVERY_BYTES {
             return Ok(());
         }
         self.sync()

@@ -20,7 +20,7 @@ use bytes::{Buf as _, BufMut as _};
 pub const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
 /// The file grows by this many zero bytes at a time. Later writes then change neither the file's
 /// length nor its allocated blocks, so syncing such a write is cheap.
-const GROW: usize = 256 << 10;
+const GROW_BYTES: usize = 256 << 10;
 /// The length of a record's header: its index (8 bytes), its length (4), the previous record's checksum (4), and its
 /// own checksum (4).
 const HEADER: usize = 20;
@@ -139,8 +139,9 @@ impl Journal {
             bytes.put_slice(record);
         }
         while self.length < self.end + bytes.len() {
-            self.file.write_all_at(&vec![0; GROW], self.length as u64)?;
-            self.length += GROW;
+            self.file
+                .write_all_at(&vec![0; GROW_BYTES], self.length as u64)?;
+            self.length += GROW_BYTES;
         }
         self.file.write_all_at(&bytes, self.end as u64)?;
         self.file.sync_data()?;

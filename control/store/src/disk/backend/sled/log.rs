@@ -36,7 +36,7 @@ type Record = (u64, Vec<u8>);
 
 /// The bytes copied to sled for each byte written to the second half of the active journal. At this
 /// rate, all records of the other journal are copied before the active journal is full.
-const PACE: usize = 3;
+const COPY_RATIO: usize = 3;
 
 /// A record that is only in a journal.
 struct JournalRecord {
@@ -58,12 +58,12 @@ pub struct Log {
     /// Whether the log has changes that are only in sled and are not synced yet. New records must
     /// not become durable before those changes do.
     sled_is_ahead: bool,
-    /// The bytes that are due to be copied to sled, according to `PACE`, and have not been copied
-    /// yet.
+    /// The bytes that are due to be copied to sled, according to `COPY_RATIO`, and have not been
+    /// copied yet.
     owed: usize,
     /// Whether records were copied to sled or purged since sled's last sync. The journal that holds
     /// those records must not be reused before the next sync.
-    copied: bool,
+    reuse_needs_sync: bool,
     /// The bytes written to the journals since the last call of `take_written`.
     written: usize,
 }
@@ -97,7 +97,7 @@ impl Log {
             journal_only: journal_only.into(),
             sled_is_ahead: false,
             owed: 0,
-            copied: false,
+            reuse_needs_sync: false,
             written: 0,
         })
     }
@@ -121,7 +121,7 @@ impl Log {
         let bytes: usize = extents.iter().map(Extent::length).sum();
         self.written += bytes;
         if self.is_copy_due() {
-            self.owed += PACE * bytes;
+            self.owed += COPY_RATIO * bytes;
         }
         let written = self.new.drain(..).zip(extents);
         self.journal_only
@@ -138,7 +138,7 @@ impl Log {
         if self.journals[self.active].fits(&self.new) {
             return true;
         }
-        if self.copied || self.has_older() {
+        if self.reuse_needs_sync || self.other_journal_is_needed() {
             return false;
         }
         self.switch();
@@ -151,21 +151,21 @@ impl Log {
     }
 
     /// Whether the other journal still has records that sled lacks.
-    pub fn has_older(&self) -> bool {
+    pub fn other_journal_is_needed(&self) -> bool {
         let front = self.journal_only.front();
         front.is_some_and(|record| record.journal != self.active)
     }
 
     /// Whether it is time to copy the other journal's records to sled.
     pub fn is_copy_due(&self) -> bool {
-        self.has_older() && self.journals[self.active].is_half_full()
+        self.other_journal_is_needed() && self.journals[self.active].is_half_full()
     }
 
     /// Returns how many bytes to copy to sled now, at most `most`, and subtracts them from the
     /// bytes that are owed. Without early copies, the commit that fills the active journal would
     /// have to wait until the whole other journal is copied. `most` keeps each copy short, because
     /// the next commit waits for it.
-    pub fn owed(&mut self, most: usize) -> usize {
+    pub fn take_owed(&mut self, most: usize) -> usize {
         let now = self.owed.min(most);
         self.owed -= now;
         now
@@ -178,7 +178,7 @@ impl Log {
             && let Some(oldest) = self.journal_only.pop_front()
         {
             let record = self.journals[oldest.journal].read(&oldest.extent)?;
-            self.copied = true;
+            self.reuse_needs_sync = true;
             insert(&mut self.tree, oldest.index, &record, disk)?;
             copied += record.len();
         }
@@ -197,7 +197,7 @@ impl Log {
 
     /// Records that sled has been synced.
     pub fn synced(&mut self) {
-        (self.sled_is_ahead, self.copied) = (false, false);
+        (self.sled_is_ahead, self.reuse_needs_sync) = (false, false);
     }
 
     /// Removes every record from `from` on. The caller has synced sled.
@@ -245,7 +245,7 @@ impl Log {
             .partition_point(|record| record.index < below);
         self.journal_only.drain(..gone);
         // The purged records' journal must not be reused until the purge is durable.
-        self.copied = true;
+        self.reuse_needs_sync = true;
         let rows = self.tree.range(..below.to_be_bytes());
         remove_some(rows, &mut self.tree, limit)
     }
@@ -354,7 +354,7 @@ fn piece_key(index: u64, at: u32) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::super::SledBackend;
-    use super::super::pieces::PIECE;
+    use super::super::pieces::PIECE_BYTES;
     use super::*;
     use crate::disk::backend::Backend;
 
@@ -386,7 +386,7 @@ mod tests {
     fn a_half_purged_or_half_written_record_is_not_read() {
         let dir = tempfile::tempdir().unwrap();
         let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
-        let long = vec![7; 3 * PIECE];
+        let long = vec![7; 3 * PIECE_BYTES];
         backend
             .append(vec![(1, long.clone()), (2, long.clone())])
             .unwrap();
@@ -394,13 +394,13 @@ mod tests {
         // Purge only one row of record 1. Then write record 3 without its first piece.
         assert!(!backend.purge(2, 1).unwrap());
         for at in [1, 2] {
-            let piece = &long[..PIECE];
+            let piece = &long[..PIECE_BYTES];
             backend.log.tree.insert(piece_key(3, at), piece).unwrap();
         }
         backend.flush().unwrap();
         drop(backend);
         let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
-        backend.append(vec![(3, vec![8; PIECE + 1])]).unwrap();
+        backend.append(vec![(3, vec![8; PIECE_BYTES + 1])]).unwrap();
         let mut found = Vec::new();
         backend
             .scan_log(&mut |index, record| {
@@ -408,7 +408,7 @@ mod tests {
                 Ok(())
             })
             .unwrap();
-        assert_eq!(found, [(2, 3 * PIECE), (3, PIECE + 1)]);
+        assert_eq!(found, [(2, 3 * PIECE_BYTES), (3, PIECE_BYTES + 1)]);
 
         backend.truncate(1).unwrap();
         assert_eq!(backend.log.tree.iter().count(), 0);

@@ -27,7 +27,7 @@ use sled::{Batch, IVec};
 
 use super::disk::Disk;
 use super::failed;
-use super::pieces::{PIECE, damaged, first, pieces, split_header};
+use super::pieces::{PIECE_BYTES, damaged, first, pieces, split_header};
 use super::tree::Tree;
 
 /// The name of every object's row begins with `SHORT` or `LONG`. These rows therefore sort after
@@ -118,7 +118,7 @@ pub fn migrate(tree: &mut Tree, disk: &mut Disk, old_row: &IVec) -> io::Result<u
     }
     for at in 1..object.pieces {
         tree.remove(piece_row(old_row, at))?;
-        disk.count_write(old_row.len() + PIECE)?;
+        disk.count_write(old_row.len() + PIECE_BYTES)?;
     }
     tree.remove(old_row)?;
     Ok(split_header(&tree.get(&row)?.ok_or_else(missing)?)?.0)

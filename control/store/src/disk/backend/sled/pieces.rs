@@ -8,7 +8,7 @@ use std::io;
 
 /// The longest value that is written to sled. A page of such values must stay below 128 KiB, which
 /// is a quarter of sled's segment size.
-pub const PIECE: usize = 4 << 10;
+pub const PIECE_BYTES: usize = 4 << 10;
 /// The first byte of a stored record: the version of this layout.
 const VERSION: u8 = 1;
 /// The length of the header: the version byte, and the number of pieces as a `u32`.
@@ -16,13 +16,13 @@ const HEADER: usize = 5;
 
 /// Splits `record` into pieces. An empty record has one empty piece.
 pub fn pieces(record: &[u8]) -> impl ExactSizeIterator<Item = &[u8]> {
-    let count = record.len().div_ceil(PIECE).max(1);
-    (0..count).map(|at| &record[at * PIECE..record.len().min((at + 1) * PIECE)])
+    let count = record.len().div_ceil(PIECE_BYTES).max(1);
+    (0..count).map(|at| &record[at * PIECE_BYTES..record.len().min((at + 1) * PIECE_BYTES)])
 }
 
 /// The first of `count` pieces of `record`, with the header that says how many there are.
 pub fn first(count: u32, record: &[u8]) -> Vec<u8> {
-    let piece = &record[..record.len().min(PIECE)];
+    let piece = &record[..record.len().min(PIECE_BYTES)];
     let mut first = Vec::with_capacity(HEADER + piece.len());
     first.push(VERSION);
     first.extend_from_slice(&count.to_be_bytes());

@@ -7,17 +7,17 @@ use crate::disk::disk_space::RESERVE;
 
 /// The lower and upper bound of the expected size of a defragmented database, in percent of the
 /// bytes of its rows.
-const OVERHEAD: (u64, u64) = (200, 400);
+const SIZE_PERCENT_RANGE: (u64, u64) = (200, 400);
 /// Under heavy writes, the tolerated unused space (`min_waste`) is multiplied by this factor,
 /// because the writes would soon use that space again.
-const BUSY_WASTE: u64 = 32;
-/// The pause after a defragmentation is `PAUSE_PER_CHECK` times as long as the defragmentation
-/// took, but at least `PAUSE` checks.
-const PAUSE: u64 = 6;
-const PAUSE_PER_CHECK: u64 = 10;
+const BUSY_WASTE_FACTOR: u64 = 32;
+/// The pause after a defragmentation is `PAUSE_FACTOR` times as long as the defragmentation
+/// took, but at least `MIN_PAUSE_CHECKS` checks.
+const MIN_PAUSE_CHECKS: u64 = 6;
+const PAUSE_FACTOR: u64 = 10;
 /// The longest pause, in checks, which is a day at the default interval. The pause doubles with
 /// each failure.
-const LONGEST_PAUSE: u64 = 17_280;
+const MAX_PAUSE_CHECKS: u64 = 17_280;
 
 /// The sizes that a check observes, in bytes.
 #[derive(Clone, Copy)]
@@ -61,8 +61,12 @@ impl Policy {
             self.pause -= 1;
             return Decision::Wait;
         }
-        let expected = seen.live * self.overhead.clamp(OVERHEAD.0, OVERHEAD.1) / 100;
-        let tolerated = min_waste * if seen.is_quiet { 1 } else { BUSY_WASTE };
+        let expected = seen.live
+            * self
+                .overhead
+                .clamp(SIZE_PERCENT_RANGE.0, SIZE_PERCENT_RANGE.1)
+            / 100;
+        let tolerated = min_waste * if seen.is_quiet { 1 } else { BUSY_WASTE_FACTOR };
         let is_due = seen.file > expected + expected / 2 + tolerated;
         // A defragmentation must be due in two checks in a row. Deletions reach the database with a
         // delay, and waiting for a second check gives them time to arrive.
@@ -88,13 +92,13 @@ impl Policy {
     /// Records a finished defragmentation, in which `rows` bytes became a file of `file` bytes.
     pub fn completed(&mut self, file: u64, rows: u64) {
         self.overhead = file * 100 / rows.max(1);
-        self.pause = PAUSE.max(self.running * PAUSE_PER_CHECK);
+        self.pause = MIN_PAUSE_CHECKS.max(self.running * PAUSE_FACTOR);
         self.backoff = 0;
         self.completions += 1;
     }
 
     pub fn failed(&mut self) {
-        self.backoff = (self.backoff * 2).clamp(PAUSE, LONGEST_PAUSE);
+        self.backoff = (self.backoff * 2).clamp(MIN_PAUSE_CHECKS, MAX_PAUSE_CHECKS);
         self.pause = self.backoff;
     }
 }

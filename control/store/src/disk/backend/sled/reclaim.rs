@@ -10,17 +10,17 @@ use std::os::unix::fs::MetadataExt as _;
 
 use super::defragment::HEADROOM;
 use super::policy::{Decision, Observed};
-use super::{STEP, SledBackend};
+use super::{STEP_BYTES, SledBackend};
 use crate::disk::disk_space::{DiskUsage, InUse};
 
 /// A store is quiet if it writes fewer bytes than this to its log between two checks.
-const QUIET: usize = 2 << 20;
+const MAX_QUIET_BYTES: usize = 2 << 20;
 
 impl SledBackend {
     /// Starts reclaiming space if that is due, and returns the disk usage. `min_waste` is the
     /// number of unused bytes that are always tolerated.
     pub(super) fn check_waste(&mut self, in_use: InUse, min_waste: u64) -> DiskUsage {
-        let is_quiet = self.log.take_written() < QUIET;
+        let is_quiet = self.log.take_written() < MAX_QUIET_BYTES;
         // Setting `journal_slack`, the unused bytes that a journal may keep, starts the shrinking.
         // Only a quiet store shrinks its journals. Under load a journal would soon be full again,
         // and growing a file costs more than overwriting it.
@@ -72,7 +72,7 @@ impl SledBackend {
         // A journal may drop a record only if the record was purged or copied to sled, and that
         // change is durable.
         self.sync()?;
-        self.log.shrink(shrink, STEP, &mut self.disk)?;
+        self.log.shrink(shrink, STEP_BYTES, &mut self.disk)?;
         // Truncating a file also frees its preallocated blocks, so the next write must check the
         // free space again.
         self.space_checked_at = None;

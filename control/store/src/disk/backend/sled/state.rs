@@ -13,7 +13,7 @@ use sled::IVec;
 
 use super::disk::Disk;
 use super::tree::Tree;
-use super::{caught, objects};
+use super::{catch_panic, objects};
 
 pub struct State {
     pub tree: Tree,
@@ -33,9 +33,9 @@ impl State {
         }
     }
 
-    /// Migrates one object. `caught` turns a panic of sled into an error.
+    /// Migrates one object.
     pub fn migrate(&mut self, disk: &mut Disk, key: Key, old_row: &IVec) -> io::Result<()> {
-        let pieces = caught(|| objects::migrate(&mut self.tree, disk, old_row))?;
+        let pieces = catch_panic(|| objects::migrate(&mut self.tree, disk, old_row))?;
         self.pieces.insert(key, pieces);
         Ok(())
     }

@@ -8,7 +8,7 @@ use std::ops::{Bound, RangeBounds};
 
 use sled::{Batch, Db, IVec, Iter};
 
-use super::{caught, failed};
+use super::{catch_panic, failed};
 
 /// A scan makes one extra read of a row (a key-value pair) per this many bytes of the row's value.
 /// See [`scan`] for the reason.
@@ -94,8 +94,7 @@ impl Tree {
     fn write(&mut self, write: impl Fn(&sled::Tree) -> sled::Result<()>) -> io::Result<()> {
         write(&self.live).map_err(failed)?;
         if let Some(mirror) = self.mirror.as_mut().filter(|mirror| mirror.error.is_none()) {
-            // `caught` turns a panic in sled into an error.
-            mirror.error = caught(|| write(&mirror.tree).map_err(failed)).err();
+            mirror.error = catch_panic(|| write(&mirror.tree).map_err(failed)).err();
         }
         Ok(())
     }

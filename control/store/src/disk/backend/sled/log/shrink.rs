@@ -15,9 +15,9 @@ use super::{Disk, Journal, Log};
 
 /// The older journal is drained into sled if its file is at least this many times the size of the
 /// records in it that are still needed.
-const SPARSE: usize = 8;
+const SPARSE_FACTOR: usize = 8;
 /// A long journal is trimmed by this many bytes in each step, so that no commit waits long.
-const CUT: usize = 32 << 20;
+const TRIM_STEP_BYTES: usize = 32 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shrink {
@@ -39,8 +39,8 @@ impl Log {
         let trim = |journal: usize, used: usize| {
             let length = self.journals[journal].length();
             let unused = length - used;
-            let length = if unused >= 2 * CUT {
-                length - CUT
+            let length = if unused >= 2 * TRIM_STEP_BYTES {
+                length - TRIM_STEP_BYTES
             } else {
                 used
             };
@@ -51,10 +51,9 @@ impl Log {
             .journal_only
             .front()
             .map_or(end, |record| record.extent.start());
-        // `has_older` is true if the inactive journal still has records that sled lacks.
-        let next = if self.has_older() {
+        let next = if self.other_journal_is_needed() {
             let older = &self.journals[other];
-            let is_sparse = (older.end() - first_needed) * SPARSE <= older.length();
+            let is_sparse = (older.end() - first_needed) * SPARSE_FACTOR <= older.length();
             (may_grow && is_sparse && older.length() > slack).then_some(Shrink::Drain)
         } else {
             trim(other, 0).or((may_grow && first_needed > slack).then_some(Shrink::Switch))

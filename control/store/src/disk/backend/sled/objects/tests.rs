@@ -5,8 +5,8 @@
 //! and hashes long keys, and converting an object to it is a *migration*. The tests build the old
 //! rows without the product's code.
 //!
-//! `backend.state(0, ops, applied)` writes objects, and removes those whose record is `None`. The 0
-//! is the *generation*, which numbers a full set of objects.
+//! The argument 0 of the backend's methods is the *generation*, which numbers a full set of
+//! objects.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -71,7 +71,7 @@ fn read_rows(backend: &SledBackend) -> Rows {
 
 fn load(backend: &mut SledBackend) -> io::Result<Objects> {
     let mut found = Objects::new();
-    backend.scan_state(0, &mut |key, record| {
+    backend.scan_objects(0, &mut |key, record| {
         assert!(found.insert(key, record).is_none());
         Ok(())
     })?;
@@ -103,7 +103,7 @@ fn names_with_nul_that_0_5_wrote_are_read_and_can_be_changed() {
     let removed = object("a\0", 1).0;
     let mut ops = vec![(removed.clone(), None)];
     ops.extend(written.clone().map(|(key, record)| (key, Some(record))));
-    backend.state(0, ops, None).unwrap();
+    backend.write_objects(0, ops, None).unwrap();
     backend.flush().unwrap();
     drop(backend);
     expected.remove(&removed);
@@ -117,7 +117,9 @@ fn names_without_nul_keep_the_rows_of_0_5() {
     let dir = tempfile::tempdir().unwrap();
     let mut backend = open(dir.path());
     for (key, record) in objects.clone() {
-        backend.state(0, vec![(key, Some(record))], None).unwrap();
+        backend
+            .write_objects(0, vec![(key, Some(record))], None)
+            .unwrap();
     }
     assert!(load(&mut backend).unwrap() == objects);
     assert!(read_rows(&backend) == rows_of_0_5(&objects));
@@ -152,22 +154,22 @@ fn long_names_that_0_5_wrote_keep_their_rows_until_they_are_written() {
     let mut backend = open(dir.path());
     assert!(load(&mut backend).unwrap() == expected);
     backend
-        .state(0, vec![(removed.0.clone(), None)], None)
+        .write_objects(0, vec![(removed.0.clone(), None)], None)
         .unwrap();
     expected.remove(&removed.0);
     assert!(read_rows(&backend) == rows_of_0_5(&expected));
 
     let ops = vec![(changed.0.clone(), Some(vec![7]))];
-    backend.state(0, ops, Some(b"applied")).unwrap();
+    backend.write_objects(0, ops, Some(b"applied")).unwrap();
     expected.insert(changed.0, vec![7]);
     assert!(load(&mut backend).unwrap() == expected);
-    // A rotation of the encryption key reads the objects with `some_state`, which migrates them.
-    let all = backend.some_state(0, None, usize::MAX).unwrap();
+    // A rotation of the encryption key reads the objects with `objects_after`, which migrates them.
+    let all = backend.objects_after(0, None, usize::MAX).unwrap();
     assert!(all.len() == 3 && Objects::from_iter(all) == expected);
     assert!(longest_row(&backend) < 100);
 
     let removals = expected.into_keys().map(|key| (key, None)).collect();
-    backend.state(0, removals, None).unwrap();
+    backend.write_objects(0, removals, None).unwrap();
     // Only the row `a` is left, which records the last applied log entry.
     assert_eq!(Vec::from_iter(read_rows(&backend).into_keys()), [b"a"]);
 }
@@ -191,11 +193,11 @@ fn while_an_upgrade_can_be_rolled_back_long_names_keep_the_old_layout() {
         .into_iter()
         .map(|(key, record)| (key, Some(record)));
     let ops = writes.chain([(removed.0, None)]).collect();
-    backend.state(0, ops, None).unwrap();
+    backend.write_objects(0, ops, None).unwrap();
     assert!(read_rows(&backend) == rows_of_0_5(&expected));
 
     backend.is_on_trial = false;
-    let all = backend.some_state(0, None, usize::MAX).unwrap();
+    let all = backend.objects_after(0, None, usize::MAX).unwrap();
     assert!(Objects::from_iter(all) == expected && longest_row(&backend) < 100);
 }
 
@@ -209,7 +211,7 @@ fn an_interrupted_migration_is_completed() {
             let dir = tempfile::tempdir().unwrap();
             let mut backend = open(dir.path());
             let ops = vec![(key.clone(), Some(record.clone()))];
-            backend.state(0, ops, None).unwrap();
+            backend.write_objects(0, ops, None).unwrap();
             let migrated = read_rows(&backend);
             // Imitate a crash after the new rows were written and `removed` old rows were deleted.
             let tree = &mut backend.states.get_mut(&0).unwrap().tree;
@@ -234,7 +236,9 @@ fn sled_writes_no_blob_file_however_long_the_keys_are() {
         let key =
             |number: u32| format!("{:08x}", number.reverse_bits()) + &"k".repeat(key_bytes - 8);
         let ops = (0..objects).map(|number| (Key::from(key(number)), Some(vec![1; 4097])));
-        backend.state(0, ops.collect(), Some(b"applied")).unwrap();
+        backend
+            .write_objects(0, ops.collect(), Some(b"applied"))
+            .unwrap();
         backend.flush().unwrap();
         assert!(longest_row(&backend) <= 406);
         let blobs = std::fs::read_dir(dir.path().join("blobs")).unwrap();
